@@ -1,4 +1,10 @@
-"""Defines the calls that create the queues and topics of ActiveMQ clients on first use."""
+"""Defines the calls that create the queues and topics of ActiveMQ clients on first use.
+
+A *destination* is a queue or topic as a JMS or STOMP client names it. A `Subscriber` is a durable
+subscription or the queue of a virtual topic; if it has patterns, it has one *member* queue on each
+matching topic. A topic's delayed messages wait in its *holding queue*. Temporary destinations and
+client ids are exclusive queues in a node's memory.
+"""
 
 from __future__ import annotations
 
@@ -224,7 +230,9 @@ class DestinationApi:
         """Denies the action unless the caller has some right on the name or on what it means."""
 
         def rule(_request: object, _context: object) -> list[Permission]:
-            directory, namespace, key = self.directory, context.namespace, context.queue_key(name)
+            directory = self.directory
+            namespace = context.namespace
+            key = context.queue_key(name)
             rights = [Permission(Action.CREATE, key), _seeing(key)]
             if is_topic:
                 rights.append(_seeing(directory.topic_resource(namespace, name)))

@@ -1,4 +1,8 @@
-"""Finds what stands behind the names of ActiveMQ's destinations, in this node's catalog."""
+"""Finds what stands behind the names of ActiveMQ's destinations, in this node's catalog.
+
+Names consist of words separated by dots. In a *pattern*, `*` matches one word and `>` all remaining
+words. Searches are cached until the catalog changes.
+"""
 
 from __future__ import annotations
 
@@ -238,7 +242,9 @@ class DestinationDirectory:
         cached = len(self._names) + len(self._beginnings)
         if self._generation != self.generation or cached > _CACHED_MAX:
             self._generation = self.generation
-            self._names, self._beginnings, self._subscribers = {}, {}, {}
+            self._names = {}
+            self._beginnings = {}
+            self._subscribers = {}
 
     def _names_in(self, namespace: str, start: str) -> _Names:
         """All consumers with a pattern scan these after each change, so they are shared."""

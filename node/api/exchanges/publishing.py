@@ -1,4 +1,9 @@
-"""Publishes the messages of one caller through exchanges: rights, quotas and back-pressure."""
+"""Publishes the messages of one caller through exchanges: rights, quotas and back-pressure.
+
+Routing needs a lease that proves this node's bindings to be current (`TopologyBarrier`). A node
+that cannot get one is *cut off*. It still sends to replicated queues that a message names directly,
+by a *provisional* route.
+"""
 
 from __future__ import annotations
 

@@ -78,8 +78,8 @@ class MqttAccess:
         return request
 
     def _is_discarded(self, message: MqttMessage) -> bool:
-        """A Mosquitto bridge reports its state unasked, and could never connect if the lack of that
-        right were an error."""
+        """Returns whether the message is the state of a Mosquitto bridge that lacks the right to
+        it. A bridge reports that unasked, and could never connect if it were an error."""
         is_state = message.topic == f"{system_topics.PREFIX}connection/{self.client_id}/state"
         return is_state and not self._rights.may_publish(message.topic)
 
@@ -143,8 +143,8 @@ class MqttAccess:
             await self._admission.authorize(ticket, f"{self.namespace}/", rule)
 
     def _directs_reply(self, message: MqttMessage) -> bool:
-        """Behind a mapping, a responder of another protocol takes a response topic for the name of
-        a queue or an exchange."""
+        """Returns whether the response topic needs a right of its own. Behind a mapping, a
+        responder of another protocol takes it for the name of a queue or an exchange."""
         return message.response_topic is not None and self._router.topics.are_needed(
             self.namespace, message._replace(retain=False)
         )
@@ -178,7 +178,7 @@ async def admit_will(
     will: DueWill,
     message: MqttMessage,
 ) -> None:
-    """Implements `AdmitWill`."""
+    """Raises RequestRefused unless the author of a will may still publish it."""
     stored = Authorship.FromString(will.data)
     if not stored.HasField("author"):  # Earlier releases stored only the name of a user.
         if will.owner == ROOT_OWNER or not is_user_principal(will.owner):

@@ -1,4 +1,8 @@
-"""Serves the session of one MQTT connection, from its claim of the client id to its end."""
+"""Serves the session of one MQTT connection, from its claim of the client id to its end.
+
+The adapter calls `MqttClient` for each packet. A *claim* is the exclusive right to a client id in
+the cluster; a connection that has lost it must neither publish nor deliver.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,9 @@ class _SessionOutput:
     """Implements `SessionReceiver`."""
 
     def __init__(self, deliveries: DeliveryQueue, access: MqttAccess, receiver: Receiver) -> None:
-        self.room, self.pubrel, self.lost = deliveries.room, deliveries.add_release, receiver.lose
+        self.room = deliveries.room
+        self.pubrel = deliveries.add_release
+        self.lost = receiver.lose
         self.release_live = deliveries.release_live
         self._deliveries = deliveries
         self._access = access
@@ -217,7 +223,7 @@ class MqttClient:
         return await self._subscriptions.remove(filters)
 
     async def _flush(self) -> None:
-        """The client's earlier messages are routed by its earlier subscriptions."""
+        """Waits for the client's earlier messages, which its earlier subscriptions must route."""
         if "_publisher" in self.__dict__:
             await self._publisher.drain()
         self.check_held()
@@ -268,7 +274,7 @@ class MqttClient:
         """Returns why messages do not reach the client, or an empty string."""
         if self._deliveries.is_window_full:
             return f"its window of {self.held_messages} unacknowledged messages is full"
-        if self._deliveries.awaits_retained:
+        if self._deliveries.retained.is_reading:
             return "the retained messages of a new subscription are being read"
         if self._access.is_denying or self._subscriptions.withheld_shares:
             return "its user lacks the right to messages that it has subscribed to"

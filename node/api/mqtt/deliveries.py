@@ -1,10 +1,16 @@
-"""Orders the deliveries of one connection, and keeps them within the client's Receive Maximum."""
+"""Orders the deliveries of one connection, and keeps them within the client's Receive Maximum.
+
+A *stored* message comes from the queue of a persistent session or of a shared subscription. A
+*live* one comes straight from its publisher, and exists only in memory. Sources add messages and
+wake the connection, which calls `take` while its socket has room.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from node.api.mqtt.access import MqttAccess
@@ -41,6 +47,29 @@ def size_of(message: MqttMessage) -> int:
     return size
 
 
+@dataclass(slots=True)
+class WaitingRetained:
+    """Holds a page of retained messages for a new subscription."""
+
+    # Short queues are lists, because even an empty deque takes 760 bytes.
+    messages: list[MqttMessage] = field(default_factory=list)
+    size_bytes: int = 0
+    last_topic: str = ""  # of the last message that the client was sent
+    is_reading: bool = False  # More are being read, and all other messages wait for them.
+    is_wanted: bool = False  # The client has had room for one since the page was last dropped.
+
+
+@dataclass(slots=True)
+class _WaitingLive:
+    """Holds live messages with their sizes. The counts order them with a session's backlog."""
+
+    messages: deque[tuple[MqttMessage, int]] = field(default_factory=deque)
+    size_bytes: int = 0
+    due: int = 0  # So many at the front must be sent before any further stored message.
+    deferred: int = 0  # So many near the end wait until the backlog has reached their place.
+    unplaced: int = 0  # So many follow those. The session has yet to decide whether they wait.
+
+
 class DeliveryQueue:
     """Takes messages from three kinds of sources.
 
@@ -54,26 +83,20 @@ class DeliveryQueue:
         self, receiver: Receiver, access: MqttAccess, receive_max: int, parts: MqttParts
     ) -> None:
         self.in_flight: dict[int, Lease | None] = {}  # by packet id
-        # Short queues are lists, because even an empty deque takes 760 bytes.
-        self.retained: list[MqttMessage] = []
-        self.retained_after = ""  # the topic of the last one that was taken
-        self.awaits_retained = False
-        self.has_asked = False  # The client would have taken a retained message.
+        self.retained = WaitingRetained()
         self.on_room: Callable[[], None] | None = None
         self.defer_live: Callable[[int], bool] | None = None
-        # Of the live messages, the first may be due before any further stored one. The last are
-        # deferred, and behind them are those that the session has not been asked about.
-        self._due = self._deferred = self._unplaced = 0
         self._receiver = receiver
         self._access = access
         self._parts = parts
         self._window = min(receive_max, IN_FLIGHT_MAX)
         # These already have their packet ids. The lease is that of a message of QoS 0.
         self._ready: list[tuple[Delivery, int, Lease | None]] = []
-        self._live: deque[tuple[MqttMessage, int]] = deque()
+        self._live = _WaitingLive()
         self._releasing: set[int] = set()  # A PUBREL for each is among the ready ones.
-        self._ready_bytes = self._live_bytes = self._retained_bytes = self._ids_used = 0
-        self._owes_room = True
+        self._ready_bytes = 0
+        self._ids_used = 0
+        self._owes_room = True  # A queue has asked for room since the last call of `on_room`.
         self._is_closed = False
         self._pause: asyncio.TimerHandle | None = None
 
@@ -82,7 +105,7 @@ class DeliveryQueue:
     def room(self) -> int:
         """Returns how many messages a queue may add now."""
         self._owes_room = True
-        return 0 if self.awaits_retained or self._due else self.spare_room
+        return 0 if self.retained.is_reading or self._live.due else self.spare_room
 
     @property
     def is_window_full(self) -> bool:
@@ -92,7 +115,7 @@ class DeliveryQueue:
     def spare_room(self) -> int:
         if self._is_closed or self._ready_bytes >= _SMALL_BYTES:
             return 0
-        is_awaited = bool(self._live) and self._live[0][0].qos > 0
+        is_awaited = bool(self._live.messages) and self._live.messages[0][0].qos > 0
         return max(self._window - len(self.in_flight) - is_awaited, 0)
 
     def add_stored(self, delivery: Delivery) -> None:
@@ -117,7 +140,7 @@ class DeliveryQueue:
         """Returns False if too much is waiting. Only a message of QoS 0 is dropped silently."""
         if self._is_closed:
             return False
-        parts, held = self._parts, self._live_bytes
+        parts, held = self._parts, self._live.size_bytes
         if self._is_too_much(held) or held >= WAITING_BYTES_MAX:
             parts.counters.live_dropped_messages += 1
             parts.system.counts.dropped_messages += 1
@@ -125,38 +148,40 @@ class DeliveryQueue:
                 text = "the client is too slow for a session that ends with its connection"
                 self._receiver.lose(RequestRefused("QUOTA", text))
             return False
-        self._live.append((message, size := size_of(message)))
+        self._live.messages.append((message, size := size_of(message)))
         self._hold_live(size)
         if self.defer_live is not None:
-            self._unplaced += 1
+            self._live.unplaced += 1
             self._place_live()
         self._receiver.wake()
         return True
 
     def _place_live(self) -> None:
-        """Retained messages come first, and may yet be added to the backlog."""
-        if self._unplaced and self.defer_live is not None and not self.awaits_retained:
-            if self.defer_live(self._unplaced):
-                self._deferred += self._unplaced
-            self._unplaced = 0
+        """Asks the session whether new live messages must wait for its backlog. That is postponed
+        while retained messages are being read, because they may yet be added to the backlog."""
+        if self._live.unplaced and self.defer_live is not None and not self.retained.is_reading:
+            if self.defer_live(self._live.unplaced):
+                self._live.deferred += self._live.unplaced
+            self._live.unplaced = 0
 
     def release_live(self, count: int) -> None:
+        """Makes so many deferred messages due, because the backlog has reached their place."""
         if count and not self._is_closed:
-            self._deferred -= count
-            self._due = len(self._live) - self._deferred - self._unplaced
+            self._live.deferred -= count
+            self._live.due = len(self._live.messages) - self._live.deferred - self._live.unplaced
             self._receiver.wake()
 
     def add_retained(self, message: MqttMessage) -> None:
         if not self._is_closed:
-            self.retained.append(message)
+            self.retained.messages.append(message)
             self._hold_retained(size_of(message))
 
     def shed_retained(self) -> bool:
         """Drops the retained messages if the node needs their memory. They must be read again."""
-        if is_shed := self._is_too_much(self._retained_bytes):
-            self.retained.clear()
-            self._hold_retained(-self._retained_bytes)
-            self.has_asked = False
+        if is_shed := self._is_too_much(self.retained.size_bytes):
+            self.retained.messages.clear()
+            self._hold_retained(-self.retained.size_bytes)
+            self.retained.is_wanted = False
         return is_shed
 
     def wake(self) -> None:
@@ -172,11 +197,11 @@ class DeliveryQueue:
         return held >= _SMALL_BYTES and self._parts.waiting.total >= NODE_WAITING_BYTES_MAX
 
     def _hold_retained(self, size: int) -> None:
-        self._retained_bytes += size
+        self.retained.size_bytes += size
         self._parts.waiting.total += size
 
     def _hold_live(self, size: int) -> None:
-        self._live_bytes += size
+        self._live.size_bytes += size
         self._parts.waiting.total += size
 
     def _new_id(self, lease: Lease | None) -> int:
@@ -205,30 +230,31 @@ class DeliveryQueue:
             return delivery
         if (message := self._take_unstored(now_ms)) is not None:
             return Delivery(message, self._new_id(None) if message.qos else 0)
-        if self._owes_room and self.on_room and self.spare_room and not self.awaits_retained:
+        if self._owes_room and self.on_room and self.spare_room and not self.retained.is_reading:
             self._owes_room = False
             self.on_room()
         return None
 
     def _take_unstored(self, now_ms: int) -> MqttMessage | None:
+        """Returns the next retained or live message that may be sent, and drops expired ones."""
         has_window = not self.is_window_full
-        while self.retained:
-            if self.retained[0].qos and not has_window:
+        while self.retained.messages:
+            if self.retained.messages[0].qos and not has_window:
                 return None
-            message = self.retained.pop(0)
+            message = self.retained.messages.pop(0)
             self._hold_retained(-size_of(message))
-            self.retained_after = message.topic
+            self.retained.last_topic = message.topic
             if not message.has_expired(now_ms):
                 return message
-        self.has_asked |= has_window
+        self.retained.is_wanted |= has_window
         self._place_live()
-        while len(self._live) > self._deferred and not self.awaits_retained:
-            if self._live[0][0].qos and not has_window:
+        while len(self._live.messages) > self._live.deferred and not self.retained.is_reading:
+            if self._live.messages[0][0].qos and not has_window:
                 return None
-            message, size = self._live.popleft()
+            message, size = self._live.messages.popleft()
             self._hold_live(-size)
-            if self._due:
-                self._due -= 1
+            if self._live.due:
+                self._live.due -= 1
             if not message.has_expired(now_ms):
                 return message
         return None
@@ -241,7 +267,7 @@ class DeliveryQueue:
         """Ends a delivery. An unknown packet id is ignored."""
         if (lease := self.in_flight.pop(packet_id, None)) is not None:
             lease.member.acknowledge(lease.receipt)
-        if self._live or self.retained or self._owes_room:
+        if self._live.messages or self.retained.messages or self._owes_room:
             self._receiver.wake()
 
     def close(self) -> None:
@@ -256,7 +282,7 @@ class DeliveryQueue:
                 receipts.setdefault(lease.member, []).append(lease.receipt)
         for member, some in receipts.items():
             member.requeue(some)
-        self._hold_live(-self._live_bytes)
-        self._hold_retained(-self._retained_bytes)
-        for held in (self.in_flight, self.retained, self._ready, self._live):
+        self._hold_live(-self._live.size_bytes)
+        self._hold_retained(-self.retained.size_bytes)
+        for held in (self.in_flight, self.retained.messages, self._ready, self._live.messages):
             held.clear()

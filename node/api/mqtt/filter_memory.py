@@ -17,7 +17,7 @@ def memory_of(topic_filter: str) -> int:
 
 
 class FilterMemory:
-    """Is the part that one connection has of its user's share."""
+    """Charges the subscriptions of one connection, beyond FREE_BYTES, to its user's share."""
 
     __slots__ = ("_held", "_shares", "_user")
 

@@ -1,4 +1,8 @@
-"""Sends a connection the retained messages of its new subscriptions, a page at a time."""
+"""Sends a connection the retained messages of its new subscriptions, a page at a time.
+
+The next page is read only when the client has been sent the previous one. If a slow client's page
+takes memory that the node needs, the page is dropped (*shed*) and later read again.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +42,9 @@ class _Selection:
 
 
 class RetainedFeed:
-    """A persistent session stores those above QoS 0, so that they are sent again if necessary.
-    With a backlog it stores all, because they would otherwise overtake older values."""
+    """Reads the retained messages of one subscription after the other, in a task. A persistent
+    session stores those above QoS 0, so that they are sent again if necessary. With a backlog it
+    stores all, because they would otherwise overtake older values."""
 
     def __init__(
         self,
@@ -56,17 +61,17 @@ class RetainedFeed:
         self._lose = lose
         self._wanted: dict[str, MqttSubscription] = {}  # by filter; the first is being read
         self._task: asyncio.Task[None] | None = None
-        self._is_resting = asyncio.Event()
+        self._is_paused_or_done = asyncio.Event()
 
     async def add(self, subscriptions: list[MqttSubscription]) -> None:
         """Returns when all their messages are on their way, or the client has to catch up."""
         self._wanted.update((one.filter, one) for one in subscriptions)
         if self._task is None:
-            self._is_resting.clear()
-            self._deliveries.awaits_retained = True
+            self._is_paused_or_done.clear()
+            self._deliveries.retained.is_reading = True
             self._task = self._parts.tasks.start(self._run(), name="mqtt retained")
-            self._task.add_done_callback(lambda _: self._is_resting.set())
-        await self._is_resting.wait()
+            self._task.add_done_callback(lambda _: self._is_paused_or_done.set())
+        await self._is_paused_or_done.wait()
 
     def remove(self, topic_filter: str) -> None:
         self._wanted.pop(topic_filter, None)
@@ -84,7 +89,7 @@ class RetainedFeed:
         except Exception as failure:
             self._lose(refused_of(failure))
         finally:
-            self._task, self._deliveries.awaits_retained = None, False
+            self._task, self._deliveries.retained.is_reading = None, False
             self._deliveries.wake()
 
     def _next_selection(self) -> _Selection:
@@ -99,20 +104,24 @@ class RetainedFeed:
         read = partial(
             self._parts.retained.matching, self._access.namespace, wanted.filter, names=wanted.names
         )
-        pages, after, stored_until = read(), "", ""
+        pages = read()
+        after = ""
+        stored_until = ""
         while page := await anext(pages, None):
             if not any(map(self._is_wanted, wanted.by_filter.values())):
                 return
-            self._deliveries.retained_after = after
+            self._deliveries.retained.last_topic = after
             await self._offer(page, wanted, stored_until)
             after = page[-1].topic
             stored_until = max(stored_until, after)
             del page  # Only the delivery queue counts what waits for the client.
             if not await self._caught_up():
-                after = self._deliveries.retained_after
+                after = self._deliveries.retained.last_topic
                 pages = read(after=after)
 
     async def _offer(self, page: list[MqttMessage], wanted: _Selection, stored_until: str) -> None:
+        """Adds a page to the session's queue or to the delivery queue. The topics up to
+        `stored_until` were stored before the page was read again."""
         stored: list[MqttMessage] = []
         session = self._session
         for message in page:
@@ -129,7 +138,7 @@ class RetainedFeed:
                     self._deliveries.add_retained(copy)
         if stored:
             await self._store(stored, wanted, max(stored_until, stored[0].topic[:-1]))
-            self._deliveries.awaits_retained = False  # The session's queue now has the order.
+            self._deliveries.retained.is_reading = False  # The session's queue now has the order.
         self._deliveries.wake()
 
     async def _store(self, messages: list[MqttMessage], wanted: _Selection, after: str) -> None:
@@ -155,13 +164,15 @@ class RetainedFeed:
     async def _caught_up(self) -> bool:
         """Waits until the client has been sent the last page. That is rarely long. Returns False if
         the node has needed the page's memory, and the client is ready for the rest of it."""
-        polls, deliveries, is_shed = 0, self._deliveries, False
+        polls = 0
+        deliveries = self._deliveries
+        is_shed = False
         while (
-            deliveries.retained
-            or (is_shed and not deliveries.has_asked)
+            deliveries.retained.messages
+            or (is_shed and not deliveries.retained.is_wanted)
             or (self._session and not deliveries.spare_room)
         ):
-            self._is_resting.set()
+            self._is_paused_or_done.set()
             polls += 1
             await asyncio.sleep(backoff_s(polls, _FIRST_POLL_S, _LONGEST_POLL_S))
             if not is_shed and polls >= _PATIENT_POLLS:

@@ -1,4 +1,10 @@
-"""Keeps the subscriptions of one connection, and passes it their live and shared messages."""
+"""Keeps the subscriptions of one connection, and passes it their live and shared messages.
+
+A *live* message comes straight from its publisher, without being stored. A *share* is a `$share/`
+subscription, which consumes from a queue. The *figures* are the statistics below `$SYS/`. A
+persistent session also stores its subscriptions in the catalog, from which publishers copy messages
+to its queue.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +86,7 @@ class Subscriptions:
         self.by_filter: dict[str, MqttSubscription] = {}
         self._parts = parts
         self._session = session
-        self._of_figures: dict[str, MqttSubscription] = {}  # by filter
+        self._system_subscriptions: dict[str, MqttSubscription] = {}  # by filter
         self._figures: Figures = {}  # as the client knows them
         self._is_stopped = False
         self._memory = FilterMemory(parts.filter_memory, access.context.principal.name)
@@ -88,7 +94,7 @@ class Subscriptions:
         self._shares: dict[str, _Share] = {}
         self._withheld: tuple[str, ...] = ()  # the shares that were resumed without their right
         self._feed: RetainedFeed | None = None
-        self._hears_all = session is None  # Messages above QoS 0 come to this node too.
+        self._listens_above_qos_0 = session is None
 
     async def resume(self) -> None:
         """Takes up the stored subscriptions of the session."""
@@ -113,7 +119,8 @@ class Subscriptions:
             self.lose(RequestRefused("NO_LEADER", "reconnect to resume a shared subscription"))
 
     def listen_early(self, requests: Sequence[SubscribeRequest]) -> None:
-        """Affects only subscriptions that need no write, and that `add` is going to accept."""
+        """Begins to receive live messages for subscriptions that need no write, and that `add` is
+        going to accept."""
         levels = sum(_levels(one.filter) for one in requests)
         count = len(self.by_filter) + len(requests)
         fits = count <= self._parts.subscriptions.count_max
@@ -142,7 +149,7 @@ class Subscriptions:
             if refused is None:
                 wants_retained = request.retain_handling in ((0, 1) if is_new else (0,))
                 if wants_retained and not _is_shared(one):
-                    self.deliveries.awaits_retained = True
+                    self.deliveries.retained.is_reading = True
                     unread.append(one)
                 await self._activate(one)
                 await pace.spend(_LEVEL_US * _levels(one.filter))
@@ -150,7 +157,9 @@ class Subscriptions:
                 await self._leave(one.filter)
         self._memory.give(sum(memory_of(one) for one in admitted if one not in self.by_filter))
         await self._parts.live.announced()
-        await self._send_figures([one for one in unread if one.filter in self._of_figures])
+        await self._send_figures(
+            [one for one in unread if one.filter in self._system_subscriptions]
+        )
         if unread:
             self._feed = self._feed or RetainedFeed(
                 self._parts, self.access, self.deliveries, self._session, self.lose
@@ -204,7 +213,7 @@ class Subscriptions:
         for topic, payload in figures.items():
             if self._figures.get(topic) != payload:
                 message = MqttMessage(topic, payload, retain=True)
-                self._send_figure(message, self._of_figures.values(), is_retained=False)
+                self._send_figure(message, self._system_subscriptions.values(), is_retained=False)
 
     def _send_figure(
         self, message: MqttMessage, among: Iterable[MqttSubscription], *, is_retained: bool
@@ -224,7 +233,7 @@ class Subscriptions:
             self._shares[options.filter] = share
 
     async def _leave(self, topic_filter: str) -> None:
-        if self._of_figures.pop(topic_filter, None) and not self._of_figures:
+        if self._system_subscriptions.pop(topic_filter, None) and not self._system_subscriptions:
             self._parts.system.unwatch(self._on_figures)
         for qos in (0, 1):
             if (live := self._live.pop((qos, topic_filter), None)) is not None:
@@ -242,20 +251,21 @@ class Subscriptions:
         if _is_shared(options):
             return
         if matches_figures(options.filter):
-            self._of_figures[options.filter] = options
+            self._system_subscriptions[options.filter] = options
             self._parts.system.watch(self._on_figures)
         self._listen(0, options)
-        if self._hears_all:
+        if self._listens_above_qos_0:
             self._listen(1, options)
         elif not options.qos:
-            # All filters must be heard, as a message is stored if any above QoS 0 matches it.
-            self._hears_all, pace = True, WorkPace()
+            # All filters must listen, as a message is stored if any above QoS 0 matches it.
+            self._listens_above_qos_0, pace = True, WorkPace()
             for one in sorted(self.by_filter.values(), key=lambda one: -one.qos):
                 if not _is_shared(one):
                     self._listen(1, one)
                     await pace.spend(_LEVEL_US * _levels(one.filter))
 
     def _listen(self, qos: int, options: MqttSubscription) -> None:
+        """Subscribes to the live messages that are published at QoS 0, or at QoS 1 and 2."""
         if (live := self._live.get((qos, text := options.filter))) is None:
             space = live_space(self.access.namespace, qos)
             live = self._live[qos, text] = LiveSubscription(space, text, has_wildcards(text), self)
@@ -341,7 +351,9 @@ def _options_of(request: SubscribeRequest) -> MqttSubscription:
 
 def _copy(message: MqttMessage, wanted: Sequence[MqttSubscription]) -> MqttMessage:
     """Returns the one copy that serves all these subscriptions."""
-    qos, retain, identifiers = 0, False, []
+    qos = 0
+    retain = False
+    identifiers = []
     for one in wanted:
         qos, retain = max(qos, one.qos), retain or one.retain_as_published
         if one.identifier:

@@ -1,4 +1,8 @@
-"""Tracks the deliveries that the client of a protocol adapter has not settled yet."""
+"""Tracks the deliveries that the client of a protocol adapter has not settled yet.
+
+A *tag* is the number by which the client refers to a delivery, and a *receipt* is what the
+message's source needs in order to settle it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Sends the publisher's records to one partition, one batch at a time."""
+"""Sends the publisher's records to one partition, one batch at a time.
+
+A *shipment* is the batch in flight. An *identity* is a producer id with its next sequence number,
+by which the partition recognizes a repeated batch. The cycle is `_advance`, `_store`, `_send`, and
+then `_stored` or `_refused`.
+"""
 
 from __future__ import annotations
 
@@ -175,6 +180,7 @@ class PartitionBatcher:
         self._gathering = self._loop.call_later(wait_s, self._advance)
 
     def _advance(self) -> None:
+        """Starts the next batch, or begins to wait for the fan-out window or for memory."""
         self._is_busy, self._gathering = True, None
         while self._waiting:
             topic = self._node.catalog.topic(self._topic_number)
@@ -270,7 +276,9 @@ class PartitionBatcher:
 
     def _send(self, shipment: _Shipment) -> None:
         """Makes one attempt, which ends in `_stored` or `_refused`."""
-        topic, first, producer = shipment.topic, shipment.records[0], None
+        topic = shipment.topic
+        first = shipment.records[0]
+        producer = None
         if self._producer_ids is not None and not first.has_dedup_id:
             if not self._producer_id:
                 identify = partial(self._identify, self._producer_ids, shipment.answer_by)
@@ -337,6 +345,8 @@ class PartitionBatcher:
             self._stored(shipment, response)
 
     def _answered(self, shipment: _Shipment, response: wire.ProduceResponse) -> None:
+        """Handles a response. If the partition has forgotten the producer, it sends the batch again
+        with a new identity."""
         if not response.HasField("error"):
             self._stored(shipment, response)
             return

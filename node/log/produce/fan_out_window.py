@@ -2,6 +2,8 @@
 
 A batch costs its leader and its followers far more than the node that sends it. Hundreds at once
 would queue up on all of them, ahead of everybody else's requests.
+
+A fan-out is *wide* if an exchange copies its messages to many queues; see `is_wide`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 When partitions are added, the shares that the old slot map routed are refused, and their records
 are split again. Requests are rerouted in their order of arrival, and new ones wait for that, so no
 record overtakes another with the same key.
+
+A *share* is the part of a request that goes to one partition. The *slot map* assigns the hashes of
+keys to partitions, and `partition_epoch` is its version.
 """
 
 from __future__ import annotations
@@ -131,7 +134,9 @@ class KeyedRequests:
     def split(self, request: KeyedRequest, shares: Sequence[PartitionShare] = ()) -> KeyedShares:
         """Splits the whole request, or else its stale records, unless the caller has `shares`
         from `splitting`. Raises RequestRefused."""
-        topic, batch, stale = request.topic, request.batch, sorted(request.stale)
+        topic = request.topic
+        batch = request.batch
+        stale = sorted(request.stale)
         try:
             if stale:
                 records = records_of(bytes(batch), uncompressed_bytes_max=BYTES_LIMIT)

@@ -1,4 +1,7 @@
-"""Tracks the records of one call to the publisher until each has an outcome."""
+"""Tracks the records of one call to the publisher until each has an outcome.
+
+A *place* is the index of a record within its call.
+"""
 
 from __future__ import annotations
 
@@ -159,7 +162,9 @@ class PublicationTimeouts:
         loop = asyncio.get_running_loop()
         for publication in self._recent:
             self._timers[publication] = loop.call_at(publication.answer_by, publication.time_out)
-        self._recent, self._shared, self._shared_at = {}, None, inf
+        self._recent = {}
+        self._shared = None
+        self._shared_at = inf
 
 
 @dataclass(slots=True, eq=False)

@@ -507,7 +507,10 @@ class SendQueue:
         counters = self._node.counters
         runs = reply.runs if isinstance(reply, AppendedInPart) else [(append.record_count, reply)]
         ids = append.dedup_ids or (append.dedup_id,)
-        places, responses, first, stored = [], [], 0, 0
+        places = []
+        responses = []
+        first = 0
+        stored = 0
         for count, answer in runs:
             if isinstance(answer, Appended):
                 responses.append(self._success(batch, answer))

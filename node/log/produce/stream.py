@@ -37,8 +37,8 @@ class StreamRequest:
 
 
 class ProduceSession:
-    """`budget` counts each request until its response is written, so a client that reads no
-    responses is blocked. `counters` counts the errors in the responses."""
+    """Holds the state of one stream. `budget` counts each request until its response is written, so
+    a client that reads no responses is blocked. `counters` counts the errors in responses."""
 
     def __init__(self, *, bytes_max: int, requests_max: int, counters: NodeCounters | None) -> None:
         self.budget = Budget(bytes_max=bytes_max, requests_max=requests_max)

@@ -71,7 +71,9 @@ class UnaryProduce:
 
     async def produce(self, received: ReceivedProduce, call: Call) -> wire.ProduceResponse:
         """Stores the batch of one call. Raises RequestRefused."""
-        request, deadline, user = received.request, Deadline.of(call), call.restricted_user
+        request = received.request
+        deadline = Deadline.of(call)
+        user = call.restricted_user
         if (single := _single_record(received)) is not None:
             topic = await self._router.topic(request.topic, request.topic_id or None, deadline)
             check_request(request)

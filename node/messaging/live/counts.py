@@ -68,7 +68,9 @@ class SubscriptionCounts:
         table = subscribers.by_pattern if request.of_patterns else subscribers.by_topic
         is_named = request.HasField("only")
         glob = b"*" if is_named else request.glob.encode("latin-1")
-        matches, size, spent_us = compile_pattern(glob).fullmatch, 0, 0
+        matches = compile_pattern(glob).fullmatch
+        size = 0
+        spent_us = 0
         for name in dict.fromkeys(request.only.names) if is_named else list(table):
             if (found := table.get(name)) and matches(name.encode("latin-1")):
                 if (size := size + len(name) + 8) > NAMES_BYTES_MAX:

@@ -174,7 +174,9 @@ class GapReporter:
             self._is_reporting = False
 
     async def _send(self, via: int) -> bool:
-        sent, now, request = dict(self._missed), self._now(), pb.LiveGaps(node_id=self._node_id)
+        sent = dict(self._missed)
+        now = self._now()
+        request = pb.LiveGaps(node_id=self._node_id)
         for (namespace, topic), at in sent.items():
             request.gaps.add(namespace=namespace, topic=topic, age_ms=int((now - at) * 1000))
         try:

@@ -1,4 +1,8 @@
-"""Defines what publishers and subscribers of live messages exchange."""
+"""Defines what publishers and subscribers of live messages exchange.
+
+A *live* message goes to those who are subscribed at that moment, and is never stored. Redis
+Pub/Sub, MQTT and temporary JMS topics use them.
+"""
 
 from __future__ import annotations
 

@@ -89,7 +89,9 @@ class LiveFanOut:
         return self._spaces.get(space)
 
     def _announce(self) -> None:
-        reported, self._reported_until, now = self._reported_until, {}, self._now()
+        reported = self._reported_until
+        self._reported_until = {}
+        now = self._now()
         for node_id in dict.fromkeys((*reported, *self._cluster.peers)):
             if (left_s := max(reported.get(node_id, 0.0), self._earlier_run_until) - now) > 0:
                 with suppress(TaskGroupClosing):
@@ -189,7 +191,9 @@ class _Sum:
     __slots__ = ("_done", "_missing", "_total")
 
     def __init__(self, parts: int, done: Counted) -> None:
-        self._missing, self._done, self._total = parts, done, 0
+        self._missing = parts
+        self._done = done
+        self._total = 0
 
     def add(self, count: int) -> None:
         self._total += count

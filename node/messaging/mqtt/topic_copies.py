@@ -1,4 +1,7 @@
-"""Finds the copies of a published message for ordinary topics: its mapped and its retained ones."""
+"""Finds the copies of a published message for ordinary topics: its mapped and its retained ones.
+
+A *mapping* stores the MQTT messages that match a filter in a topic, or passes them to an exchange.
+"""
 
 from __future__ import annotations
 

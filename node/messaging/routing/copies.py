@@ -1,4 +1,10 @@
-"""Hands one copy of each routed message to its queues, and collects the outcomes."""
+"""Hands one copy of each routed message to its queues, and collects the outcomes.
+
+A *submission* is the list of messages in one call of `send`, and a *place* is an index into that
+list. Replicated queues are stored in topics; a *target* is a transient queue in a node's memory.
+The generators yield the estimated microseconds of their work, so that `PacedWork` can spread a
+large submission over iterations of the event loop.
+"""
 
 from __future__ import annotations
 

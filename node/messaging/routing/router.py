@@ -1,4 +1,8 @@
-"""Follows a message through exchanges to its queues, by this node's catalog."""
+"""Follows a message through exchanges to its queues, by this node's catalog.
+
+The methods that return `Steps` are generators. They yield the estimated microseconds of their work,
+so that a costly route does not block the event loop.
+"""
 
 from __future__ import annotations
 
@@ -160,7 +164,9 @@ class _Message:
 
     def pairs(self) -> Steps[dict[Pair, None]]:
         if self._pairs is None:
-            self.is_cacheable, headers, pairs = False, iter(self._headers()), dict[Pair, None]()
+            self.is_cacheable = False
+            headers = iter(self._headers())
+            pairs = dict[Pair, None]()
             while part := list(islice(headers, _HEADERS_PER_STEP)):
                 pairs.update(pairs_of(part))
                 if len(part) == _HEADERS_PER_STEP:

@@ -209,6 +209,9 @@ class RoutingTopology:
         return self._transient.get(key) is not None
 
     async def _change(self, make: Callable[[], CatalogCommand | None], deadline: Deadline) -> int:
+        """Applies the command that `make` returns, if any, and waits until all nodes route by it.
+        Returns the number of changed rows."""
+
         def required() -> CatalogCommand:
             if (command := make()) is None:
                 raise _AlreadySo

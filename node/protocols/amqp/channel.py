@@ -265,9 +265,10 @@ class AmqpChannel:
                 return self.consuming.settle(tag, bool(bits & 1), Disposition.ACKNOWLEDGE)
             if ids in (_NACK, _REJECT):
                 count("basic.nack" if ids == _NACK else "basic.reject")
-                bits = bits if ids == _NACK else bits << 1
-                disposition = Disposition.REQUEUE if bits & 2 else Disposition.REJECT
-                return self.consuming.settle(tag, bool(bits & 1), disposition)
+                # basic.nack has the flags `multiple` and `requeue`, and basic.reject only the last.
+                multiple, requeue = (bits & 1, bits & 2) if ids == _NACK else (0, bits & 1)
+                disposition = Disposition.REQUEUE if requeue else Disposition.REJECT
+                return self.consuming.settle(tag, bool(multiple), disposition)
         method = decode_method(payload)
         count(method.NAME)
         return self._dispatch(method)
@@ -312,6 +313,8 @@ class AmqpChannel:
             self.task = self.connection.parts.tasks.start(self._work(self._backlog), name="channel")
 
     async def _work(self, backlog: deque[_Command]) -> None:
+        """Awaits the current handler and executes the backlog. If the channel has failed or its
+        connection is closing, it then releases the channel."""
         executed = 0
         while True:
             waiting, self._waiting = self._waiting, None
@@ -401,15 +404,15 @@ class AmqpChannel:
         if asyncio.iscoroutine(self._waiting):
             self._waiting.close()
         if self._phase < _RELEASED and (self._publishing or self.used_consuming):
-            self.connection.parts.tasks.start(self._close_sides(), name="channel end")
+            self.connection.parts.tasks.start(self._close_handlers(), name="channel end")
         self._phase = max(self._phase, _RELEASED)
 
     async def _release(self) -> None:
         if self._publishing is not None:
             await quietly(self._publishing.stored)
-        await self._close_sides()
+        await self._close_handlers()
 
-    async def _close_sides(self) -> None:
+    async def _close_handlers(self) -> None:
         self._phase, self.is_direct = _RELEASED, False
         if self._publishing is not None:
             await quietly(self._publishing.close)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 
+from node.api.queues.named_queues import QueueOwner
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.channel import AmqpChannel, quietly
 from node.protocols.amqp.method_codec import AmqpMethod, method_frame
-from node.protocols.amqp.parts import Waiting
 from node.protocols.connection.output import Output
 
 # A closing connection has this long to execute its backlog, and then the client to confirm.
@@ -20,11 +20,10 @@ class ClosingSequence:
     """Sends connection.close or close-ok only when the connection has released everything."""
 
     def __init__(self, output: Output) -> None:
-        self.releases: list[Callable[[], Waiting]] = []
         self.is_released = self.owes_close_ok = False
         self._output = output
         self._failure: m.ConnectionClose | None = None
-        self._patience: asyncio.Timeout | None = None
+        self._timeout: asyncio.Timeout | None = None
         self._finish_s = FINISH_S_MAX
 
     def announce(self, failure: m.ConnectionClose) -> None:
@@ -34,20 +33,22 @@ class ClosingSequence:
     def hurry(self, within_s: float) -> None:
         """Limits the time for each remaining step."""
         self._finish_s = min(self._finish_s, within_s)
-        if self._patience is not None and not self._patience.expired():
-            self._patience.reschedule(asyncio.get_running_loop().time() + self._finish_s)
+        if self._timeout is not None and not self._timeout.expired():
+            self._timeout.reschedule(asyncio.get_running_loop().time() + self._finish_s)
 
     async def execute_backlogs(self, channels: Sequence[AmqpChannel]) -> bool:
         """Returns whether all channels have finished in time."""
         for channel in channels:
             channel.end()
         if tasks := [channel.task for channel in channels if channel.task is not None]:
-            await self._patiently(asyncio.wait(tasks))
+            await self._within_limit(asyncio.wait(tasks))
         return not any(channel.task for channel in channels)
 
-    async def release(self) -> None:
-        while self.releases:
-            await self._patiently(quietly(self.releases.pop()))
+    async def release(self, owner: QueueOwner | None) -> None:
+        """Deletes the connection's exclusive queues."""
+        if owner is not None:
+            await quietly(owner.close)
+            await self._within_limit(quietly(owner.released))
         self.is_released = True
 
     def say_goodbye(self) -> None:
@@ -68,11 +69,11 @@ class ClosingSequence:
         elif ids == m.ConnectionCloseOk.IDS and self.is_released:
             self._output.close()
 
-    async def _patiently(self, step: Awaitable[object]) -> None:
+    async def _within_limit(self, step: Awaitable[object]) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(self._finish_s) as self._patience:
+            async with asyncio.timeout(self._finish_s) as self._timeout:
                 await step
-        self._patience = None
+        self._timeout = None
 
     def _send(self, method: AmqpMethod) -> None:
         self._output.send(method_frame(0, method))

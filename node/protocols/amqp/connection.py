@@ -17,9 +17,10 @@ from typing import Any
 
 from node.api.admin.connections.calls import ConsumerState, TrafficCounts
 from node.api.context import RequestContext
+from node.api.queues.named_queues import QueueOwner
 from node.base.rpc.errors import RequestRefused
 from node.base.shares import UserShares
-from node.protocols.amqp import handshake, sasl
+from node.protocols.amqp import handshake
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.channel import AmqpChannel, AmqpModules
 from node.protocols.amqp.closing import CLOSE_OK_S_MAX, ClosingSequence
@@ -30,7 +31,7 @@ from node.protocols.amqp.frame_input import FrameInput
 from node.protocols.amqp.frames import HEARTBEAT, HEARTBEAT_FRAME, METHOD_FRAME, PROTOCOL_HEADER
 from node.protocols.amqp.method_codec import AmqpMethod, decode_method, method_frame, method_ids
 from node.protocols.amqp.options import FRAME_BYTES_MIN, NODE_CHANNELS_MAX
-from node.protocols.amqp.parts import AmqpParts, Waiting
+from node.protocols.amqp.parts import AmqpParts
 from node.protocols.amqp.vhosts import namespace_of
 from node.protocols.connection.client import ClientConnection
 from node.protocols.connection.heartbeats import HeartbeatTimer
@@ -78,7 +79,8 @@ class AmqpConnection(ClientConnection):
         self.parts, self.modules = shared.parts, shared.modules
         self.frame_max = FRAME_BYTES_MIN
         self.capabilities: frozenset[str] = frozenset()
-        self.state: dict[object, Any] = {}
+        self.consumer_count = 0
+        self._queue_owner: QueueOwner | None = None
         self.has_failed = False
         self._shared = shared
         self._phase = _ConnectionPhase.HEADER
@@ -111,8 +113,10 @@ class AmqpConnection(ClientConnection):
         if is_news and "connection.blocked" in self.capabilities and not self._closing.is_released:
             self._send(m.ConnectionUnblocked() if was_blocked else _BLOCKED)
 
-    def on_close(self, release: Callable[[], Waiting]) -> None:
-        self._closing.releases.append(release)
+    def queue_owner(self) -> QueueOwner:
+        if self._queue_owner is None:
+            self._queue_owner = self.parts.api.queues.new_owner(self.close)
+        return self._queue_owner
 
     def remove_channel(self, channel: AmqpChannel) -> None:
         self._input.channels.pop(channel.number, None)
@@ -197,7 +201,7 @@ class AmqpConnection(ClientConnection):
             return
         if header in _PROTOCOL_HEADERS:
             self._phase = _ConnectionPhase.STARTING
-            self._send(handshake.start_method(self.server.node, sasl.mechanisms(self.login)))
+            self._send(handshake.start_method(self.server.node, handshake.mechanisms(self.login)))
             return
         self.log_closing(f"it began with {header!r}, which is not AMQP 0-9-1")
         self.intake.discard()
@@ -277,7 +281,7 @@ class AmqpConnection(ClientConnection):
             self._control = self.parts.tasks.start(run(), name="login")
 
     async def _log_in(self, method: m.ConnectionStartOk) -> None:
-        await sasl.log_in(self.login, method.mechanism, method.response)
+        await handshake.log_in(self.login, method.mechanism, method.response)
         if self._phase is _ConnectionPhase.STARTING:
             self._phase = _ConnectionPhase.TUNING
             self._send(handshake.TUNE)
@@ -360,7 +364,7 @@ class AmqpConnection(ClientConnection):
         for channel in channels:
             channel.abandon()
             self.remove_channel(channel)
-        await self._closing.release()
+        await self._closing.release(self._queue_owner)
         self.login.end()
         if not self.is_lost:
             self.set_deadline(CLOSE_OK_S_MAX, self.abort)
@@ -370,7 +374,7 @@ class AmqpConnection(ClientConnection):
     def _conclude(self) -> None:
         if self.is_lost and self._closing.is_released:
             self.release()
-            self.state.clear()
+            self._queue_owner = None
 
     def _send(self, method: AmqpMethod) -> None:
         self.output.send(method_frame(0, method))

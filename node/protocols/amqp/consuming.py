@@ -1,4 +1,8 @@
-"""Executes the methods with which a channel receives and settles messages."""
+"""Executes the methods with which a channel receives and settles messages.
+
+To *settle* a delivery is to acknowledge, reject or requeue it. Its *source*, which stands for the
+queue, does that in the background, and a *flush* waits until it has taken effect.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ from node.protocols.amqp.deliveries import (
 )
 from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
-from node.protocols.amqp.queues import find_queue, owner_of
+from node.protocols.amqp.queues import find_queue
 from quorumq.v1 import connections_pb2 as pb
 from quorumq.v1.messaging_pb2 import AckRequest
 
@@ -192,7 +196,9 @@ class ChannelConsuming:
             yield acks
         if not self._is_closed:
             # Requeued messages return first, so that later ones cannot take the freed room.
-            self._held = sorted(afterwards, key=lambda one: one[1] is not Disposition.REQUEUE)
+            self._held = sorted(
+                afterwards, key=lambda one: one.disposition is not Disposition.REQUEUE
+            )
             self.commit()
 
     def commit(self) -> None:
@@ -299,7 +305,7 @@ class ChannelConsuming:
         tag = method.consumer_tag or self._parts.new_name("amq.ctag")
         if tag in self._consumers:
             raise errors.not_allowed(f"attempt to reuse consumer tag '{tag}'")
-        if connection.state.get(ChannelConsumer, 0) >= CONSUMERS_MAX:
+        if connection.consumer_count >= CONSUMERS_MAX:
             raise errors.not_allowed(f"reached maximum ({CONSUMERS_MAX}) of consumers")
         replies = self._open_replies(method) if name == REPLY_QUEUE else None
         queue = replies or await find_queue(self._parts.api, connection, name)
@@ -321,7 +327,7 @@ class ChannelConsuming:
         self._restore_prefetches()
         self._consumers[tag] = consumer
         self._parts.api.ack_timeouts.add(self._ack_watch, consumer)
-        connection.state[ChannelConsumer] = connection.state.get(ChannelConsumer, 0) + 1
+        connection.consumer_count += 1
         if replies is not None:
             self._reply_consumer, self.reply_address = consumer, replies.name
         if not method.nowait:
@@ -359,8 +365,7 @@ class ChannelConsuming:
             raise errors.precondition_failed("reply consumer already set")
         if not method.no_ack:
             raise errors.precondition_failed("reply consumer cannot acknowledge")
-        api = self._parts.api
-        return api.queues.open_replies(owner_of(api, self.channel.connection))
+        return self._parts.api.queues.open_replies(self.channel.connection.queue_owner())
 
     async def _cancel(self, method: m.BasicCancel) -> None:
         if (consumer := self._consumers.get(method.consumer_tag)) is not None:
@@ -384,9 +389,7 @@ class ChannelConsuming:
         assert consumer.consumption is not None
         consumer.consumption.cancel()
         del self._consumers[consumer.tag]
-        # A connection that is terminated clears its state before its channels have closed.
-        if ChannelConsumer in (state := self.channel.connection.state):
-            state[ChannelConsumer] -= 1
+        self.channel.connection.consumer_count -= 1
         self._unflushed[consumer.source] = None
         if consumer.ended is None:
             self._departed.append(consumer.queue)

@@ -145,7 +145,9 @@ class ChannelConsumer:
         address, properties, body = outgoing(
             record, delivery_count=count if self._shows_count else 0, queue=self._queue_name
         )
-        ledger, number, size = self._ledger, self._channel.number, len(body)
+        ledger = self._ledger
+        number = self._channel.number
+        size = len(body)
         tag = ledger.last_tag = ledger.last_tag + 1
         if not self.is_auto_ack:
             ledger.outstanding[tag] = self, receipt

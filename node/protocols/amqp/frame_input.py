@@ -49,7 +49,9 @@ class FrameInput(FrameBuffer):
         return data[:size]
 
     def _take_frames(self, data: bytes, at: int, intake: Intake) -> tuple[int, bool]:
-        channels, unpack, end = self.channels, FRAME_HEAD.unpack_from, len(data)
+        channels = self.channels
+        unpack = FRAME_HEAD.unpack_from
+        end = len(data)
         published, frames_left = 0, self._frames_left
         while at < end and frames_left > 0 and not intake.is_stopped:
             start = at + 7

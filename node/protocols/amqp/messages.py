@@ -66,7 +66,9 @@ def outgoing(record: Record, *, delivery_count: int = 0, queue: str = "") -> Out
     A `delivery_count` above 1 adds `x-delivery-count`. `queue` is the routing key of a record that
     has neither a subject nor an exchange.
     """
-    exchange, history, delay_ms = b"", None, 0
+    exchange = b""
+    history = None
+    delay_ms = 0
     for header in record.headers:
         if (name := header.name) == EXCHANGE_HEADER:
             exchange = _fitted(header.value)

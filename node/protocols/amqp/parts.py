@@ -8,13 +8,14 @@ connection; see `errors.error_of`.
 from __future__ import annotations
 
 import base64
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from cluster.tasks import TaskGroup
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
+from node.api.queues.named_queues import QueueOwner
 from node.base.counters import ProtocolCounters
 from node.protocols.amqp.errors import AmqpError
 from node.protocols.amqp.method_codec import AmqpMethod
@@ -47,8 +48,7 @@ class ConnectionLink(Protocol):
     is_lost: bool  # The socket has closed.
     # These are the capabilities that the client announced, such as `consumer_cancel_notify`.
     capabilities: frozenset[str]
-    # Modules keep what they need per connection here, under a key of their own.
-    state: dict[object, Any]
+    consumer_count: int  # of all its channels
 
     @property
     def context(self) -> RequestContext:
@@ -70,15 +70,15 @@ class ConnectionLink(Protocol):
     def close(self, why: str) -> None:
         """Closes the connection with CONNECTION_FORCED."""
 
+    def queue_owner(self) -> QueueOwner:
+        """Returns the owner of the connection's exclusive queues, which end when it closes."""
+
     def new_context(self) -> RequestContext:
         """Returns a copy of `context` that the caller may change."""
 
     def count_blocked(self, change: int) -> None:
         """Counts the channels that wait to publish. If the client supports it, the first one
         causes connection.blocked, and the end of the last one connection.unblocked."""
-
-    def on_close(self, release: Callable[[], Waiting]) -> None:
-        """Registers a function that is called after the connection's channels have closed."""
 
 
 class ChannelLink(Protocol):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from node.api.broker import BrokerApi
-from node.api.queues.named_queues import QueueHandle, QueueLocked, QueueOwner
+from node.api.queues.named_queues import QueueHandle, QueueLocked
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.arguments import queue_config
 from node.protocols.amqp.declarations import (
@@ -18,7 +18,7 @@ from node.protocols.amqp.errors import (
     not_found,
     queue_locked,
 )
-from node.protocols.amqp.parts import AmqpParts, ChannelLink, ConnectionLink, Waiting
+from node.protocols.amqp.parts import AmqpParts, ChannelLink, ConnectionLink
 from quorumq.v1 import queues_pb2 as pb
 
 _COUNT_MAX = 2**32 - 1
@@ -29,26 +29,11 @@ _NSERVICEBUS_PROBE = "nsb.v2.verify-stream-flag-enabled"
 _Counts = tuple[int, int]  # ready messages and consumers
 
 
-def owner_of(api: BrokerApi, connection: ConnectionLink) -> QueueOwner:
-    """Returns the owner of the connection's exclusive queues, which end when it closes."""
-    owner: QueueOwner | None = connection.state.get(QueueOwner)
-    if owner is not None:
-        return owner
-    new = connection.state[QueueOwner] = api.queues.new_owner(connection.close)
-
-    def release() -> Waiting:
-        new.close()
-        return new.released()
-
-    connection.on_close(release)
-    return new
-
-
 async def owns_queue(api: BrokerApi, connection: ConnectionLink, name: str) -> bool:
     """Raises AmqpError RESOURCE_LOCKED if another connection has the queue."""
     context = connection.new_context()
     try:
-        return await api.queues.owns(name, context, owner_of(api, connection))
+        return await api.queues.owns(name, context, connection.queue_owner())
     except QueueLocked:
         raise queue_locked(name, context.namespace) from None
 
@@ -57,7 +42,7 @@ async def find_queue(api: BrokerApi, connection: ConnectionLink, name: str) -> Q
     """Raises AmqpError NOT_FOUND or RESOURCE_LOCKED, or RequestRefused."""
     context = connection.new_context()
     try:
-        queue = await api.queues.open(name, context, owner_of(api, connection)) if name else None
+        queue = await api.queues.open(name, context, connection.queue_owner()) if name else None
     except QueueLocked:
         raise queue_locked(name, context.namespace) from None
     if queue is None:
@@ -97,7 +82,7 @@ class QueueMethods:
         if not name:
             raise not_found("queue", name, connection.context.namespace)
         request = pb.GetQueueRequest(name=name, renew=True)
-        owner = owner_of(self._api, connection)
+        owner = connection.queue_owner()
         info = (await self._api.queues.get_queue(request, connection.new_context(), owner)).queue
         return info.ready_messages, info.consumers
 
@@ -114,7 +99,7 @@ class QueueMethods:
             auto_delete=method.auto_delete,
         )
         request = pb.DeclareQueueRequest(name=name, namespace=context.namespace, config=config)
-        owner = owner_of(api, connection) if method.exclusive else None
+        owner = connection.queue_owner() if method.exclusive else None
         is_generated = not stripped(method.queue)
         info = (
             await api.queues.declare_queue(request, context, owner, is_server_named=is_generated)
@@ -124,7 +109,7 @@ class QueueMethods:
     async def purge(self, channel: ChannelLink, method: m.QueuePurge) -> m.QueuePurgeOk:
         name, context = channel.queue_name(method.queue), channel.connection.new_context()
         request = pb.PurgeQueueRequest(name=name, namespace=context.namespace)
-        owner = owner_of(self._api, channel.connection)
+        owner = channel.connection.queue_owner()
         with rabbitmq_texts("queue", name, context.namespace):
             response = await self._api.queues.purge_queue(request, context, owner)
         return m.QueuePurgeOk(message_count=min(response.purged_messages, _COUNT_MAX))
@@ -137,7 +122,7 @@ class QueueMethods:
             if_unused=method.if_unused,
             if_empty=method.if_empty,
         )
-        owner = owner_of(self._api, channel.connection)
+        owner = channel.connection.queue_owner()
         with rabbitmq_texts("queue", name, context.namespace):
             response = await self._api.queues.delete_queue(request, context, owner)
         return m.QueueDeleteOk(message_count=min(response.deleted_messages, _COUNT_MAX))

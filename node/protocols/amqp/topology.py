@@ -55,15 +55,15 @@ class TopologyMethods:
                 random_name = self._parts.new_name(server_named.PREFIX)
                 name = server_named.owned_name(random_name, channel.connection.context.principal)
             more.append(name)
-        answer = await patiently(partial(self._handlers[type(method)], channel, method, *more))
+        answer = await retrying(partial(self._handlers[type(method)], channel, method, *more))
         if not getattr(method, "nowait", False):
             channel.send_method(answer)
 
 
-async def patiently(call: Callable[[], Awaitable[T]]) -> T:
+async def retrying(call: Callable[[], Awaitable[T]]) -> T:
     """Repeats a call while the cluster is unavailable, because AMQP has no retriable error."""
 
-    def is_passing(refused: RequestRefused) -> bool:
+    def is_temporary(refused: RequestRefused) -> bool:
         may_succeed = refused.error.retriable or refused.reason == "OUTCOME_UNKNOWN"
         return may_succeed and refused.reason != "NODE_DRAINING"
 
@@ -71,4 +71,4 @@ async def patiently(call: Callable[[], Awaitable[T]]) -> T:
         return backoff_s(failures, _PAUSE_S_MIN, _PAUSE_S_MAX)
 
     deadline = Deadline(RETRY_S_MAX)
-    return await retry(call, deadline, on=RequestRefused, when=is_passing, pause_s=pause_s)
+    return await retry(call, deadline, on=RequestRefused, when=is_temporary, pause_s=pause_s)

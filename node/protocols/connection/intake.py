@@ -1,4 +1,8 @@
-"""Decides when a connection reads, and counts the input that it holds."""
+"""Decides when a connection reads, and counts the input that it holds.
+
+The intake stands between the socket and the protocol's parser. A *turn* is one call of the
+connection's `advance`, in which it takes input from the parser.
+"""
 
 from __future__ import annotations
 

@@ -85,7 +85,9 @@ class Login:
         ticket.on_revoked = lambda: self._on_revoked(
             ticket.revocation.error.message if ticket.revocation else ""
         )
-        self.context, self.user, self.is_complete = context, context.principal.name, True
+        self.context = context
+        self.user = context.principal.name
+        self.is_complete = True
         if isinstance(credentials, Password):
             self._has_password, self.user = True, credentials.user
         if self._has_ended:

@@ -1,4 +1,8 @@
-"""Writes the output of a connection, and reports the unsent bytes to the budget."""
+"""Writes the output of a connection, and reports the unsent bytes to the budget.
+
+Replies are always accepted. Deliveries, which the node sends unasked, must stop while `has_room` is
+false.
+"""
 
 from __future__ import annotations
 
@@ -120,7 +124,9 @@ class Output:
     def write(self, parts: list[Buffer]) -> None:
         """Writes at once, after the collected frames, and without copying the parts."""
         if self._frames:
-            parts, self._frames, self._size = [*self._frames, *parts], [], 0
+            parts = [*self._frames, *parts]
+            self._frames = []
+            self._size = 0
         if self._phase is _ENDED or self._transport.is_closing():
             return
         self._transport.writelines(parts)
@@ -131,7 +137,10 @@ class Output:
 
     def flush(self) -> None:
         self._charged_bytes = 0
-        frames, size, self._frames, self._size = self._frames, self._size, [], 0
+        frames = self._frames
+        size = self._size
+        self._frames = []
+        self._size = 0
         if self._phase is _ENDED or self._transport.is_closing():
             return
         if frames:
@@ -164,7 +173,9 @@ class Output:
     def end(self) -> None:
         """Discards what has not been written, and all later output."""
         self._phase, self.has_room = _ENDED, False
-        self._frames, self._size, self._later_bytes = [], 0, 0
+        self._frames = []
+        self._size = 0
+        self._later_bytes = 0
         self._later.clear()
         self._hold(0)
 

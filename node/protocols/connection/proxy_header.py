@@ -63,7 +63,9 @@ def _version_1(data: bytes) -> ProxyHeader | None:
 def _version_2(data: bytes) -> ProxyHeader | None:
     if len(data) < _V2_FIXED_BYTES:
         return None
-    command, family, size = data[12], data[13], _V2_FIXED_BYTES + int.from_bytes(data[14:16])
+    command = data[12]
+    family = data[13]
+    size = _V2_FIXED_BYTES + int.from_bytes(data[14:16])
     if command not in (_V2_LOCAL, _V2_PROXY):
         raise BadProxyHeader("its PROXY header has an unknown version or command")
     if size > HEADER_BYTES_MAX:

@@ -73,7 +73,9 @@ class Conversation:
         if not exchange.login.is_complete:
             connection.send(self.encoder.auth(Reason.CONTINUE_AUTHENTICATION, method, data))
         elif self._pending is not None:
-            pending, self._pending, self._exchange = self._pending, None, None
+            pending = self._pending
+            self._pending = None
+            self._exchange = None
             more = {Property.AUTHENTICATION_METHOD: method, Property.AUTHENTICATION_DATA: data}
             await self._open(*pending, {key: value for key, value in more.items() if value})
         elif exchange.login.context.principal.name != connection.account:

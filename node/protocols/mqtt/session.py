@@ -265,7 +265,9 @@ class Session:
 
     def deliver(self) -> None:
         """Sends what the session has ready, while the client reads it."""
-        connection, client, now_ms = self._connection, self.client, self._wall_ms()
+        connection = self._connection
+        client = self.client
+        now_ms = self._wall_ms()
         left = _DELIVERIES_PER_TURN
         while connection.is_writable and not self._is_subscribing:
             if left <= 0:

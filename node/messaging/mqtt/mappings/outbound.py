@@ -141,7 +141,9 @@ class _Forwarder:
                 break
         if (position := local.store.machine.positions.get(self._subscription_id)) is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the mapping has no position yet")
-        self._committed, self._outgoing, self._unread = position, [], iter(())
+        self._committed = position
+        self._outgoing = []
+        self._unread = iter(())
         self._offset = self._unread_end = position.position
 
     async def _read(self, position: Position) -> None:
@@ -181,7 +183,9 @@ class _Forwarder:
 
     async def _publish(self) -> None:
         """Keeps the messages that have to be tried again, and raises the first reason."""
-        counters, batch, results = self._context.counters, self._outgoing, []
+        counters = self._context.counters
+        batch = self._outgoing
+        results = []
         publisher = self._context.new_publisher(self._namespace)
         try:
             for message, dedup_id in batch:
@@ -192,7 +196,9 @@ class _Forwarder:
             await asyncio.wait(results)
         finally:
             publisher.withdraw()  # If this term ends, the next leader repeats the batch.
-        self._outgoing, self._needs_commit, first_refusal = [], True, None
+        self._outgoing = []
+        self._needs_commit = True
+        first_refusal = None
         for item, result in zip(batch, results, strict=True):
             if (refused := result.exception()) is None:
                 counters.mqtt_mapping_published_messages += 1

@@ -1,4 +1,8 @@
-"""Finds the sessions and shares that get a copy of a message, by this node's catalog."""
+"""Finds the sessions and shares that get a copy of a message, by this node's catalog.
+
+Each persistent session and each shared subscription has a queue. A queue gets one copy, however
+many of its filters match, and queues that need the same copy share a `Route`.
+"""
 
 from __future__ import annotations
 
@@ -146,7 +150,9 @@ class SubscriptionMatcher:
             if found:
                 matched += [(kind, one) for one in found]
         if self._version != catalog.version or self._cached_items > CACHED_ITEMS_MAX:
-            self._version, self._cached_items, self._slices = catalog.version, 0, {}
+            self._version = catalog.version
+            self._cached_items = 0
+            self._slices = {}
         key, version = (namespace, tuple(matched)), catalog.version
         if (first := self._slices.get(key)) is not None:
             return first, None

@@ -103,7 +103,7 @@ class ShareMember:
 
 
 class SharedSubscriptions:
-    """Checks no rights."""
+    """Creates the queues of shared subscriptions, and attaches members. It checks no rights."""
 
     def __init__(self, queues: NamedQueues) -> None:
         self._queues = queues

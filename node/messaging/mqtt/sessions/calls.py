@@ -1,4 +1,8 @@
-"""Offers the operations that any node can ask of a session's leader."""
+"""Offers the operations that any node can ask of a session's leader.
+
+A persistent MQTT session is a queue and a table in one partition. Each connection has a higher
+*epoch* than its predecessors, whose requests are then refused as fenced.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Sends the messages of a session to its client, and follows their acknowledgements."""
+"""Sends the messages of a session to its client, and follows their acknowledgements.
+
+A message is *in flight* from the time it gets a packet id until its last acknowledgement. The
+session's partition *holds* a record that was reported as in flight, so that no limit or TTL removes
+it. The next connection *inherits* the held records, and sends them again with the same packet ids.
+All changes reach the partition as reports of the `ProgressWriter`.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +69,7 @@ class _Step(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class _Flight:
+class _InFlight:
     offset: int
     packet_id: int
     step: _Step
@@ -97,21 +103,21 @@ class InFlightWindow:
         self._context = context
         self._receiver = receiver
         self._writer = writer
-        self._flights: dict[int, _Flight] = {}  # by packet id
+        self._flights: dict[int, _InFlight] = {}  # by packet id
         self._inherited: dict[int, int] = {}  # the packet ids of earlier connections, by offset
         self._group_id = group_id
         self._catch_up: CatchUp | None = None
-        self._waiting: deque[tuple[_Flight, MqttMessage, int]] | None = None  # with their sizes
+        self._waiting: deque[tuple[_InFlight, MqttMessage, int]] | None = None  # with their sizes
         self._maybe_sent_below = 0
         self._is_sending = self._is_scheduled = False
 
     def resume(self, status: pb.MqttSessionStatus) -> None:
         state = status.state
         for packet_id in state.released:
-            self._flights[packet_id] = _Flight(-1, packet_id, _Step.RELEASED)
+            self._flights[packet_id] = _InFlight(-1, packet_id, _Step.RELEASED)
         self._inherited = {offset: held_packet_id(state, offset) for offset in state.held}
         for offset, packet_id in self._inherited.items():
-            self._flights[packet_id] = _Flight(offset, packet_id, _Step.INHERITED, is_repeat=True)
+            self._flights[packet_id] = _InFlight(offset, packet_id, _Step.INHERITED, is_repeat=True)
         self._maybe_sent_below = state.doubtful_below
         self.feed.open()
         if status.ready_records or state.held:
@@ -187,6 +193,8 @@ class InFlightWindow:
         return True
 
     def pubrec(self, packet_id: int) -> bool:
+        """Handles PUBREC. Like the other acknowledgements, it returns False for a packet id that
+        does not await one."""
         if (flight := self._flights.get(packet_id)) is None:
             return False
         if flight.step is _Step.RELEASED:
@@ -204,7 +212,8 @@ class InFlightWindow:
         self.wake()
         return True
 
-    def _release(self, packet_id: int, flight: _Flight) -> None:
+    def _release(self, packet_id: int, flight: _InFlight) -> None:
+        """Reports a message of QoS 2 as received, and sends PUBREL once that is stored."""
         flight.step = _Step.RELEASING
         report = self._writer.now(partial(self._released, packet_id, flight))
         report.held.pop(flight.offset, None)
@@ -213,20 +222,23 @@ class InFlightWindow:
         if packet_id in report.completed:  # That was the previous message with this id.
             report.completed.remove(packet_id)
 
-    def _released(self, packet_id: int, flight: _Flight) -> None:
+    def _released(self, packet_id: int, flight: _InFlight) -> None:
         flight.step = _Step.RELEASED
         if self._is_sending:
             self._receiver.pubrel(packet_id)
 
-    def _finish(self, packet_id: int, flight: _Flight) -> None:
+    def _finish(self, packet_id: int, flight: _InFlight) -> None:
         self._flights.pop(packet_id, None)
         flight.step = _Step.DONE
 
     # --- sending ---------------------------------------------------------------------------------
 
     def _turn(self) -> None:
+        """Sends messages while the client has room, and then lets the feed read more."""
         self._is_scheduled = False
-        records, room, now_ms = self.feed.records, self._receiver.room, self._context.wall_ms()
+        records = self.feed.records
+        room = self._receiver.room
+        now_ms = self._context.wall_ms()
         for _ in range(_MESSAGES_PER_TURN):
             if not self._is_sending:
                 return
@@ -277,7 +289,8 @@ class InFlightWindow:
         return True
 
     def _free_id(self, offset: int) -> int | None:
-        """Ends the connection if older nodes could not store a spare id."""
+        """Returns the record's own packet id, or a spare one if that is in use. If older nodes
+        could not store a spare id, it returns None, and may end the connection."""
         if (packet_id := packet_id_of(offset)) not in self._flights:
             return packet_id
         if self._context.router.catalog.counters.machine_version >= features.SPARE_PACKET_IDS:
@@ -296,8 +309,8 @@ class InFlightWindow:
 
     def _new_flight(
         self, packet_id: int, offset: int, message: MqttMessage, now_ms: int
-    ) -> _Flight:
-        flight = self._flights[packet_id] = _Flight(offset, packet_id, _Step.READY)
+    ) -> _InFlight:
+        flight = self._flights[packet_id] = _InFlight(offset, packet_id, _Step.READY)
         if is_spare := packet_id in SPARE_IDS:
             self._writer.later().spare_ids[offset] = packet_id
         if is_spare or (message.qos == 2 and not message.has_expired(now_ms)):
@@ -307,11 +320,11 @@ class InFlightWindow:
         self._writer.later().held[offset] = None
         return flight
 
-    def _held(self, flight: _Flight) -> None:
+    def _held(self, flight: _InFlight) -> None:
         flight.step = _Step.READY
         self.wake()
 
-    def _send(self, flight: _Flight, message: MqttMessage, now_ms: int) -> None:
+    def _send(self, flight: _InFlight, message: MqttMessage, now_ms: int) -> None:
         if flight.step is not _Step.READY:
             return  # The client has acknowledged it without waiting for the repeat.
         offset, qos = flight.offset, message.qos
@@ -338,14 +351,15 @@ class InFlightWindow:
                 report.discarded.append(offset)
 
 
-def _may_be_answered(flight: _Flight) -> bool:
+def _may_be_answered(flight: _InFlight) -> bool:
     step = flight.step
     return step is _Step.SENT or (flight.is_repeat and step in (_Step.INHERITED, _Step.READY))
 
 
 class CatchUp:
-    """Exists while a connection works off a backlog. A message belongs where the queue ended when
-    it arrived, which only the leader knows. `release` gets the number of those that are due."""
+    """Orders live messages, which the session does not store, among the records of its backlog. A
+    message belongs where the queue ended when it arrived, which only the leader knows. `release`
+    gets the number of those that are due."""
 
     def __init__(
         self,

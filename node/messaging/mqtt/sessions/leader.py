@@ -52,7 +52,7 @@ async def propose_change(local: LocalReplica, change: pb.MqttSessionChange) -> N
 
 
 @dataclass(slots=True, eq=False)
-class _Led:
+class _LedSession:
     """Holds what the leader knows of a session while it is loaded. All of it may be lost."""
 
     local: LocalReplica
@@ -83,8 +83,8 @@ class SessionLeader:
         self._router = router
         self._delete = delete
         self._loop = asyncio.get_running_loop()
-        self._led: dict[int, _Led] = {}  # by group
-        self._pushes = Coalescer[int, _Led](tasks, "push to sessions", self._push)  # by node
+        self._led: dict[int, _LedSession] = {}  # by group
+        self._pushes = Coalescer[int, _LedSession](tasks, "push to sessions", self._push)  # by node
         self._endings = KeyedTasks(tasks, "end session")
         router.watch_led(self._led_changed)
         router.watch_edits(self._review_all)
@@ -119,7 +119,9 @@ class SessionLeader:
         """Notes that the connection is told of the records below `end`."""
         if (led := self._find(local.group_id)) is not None:
             self._follow_epoch(led)
-            led.sent_end, led.is_paused, led.fetches = end, has_more, led.fetches + 1
+            led.sent_end = end
+            led.is_paused = has_more
+            led.fetches = led.fetches + 1
             led.check_at = self._loop.time() + CHECK_S
             self._review(led)
 
@@ -129,20 +131,20 @@ class SessionLeader:
 
     # --- the sessions that are led here ----------------------------------------------------------
 
-    def _find(self, group_id: int) -> _Led | None:
+    def _find(self, group_id: int) -> _LedSession | None:
         local, led = self._router.led_here(group_id, loads=False), self._led.get(group_id)
         if led is not None and (led.local is not local or led.term != local.store.leader_term):
             self._forget(led)
             led = None
         if led is None and local is not None and local.store.machine.mqtt.is_used:
-            led = _Led(local, local.store.leader_term, self._loop.time() + _FIRST_CHECK_S)
+            led = _LedSession(local, local.store.leader_term, self._loop.time() + _FIRST_CHECK_S)
             led.listener = partial(self._review, led)
             local.store.apply_listeners.append(led.listener)
             self._led[group_id] = led
             self._review(led)
         return led
 
-    def _forget(self, led: _Led) -> None:
+    def _forget(self, led: _LedSession) -> None:
         del self._led[led.local.group_id]
         led.local.store.apply_listeners.remove(led.listener)
         if led.timer is not None:
@@ -163,18 +165,21 @@ class SessionLeader:
             if (led := self._find(group_id)) is not None:
                 self._review(led)
 
-    def _is_active(self, led: _Led) -> bool:
+    def _is_active(self, led: _LedSession) -> bool:
         local = led.local
         if self._led.get(local.group_id) is not led or local.store.leader_term != led.term:
             return False
         catalog = self._router.catalog
         return serves_mqtt(catalog, local.topic) and not catalog.is_passive(local.topic)
 
-    def _follow_epoch(self, led: _Led) -> None:
+    def _follow_epoch(self, led: _LedSession) -> None:
         if led.epoch != (epoch := led.local.store.machine.mqtt.state.epoch):
-            led.epoch, led.sent_end, led.is_paused, led.is_queued = epoch, 0, False, False
+            led.epoch = epoch
+            led.sent_end = 0
+            led.is_paused = False
+            led.is_queued = False
 
-    def _review(self, led: _Led) -> None:
+    def _review(self, led: _LedSession) -> None:
         """Arranges the next duty. It runs while entries are applied, so it must not read."""
         if not self._is_active(led):
             return
@@ -192,16 +197,16 @@ class SessionLeader:
                 self._pushes[state.node_id].append(led)
                 led.is_queued = True
 
-    def _needs_push(self, led: _Led) -> bool:
-        return self._has_news(led) or self._loop.time() >= led.check_at
+    def _needs_push(self, led: _LedSession) -> bool:
+        return self._has_unsent(led) or self._loop.time() >= led.check_at
 
-    def _has_news(self, led: _Led) -> bool:
+    def _has_unsent(self, led: _LedSession) -> bool:
         machine = led.local.store.machine
         if led.is_paused or led.sent_end >= machine.stable_offset:
             return False
         return machine.done_below(machine.mqtt.state.subscription_id) < machine.stable_offset
 
-    def _set_timer(self, led: _Led, delay_s: float) -> None:
+    def _set_timer(self, led: _LedSession, delay_s: float) -> None:
         """An earlier timer is harmless and stays."""
         if delay_s == inf:
             return
@@ -212,7 +217,7 @@ class SessionLeader:
             led.timer.cancel()
         led.timer, led.timer_at = self._loop.call_at(at, self._timer_fired, led), at
 
-    def _timer_fired(self, led: _Led) -> None:
+    def _timer_fired(self, led: _LedSession) -> None:
         led.timer = None
         if self._is_active(led) and not self.expires_in_ms(led.local):
             self._endings.start(led.local.group_id, self._end, led)
@@ -221,6 +226,7 @@ class SessionLeader:
             self._review(led)
 
     def _time_to_work_ms(self, local: LocalReplica) -> float:
+        """Returns how long the session's instance may stay parked."""
         if (led := self._find(local.group_id)) is None or not self._is_active(led):
             return inf
         self._review(led)
@@ -233,8 +239,9 @@ class SessionLeader:
 
     # --- ending ----------------------------------------------------------------------------------
 
-    async def _end(self, led: _Led) -> None:
-        """The expiry is logged first, so that it cannot overtake a client that returns."""
+    async def _end(self, led: _LedSession) -> None:
+        """Deletes a session that has ended or expired. An expiry is logged first, so that it cannot
+        overtake a client that returns."""
         local = led.local
         if local.store.machine.mqtt.state.phase == OFFLINE:
             if (expiry_ms := self._expiry_ms(local)) == inf:
@@ -244,7 +251,7 @@ class SessionLeader:
             with suppress(RequestRefused):
                 await self._delete(local.topic, state.subscription_id)
 
-    async def _abandon(self, led: _Led, epoch: int) -> None:
+    async def _abandon(self, led: _LedSession, epoch: int) -> None:
         if led.local.store.machine.mqtt.serves(epoch):
             await self._try(led.local, pb.MqttSessionChange(epoch=epoch, abandon=True))
 
@@ -255,12 +262,12 @@ class SessionLeader:
 
     # --- pushing ---------------------------------------------------------------------------------
 
-    async def _push(self, node_id: int, waiting: deque[_Led]) -> None:
+    async def _push(self, node_id: int, waiting: deque[_LedSession]) -> None:
         is_member = self._router.catalog.member(node_id) is not None
         if is_member and not self._router.reaches(node_id):
             await asyncio.sleep(SLOW_RETRY_S / 2)
             for _ in range(len(waiting)):
-                if self._is_due(led := waiting.popleft(), node_id):
+                if self._recheck_queued(led := waiting.popleft(), node_id):
                     waiting.append(led)
             return
         request, sent = self._next_push(node_id, waiting)
@@ -281,8 +288,9 @@ class SessionLeader:
                 self._pushed(led, records, result, has_fetched=led.fetches != fetches)
         await asyncio.sleep(0)  # This node answers itself without a pause.
 
-    def _is_due(self, led: _Led, node_id: int) -> bool:
-        """Returns whether a queued session still needs a push to this node."""
+    def _recheck_queued(self, led: _LedSession, node_id: int) -> bool:
+        """Returns whether a queued session still needs a push to this node. Otherwise it is no
+        longer queued there."""
         state = led.local.store.machine.mqtt.state
         if not self._is_active(led) or state.phase != CONNECTED:
             led.is_queued = False
@@ -294,17 +302,19 @@ class SessionLeader:
         return False
 
     def _next_push(
-        self, node_id: int, waiting: deque[_Led]
-    ) -> tuple[pb.MqttPush, list[tuple[_Led, int]]]:
-        request, sent, size = pb.MqttPush(), list[tuple[_Led, int]](), 0
+        self, node_id: int, waiting: deque[_LedSession]
+    ) -> tuple[pb.MqttPush, list[tuple[_LedSession, int]]]:
+        request = pb.MqttPush()
+        sent = list[tuple[_LedSession, int]]()
+        size = 0
         while waiting and len(sent) < _PUSH_SESSIONS_MAX and size < _PUSH_BYTES_MAX:
-            if self._is_due(led := waiting.popleft(), node_id):
-                request.sessions.append(records := self._news(led))
+            if self._recheck_queued(led := waiting.popleft(), node_id):
+                request.sessions.append(records := self._unsent_records(led))
                 sent.append((led, led.fetches))
                 size += records.ByteSize()
         return request, sent
 
-    def _news(self, led: _Led) -> pb.MqttRecords:
+    def _unsent_records(self, led: _LedSession) -> pb.MqttRecords:
         local, first = led.local, led.sent_end
         if not led.is_paused:
             with suppress(StorageError):  # A fetch repairs the damage, or waits for the store.
@@ -312,8 +322,10 @@ class SessionLeader:
         return pb.MqttRecords(group_id=local.group_id, epoch=led.epoch, has_more=True)
 
     def _pushed(
-        self, led: _Led, records: pb.MqttRecords, result: int, *, has_fetched: bool
+        self, led: _LedSession, records: pb.MqttRecords, result: int, *, has_fetched: bool
     ) -> None:
+        """Applies the answer to a push: the node has accepted the records, will fetch them, or does
+        not know the connection."""
         led.is_queued, led.check_at = False, self._loop.time() + CHECK_S
         if result == pb.MQTT_PUSH_RESULT_ACCEPTED:
             led.sent_end = max(led.sent_end, records.end)

@@ -181,6 +181,8 @@ class Inbox:
         self._on_idle: Callable[[], None] | None = None
 
     def has_received(self, packet_id: int, is_duplicate: bool) -> bool:
+        """Returns whether a PUBLISH with this DUP flag repeats an earlier one. Without the flag, it
+        first forgets a packet id that came from a backup or a mirror."""
         if not is_duplicate and packet_id in self._inherited:
             # The client has released the id after the backup or the mirror's last entry.
             self._inherited.remove(packet_id)
@@ -188,6 +190,7 @@ class Inbox:
         return packet_id in self._received or packet_id in self._pending
 
     def receive(self, packet_id: int, copies: Sequence[RoutedMessage]) -> asyncio.Future[None]:
+        """Stores the copies of a message behind earlier ones, unless it is a repeat."""
         if (stored := self._pending.get(packet_id)) is not None:
             return stored
         stored = asyncio.get_running_loop().create_future()
@@ -208,6 +211,7 @@ class Inbox:
         return stored
 
     def release(self, packet_id: int) -> asyncio.Future[bool]:
+        """Handles PUBREL. The result is whether the packet id was known."""
         released: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._releasing[released] = None
         if (stored := self._pending.get(packet_id)) is None:
@@ -223,8 +227,8 @@ class Inbox:
             self._on_idle = callback
 
     def fail(self, why: RequestRefused) -> None:
-        """Spares the transaction in flight, whose messages go on to live subscribers if it
-        commits. Their repeats would not."""
+        """Fails all that waits, except the transaction in flight. If that commits, its messages
+        must still go to live subscribers, because their repeats would not."""
         self._failure = self._failure or why
         while self._waiting:
             _fail(self._pending.pop(self._waiting.popleft().packet_id), why)
@@ -322,7 +326,9 @@ def _is_wide(messages: Sequence[RoutedMessage]) -> bool:
 
 def _next_batch(waiting: deque[_Publication]) -> list[_Publication]:
     """Takes the messages of one transaction. One that is too wide for that stays alone."""
-    batch, topic_ids, size = list[_Publication](), set[str](), 0
+    batch = list[_Publication]()
+    topic_ids = set[str]()
+    size = 0
     while waiting and len(batch) < _BATCH_MESSAGES_MAX and size < _BATCH_BYTES_MAX:
         for route, data, _ in waiting[0].copies:
             topic_ids.update(route.topic_ids)

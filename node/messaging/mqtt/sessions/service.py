@@ -1,4 +1,9 @@
-"""Opens, describes and deletes persistent sessions. It runs on every node."""
+"""Opens, describes and deletes persistent sessions. It runs on every node.
+
+A persistent MQTT session is a named queue, whose partition also stores its packet ids and expiry.
+Each connection opens it with a higher *epoch*. To *abandon* a session is to mark it as offline for
+a connection that could not close it.
+"""
 
 from __future__ import annotations
 

@@ -30,7 +30,8 @@ _RECORDING_MAX = 8  # All clients return at once after an upgrade.
 
 
 class UserSessions:
-    """`ask_owner` asks a session's leader. The coroutines raise RequestRefused."""
+    """Finds the sessions of a user. `ask_owner` asks a session's leader who owns it. The coroutines
+    raise RequestRefused."""
 
     def __init__(
         self,

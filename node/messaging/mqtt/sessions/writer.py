@@ -1,4 +1,8 @@
-"""Reports the progress of one connection to its session's leader."""
+"""Reports the progress of one connection to its session's leader.
+
+The session's state is replicated in its partition. A *report* lists what has changed since the
+previous one. Callers fill in the report that `later` or `now` returns.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +29,14 @@ _CLOSING_S = 60.0  # Later, the leader finds out by itself that the connection i
 class Report:
     """Collects the fields of a MqttProgress. `stored` are called once it is durable."""
 
+    # These five have offsets: in flight, with a spare packet id, acknowledged, expired before they
+    # were sent, and settled without being sent.
     held: dict[int, None] = field(default_factory=dict)
     spare_ids: dict[int, int] = field(default_factory=dict)
     settled: list[int] = field(default_factory=list)
     expired: list[int] = field(default_factory=list)
     discarded: list[int] = field(default_factory=list)
+    # These have the packet ids of QoS 2 after the client's PUBREC, PUBCOMP, PUBLISH and PUBREL.
     released: list[int] = field(default_factory=list)
     completed: list[int] = field(default_factory=list)
     received: list[int] = field(default_factory=list)

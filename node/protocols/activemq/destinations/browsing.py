@@ -53,7 +53,7 @@ async def _complete(parts: ClientParts, topic: str, found: pb.BrowsedRecord) -> 
         max_message_bytes=2 * BYTES_LIMIT,
     )
     with ignoring("RECORD_NOT_FOUND"):
-        response = await parts.patiently(partial(parts.api.admin.get_record, request))
+        response = await parts.retrying(partial(parts.api.admin.get_record, request))
         found.record.CopyFrom(response.record)
         return True
     return False

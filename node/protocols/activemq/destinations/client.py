@@ -1,4 +1,8 @@
-"""Executes what one connection asks of the destinations."""
+"""Executes what one connection asks of the destinations.
+
+`Client` is the interface of this package, the *destination model*, which implements the behaviour
+of ActiveMQ once for the STOMP and OpenWire adapters.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +90,7 @@ class Client:
         hold = partial(self._api.hold, CLIENT_ID_PREFIX + client_id, self._parts.owner)
         with as_errors():
             try:
-                await self._parts.patiently(partial(hold, takes_messages=False))
+                await self._parts.retrying(partial(hold, takes_messages=False))
             except QueueLocked:
                 text = f"Client: {client_id} already connected"
                 raise DestinationError(Problem.INVALID_CLIENT_ID, text) from None
@@ -168,7 +172,7 @@ class Client:
                 if durable is not None:
                     self._durables[options.durable_name] = None
                     subscription.on_stop.append(partial(self._durables.pop, options.durable_name))
-                    await self._parts.patiently(partial(self._api.delete_if_different, durable))
+                    await self._parts.retrying(partial(self._api.delete_if_different, durable))
                 attacher = FeedAttacher(self._parts, subscription, selector, durable)
                 await attacher.open(self._temporaries)
         except BaseException:
@@ -182,7 +186,7 @@ class Client:
         if client_id == self.client_id and name in self._durables:
             raise DestinationError(Problem.ILLEGAL_STATE, "Durable consumer is in use")
         with as_errors():
-            stored = await self._parts.patiently(
+            stored = await self._parts.retrying(
                 partial(self._api.find_subscriber, durable_queue(client_id, name))
             )
             if stored is None or not self._api.may_see_subscriber(
@@ -190,7 +194,7 @@ class Client:
             ):
                 text = f"No durable subscription exists for clientID: {client_id} and name: {name}"
                 raise DestinationError(Problem.INVALID_DESTINATION, text)
-            await self._parts.patiently(partial(self._api.delete_subscriber, stored))
+            await self._parts.retrying(partial(self._api.delete_subscriber, stored))
 
     def resume(self) -> None:
         """Wakes all subscriptions, because the socket has room again."""
@@ -270,7 +274,7 @@ class Client:
         with as_errors():
             for member in members_of(destination):
                 action = Action.DELETE if member.is_topic else Action.ADMIN
-                await self._parts.patiently(partial(require_visible, self._api, [member], action))
+                await self._parts.retrying(partial(require_visible, self._api, [member], action))
                 if member.is_temporary:
                     await self._temporaries.delete(member)
                 elif member.is_pattern:
@@ -278,7 +282,7 @@ class Client:
                     raise DestinationError(Problem.UNSUPPORTED, text)
                 else:
                     delete = self._api.delete_topic if member.is_topic else self._api.delete_queue
-                    await self._parts.patiently(partial(delete, member.name))
+                    await self._parts.retrying(partial(delete, member.name))
 
     def knows_temporary(self, destination: Destination) -> bool:
         """Returns whether a temporary destination exists, as far as this node knows."""

@@ -1,4 +1,8 @@
-"""Connects one queue or topic to a subscription, which may have many of them."""
+"""Connects one queue or topic to a subscription, which may have many of them.
+
+A consumer with a pattern or a composite destination reads several queues or topics. The `Feed` of
+each converts its records to messages, and skips expired ones and those that `noLocal` excludes.
+"""
 
 from __future__ import annotations
 

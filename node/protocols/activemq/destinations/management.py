@@ -49,7 +49,7 @@ async def manage(
         await _remove(job_id, parts)
     elif action == "REMOVEALL":
         async for job in _jobs_within(request, parts):
-            await parts.patiently(job.cancel)
+            await parts.retrying(job.cancel)
     elif action == "BROWSE" and (reply_to := request.reply_to) is not None:
         number = 0
         async for job in _jobs_within(request, parts):
@@ -75,9 +75,9 @@ def _report(job: _Job, reply_to: Destination, message_id: str) -> Message:
 
 async def _remove(job_id: str, parts: ClientParts) -> None:
     request = schedules_pb2.CancelScheduleRequest(schedule_id=job_id)
-    if not (await parts.patiently(partial(parts.api.schedules.cancel_schedule, request))).existed:
+    if not (await parts.retrying(partial(parts.api.schedules.cancel_schedule, request))).existed:
         async for job in _delayed_messages(parts, job_id):
-            await parts.patiently(job.cancel)
+            await parts.retrying(job.cancel)
 
 
 async def _jobs_within(request: Message, parts: ClientParts) -> AsyncIterator[_Job]:

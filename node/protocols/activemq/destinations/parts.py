@@ -39,7 +39,7 @@ class ClientParts:
         except TaskGroupClosing:
             return None
 
-    async def patiently(self, call: Callable[[RequestContext], Awaitable[T]]) -> T:
+    async def retrying(self, call: Callable[[RequestContext], Awaitable[T]]) -> T:
         """Repeats an idempotent call during an election, since these clients would not."""
         loop = asyncio.get_running_loop()
         give_up_at = loop.time() + PATIENCE_S
@@ -57,7 +57,7 @@ class ClientParts:
     ) -> AsyncIterator[T]:
         """Yields each page of a listing. It modifies the request's page token."""
         while True:
-            page: Any = await self.patiently(partial(list_page, request))
+            page: Any = await self.retrying(partial(list_page, request))
             yield page
             if not page.next_page_token:
                 return

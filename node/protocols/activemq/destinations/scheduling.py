@@ -33,7 +33,8 @@ _CRON_RANGES = ((0, 59), (0, 23), (1, 31), (1, 12), (0, 6))
 
 
 def is_scheduled(message: Message) -> bool:
-    """A message that has a job id is an occurrence, which a consumer is sending on."""
+    """Returns whether a message asks for a later delivery. One with a job id has already been
+    scheduled, and a consumer is only sending it on."""
     properties = message.properties
     if not properties or properties.get(JOB_ID) is not None:
         return False
@@ -138,7 +139,9 @@ def _standard_cron(text: str) -> str:
     fields = text.split(maxsplit=len(_CRON_RANGES))
     for place, (field, (least, most)) in enumerate(zip(fields, _CRON_RANGES, strict=False)):
         if match := _STEP.fullmatch(field):
-            first, last, step = int(match[1] or least), int(match[2] or most), int(match[3])
+            first = int(match[1] or least)
+            last = int(match[2] or most)
+            step = int(match[3])
             if first % step and (multiples := range(first - first % step + step, last + 1, step)):
                 fields[place] = ",".join(map(str, multiples))
     return " ".join(fields)

@@ -85,9 +85,7 @@ class Sender:
         """Returns the destination's copies once they can be sent. Raises DestinationError."""
         with as_errors():
             publisher = await self.publisher()
-            copies = await self._parts.patiently(
-                partial(self._targets.open, destination, new_queue)
-            )
+            copies = await self._parts.retrying(partial(self._targets.open, destination, new_queue))
             for copy in copies:
                 await publisher.admit(copy.target.route)
         return copies
@@ -106,7 +104,7 @@ class Sender:
         if transaction.schedules:
             session = api.new_creating_session()
             pending = parts.api.schedules.pending(session)
-            async with pending.committing(transaction.schedules, parts.patiently):
+            async with pending.committing(transaction.schedules, parts.retrying):
                 await api.commit_buffered(publisher, messages, acks, parts.new_context(), session)
         else:
             await api.commit_buffered(publisher, messages, acks, parts.new_context())
@@ -137,7 +135,7 @@ class Sender:
             copies = await self.prepare(message.destination, message.new_queue)
             if is_scheduled(message) and lacks_holding_queue(message, copies):
                 with as_errors():
-                    await self._parts.patiently(partial(self._targets.open_holding_queues, copies))
+                    await self._parts.retrying(partial(self._targets.open_holding_queues, copies))
                 copies = await self.prepare(message.destination, message.new_queue)
         except DestinationError as error:
             _fail(error, done, within)
@@ -206,7 +204,7 @@ class Sender:
         create = self._parts.api.schedules.create_schedule
         for request in requests:
             try:
-                await self._parts.patiently(partial(create, request))
+                await self._parts.retrying(partial(create, request))
             except RequestRefused as refused:
                 done(error_of(refused))
             else:
@@ -232,7 +230,9 @@ def _copies_per_turn(message: Message) -> int:
 def _encoded(
     message: Message, copies: tuple[Copy, ...], places: range, dedup_id: str
 ) -> tuple[list[RoutedMessage], list[CreateScheduleRequest]]:
-    routed, schedules, is_later = [], [], is_scheduled(message)
+    routed = []
+    schedules = []
+    is_later = is_scheduled(message)
     for place in places:
         copy = copies[place]
         record = (

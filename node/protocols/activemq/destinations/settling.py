@@ -1,4 +1,8 @@
-"""Settles the deliveries of one connection, and finds out whether that has taken effect."""
+"""Settles the deliveries of one connection, and finds out whether that has taken effect.
+
+To *settle* a delivery is to acknowledge, reject or requeue it. That happens in the background. A
+*flush* waits for all earlier settlements, as a STOMP receipt or an OpenWire response must.
+"""
 
 from __future__ import annotations
 
@@ -118,7 +122,7 @@ class Settlements:
     ) -> None:
         try:
             for source in sources:
-                await self._parts.patiently(partial(_flush, source))
+                await self._parts.retrying(partial(_flush, source))
         except RequestRefused as refused:
             current.note_refusal(refused)
 
@@ -150,8 +154,8 @@ class Settlements:
         if record is None:
             place = origin.partition, origin.offset = feed.source.place_of(delivered.receipt)
             origin.topic, origin.subscription = source.topic, source.subscription
-            record = await parts.patiently(partial(api.held_record, source.topic, place))
-        await parts.patiently(api.open_dead_letter_queue)
+            record = await parts.retrying(partial(api.held_record, source.topic, place))
+        await parts.retrying(api.open_dead_letter_queue)
         await api.store_dead_letter(record, source.queue, origin, parts.new_context())
 
 

@@ -1,4 +1,8 @@
-"""Attaches a subscription to the queues and topics that its destination stands for."""
+"""Attaches a subscription to the queues and topics that its destination stands for.
+
+The *members* of a destination are its comma-separated parts, each of which may be a pattern. Every
+matching queue or topic gets a `Feed`, including those that are created later.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +86,7 @@ class FeedAttacher:
         self._is_following = False
 
     async def open(self, temporaries: OwnTemporaries) -> None:
-        await self._parts.patiently(self._create)
+        await self._parts.retrying(self._create)
         if self._options.is_browser and not any(one.is_topic for one in self._members):
             self._browse(await self._wanted(), temporaries)
             return
@@ -113,7 +117,8 @@ class FeedAttacher:
     # --- what to read ----------------------------------------------------------------------------
 
     async def _wanted(self) -> dict[str, _FeedTarget]:
-        """All consumers with patterns search again after a change, so they take turns."""
+        """Returns the queues and topics to read, by storage id. All consumers with patterns search
+        again after a change, so the search is paced."""
         return await self._parts.api.work.run(self._search())
 
     def _search(self) -> Steps[dict[str, _FeedTarget]]:
@@ -190,7 +195,7 @@ class FeedAttacher:
                 generation = self._directory.generation
                 for subscriber in self._subscribers:
                     if subscriber.has_members:
-                        await self._parts.patiently(partial(self._api.add_members, subscriber.name))
+                        await self._parts.retrying(partial(self._api.add_members, subscriber.name))
                 await self._attach_missing()
                 self._generation = generation
         except RequestRefused as refused:
@@ -205,7 +210,7 @@ class FeedAttacher:
         for key, wanted in (await self._wanted()).items():
             if key not in self._subscription.feeds and not self._subscription.is_stopped:
                 try:
-                    await self._parts.patiently(partial(self._attach, wanted))
+                    await self._parts.retrying(partial(self._attach, wanted))
                 except RequestRefused as refused:
                     if wanted.is_required or refused.reason not in _SKIPPED:
                         raise

@@ -1,4 +1,8 @@
-"""Represents one consumer of a connection, and the messages that it has yet to acknowledge."""
+"""Represents one consumer of a connection, and the messages that it has yet to acknowledge.
+
+A subscription merges one `Feed` for each queue or topic that it reads, and gives each delivery a
+rising *tag*, by which the client settles it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Finds where the copies of a message go, and creates what is missing."""
+"""Finds where the copies of a message go, and creates what is missing.
+
+The *members* of a destination are its comma-separated parts, with patterns expanded. Each member
+gets one copy. As in ActiveMQ, a queue or topic is created by its first message.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,8 @@ class Copy(NamedTuple):
 async def require_visible(
     api: DestinationApi, members: Iterable[Destination], action: Action, context: RequestContext
 ) -> None:
-    """Precedes each look-up, so that a denial is the same whether or not a destination exists."""
+    """Raises RequestRefused unless the caller has some right on each member. It precedes each
+    lookup, so that a denial is the same whether or not a destination exists."""
     for member in members:
         is_free = member.is_temporary or member.is_advisory or member.name == SCHEDULER
         if not (is_free or member.is_pattern):
@@ -62,7 +67,7 @@ class SendTargets:
         self._cached: dict[tuple[str, Destination, Principal | None], tuple[Copy, ...]] = {}
 
     def known(self, destination: Destination, context: RequestContext) -> tuple[Copy, ...] | None:
-        """Returns None if `open` has to decide."""
+        """Returns the copies by this node's catalog, or None if the caller has to use `open`."""
         api, namespace, cached = self._api, context.namespace, self._cached
         is_stale = self._version != api.version or self._is_cut_off != api.is_cut_off
         if is_stale or len(cached) > _CACHED_MAX:

@@ -40,7 +40,7 @@ class OwnTemporaries:
             raise DestinationError(Problem.RESOURCE_LIMIT, text)
         hold = partial(parts.api.destinations.hold, str(destination), parts.owner)
         try:
-            queue = await parts.patiently(partial(hold, takes_messages=True))
+            queue = await parts.retrying(partial(hold, takes_messages=True))
         except QueueLocked:
             raise _not_own(destination) from None
         if destination.is_topic:
@@ -99,7 +99,8 @@ class TemporaryWatch:
 
 
 def claimant_of(context: RequestContext, connection_id: str) -> bytes:
-    """Other clients learn the connection id, so it alone must not suffice for a takeover."""
+    """Returns the token with which a client takes over its exclusive queues after a failover. It
+    includes the user, because other clients learn the connection id."""
     return hashlib.sha256(repr((context.principal.name, connection_id)).encode()).digest()[:16]
 
 

@@ -25,7 +25,8 @@ Held = list[Settlement[Delivered]]
 
 
 class Transaction:
-    """Cannot commit once it has a `failure`."""
+    """Holds the sends and settlements of an open transaction. After a `failure` it cannot
+    commit."""
 
     def __init__(self, budget: TransactionBudget) -> None:
         self.buffer = TransactionBuffer(budget)

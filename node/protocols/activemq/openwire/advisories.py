@@ -40,7 +40,9 @@ class TemporaryAdvisories:
     def __init__(
         self, link: Link, client: Client, consumer: c.ConsumerId, kinds: list[Kind]
     ) -> None:
-        self._link, self._client, self._kinds = link, client, kinds
+        self._link = link
+        self._client = client
+        self._kinds = kinds
         self._consumer = write_nested(consumer)
         self._is_the_clients_own = consumer.session == -1  # An application gets no repeats.
         self._sequence = 0

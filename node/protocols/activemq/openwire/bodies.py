@@ -110,7 +110,9 @@ def _inflated_bytes(content: bytes) -> Steps[bytes]:
 
 def _inflated(data: bytes, start: int = 0) -> Steps[list[bytes]]:
     """Bounds both the input and the output of a step, since neither limits the other."""
-    inflater, pieces, size = zlib.decompressobj(), [], 0
+    inflater = zlib.decompressobj()
+    pieces = []
+    size = 0
     while True:
         if not (compressed := inflater.unconsumed_tail):
             compressed, start = data[start : start + PIECE_BYTES], start + PIECE_BYTES

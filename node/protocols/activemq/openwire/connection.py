@@ -51,10 +51,10 @@ _CLOSING_S_MAX = 10.0
 # A client that fails over reconnects at once, so a refused one is kept waiting.
 _REFUSED_LINGER_S = 1.0
 _EVICTION_S = 2.0
-_BESIDE_MAX = 1_000
+_CONCURRENT_MAX = 1_000
 _TRANSPORT_BYTES_HIGH = 64 << 10
 _COMMAND_WORK = 4
-_ALONE, _BESIDE = "alone", "beside"
+_BLOCKING, _CONCURRENT = "blocking", "concurrent"
 _KEEP_ALIVE = encode_frame(c.KeepAliveInfo())
 _ACK = c.MessageAck.TYPE
 
@@ -74,10 +74,10 @@ class OpenWireConnection(ClientConnection):
         self._format: WireFormat | None = None
         self._conversation: Conversation | None = None
         self._login_digest = 0
-        self._alone: asyncio.Task[None] | None = None
-        self._beside: dict[asyncio.Task[None], None] = {}
+        self._blocking: asyncio.Task[None] | None = None
+        self._concurrent: dict[asyncio.Task[None], None] = {}
         self._finishing: asyncio.Task[None] | None = None
-        self._patience: asyncio.Timeout | None = None
+        self._closing_timeout: asyncio.Timeout | None = None
         self._closes_by = 0.0
         self._has_ended = False
         self._last_delivered = c.DELIVERED_UNKNOWN  # applies if the client does not report it
@@ -112,7 +112,9 @@ class OpenWireConnection(ClientConnection):
             return
         if len(frame) < COMMAND_HEAD.size:
             raise MalformedFrame("a frame is too short for a command")
-        kind, conversation, requests = frame[0], self._conversation, self._requests
+        kind = frame[0]
+        conversation = self._conversation
+        requests = self._requests
         command_id, wants_response = COMMAND_HEAD.unpack_from(frame)
         asked = command_id if wants_response else None
         if conversation is not None and conversation.transactions.audit is not None:
@@ -154,9 +156,9 @@ class OpenWireConnection(ClientConnection):
         elif isinstance(command, c.BrokerInfo):
             self._refuse_connection(asked, unsupported("networks of brokers"))
         elif isinstance(command, c.OpenConnection):
-            self.run_alone(None, partial(self._open, command, asked))
+            self.run_blocking(None, partial(self._open, command, asked))
         elif isinstance(command, c.RemoveInfo) and isinstance(command.target, c.ConnectionId):
-            self.run_alone(asked, partial(self._end_conversation, command.last_delivered))
+            self.run_blocking(asked, partial(self._end_conversation, command.last_delivered))
         elif self._conversation is not None:
             self._conversation.execute(command, asked)
         elif self.login.is_complete:
@@ -247,23 +249,23 @@ class OpenWireConnection(ClientConnection):
 
     def fail(self, asked: Asked, error: JmsError) -> None:
         if error.is_transient and self._fails_over:
-            self._spare_prefetched()
+            self._count_only_reported()
             self.hang_up(error.text)
         else:
             self.answer(asked, error)
 
-    def run_alone(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
-        self.intake.pause(_ALONE)
-        self._alone = self.tasks.start(self._run(asked, work), name="command")
-        self._alone.add_done_callback(self._end_alone)
-        return self._alone
+    def run_blocking(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+        self.intake.pause(_BLOCKING)
+        self._blocking = self.tasks.start(self._run(asked, work), name="command")
+        self._blocking.add_done_callback(self._end_blocking)
+        return self._blocking
 
-    def run_beside(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
+    def run_concurrently(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
         task = self.tasks.start(self._run(asked, work), name="command")
-        self._beside[task] = None
-        task.add_done_callback(self._end_beside)
-        if len(self._beside) >= _BESIDE_MAX:
-            self.intake.pause(_BESIDE)
+        self._concurrent[task] = None
+        task.add_done_callback(self._end_concurrent)
+        if len(self._concurrent) >= _CONCURRENT_MAX:
+            self.intake.pause(_CONCURRENT)
 
     async def _run(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
         try:
@@ -273,13 +275,13 @@ class OpenWireConnection(ClientConnection):
         else:
             self.answer(asked)
 
-    def _end_alone(self, _task: object) -> None:
-        self._alone = None
-        self.intake.resume(_ALONE)
+    def _end_blocking(self, _task: object) -> None:
+        self._blocking = None
+        self.intake.resume(_BLOCKING)
 
-    def _end_beside(self, task: asyncio.Task[None]) -> None:
-        del self._beside[task]
-        self.intake.resume(_BESIDE)
+    def _end_concurrent(self, task: asyncio.Task[None]) -> None:
+        del self._concurrent[task]
+        self.intake.resume(_CONCURRENT)
 
     def resume_output(self) -> None:
         if self._conversation is not None:
@@ -320,11 +322,11 @@ class OpenWireConnection(ClientConnection):
         self.hang_up(why)
 
     def shut_down(self, within_s: float) -> None:
-        self._spare_prefetched()
+        self._count_only_reported()
         self.close("the node is shutting down")
         self._hurry(within_s)
 
-    def _spare_prefetched(self) -> None:
+    def _count_only_reported(self) -> None:
         """Counts only the deliveries that the client has reported, because the node is the cause of
         the disconnect. The client sends a message with too many of them to ActiveMQ.DLQ unseen."""
         if self._finishing is None:
@@ -358,20 +360,20 @@ class OpenWireConnection(ClientConnection):
 
     def _hurry(self, within_s: float) -> None:
         self._closes_by = min(self._closes_by, asyncio.get_running_loop().time() + within_s)
-        if self._patience is not None and not self._patience.expired():
-            self._patience.reschedule(self._closes_by)
+        if self._closing_timeout is not None and not self._closing_timeout.expired():
+            self._closing_timeout.reschedule(self._closes_by)
 
     async def _finish(self) -> None:
         try:
-            async with asyncio.timeout_at(self._closes_by) as self._patience:
-                if self._alone is not None:
-                    await asyncio.wait([self._alone])
+            async with asyncio.timeout_at(self._closes_by) as self._closing_timeout:
+                if self._blocking is not None:
+                    await asyncio.wait([self._blocking])
                 await self._await_answers()
         except TimeoutError:
-            for task in filter(None, [self._alone, *self._beside]):
+            for task in filter(None, [self._blocking, *self._concurrent]):
                 task.cancel()
-        self._patience = None
-        if running := list(filter(None, [self._alone, *self._beside])):
+        self._closing_timeout = None
+        if running := list(filter(None, [self._blocking, *self._concurrent])):
             await asyncio.wait(running)
         if not self.is_lost:
             self.set_deadline(_CLOSING_S_MAX, self.abort)
@@ -386,8 +388,8 @@ class OpenWireConnection(ClientConnection):
             self.output.close()
 
     async def _await_answers(self) -> None:
-        if self._beside:
-            await asyncio.wait(list(self._beside))
+        if self._concurrent:
+            await asyncio.wait(list(self._concurrent))
         if self._conversation is not None:
             await self._conversation.consuming.catch_up()
 

@@ -1,4 +1,8 @@
-"""Dispatches the messages of one subscription, within its prefetch window or as it pulls them."""
+"""Dispatches the messages of one subscription, within its prefetch window or as it pulls them.
+
+A client with a prefetch of 0 sends a MessagePull for each message. A dispatch without a message
+tells it that the pull has timed out.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Opens and closes the consumers of a connection, and applies their acknowledgements."""
+"""Opens and closes the consumers of a connection, and applies their acknowledgements.
+
+`asked` is the id of a command that wants a response, or None. An acknowledgement has a type:
+DELIVERED only makes room in the prefetch window, POISON rejects messages, REDELIVERED has no
+effect, and the others settle a message or a range.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +51,8 @@ _Key = tuple[int, int]
 
 
 class Consuming:
-    """Calls `claim_client_id` before it uses a durable subscription."""
+    """Holds the consumers of a connection. It calls `claim_client_id` before it uses a durable
+    subscription."""
 
     def __init__(
         self,
@@ -57,7 +63,9 @@ class Consuming:
         claim_client_id: Callable[[], Awaitable[None]],
     ) -> None:
         self.consumers: dict[_Key, WireConsumer] = {}
-        self._link, self._client, self._peer = link, client, peer
+        self._link = link
+        self._client = client
+        self._peer = peer
         self._transactions, self._claim_client_id = transactions, claim_client_id
         self._advisories: dict[_Key, TemporaryAdvisories] = {}
         self._heads = HeadCache(read_ack_head)
@@ -76,7 +84,7 @@ class Consuming:
         if consumer is None or asked is None or not consumer.prefetch or info.is_browser:
             self._link.answer(asked)
         else:
-            self._link.run_beside(asked, consumer.start)
+            self._link.run_concurrently(asked, consumer.start)
 
     async def _open(self, info: c.OpenConsumer) -> WireConsumer | None:
         """Accepts a consumer that exists, which a client repeats if it fails over meanwhile."""
@@ -154,7 +162,8 @@ class Consuming:
     # --- acknowledgements
 
     def acknowledge(self, frame: bytes, asked: Asked) -> None:
-        """Raises MalformedFrame, JmsError and DestinationError."""
+        """Applies a MessageAck. Consecutive acknowledgements of the oldest message are combined
+        into one. Raises MalformedFrame, JmsError and DestinationError."""
         head, at = self._heads.read(frame)
         if asked is None and head.transaction is None and frame.startswith(_PLAIN_TYPES, at):
             consumer = self.consumers.get(_key_of(head.consumer))
@@ -210,7 +219,9 @@ class Consuming:
         transaction: OpenTransaction | None,
         cause: str,
     ) -> int:
-        subscription, held, settled = consumer.subscription, consumer.held, 0
+        subscription = consumer.subscription
+        held = consumer.held
+        settled = 0
         self._with_more_room[consumer] = None
         settle: Callable[..., int] = partial(subscription.settle, transaction=transaction)
         if ack_type == _POISON:
@@ -238,7 +249,7 @@ class Consuming:
             if not is_complete:
                 text = "unmatched acknowledgement: the consumer no longer holds the message"
                 raise illegal_state(text)
-            self._link.run_beside(asked, self._flush)
+            self._link.run_concurrently(asked, self._flush)
 
     async def _flush(self) -> None:
         self._settle_runs()

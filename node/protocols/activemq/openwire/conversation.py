@@ -30,7 +30,8 @@ class Conversation:
         self._has_client_id = False
 
     async def start(self) -> None:
-        """Spares most connections the claim of an id, which involves the whole cluster."""
+        """Claims the client id, unless the library has generated it. A claim involves the whole
+        cluster."""
         if not _GENERATED_CLIENT_ID.fullmatch(self.peer.client_id):
             await self._claim_client_id()
 
@@ -46,11 +47,11 @@ class Conversation:
         elif isinstance(command, c.ProducerInfo):
             self.producing.add(command, asked)
         elif isinstance(command, c.OpenConsumer):
-            link.run_alone(None, partial(self.consuming.add, command, asked))
+            link.run_blocking(None, partial(self.consuming.add, command, asked))
         elif isinstance(command, c.DestinationInfo):
-            link.run_alone(asked, partial(self._change_destination, command))
+            link.run_blocking(asked, partial(self._change_destination, command))
         elif isinstance(command, c.RemoveSubscriptionInfo):
-            link.run_alone(asked, partial(self._unsubscribe, command))
+            link.run_blocking(asked, partial(self._unsubscribe, command))
         else:
             self._execute_at_once(command)
             link.answer(asked)

@@ -36,7 +36,9 @@ class JmsError(Exception):
 
     def __init__(self, kind: JavaException, text: str, *, is_transient: bool = False) -> None:
         super().__init__(text)
-        self.kind, self.text, self.is_transient = kind, text, is_transient
+        self.kind = kind
+        self.text = text
+        self.is_transient = is_transient
 
 
 def illegal_state(text: str) -> JmsError:

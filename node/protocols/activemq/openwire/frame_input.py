@@ -39,7 +39,9 @@ class FrameInput(FrameBuffer):
         if self._reserved:
             intake.release(self._reserved)
             self._reserved = 0
-        unpack, take, end = INT.unpack_from, self._take, len(data)
+        unpack = INT.unpack_from
+        take = self._take
+        end = len(data)
         while at < end and self.work_left > 0 and not intake.is_stopped:
             start = at + 4
             if start >= end:

@@ -1,11 +1,15 @@
-"""Tracks the messages that a consumer's client holds, and finds those that it acknowledges."""
+"""Tracks the messages that a consumer's client holds, and finds those that it acknowledges.
+
+A *tag* is this connection's rising number for a delivery. An *identity* is the encoded producer and
+sequence number of the message's id, which stays the same after a failover.
+"""
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from itertools import chain, takewhile
 
-from node.protocols.activemq.openwire.message_codec import Mention, ack_ending
+from node.protocols.activemq.openwire.message_codec import MessageRef, ack_ending
 
 
 class HeldMessages:
@@ -34,10 +38,10 @@ class HeldMessages:
         if self._tags is not None:
             self._tags[identity] = tag
 
-    def find(self, mention: Mention | None) -> int | None:
-        if mention is None:
+    def find(self, reference: MessageRef | None) -> int | None:
+        if reference is None:
             return None
-        tag, identity = mention
+        tag, identity = reference
         if identity == (self.prefetched.get(tag) or self._consumed.get(tag)):
             return tag
         return None if self._tags is None else self._tags.get(identity)
@@ -67,7 +71,7 @@ class HeldMessages:
         if tag in self.prefetched:
             self._consumed[tag] = self.prefetched.pop(tag)
 
-    def covered(self, first: Mention | None, last: Mention | None, count: int) -> list[int]:
+    def covered(self, first: MessageRef | None, last: MessageRef | None, count: int) -> list[int]:
         """Returns the tags that a range of `count` messages certainly includes.
 
         A range follows the order in which the application has seen the messages. If that differs

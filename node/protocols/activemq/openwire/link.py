@@ -49,10 +49,10 @@ class Link(Protocol):
     def hang_up(self, why: str) -> None:
         """Takes no more commands, and closes when the accepted ones have been answered."""
 
-    def run_alone(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+    def run_blocking(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
         """Takes no further command until the work has ended, and then answers."""
 
-    def run_beside(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
+    def run_concurrently(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
         """Answers when the work has ended, and takes further commands meanwhile."""
 
     def inflating(self) -> AbstractAsyncContextManager[None]:

@@ -261,7 +261,7 @@ class AckHead(NamedTuple):
 
 
 # This holds a message's tag, and its producer and sequence as `wire_identity` encodes them.
-Mention = tuple[int, bytes]
+MessageRef = tuple[int, bytes]
 
 
 def read_ack_head(reader: WireReader) -> AckHead:
@@ -274,15 +274,15 @@ def ack_ending(tag: int, identity: bytes) -> bytes:
     return identity + _SINGLE_ACK_END.pack(tag, 1)
 
 
-def read_ack(frame: bytes, at: int) -> tuple[int, Mention | None, Mention | None, int, str]:
+def read_ack(frame: bytes, at: int) -> tuple[int, MessageRef | None, MessageRef | None, int, str]:
     """Returns the type, the first and last message, their count, and the cause of a poisoning.
 
     Raises MalformedFrame.
     """
     try:
         ack_type = frame[at]
-        first, at = _read_mention(frame, at + 1)
-        last, at = _read_mention(frame, at)
+        first, at = _read_reference(frame, at + 1)
+        last, at = _read_reference(frame, at)
         (count,) = INT.unpack_from(frame, at)
         has_cause = frame[at + 4]
     except (struct.error, IndexError):
@@ -291,7 +291,7 @@ def read_ack(frame: bytes, at: int) -> tuple[int, Mention | None, Mention | None
     return ack_type, first, last, count, f"{cause.class_name}: {cause.message}" if cause else ""
 
 
-def _read_mention(frame: bytes, at: int) -> tuple[Mention | None, int]:
+def _read_reference(frame: bytes, at: int) -> tuple[MessageRef | None, int]:
     if not frame[at]:
         return None, at + 1
     start = at + 5 + (frame[at + 3] << 8 | frame[at + 4]) if frame[at + 2] else at + 3

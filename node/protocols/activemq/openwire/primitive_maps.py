@@ -139,7 +139,9 @@ def map_steps(data: bytes) -> Steps[dict[str, PropertyValue]]:
     reader, counted = _MapReader(data), 0
     values: dict[str, PropertyValue] = {}
     for _ in range(reader.count()):
-        name, start, tag = reader.utf(), reader.at, reader.take(1)[0]
+        name = reader.utf()
+        start = reader.at
+        tag = reader.take(1)[0]
         if tag in (_MAP, _LIST):
             reader.skip_collection(tag, 1)
             values[name] = Nested(data[start : reader.at])

@@ -1,4 +1,9 @@
-"""Passes the messages of a connection to the model, and answers them."""
+"""Passes the messages of a connection to the model, and answers them.
+
+The *model* is the package `destinations`. `asked` is the id of a command that wants a response, or
+None. A producer that wants none may have a *window* of unconfirmed bytes, in which each ProducerAck
+makes room.
+"""
 
 from __future__ import annotations
 
@@ -44,10 +49,12 @@ _SLOW_BYTES_PER_WORK = 16
 
 
 class Producing:
-    """Remembers only the producers that have a window, as a message names all else."""
+    """Decodes and sends messages. It keeps no state for a producer without a window."""
 
     def __init__(self, link: Link, client: Client, peer: Peer, transactions: Transactions) -> None:
-        self._link, self._client, self._transactions = link, client, transactions
+        self._link = link
+        self._client = client
+        self._transactions = transactions
         self._fails_over = peer.fails_over
         self._heads = HeadCache(read_message_head)
         self._windowed: dict[c.ProducerId | None, None] = {}
@@ -56,7 +63,7 @@ class Producing:
         if info.window_bytes > 0 and len(self._windowed) >= WINDOWED_PRODUCERS_MAX:
             text = f"a connection may have {WINDOWED_PRODUCERS_MAX} producers with a window"
             raise over_limit(text)
-        self._link.run_alone(asked, partial(self._prepare, info))
+        self._link.run_blocking(asked, partial(self._prepare, info))
 
     async def _prepare(self, info: c.ProducerInfo) -> None:
         if (destination := destination_of(info.destination)) is not None:
@@ -91,13 +98,13 @@ class Producing:
                 slowly = partial(
                     self._send_slowly, message, encoded, head, size, asked, transaction
                 )
-                self._run_alone(slowly, len(frame))
+                self._run_blocking(slowly, len(frame))
                 return
         except JmsError as error:
             self._conclude(head, size, asked, transaction, error)
             return
         if (waiting := self._submit(message, head, size, asked, transaction)) is not None:
-            self._run_alone(lambda: waiting, max(len(frame), len(message.body or b"")))
+            self._run_blocking(lambda: waiting, max(len(frame), len(message.body or b"")))
 
     def _submit(
         self,
@@ -178,11 +185,11 @@ class Producing:
             self._link.charge(len(message.body or b"") // _SLOW_BYTES_PER_WORK)
         return True
 
-    def _run_alone(self, work: Callable[[], Awaitable[None]], held_bytes: int) -> None:
+    def _run_blocking(self, work: Callable[[], Awaitable[None]], held_bytes: int) -> None:
         """Counts the message as input until the work has ended."""
         intake = self._link.intake
         intake.hold_command(held_bytes)
-        self._link.run_alone(None, work).add_done_callback(
+        self._link.run_blocking(None, work).add_done_callback(
             lambda _: intake.hold_command(-held_bytes)
         )
 
@@ -200,6 +207,8 @@ class Producing:
         transaction: OpenTransaction | None,
         failure: DestinationError | JmsError | None,
     ) -> None:
+        """Reports the outcome of a send: in its response, or else as an asynchronous error or a
+        failure of its transaction."""
         if asked is not None:
             self._link.answer(asked, None if failure is None else error_of(failure))
             return

@@ -55,7 +55,7 @@ class ReplayAudit:
         self.suspects: dict[OpenTransaction, None] = {}
         self.seen: set[int] = set()
 
-    def judge(self, transaction: OpenTransaction, command_id: int) -> None:
+    def check(self, transaction: OpenTransaction, command_id: int) -> None:
         if transaction in self.suspects:
             del self.suspects[transaction]
             between = range(transaction.begun_by + 1, command_id)
@@ -64,11 +64,14 @@ class ReplayAudit:
 
 
 class Transactions:
-    """`audit` is None except in the first moments of a connection that has failed over."""
+    """Holds the open transactions of a connection by their numbers. `audit` is None except shortly
+    after a failover."""
 
     def __init__(self, link: Link, client: Client, peer: Peer) -> None:
         self.audit = ReplayAudit() if peer.has_reconnected else None
-        self._link, self._client, self._peer = link, client, peer
+        self._link = link
+        self._client = client
+        self._peer = peer
         self._open: dict[int, OpenTransaction] = {}
 
     def find(self, transaction_id: c.TransactionId | None) -> OpenTransaction:
@@ -86,7 +89,7 @@ class Transactions:
             audit.is_replaying = False
         if len(audit.seen) > _REPLAY_COMMANDS_MAX:
             for transaction in list(audit.suspects):
-                audit.judge(transaction, command_id)
+                audit.check(transaction, command_id)
             self.audit = None
         elif not (audit.is_replaying or audit.suspects):
             self.audit = None
@@ -128,9 +131,9 @@ class Transactions:
             raise _rolled_back("it is not open on this connection")
         if self.audit is not None:
             self.audit.is_replaying = False
-            self.audit.judge(transaction, command_id)
+            self.audit.check(transaction, command_id)
         if not transaction.failure:
-            self._link.run_beside(None, partial(self._commit, transaction, asked))
+            self._link.run_concurrently(None, partial(self._commit, transaction, asked))
             return
         self._roll_back(transaction)
         self._refuse(asked, _rolled_back(transaction.failure), transaction.has_unmatched_acks)

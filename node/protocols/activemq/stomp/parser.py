@@ -50,7 +50,9 @@ class FrameParser:
 
     def clear(self) -> None:
         self._buffer = bytearray()
-        self._scanned, self._frame, self.body_length = 0, None, None
+        self._scanned = 0
+        self._frame = None
+        self.body_length = None
 
     def next_frame(self) -> Frame | None:
         """Returns None if the next frame is incomplete.
@@ -74,7 +76,9 @@ class FrameParser:
         frame.body = bytes(buffer[:end] if end < HEAD_BYTES_MAX else memoryview(buffer)[:end])
         frame.size += end + 1
         del buffer[: end + 1]
-        self._scanned, self._frame, self.body_length = 0, None, None
+        self._scanned = 0
+        self._frame = None
+        self.body_length = None
         return frame
 
     def _body_bytes_max(self) -> int:

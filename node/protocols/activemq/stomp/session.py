@@ -61,7 +61,7 @@ class Session:
     def note_failure(self, frame: Frame) -> None:
         """Keeps a transaction from committing without one of its frames."""
         if frame.command in ("SEND", "ACK", "NACK"):
-            self._spoil(frame.headers.get("transaction"))
+            self._mark_failed(frame.headers.get("transaction"))
 
     async def close(self, *, counts_deliveries: bool) -> None:
         while self._consumers:
@@ -95,7 +95,7 @@ class Session:
 
     def _buffered(self, transaction: str, answer: Answer, error: DestinationError | None) -> None:
         if error is not None:
-            self._spoil(transaction)
+            self._mark_failed(transaction)
         answer.finish(error)
 
     # --- subscriptions
@@ -228,7 +228,7 @@ class Session:
             raise StompError(f"Invalid transaction id: {name[:200]}")
         return name
 
-    def _spoil(self, name: str | None) -> None:
+    def _mark_failed(self, name: str | None) -> None:
         if name in self._transactions:
             self._transactions[name] = False
 

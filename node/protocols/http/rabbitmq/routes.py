@@ -12,7 +12,7 @@ from node.api.auth.credentials import Credentials, Password
 from node.api.auth.options import AuthMode
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp.errors import AmqpError, ReplyCode
-from node.protocols.amqp.sasl import GUEST
+from node.protocols.amqp.handshake import GUEST
 from node.protocols.connection.login import TOKEN_USER, credentials_of
 from node.protocols.http.browser_guard import is_from_browser
 from node.protocols.http.errors import HttpRefused, error_headers, http_status
