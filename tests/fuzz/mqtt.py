@@ -74,6 +74,7 @@ class _Echo:
     has_many_stored_filters = True
 
     def __init__(self) -> None:
+        self.duplicates = self
         self.open_sessions = 0
         self.counts = MqttCounts()
         self.changed_messages = list[MqttMessage]()
@@ -121,7 +122,7 @@ class _Echo:
     def storing(self, *_: object) -> None:
         pass
 
-    check_held = listen_early = renew = acknowledge = mark_received = refuse = complete = storing
+    check_held = listen_early = renew = acknowledge = mark_received = complete = storing
     withdraw_will = storing
 
 
