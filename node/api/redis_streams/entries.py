@@ -249,9 +249,8 @@ class StreamEntriesApi:
                     await asyncio.sleep(0)
                 _check_record(entry.record, writer)
                 if context.authorizer is not None and may_name_reply(entry.record):
-                    await self._admission.authorize_replies(
-                        ticket, found.name, batch_of([entry.record])
-                    )
+                    batch = batch_of([entry.record])
+                    await self._admission.authorize_replies(ticket, found.name, batch)
             if wait_s := self._admission.quotas.wait_s(context.principal, Traffic.PRODUCE):
                 await ticket.sleep(wait_s)
             await self._service.wait_for_room(Deadline.of(context))

@@ -48,7 +48,7 @@ from node.delivery.kafka_groups.epoch_member import (
     HeartbeatAnswer,
     OwnedPartitions,
 )
-from node.delivery.kafka_groups.heartbeats import GroupHeartbeats, HeartbeatRules
+from node.delivery.kafka_groups.heartbeats import HeartbeatHandler
 from node.delivery.kafka_groups.membership import TopicOpener
 from node.delivery.kafka_groups.model import (
     CONSUMER_PROTOCOL_TYPE,
@@ -67,7 +67,7 @@ from node.delivery.kafka_groups.model import (
     MemberClaim,
     PartitionName,
 )
-from node.delivery.kafka_groups.topic_patterns import Spelling
+from node.delivery.kafka_groups.topic_patterns import Spelling, TopicPatterns
 from node.store.metadata.topics.names import escape
 from node.v1.groups_pb2 import GroupAssignment
 from node.v1.objects_pb2 import AuditedObject
@@ -118,7 +118,7 @@ class GroupApi(GroupCalls):
 
     def __init__(self, coordinator: GroupCoordinator, admission: Admission) -> None:
         super().__init__(coordinator, admission)
-        self._heartbeats = GroupHeartbeats(admission.catalog, coordinator.membership)
+        self._patterns = TopicPatterns(admission.catalog)
 
     async def find_coordinators(
         self, names: Sequence[str], context: RequestContext
@@ -173,10 +173,11 @@ class GroupApi(GroupCalls):
     ) -> tuple[HeartbeatAnswer, int]:
         """Serves a member of a consumer group or a share group, and also returns the milliseconds
         until its next heartbeat. `opener` replaces the one for stream subscriptions."""
-        is_share, principal = machine.group_type is GroupType.SHARE, context.principal
+        is_share = machine.group_type is GroupType.SHARE
         operation = "ShareGroupHeartbeat" if is_share else "ConsumerGroupHeartbeat"
         is_join = request.epoch == JOIN_EPOCH or (request.epoch > 0 and bool(request.names))
-        action, claims = None if is_join else Action.CONSUME, [MemberClaim(request.member_id)]
+        action = None if is_join else Action.CONSUME
+        claims = [MemberClaim(request.member_id)]
         async with self._open(operation, name, context, action, claims) as (term, group):
 
             def require_join(topics: tuple[str, ...]) -> None:
@@ -186,14 +187,6 @@ class GroupApi(GroupCalls):
             # A member may repeat its topics. Other ones are checked when they are resolved.
             if is_join and not (request.epoch and may_stay(group, request.member_id, context)):
                 require_join(request.names or ())
-            rules = HeartbeatRules(
-                machine=machine,
-                opener=opener or self._coordinator.membership,
-                owner=principal.name,
-                spelling=spelling,
-                may_consume=lambda topic: bool(consumable(group, [topic], context)),
-                require_join=require_join,
-            )
             given = group_settings(self._admission.catalog, group.key)
             timeout_ms, interval_ms = (
                 (given.share_session_timeout_ms, given.share_heartbeat_interval_ms)
@@ -201,8 +194,19 @@ class GroupApi(GroupCalls):
                 else (given.consumer_session_timeout_ms, given.consumer_heartbeat_interval_ms)
             )
             rights = member_principal(context)
-            request = replace(request, principal=rights, session_timeout_ms=timeout_ms)
-            answer = await self._heartbeats.beat(term, group, request, rules)
+            handler = HeartbeatHandler(
+                request=replace(request, principal=rights, session_timeout_ms=timeout_ms),
+                term=term,
+                group=group,
+                machine_type=machine,
+                membership=self._coordinator.membership,
+                opener=opener or self._coordinator.membership,
+                owner=context.principal.name,
+                matching=partial(self._patterns.matching, spelling=spelling),
+                may_consume=lambda topic: bool(consumable(group, [topic], context)),
+                require_join=require_join,
+            )
+            answer = await handler.serve()
             if answer.is_waiting:
                 interval_ms = min(interval_ms, _WAITING_INTERVAL_MS)
             return answer, interval_ms

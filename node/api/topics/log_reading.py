@@ -68,9 +68,8 @@ class LogReadingApi:
         with AS_REFUSALS:
             if context.authorizer is not None:  # The right may have ended during the wait.
                 with await self._admission.admit("Read", context) as ticket:
-                    await self._admission.authorize(
-                        ticket, pb.ReadRequest(topic=one.name), READ_TOPIC
-                    )
+                    request = pb.ReadRequest(topic=one.name)
+                    await self._admission.authorize(ticket, request, READ_TOPIC)
             deliveries = await self._service.read(one, context, bytes_max)
             if one.topic and (renamed := renaming_of(self._admission.catalog, one.topic)):
                 raise renamed

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import partial
 
 from cluster.controller.model import REPLICATION_FACTOR_MAX
 from node.api.access.admission import AS_REFUSALS, Admission
@@ -90,12 +91,8 @@ class TopologyApi:
         """
         with AS_REFUSALS, await self._admission.admit("GetMetadata", context):
             is_fresh = not names or await self._topology.catch_up(Deadline(within_s))
-            found = {}
-            async for name in PacedItems(names, _NAMES_PER_TURN):
-                found[name] = self._find(
-                    name, context, is_fresh=is_fresh, is_for_sending=is_for_sending
-                )
-            return found
+            find = partial(self._find, is_fresh=is_fresh, is_for_sending=is_for_sending)
+            return {name: find(name, context) async for name in PacedItems(names, _NAMES_PER_TURN)}
 
     def _find(
         self, name: str, context: RequestContext, *, is_fresh: bool, is_for_sending: bool

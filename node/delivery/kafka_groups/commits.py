@@ -29,6 +29,7 @@ from node.store.replica.codec import encode_transaction
 from node.v1.groups_pb2 import GroupOffset, GroupOffsetRequest
 
 Failure = GroupRefused | RequestRefused
+Offsets = Mapping[PartitionName, CommittedOffset]
 Failures = dict[PartitionName, Failure]
 # Makes partitions participants of a transaction.
 Enlist = Callable[[Sequence[PartitionName]], Awaitable[TransactionRef]]
@@ -46,7 +47,7 @@ class GroupCommits:
         term: CoordinatorTerm,
         group: HostedGroup,
         claim: MemberClaim,
-        offsets: Mapping[PartitionName, CommittedOffset],
+        offsets: Offsets,
         principal: str,
         enlist: Enlist | None = None,
         *,
@@ -79,36 +80,28 @@ class GroupCommits:
             return failures | await self.write(term, group, valid, is_reset=is_reset)
 
     async def write(
-        self,
-        term: CoordinatorTerm,
-        group: HostedGroup,
-        offsets: Mapping[PartitionName, CommittedOffset],
-        *,
-        is_reset: bool = False,
+        self, term: CoordinatorTerm, group: HostedGroup, offsets: Offsets, *, is_reset: bool = False
     ) -> Failures:
         """Orders the offsets after all earlier writes, however long those take."""
-        deadline, sequence = Deadline(STEP_S), term.next_sequence()
+        deadline = Deadline(STEP_S)
+        common = GroupOffsetRequest(sequence=term.next_sequence(), is_reset=is_reset)
         with group.committing():
             await group.save(deadline)
             await term.confirm(deadline)
-            return await self._write_all(
-                term, group, offsets, sequence, deadline, is_reset=is_reset
-            )
+            return await self._write_all(term, group, offsets, common, deadline)
 
     async def _stage(
-        self,
-        term: CoordinatorTerm,
-        group: HostedGroup,
-        offsets: Mapping[PartitionName, CommittedOffset],
-        enlist: Enlist,
+        self, term: CoordinatorTerm, group: HostedGroup, offsets: Offsets, enlist: Enlist
     ) -> Failures:
+        """Writes offsets that take effect when the transaction of `enlist` commits."""
         if not offsets:
             return {}
-        deadline, sequence = Deadline(STEP_S), term.next_sequence()
+        deadline = Deadline(STEP_S)
+        common = GroupOffsetRequest(sequence=term.next_sequence())
         with group.committing():
-            transaction = encode_transaction(await enlist(list(offsets)))
+            common.transaction = encode_transaction(await enlist(list(offsets)))
             await group.save(deadline)
-            failures = await self._write_all(term, group, offsets, sequence, deadline, transaction)
+            failures = await self._write_all(term, group, offsets, common, deadline)
         # A later coordinator could have given a partition to another member, who found nothing
         # staged there. The client must then ask that coordinator, which refuses it.
         await term.confirm(deadline)
@@ -118,27 +111,20 @@ class GroupCommits:
         self,
         term: CoordinatorTerm,
         group: HostedGroup,
-        offsets: Mapping[PartitionName, CommittedOffset],
-        sequence: int,
+        offsets: Offsets,
+        common: GroupOffsetRequest,
         deadline: Deadline,
-        transaction: bytes = b"",
-        *,
-        is_reset: bool = False,
     ) -> Failures:
+        """Sends each offset to its partition, together with the fields of `common`."""
         ids = await self._subscription_ids(group, offsets, deadline)
         keeps_epochs = self._router.catalog.counters.machine_version >= features.COMMITTED_EPOCHS
 
         async def write_one(name: PartitionName) -> GroupOffset | Failure:
             if not isinstance(subscription_id := ids[name[0]], str):
                 return subscription_id
-            request = GroupOffsetRequest(
-                subscription_id=subscription_id,
-                sequence=sequence,
-                offset=offsets[name].offset,
-                metadata=offsets[name].metadata,
-                transaction=transaction,
-                is_reset=is_reset,
-            )
+            request = GroupOffsetRequest(subscription_id=subscription_id)
+            request.MergeFrom(common)
+            request.offset, request.metadata = offsets[name].offset, offsets[name].metadata
             if keeps_epochs and offsets[name].leader_epoch != NO_LEADER_EPOCH:
                 request.leader_epoch = offsets[name].leader_epoch
             try:

@@ -270,9 +270,7 @@ class GroupCoordinator:
         self._clean_state, self._clean_until_ms = state, math.inf
         cleaned, self._cleaned = self._cleaned, {}
         expired = {}
-        for number, (key, summary) in enumerate(group_summaries(catalog).items(), 1):
-            if number % _GROUPS_PER_TURN == 0:
-                await asyncio.sleep(0)
+        async for key, summary in PacedItems(group_summaries(catalog).items(), _GROUPS_PER_TURN):
             if (term := terms.get(self.locator.shard_of(key))) is None:
                 continue
             if summary.has_members and not term.has_members(key):

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from node.delivery.kafka_groups.assignors import Assignment, Subscriber, TopicRef
-from node.delivery.kafka_groups.model import MEMBER_OVERHEAD_BYTES, GroupState
+from node.delivery.kafka_groups.model import MEMBER_OVERHEAD_BYTES, GroupJoin, GroupState
 from node.v1.group_members_pb2 import EpochMemberDetails, MemberPartitions
 from node.v1.groups_pb2 import GroupMemberRecord, GroupProtocol
 
@@ -160,18 +160,8 @@ class EpochMember:
 
     def to_record(self) -> GroupMemberRecord:
         if self.record is None:
-            profile = self.profile
-            self.record = GroupMemberRecord(
-                member_id=self.member_id,
-                instance_id=profile.instance_id,
-                client_id=profile.client_id,
-                client_host=profile.client_host,
-                session_timeout_ms=profile.session_timeout_ms,
-                rebalance_timeout_ms=profile.rebalance_timeout_ms,
-                protocols=[GroupProtocol(name=n, metadata=m) for n, m in profile.protocols.items()],
-                topics=self.topics,
-                details=self._details().SerializeToString(),
-            )
+            self.record = member_record(self.member_id, self.profile, self.topics)
+            self.record.details = self._details().SerializeToString()
             for ref, numbers in sorted(self.assigned.items()):
                 self.record.assignment.topics.add(topic=ref.name, partitions=sorted(numbers))
         return self.record
@@ -221,6 +211,22 @@ class EpochMember:
                 for ref, since in sorted(self.held.items())
             ],
         )
+
+
+def member_record(
+    member_id: str, profile: MemberProfile | GroupJoin, topics: Iterable[str]
+) -> GroupMemberRecord:
+    """Returns the stored fields that the members of all types of group have."""
+    return GroupMemberRecord(
+        member_id=member_id,
+        instance_id=profile.instance_id,
+        client_id=profile.client_id,
+        client_host=profile.client_host,
+        session_timeout_ms=profile.session_timeout_ms,
+        rebalance_timeout_ms=profile.rebalance_timeout_ms,
+        protocols=[GroupProtocol(name=n, metadata=m) for n, m in profile.protocols.items()],
+        topics=topics,
+    )
 
 
 def _row(ref: TopicRef, numbers: Iterable[int], epochs: Sequence[int] = ()) -> MemberPartitions:

@@ -4,6 +4,10 @@
 
 A join, a departure or a timeout leads back to JOINING, and from there to EMPTY if no member is
 left. The rules are those of Kafka's classic group protocol.
+
+While JOINING, the group waits for every member's JoinGroup. It then begins a new generation and
+chooses a member as its leader. While SYNCING, it waits for that leader's assignment. A static
+member has an instance id, which keeps its place across a restart.
 """
 
 from __future__ import annotations
@@ -69,7 +73,9 @@ class GroupMachine(Machine):
         self.due_ms = now_ms
         self._protocol = record.protocol
         self._leader_id = record.leader_id
-        self._promised: dict[str, int] = {}  # member ids that are not in use yet, with deadlines
+        self._reserved_ids: dict[
+            str, int
+        ] = {}  # member ids that are not in use yet, with deadlines
         self._deadline_ms = now_ms  # of the joins, and afterwards of the syncs
         self._delayed_until_ms = 0
         if self.members and not record.is_stable:
@@ -113,27 +119,27 @@ class GroupMachine(Machine):
 
     @property
     def is_idle(self) -> bool:
-        return self.state is GroupState.EMPTY and not self._promised
+        return self.state is GroupState.EMPTY and not self._reserved_ids
 
     @property
     def size(self) -> int:
-        return self._member_bytes + MEMBER_OVERHEAD_BYTES * len(self._promised)
+        return self._member_bytes + MEMBER_OVERHEAD_BYTES * len(self._reserved_ids)
 
     def admit(self, request: GroupJoin, new_id: str, now_ms: int, room: int) -> GroupMember | None:
         """Checks a join, and returns the member that it continues or replaces."""
         known = None
         if not request.member_id:
             known = self._static_member(request.instance_id)
-        elif request.member_id not in self._promised or request.instance_id is not None:
+        elif request.member_id not in self._reserved_ids or request.instance_id is not None:
             known = self._member(request.member_id, request.instance_id)
         self._check_protocols(request)
         is_new = known is None and not request.member_id
-        if is_new and len(self.members) + len(self._promised) >= GROUP_MEMBERS_MAX:
+        if is_new and len(self.members) + len(self._reserved_ids) >= GROUP_MEMBERS_MAX:
             text = f"the group has {GROUP_MEMBERS_MAX} members, the maximum"
             raise GroupRefused(GroupError.GROUP_MAX_SIZE_REACHED, text)
         self._check_growth(request.size - (known.request.size if known else 0), room)
         if is_new and request.instance_id is None and request.requires_member_id:
-            self._promised[new_id] = now_ms + request.session_timeout_ms
+            self._reserved_ids[new_id] = now_ms + request.session_timeout_ms
             self.due_ms = now_ms
             raise GroupRefused(GroupError.MEMBER_ID_REQUIRED, member_id=new_id)
         return known
@@ -146,7 +152,7 @@ class GroupMachine(Machine):
         member_id = request.member_id or new_id
         self.due_ms = now_ms
         if member is None:
-            self._promised.pop(member_id, None)
+            self._reserved_ids.pop(member_id, None)
             self.protocol_type = request.protocol_type
             member = self.members[member_id] = GroupMember(member_id, request, now_ms)
             self._count(member)
@@ -207,7 +213,7 @@ class GroupMachine(Machine):
 
     def leave(self, claim: MemberClaim, now_ms: int) -> None:
         """Removes a member. An instance id alone suffices to name a static one."""
-        if self._promised.pop(claim.member_id, None) is None:
+        if self._reserved_ids.pop(claim.member_id, None) is None:
             static = None if claim.member_id else self._static_member(claim.instance_id)
             self._remove(static or self._member(claim.member_id, claim.instance_id), now_ms)
             self._start_rebalance(now_ms)
@@ -215,7 +221,9 @@ class GroupMachine(Machine):
 
     def expire(self, now_ms: int) -> None:
         """Applies the timeouts that have passed, and sets `due_ms`."""
-        self._promised = {key: at_ms for key, at_ms in self._promised.items() if at_ms > now_ms}
+        self._reserved_ids = {
+            key: at_ms for key, at_ms in self._reserved_ids.items() if at_ms > now_ms
+        }
         is_sync_over = self.state is not GroupState.JOINING and now_ms >= self._deadline_ms
         expired = [
             member
@@ -229,13 +237,15 @@ class GroupMachine(Machine):
             self._start_rebalance(now_ms)
         self._finish_joins(now_ms)
         times = [self._deadline_ms, self._delayed_until_ms, now_ms + _CHECK_EVERY_MS]
-        times += self._promised.values()
+        times += self._reserved_ids.values()
         times += (member.expires_at_ms or 0 for member in self.members.values())
         self.due_ms = min(at_ms for at_ms in times if at_ms > now_ms)
 
     def forget_promises(self, member_id: str | None = None) -> None:
         """Stops waiting for one member id that has not been used yet, or for all."""
-        self._promised = {k: at for k, at in self._promised.items() if member_id not in (None, k)}
+        self._reserved_ids = {
+            k: at for k, at in self._reserved_ids.items() if member_id not in (None, k)
+        }
         self.due_ms = 0
 
     def refuse_waiting(self, error: GroupError, now_ms: int) -> None:
@@ -245,9 +255,8 @@ class GroupMachine(Machine):
     def _static_member(self, instance_id: str | None) -> GroupMember | None:
         if instance_id is None:
             return None
-        return next(
-            (m for m in self.members.values() if m.request.instance_id == instance_id), None
-        )
+        static = (one for one in self.members.values() if one.request.instance_id == instance_id)
+        return next(static, None)
 
     def _member(self, member_id: str, instance_id: str | None) -> GroupMember:
         member = self.members.get(member_id)
@@ -348,7 +357,7 @@ class GroupMachine(Machine):
         if self.state is not GroupState.JOINING:
             return
         absent = [member for member in self.members.values() if member.join_reply is None]
-        is_waiting = absent or self._promised or now_ms < self._delayed_until_ms
+        is_waiting = absent or self._reserved_ids or now_ms < self._delayed_until_ms
         if is_waiting and self.members and now_ms < self._deadline_ms:
             return
         for member in absent:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AsyncExitStack
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
 from cluster import features
@@ -30,135 +30,111 @@ from node.delivery.kafka_groups.model import (
     GroupRefused,
 )
 from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm
-from node.delivery.kafka_groups.topic_patterns import Spelling, TopicPatterns
-from node.store.metadata.catalog import TopicCatalog
 
 _RIGHTS_PER_TURN = 250
 _CHECK_AGAIN = -1  # No catalog has this version.
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeartbeatRules:
-    """Has what depends on the type of the group and on the caller. `require_join` raises unless
-    the caller may be a member with these topics."""
-
-    machine: type[EpochGroup]
-    opener: TopicOpener
-    owner: str  # of a new group
-    spelling: Spelling
-    may_consume: Callable[[str], bool]
-    require_join: Callable[[tuple[str, ...]], None]
-
-
-class GroupHeartbeats:
-    """Answers a member only when what it learns has been saved.
+@dataclass(slots=True, kw_only=True)
+class HeartbeatHandler:
+    """Serves one heartbeat, and answers only when what the member learns has been saved.
 
     A member's topics follow from its subscription, the catalog and its rights. They are derived
     again at its first heartbeat after the catalog has changed, so an idle group costs nothing.
     """
 
-    def __init__(self, catalog: TopicCatalog, membership: GroupMembership) -> None:
-        self._catalog = catalog
-        self._membership = membership
-        self._patterns = TopicPatterns(catalog)
+    request: GroupHeartbeat
+    term: CoordinatorTerm
+    group: HostedGroup
+    machine_type: type[EpochGroup]  # the type of group that the request is meant for
+    membership: GroupMembership
+    opener: TopicOpener
+    owner: str  # of a new group
+    matching: Callable[[str], Awaitable[list[str]]]  # returns the topics that match a pattern
+    may_consume: Callable[[str], bool]
+    require_join: Callable[[tuple[str, ...]], None]  # raises unless it may join with these topics
 
-    async def beat(
-        self,
-        term: CoordinatorTerm,
-        group: HostedGroup,
-        request: GroupHeartbeat,
-        rules: HeartbeatRules,
-    ) -> HeartbeatAnswer:
-        self._check(request)
-        if not request.member_id:
-            request = replace(request, member_id=self._membership.new_id())
+    async def serve(self) -> HeartbeatAnswer:
+        self._check()
+        if not self.request.member_id:
+            self.request = replace(self.request, member_id=self.membership.new_id())
         try:
-            if request.epoch < JOIN_EPOCH:
-                _existing(group, rules).depart(request, term.now_ms)
-                await self._membership.settle_protocol(term, group)
-                answer = HeartbeatAnswer(request.member_id, request.epoch)
+            if self.request.epoch < JOIN_EPOCH:
+                self._existing().depart(self.request, self.term.now_ms)
+                await self.membership.settle_protocol(self.term, self.group)
+                answer = HeartbeatAnswer(self.request.member_id, self.request.epoch)
             else:
-                await self._update(term, group, request, rules)
-                await self._membership.reassign(_existing(group, rules))
-                answer = _existing(group, rules).answer(request, term.now_ms)
+                await self._update()
+                await self.membership.reassign(self._existing())
+                answer = self._existing().answer(self.request, self.term.now_ms)
         finally:
-            term.count(group)
-        await group.save(Deadline(STEP_S))
+            self.term.count(self.group)
+        await self.group.save(Deadline(STEP_S))
         return answer
 
-    def _check(self, request: GroupHeartbeat) -> None:
-        if self._catalog.counters.machine_version < features.GROUP_COORDINATORS:
+    def _check(self) -> None:
+        if self.membership.catalog.counters.machine_version < features.GROUP_COORDINATORS:
             text = "this group protocol needs all nodes of the cluster to be upgraded"
             raise GroupRefused(GroupError.UNSUPPORTED_VERSION, text)
+        request = self.request
         texts = request.member_id, request.instance_id, request.rack_id, request.client_id
         if any(text and len(text.encode()) > GROUP_TEXT_BYTES_MAX for text in texts):
             text = f"ids can have {GROUP_TEXT_BYTES_MAX} bytes at most"
             raise GroupRefused(GroupError.INVALID_REQUEST, text)
 
-    async def _update(
-        self,
-        term: CoordinatorTerm,
-        group: HostedGroup,
-        request: GroupHeartbeat,
-        rules: HeartbeatRules,
-    ) -> None:
-        known = _admit(term, group, request, rules)
+    async def _update(self) -> None:
+        """Adds or changes the member, and derives its topics again if they may have changed."""
+        request, term = self.request, self.term
+        known = self._admit()
         if known is not None and request.epoch != JOIN_EPOCH:
             profile = request.applied_to(known.profile)
             is_same = profile.subscription == known.profile.subscription
-            if is_same and known.checked_version == self._catalog.version:
+            if is_same and known.checked_version == self.membership.catalog.version:
                 if profile is not known.profile:
-                    _existing(group, rules).update(request, known.topics, term.now_ms, term.room)
+                    self._existing().update(request, known.topics, term.now_ms, term.room)
                 return
         else:
-            profile, is_same = request.applied_to(MemberProfile()), False
+            profile = request.applied_to(MemberProfile())
+            is_same = False
         # The member would otherwise never learn why it gets nothing of a topic.
-        if not is_same and not all(map(rules.may_consume, profile.names)):
+        if not is_same and not all(map(self.may_consume, profile.names)):
             text = "the member may not consume one of the topics that it names"
             raise GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED, text)
         if not is_same or known is None or known.checked_version is None:
             await term.confirm(Deadline(STEP_S))  # The member may know of newer topics.
-        version, topics = self._catalog.version, await self._resolve(profile, rules)
+        version = self.membership.catalog.version
+        topics = await self._resolve(profile)
         if not is_same:
-            rules.require_join(topics)
-        async with AsyncExitStack() as stack:
-            stack.enter_context(group.claim(topics, rules.owner))
-            if rules.opener.unopened(group, topics):
-                await stack.enter_async_context(group.opening)
-            member, is_complete = await self._subscribe(term, group, request, rules, topics)
+            self.require_join(topics)
+        with self.group.claim(topics, self.owner):
+            has_unopened = self.opener.unopened(self.group, topics)
+            async with self.group.opening if has_unopened else nullcontext():
+                member, is_complete = await self._subscribe(topics)
         # A topic may become free without a change of the catalog, so a refused one is tried again.
         member.checked_version = version if is_complete else _CHECK_AGAIN
 
-    async def _resolve(self, profile: MemberProfile, rules: HeartbeatRules) -> tuple[str, ...]:
+    async def _resolve(self, profile: MemberProfile) -> tuple[str, ...]:
         """Returns the topics that the member may consume, or more than the limit allows."""
-        matched = (
-            await self._patterns.matching(profile.regex, rules.spelling) if profile.regex else ()
-        )
+        matched = await self.matching(profile.regex) if profile.regex else ()
         topics = set[str]()
         async for name in PacedItems((*profile.names, *matched), _RIGHTS_PER_TURN):
-            if rules.may_consume(name):
+            if self.may_consume(name):
                 topics.add(name)
             if len(topics) > GROUP_TOPICS_MAX:
                 break
         return tuple(sorted(topics))
 
-    async def _subscribe(
-        self,
-        term: CoordinatorTerm,
-        group: HostedGroup,
-        request: GroupHeartbeat,
-        rules: HeartbeatRules,
-        wanted: tuple[str, ...],
-    ) -> tuple[EpochMember, bool]:
+    async def _subscribe(self, wanted: tuple[str, ...]) -> tuple[EpochMember, bool]:
         """Gives the member the topics that the group can have, and returns whether that is all."""
-        read_only = self._membership.read_only(wanted)
-        unopened = [name for name in rules.opener.unopened(group, wanted) if name not in read_only]
-        opened, refusals = await rules.opener.open(group, unopened)
+        term, group = self.term, self.group
+        read_only = self.membership.read_only(wanted)
+        unopened = [name for name in self.opener.unopened(group, wanted) if name not in read_only]
+        opened, refusals = await self.opener.open(group, unopened)
         topics = tuple(name for name in wanted if name not in read_only and name not in refusals)
         if wanted and not topics:
             raise next(iter((read_only | refusals).values()))
-        machine = await self._to_update(term, group, request, rules)
-        member = machine.update(request, topics, term.now_ms, term.room)
+        machine = await self._machine_to_update()
+        member = machine.update(self.request, topics, term.now_ms, term.room)
         group.use(topics)
         term.count(group)
         if opened:
@@ -166,7 +142,7 @@ class GroupHeartbeats:
                 # The saved topics keep native consumers out, but one may have been faster.
                 machine.changes += 1
                 await group.save(Deadline(STEP_S))
-                opened, late = await rules.opener.open(group, list(opened))
+                opened, late = await self.opener.open(group, list(opened))
                 if late:  # The member's next attempt leaves that topic out.
                     raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
             except BaseException:
@@ -177,52 +153,43 @@ class GroupHeartbeats:
             group.opened.update(opened)
         return member, not refusals
 
-    async def _to_update(
-        self,
-        term: CoordinatorTerm,
-        group: HostedGroup,
-        request: GroupHeartbeat,
-        rules: HeartbeatRules,
-    ) -> EpochGroup:
-        term.check()
-        if request.epoch != JOIN_EPOCH:
-            return _existing(group, rules)
-        async with group.converting:
-            if (classic := _to_upgrade(group, rules)) is not None:
-                steps = upgrade_steps(classic, self._membership.shape_of, term.now_ms)
+    async def _machine_to_update(self) -> EpochGroup:
+        """Returns the group's machine. A join first converts a classic group with members."""
+        self.term.check()
+        if self.request.epoch != JOIN_EPOCH:
+            return self._existing()
+        async with self.group.converting:
+            if (classic := self._convertible()) and classic.members:
+                steps = upgrade_steps(classic, self.membership.shape_of, self.term.now_ms)
                 if (upgraded := await in_turns(steps)) is None:
                     text = "the classic members are changing"
                     raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS, text)
-                group.convert(upgraded)
-        term.check()
-        return group.machine_to_join(rules.machine, term.now_ms, GroupError.GROUP_ID_NOT_FOUND)
+                self.group.convert(upgraded)
+        self.term.check()
+        return self.group.machine_to_join(self.machine_type, self.term.now_ms)
 
+    def _admit(self) -> EpochMember | None:
+        """Refuses what can be refused before any subscription is created."""
+        if self.request.epoch != JOIN_EPOCH:
+            return self._existing().admit(self.request, self.term.now_ms)
+        if (classic := self._convertible()) and classic.members:
+            check_upgrade(classic)
+            return None
+        machine = self.group.machine_to_join(self.machine_type, self.term.now_ms)
+        return machine.admit(self.request, self.term.now_ms)
 
-def _admit(
-    term: CoordinatorTerm, group: HostedGroup, request: GroupHeartbeat, rules: HeartbeatRules
-) -> EpochMember | None:
-    """Refuses what can be refused before any subscription is created."""
-    if request.epoch != JOIN_EPOCH:
-        return _existing(group, rules).admit(request, term.now_ms)
-    if (classic := _to_upgrade(group, rules)) is not None:
-        check_upgrade(classic)
-        return None
-    machine = group.machine_to_join(rules.machine, term.now_ms, GroupError.GROUP_ID_NOT_FOUND)
-    return machine.admit(request, term.now_ms)
+    def _existing(self) -> EpochGroup:
+        """Returns the machine for a member that has joined before.
 
+        One that has timed out must join again, even if its group has gone or become classic since.
+        Kafka answers GROUP_ID_NOT_FOUND then, at which clients give up.
+        """
+        may_join = not self.group.exists or self._convertible() is not None
+        error = GroupError.UNKNOWN_MEMBER_ID if may_join else GroupError.GROUP_ID_NOT_FOUND
+        return self.group.machine_of(self.machine_type, error)
 
-def _existing(group: HostedGroup, rules: HeartbeatRules) -> EpochGroup:
-    """A member that has timed out must join again, even if its group has gone or become classic
-    since. Kafka answers GROUP_ID_NOT_FOUND then, at which clients give up."""
-    may_join = not group.exists or (
-        rules.machine is ConsumerGroupMachine and isinstance(group.machine, GroupMachine)
-    )
-    error = GroupError.UNKNOWN_MEMBER_ID if may_join else GroupError.GROUP_ID_NOT_FOUND
-    return group.machine_of(rules.machine, error)
-
-
-def _to_upgrade(group: HostedGroup, rules: HeartbeatRules) -> GroupMachine | None:
-    machine, may_upgrade = group.machine, rules.machine is ConsumerGroupMachine
-    return (
-        machine if may_upgrade and isinstance(machine, GroupMachine) and machine.members else None
-    )
+    def _convertible(self) -> GroupMachine | None:
+        """Returns the machine of a classic group, if the request is one of a consumer group."""
+        machine = self.group.machine
+        is_consumer = self.machine_type is ConsumerGroupMachine
+        return machine if is_consumer and isinstance(machine, GroupMachine) else None

@@ -112,7 +112,7 @@ class HostedGroup:
             raise GroupRefused(otherwise, text)
         return self.machine
 
-    def machine_to_join(self, wanted: type[M], now_ms: int, otherwise: GroupError) -> M:
+    def machine_to_join(self, wanted: type[M], now_ms: int) -> M:
         """Like `machine_of`, but first changes the type of a group that is new, or that is empty
         and keeps offsets under both types. The result is valid only until the next await."""
         has_offsets = GroupType.SHARE not in (wanted.group_type, self.group_type)
@@ -120,7 +120,9 @@ class HostedGroup:
         if may_change and not isinstance(self.machine, wanted):
             record = GroupRecord(generation=self.machine.to_record().generation)
             self.convert(wanted(record, now_ms))
-        return self.machine_of(wanted, otherwise)
+        if wanted.group_type is GroupType.CLASSIC:
+            return self.machine_of(wanted, GroupError.INCONSISTENT_GROUP_PROTOCOL)
+        return self.machine_of(wanted, GroupError.GROUP_ID_NOT_FOUND)
 
     def convert(self, machine: Machine) -> None:
         """Replaces the machine by one of another type. A new group is not saved for that alone."""

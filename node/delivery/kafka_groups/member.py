@@ -1,10 +1,15 @@
-"""Holds what a coordinator knows about one member of a group."""
+"""Holds what a coordinator knows about one member of a classic Kafka group.
+
+A JoinGroup or SyncGroup may wait for other members. Meanwhile the member keeps the callback that
+answers it.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from node.delivery.kafka_groups.epoch_member import member_record
 from node.delivery.kafka_groups.model import (
     GroupError,
     GroupJoin,
@@ -13,7 +18,7 @@ from node.delivery.kafka_groups.model import (
     GroupSynced,
     MemberDescription,
 )
-from node.v1.groups_pb2 import GroupAssignment, GroupMemberRecord, GroupProtocol
+from node.v1.groups_pb2 import GroupAssignment, GroupMemberRecord
 
 _MEMBER_US, _BYTES_PER_US = 30, 100
 
@@ -53,20 +58,9 @@ class GroupMember:
         return member
 
     def to_record(self) -> GroupMemberRecord:
-        if self.record is not None:
-            return self.record
-        request = self.request
-        self.record = GroupMemberRecord(
-            member_id=self.member_id,
-            instance_id=request.instance_id,
-            client_id=request.client_id,
-            client_host=request.client_host,
-            session_timeout_ms=request.session_timeout_ms,
-            rebalance_timeout_ms=request.rebalance_timeout_ms,
-            protocols=[GroupProtocol(name=n, metadata=m) for n, m in request.protocols.items()],
-            topics=request.topics,
-            assignment=self.assignment,
-        )
+        if self.record is None:
+            self.record = member_record(self.member_id, self.request, self.request.topics)
+            self.record.assignment.CopyFrom(self.assignment)
         return self.record
 
     def coding_us(self) -> int:

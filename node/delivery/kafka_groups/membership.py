@@ -57,17 +57,17 @@ class TopicOpener(ABC):
     """Opens topics for a group: it creates the group's subscription and prepares each partition."""
 
     def __init__(self, catalog: TopicCatalog, kind: SubscriptionKind) -> None:
-        self._catalog = catalog
+        self.catalog = catalog
         self._kind = kind
 
     def unopened(self, group: HostedGroup, topics: Sequence[str]) -> list[str]:
         """Returns the existing topics whose subscription is not the one in `group.opened`."""
 
         def is_open(name: str) -> bool:
-            found = find_subscription(self._catalog, group.key, name, self._kind)
+            found = find_subscription(self.catalog, group.key, name, self._kind)
             return found is not None and found[1].subscription_id == group.opened.get(name)
 
-        return [name for name in topics if self._catalog.topic_by_name(name) and not is_open(name)]
+        return [name for name in topics if self.catalog.topic_by_name(name) and not is_open(name)]
 
     async def open(
         self, group: HostedGroup, topics: Sequence[str]
@@ -140,14 +140,14 @@ class GroupMembership(TopicOpener):
         """Ends the members of a group whose topics have all become read-only."""
         await self.settle_protocol(term, group)
         self._joined(term, group).heartbeat(claim, term.now_ms)
-        if self._catalog.mirrors:
+        if self.catalog.mirrors:
             topics = group.machine.active_topics()
             if (refusals := self.read_only(sorted(topics))) and len(refusals) == len(topics):
                 raise next(iter(refusals.values()))
 
     def read_only(self, names: Iterable[str]) -> dict[str, Failure]:
         """Returns the error for each of the topics that is read-only."""
-        catalog = self._catalog
+        catalog = self.catalog
         topics = filter(None, map(catalog.topic_by_name, names if catalog.mirrors else ()))
         return {one.name: why for one in topics if (why := read_only_refusal(catalog, one.number))}
 
@@ -184,14 +184,14 @@ class GroupMembership(TopicOpener):
         return str(uuid.UUID(int=self._random.randrange(0, 1 << 128), version=4))
 
     def shape_of(self, name: str) -> TopicShape | None:
-        if (topic := self._catalog.topic_by_name(name)) is None:
+        if (topic := self.catalog.topic_by_name(name)) is None:
             return None
         return TopicShape(TopicRef(name, topic.topic_id), topic.partitions)
 
     async def reassign(self, machine: EpochGroup) -> None:
         """Brings the targets up to date, unless another request is doing so. A small group takes
         no pause."""
-        machine.observe(self._catalog.version, self.shape_of)
+        machine.observe(self.catalog.version, self.shape_of)
         with closing(machine.assignment_steps()) as steps:
             await in_turns(steps)
 
@@ -213,13 +213,12 @@ class GroupMembership(TopicOpener):
     def _to_join(self, term: CoordinatorTerm, group: HostedGroup) -> GroupMachine | ClassicMembers:
         if isinstance(group.machine, ConsumerGroupMachine) and group.machine.members:
             return self._joined(term, group)
-        error = GroupError.INCONSISTENT_GROUP_PROTOCOL
-        return group.machine_to_join(GroupMachine, term.now_ms, error)
+        return group.machine_to_join(GroupMachine, term.now_ms)
 
     def _joined(self, term: CoordinatorTerm, group: HostedGroup) -> GroupMachine | ClassicMembers:
         """Returns what serves the group's classic members until the next await."""
         if isinstance(machine := group.machine, ConsumerGroupMachine):
-            machine.observe(self._catalog.version, self.shape_of)
+            machine.observe(self.catalog.version, self.shape_of)
             return ClassicMembers(machine)
         return group.machine_of(GroupMachine, GroupError.UNKNOWN_MEMBER_ID)
 

@@ -88,10 +88,8 @@ def local_readers(local: LocalReplica) -> Iterator[tuple[str, dict[str, list[str
     by topic. The caller may wait between two groups."""
     groups = local.store.machine.group_rows.groups
     for key in list(groups):
-        if (
-            key in groups
-            and (record := record_of_rows(groups[key])).type != STORED_GROUP_TYPE_SHARE
-        ):
+        record = record_of_rows(groups[key]) if key in groups else None
+        if record is not None and record.type != STORED_GROUP_TYPE_SHARE:
             readers: dict[str, list[str]] = {}
             for member in record.members:
                 for topic in member.topics:

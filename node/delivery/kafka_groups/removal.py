@@ -91,9 +91,8 @@ class GroupRemoval:
         }
         for name, why in (await self._commits.write(term, group, stored)).items():
             is_native = isinstance(why, GroupRefused) and why.error is GroupError.UNKNOWN_MEMBER_ID
-            failures[name] = (
-                GroupRefused(GroupError.GROUP_SUBSCRIBED_TO_TOPIC) if is_native else why
-            )
+            in_use = GroupRefused(GroupError.GROUP_SUBSCRIBED_TO_TOPIC)
+            failures[name] = in_use if is_native else why
         await self._delete_unused(term, group, {topic for topic, _ in stored})
         return failures
 

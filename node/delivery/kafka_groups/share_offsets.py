@@ -72,8 +72,7 @@ class ShareOffsets:
         for (name, partition), start in starts.items():
             if (name, partition) not in failures:
                 by_topic.setdefault(name, {})[partition] = start
-        wanted, not_found = ShareGroupMachine, GroupError.GROUP_ID_NOT_FOUND
-        if group.machine_to_join(wanted, term.now_ms, not_found).members:
+        if group.machine_to_join(ShareGroupMachine, term.now_ms).members:
             raise GroupRefused(GroupError.NON_EMPTY_GROUP, "the group has members")
 
         async def alter_topic(name: str) -> Failures:

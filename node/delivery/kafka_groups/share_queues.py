@@ -194,8 +194,8 @@ class ShareTopics(TopicOpener):
         return await super().open(group, topics)
 
     def _lacks_subscription(self, key: str, name: str) -> bool:
-        topic = self._catalog.topic_by_name(name)
-        return topic is not None and self._catalog.subscription_by_name(topic.number, key) is None
+        topic = self.catalog.topic_by_name(name)
+        return topic is not None and self.catalog.subscription_by_name(topic.number, key) is None
 
     async def _open_topic(self, key: str, name: str, deadline: Deadline) -> str:
         topic, row = await self._queues.ensure(key, name, deadline)
@@ -212,7 +212,7 @@ class ShareTopics(TopicOpener):
     async def _complete(self, topic: Topic, row: Subscription) -> None:
         async for _ in every(RETRY_S):
             with suppress(RequestRefused):
-                if self._catalog.subscription_by_id(row.subscription_id) is not None:
+                if self.catalog.subscription_by_id(row.subscription_id) is not None:
                     await self._queues.begin(topic, row, Deadline(HOLD_S))
                 break
         self._incomplete.discard(row.subscription_id)

@@ -1,4 +1,8 @@
-"""Finds the topics that match the regular expressions of consumers."""
+"""Finds the topics that match the regular expressions of consumers.
+
+Each topic name gets a rising serial number when it first appears. An expression remembers the last
+serial that it has tried, so after a change of the catalog it tries only the new names.
+"""
 
 from __future__ import annotations
 

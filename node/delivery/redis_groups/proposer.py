@@ -25,7 +25,7 @@ from node.delivery.redis_groups.window import (
 )
 from node.log.redis_streams import index
 from node.log.redis_streams.batch import deleted_at_once
-from node.log.redis_streams.subscribers import add_needed_offset
+from node.log.redis_streams.leader import add_needed_offset
 from node.partition.commands import SESSIONS_MAX, ChangeGroup, GroupChanged
 from node.partition.redis_groups.ids import id_message, id_of, ids_of
 from node.store.metadata.partition_router import PartitionRouter, propose

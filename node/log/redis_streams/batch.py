@@ -90,9 +90,8 @@ class EntryBatch:
     def add_plain(self, records: Sequence[bytes], size: int) -> bool:
         """Adds all or none of these entries, which have automatic ids and no trim."""
         count = len(self._records)
-        if count and (
-            self.size + size > self._bytes_max or count + len(records) > BATCH_ENTRIES_MAX
-        ):
+        is_full = self.size + size > self._bytes_max or count + len(records) > BATCH_ENTRIES_MAX
+        if count and is_full:
             return False
         self.size += size
         self._records += records
@@ -100,12 +99,10 @@ class EntryBatch:
         return True
 
     def _add_trim(self, trim: TrimRule, mode: IdMode, place: int) -> bool:
-        if (
-            self._trims
-            and _replaces(trim, mode, self._trims[-1][0])
-            and self._trims[-1][2] == place
-        ):
-            self._trims[-1] = trim, self._trims[-1][1], place + 1
+        """Attaches a trim to the entry at this index, or returns False if there are too many."""
+        earlier, first, end = self._trims[-1] if self._trims else (None, 0, 0)
+        if earlier is not None and end == place and _replaces(trim, mode, earlier):
+            self._trims[-1] = trim, first, place + 1
         elif len(self._trims) < (_BATCH_GROUP_TRIMS_MAX if trim.policy else _BATCH_TRIMS_MAX):
             self._trims.append((trim, place, place + 1))
         else:

@@ -44,6 +44,7 @@ from node.v1 import entries_pb2 as pb
 ChangeStream = Callable[[LocalReplica, pb.ChangeEntriesRequest], Awaitable[pb.EntryResult]]
 
 _DELETIONS_AT_ONCE = 128  # Those of shared topics share entries of the controller.
+_FAILURES = (RequestRefused, RaftRefused, ProposalLost, ProposalOutcomeUnknown, LeaderNotReady)
 _LAG_MS_MAX = 5_000  # Confirmed time that lags by more will catch up at once, after a clock jump.
 _WAIT_S_MAX = 86_400.0
 _REMOVED_POLL_S = 0.005
@@ -106,7 +107,7 @@ class StreamExpiry:
                 self._review(local.group_id)
 
     async def deadline(self, local: LocalReplica, _request: Empty) -> pb.StreamDeadline:
-        """Is a partition operation."""
+        """Returns the committed deadline and the leader's time, for TTL."""
         await local.group.read_index()
         store = local.store
         await await_transactions(store, lambda: bool(store.machine.entries.expiry.undecided))
@@ -118,9 +119,7 @@ class StreamExpiry:
         """Waits at most FRESH_S for the deletion of the streams that any node has found due."""
         router = self._router
         nodes = [one.node_id for one in router.catalog.members() if router.reaches(one.node_id)]
-        await ask_all(
-            nodes, lambda one: self._calls.try_ask(one, _AWAIT_REMOVALS, Empty(), FRESH_S)
-        )
+        await ask_all(nodes, lambda n: self._calls.try_ask(n, _AWAIT_REMOVALS, Empty(), FRESH_S))
 
     async def _await_removals_here(self, _request: Empty) -> Empty:
         begun = self._removing.copy()
@@ -182,13 +181,7 @@ class StreamExpiry:
                     break
                 try:
                     await self._try_removal(local, topic)
-                except (
-                    RequestRefused,
-                    RaftRefused,
-                    ProposalLost,
-                    ProposalOutcomeUnknown,
-                    LeaderNotReady,
-                ):
+                except _FAILURES:
                     failures += 1
                     await asyncio.sleep(backoff_s(failures, RETRY_S, SLOW_RETRY_S))
         finally:

@@ -140,10 +140,9 @@ def row_from(store: PartitionStore, entry_id: int, near: int = 0) -> tuple[int, 
 
 def _offset_in(store: PartitionStore, ids: RowIds, base: int, entry_id: int) -> int:
     place = bisect_left(ids, entry_id)
+    offset = base + place
     is_there = place < len(ids) and ids[place] == entry_id
-    return (
-        base + place if is_there and store.machine.live_offset(base + place) == base + place else -1
-    )
+    return offset if is_there and store.machine.live_offset(offset) == offset else -1
 
 
 def visible_last_id(store: PartitionStore) -> int:

@@ -1,10 +1,16 @@
-"""Serves requests about entries on the leader of their partition."""
+"""Serves requests about the entries of Redis streams on the leader of their partition.
+
+The state machine cannot read the record index, so the leader translates entry ids into offsets
+before it proposes a change. Each change names its writer and has a rising number. The partition
+keeps each writer's latest result, which answers a repeat.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from itertools import filterfalse
 
 from cluster import features
 from cluster.api import Throttled
@@ -32,7 +38,6 @@ from node.log.redis_streams.renaming import (
     may_miss_renaming,
     require_name,
 )
-from node.log.redis_streams.subscribers import add_needed_offset
 from node.partition.commands import (
     Append,
     ChangeEntries,
@@ -53,7 +58,7 @@ from node.partition.redis_streams.ids import (
     unpack_ids,
 )
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.partition_router import LeaderNotReady, topic_deleted
+from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
 from node.store.replica.fetching import OptionalFetcher
@@ -61,6 +66,8 @@ from node.store.replica.local import LocalReplica, ProposedEntries
 from node.store.replica.store import PartitionStore
 from node.store.tiering.errors import NotCached
 from node.v1 import entries_pb2 as pb
+from node.v1.entries_pb2 import EntryChange
+from node.v1.pending_pb2 import GroupChange
 
 _RETRY_S = 0.25
 
@@ -111,9 +118,8 @@ class RedisStreamLeader:
         store, deadline = local.store, Deadline(request.wait_ms / 1000)
         bounds = unpack_id(request.first_id), unpack_id(request.last_id), request.count_max
         while True:
-            await fill_between(
-                page := pb.EntryPage(), store, *bounds, is_reverse=request.is_reverse
-            )
+            page = pb.EntryPage()
+            await fill_between(page, store, *bounds, is_reverse=request.is_reverse)
             if page.records or not await next_change(store, deadline):
                 return page
 
@@ -177,6 +183,7 @@ class RedisStreamLeader:
                 request.change.add.reports_undecided = True
 
     async def _add(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
+        """Validates a batch of new entries, and proposes it as an Append. Raises _Undecided."""
         loop, store = asyncio.get_running_loop(), local.store
         begun_at = loop.time()
         if (topic := self._router.catalog.topic(local.topic)) is None:
@@ -317,3 +324,25 @@ def _wait_or_abort(store: PartitionStore, ref: TransactionRef) -> Exception:
     if any((one.started_ms, one.producer_id) < (ref.started_ms, ref.producer_id) for one in others):
         return of_reply(UNDECIDED)
     return LeaderNotReady(UNDECIDED.message)
+
+
+def add_needed_offset(
+    router: PartitionRouter, local: LocalReplica, change: EntryChange | GroupChange
+) -> None:
+    """Sets `needed_from`, from which a removal with ACKED must spare records for subscriptions
+    other than queues.
+
+    The leader does this, because the machine cannot know which stream subscriptions have been
+    deleted, or which subscriptions have no state in the partition yet.
+    """
+    catalog, machine = router.catalog, local.store.machine
+    if machine.machine_version < features.ACKED_BY_ALL:
+        return
+    positions = {name: known.position for name, known in machine.positions.items()}
+    for row in catalog.subscriptions_of(local.topic):
+        if row.subscription_id not in positions and machine.queues.get(row.subscription_id) is None:
+            change.needed_from = 0
+            return
+    slowest_first = sorted(positions, key=positions.__getitem__)
+    if (slowest := next(filterfalse(catalog.is_deleted, slowest_first), None)) is not None:
+        change.needed_from = machine.done_below(slowest)

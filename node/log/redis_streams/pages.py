@@ -52,12 +52,16 @@ def page_ids(page: EntryPage) -> Sequence[int]:
 async def fill_at(page: EntryPage, store: PartitionStore, offsets: Sequence[int]) -> int:
     """Adds the entries at the first of these offsets, in this order and without the removed ones.
     Returns the number of offsets that the page covers."""
-    machine, records = store.machine, list[bytes]()
+    machine = store.machine
+    records: list[bytes] = []
     id_runs, ids = bytearray(), list[int]()  # The latter follow, and are not packed yet.
-    base_offset = next_offset = removed = done = opened_bytes = size = 0
+    done = opened_bytes = size = 0
+    # The current batch has this range of offsets, bitmap of removed records, records and ids.
+    base_offset = next_offset = removed = 0
     stored: Sequence[bytes] = ()
     stored_ids: RowIds = ()
-    opened: list[tuple[int, int, Sequence[bytes], RowIds, int]] = []  # sorted by base offset
+    # This has those five values for each batch that has been decoded, sorted by base offset.
+    opened: list[tuple[int, int, Sequence[bytes], RowIds, int]] = []
     while done < len(offsets):
         is_open = base_offset <= (offset := offsets[done]) < next_offset
         is_spent = len(opened) >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES
@@ -74,7 +78,8 @@ async def fill_at(page: EntryPage, store: PartitionStore, offsets: Sequence[int]
                         continue
                     (batch, cost), first = _open(store, row), row.base_offset
                 except NotCached:
-                    if not (done := done - 1):
+                    done -= 1  # The next page begins with the miss.
+                    if not done:
                         raise
                     break
                 gone = machine.compacted.bits(first, row.record_count)
@@ -149,7 +154,9 @@ async def fill_between(
             records, size = _fitting([stored[offset - base] for offset in offsets], room)
             page.records.extend(records)
             id_runs.append(pack_runs(ids_at(ids, base, offsets[: len(records)])))
-            wanted, room, opened_bytes = (wanted - len(records), room - size, opened_bytes + cost)
+            wanted -= len(records)
+            room -= size
+            opened_bytes += cost
             if not wanted or room <= 0 or number >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES:
                 page.is_full = True
                 break

@@ -3,6 +3,9 @@
 A stream has one batch of additions under way, and collects the next ones meanwhile. That keeps
 their order through any retry, lets all connections share log entries, and means that the partition
 has to remember only one result for each writer.
+
+The queue of a stream's waiting batches is its lane. A writer is a random id under which one change
+at a time is sent. The lane has one, and other changes borrow one of sixteen more.
 """
 
 from __future__ import annotations

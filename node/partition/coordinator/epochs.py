@@ -1,6 +1,9 @@
 """Applies the commands of producers that are identified by their epoch alone, as Kafka's are.
 
 Each function modifies its row in place, and returns the reply or raises Refusal.
+
+`row.producer` is the current producer id and epoch. `row.previous` is the one before, and
+`row.change` states why that ended, so that a repeated request is told from a fenced producer's.
 """
 
 from __future__ import annotations
@@ -26,7 +29,8 @@ _ENDED = {True: own.EPOCH_CHANGE_COMMITTED, False: own.EPOCH_CHANGE_ABORTED}
 def open_id(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
 ) -> own.CoordinatorReply:
-    """A command that names a producer renews that one. Any other takes the id over."""
+    """Begins a new epoch, as for InitProducerId. A command that names a producer renews that one,
+    and any other takes the id over."""
     current, is_renewal = command.client.producer, command.client.HasField("producer")
     is_repeat = bool(row.key) and row.opening_attempt == command.attempt
     if is_renewal and row.key and current != row.producer and not is_repeat:
@@ -52,6 +56,7 @@ def open_id(
 def join(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
 ) -> own.CoordinatorReply:
+    """Adds partitions to the open transaction, and begins one if necessary."""
     if command.client.producer != row.producer or not row.key:
         return _outdated(row, command)
     transaction, wanted = row.transaction, command.join.participants
@@ -76,6 +81,7 @@ def join(
 def decide(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
 ) -> own.CoordinatorReply:
+    """Commits or aborts the open transaction, as for EndTxn. A repeat gets the same answer."""
     commits, raises_epoch = command.decide.commit, command.decide.raises_epoch
     producer, state = command.client.producer, row.transaction.state
     if producer != row.producer or not row.key:
@@ -132,10 +138,8 @@ def _outdated(row: own.CoordinatorRow, command: own.CoordinatorCommand) -> own.C
     producer = command.client.producer
     if producer == row.previous and row.change == own.EPOCH_CHANGE_INTERRUPTED:
         return own.CoordinatorReply(error=rows.aborted(row.transaction))
-    if not row.key or producer.producer_id not in (
-        row.producer.producer_id,
-        row.previous.producer_id,
-    ):
+    known_ids = row.producer.producer_id, row.previous.producer_id
+    if not row.key or producer.producer_id not in known_ids:
         text = f"the transactional id does not have the producer id {producer.producer_id}"
         raise Refusal(errors.REASON_PRODUCER_EXPIRED, text)
     raise _fenced(row)

@@ -1,4 +1,13 @@
-"""Defines the limits of transactions, and the changes to a row that all commands share."""
+"""Defines the limits of transactions, and the changes to a row that all commands share.
+
+A row belongs to one transactional id or session, and holds its latest transaction. That is OPEN,
+then COMMITTING or ABORTING until all its participants (partitions) know the outcome, and then
+COMMITTED or ABORTED. A delegated transaction commits in its only partition, so that partition
+decides the outcome.
+
+A reply has a verdict: DONE, RUN the step, WAIT and ask again, or ask again with a spare producer id
+(NEEDS_ID).
+"""
 
 from __future__ import annotations
 
@@ -115,16 +124,15 @@ def check_room(now: Circumstances) -> None:
 
 def begin(row: own.CoordinatorRow, producer_id: int, timeout_ms: int, now: Circumstances) -> None:
     row.is_unused = False
-    row.transaction.CopyFrom(
-        own.CoordinatedTransaction(
-            producer_id=producer_id,
-            number=now.next_number,
-            started_ms=now.wall_time_ms,
-            state=OPEN,
-            deadline_ms=now.log_time_ms + timeout_ms,
-            timeout_ms=timeout_ms,
-        )
+    transaction = own.CoordinatedTransaction(
+        producer_id=producer_id,
+        number=now.next_number,
+        started_ms=now.wall_time_ms,
+        state=OPEN,
+        deadline_ms=now.log_time_ms + timeout_ms,
+        timeout_ms=timeout_ms,
     )
+    row.transaction.CopyFrom(transaction)
 
 
 def enlist(transaction: own.CoordinatedTransaction, group_ids: Iterable[int]) -> None:

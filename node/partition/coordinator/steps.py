@@ -2,6 +2,9 @@
 
 Each function modifies its row in place, and returns the reply or raises Refusal. A reply without an
 error describes the transaction that the command names, which need not be the row's latest.
+
+A step is one request of the client. An attempt is one node's try at it: the node calls
+`begin_step`, writes to the partitions, and calls `complete_step`. Only one attempt runs at a time.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ from quorumq.v1 import errors_pb2 as errors
 def begin_step(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
 ) -> own.CoordinatorReply:
+    """Replies RUN if this attempt may write the step's records, and otherwise WAIT or the
+    outcome."""
     step = command.begin_step
     if not _is_latest(row, command) and (answer := _begin(row, command, now)) is not None:
         return answer
@@ -54,6 +59,7 @@ def begin_step(
 def complete_step(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
 ) -> own.CoordinatorReply:
+    """Records that an attempt has written its step to all partitions."""
     if not _is_latest(row, command):
         return _past(row, command) or _forgotten()
     if row.transaction.running_attempt != command.attempt:

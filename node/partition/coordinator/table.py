@@ -1,4 +1,9 @@
-"""Holds the rows of a transaction coordinator, and applies its commands deterministically."""
+"""Holds the rows of a transaction coordinator, and applies its commands deterministically.
+
+`rows` defines a row and its states. `steps` has the rules for native clients, and `epochs` those
+for Kafka's. A hold delays all commits for a limited time, so that a backup sees each transaction
+whole or not at all.
+"""
 
 from __future__ import annotations
 
@@ -86,9 +91,8 @@ class CoordinatorTable:
         """Returns the reply to a command that would change nothing, and otherwise None."""
         if not command.key:
             return None
-        row, reply = self._evaluate(
-            command, self.circumstances(command.principal, log_time_ms, wall_time_ms)
-        )
+        now = self.circumstances(command.principal, log_time_ms, wall_time_ms)
+        row, reply = self._evaluate(command, now)
         return reply if row is None else None
 
     def apply(self, data: bytes, log_time_ms: int, wall_time_ms: int) -> own.CoordinatorReply:
@@ -228,11 +232,8 @@ class CoordinatorTable:
 def _dispatch(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
 ) -> own.CoordinatorReply:
-    if (
-        command.principal
-        and row.owner not in ("", command.principal)
-        and not command.overrides_owner
-    ):
+    is_foreign = command.principal and row.owner not in ("", command.principal)
+    if is_foreign and not command.overrides_owner:
         text = "the transactional id belongs to another principal"
         raise Refusal(errors.REASON_PERMISSION_DENIED, text)
     kind = command.WhichOneof("command")

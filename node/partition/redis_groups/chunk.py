@@ -94,9 +94,8 @@ class Chunk:
         """Returns the first row whose id is not lower."""
         ms = entry_id >> 64
         first = bisect_left(self.ms, ms)
-        return bisect_left(
-            self.seq, entry_id & SEQUENCE_MAX, first, bisect_right(self.ms, ms, first)
-        )
+        end = bisect_right(self.ms, ms, first)
+        return bisect_left(self.seq, entry_id & SEQUENCE_MAX, first, end)
 
     def between(self, first: int, end: int) -> int:
         """Returns the entries with first <= offset < end."""
@@ -108,6 +107,7 @@ class Chunk:
         return self.between(self.offsets[first], self.offsets[end - 1] + 1) if first < end else 0
 
     def owned_by(self, consumer: int) -> int:
+        """Returns the entries of a consumer, by matching each bit of its number with one plane."""
         bits = self.bits
         for plane in self._planes:
             bits = bits & plane if consumer & 1 else bits ^ bits & plane
@@ -191,6 +191,7 @@ class Chunk:
             self._set_columns(_selected(self._columns, self._rows, self.bits), self.bits)
 
     def _thaw(self) -> None:
+        """Copies the columns before a change, if a checkpoint is still using them."""
         if self._is_frozen:
             self._set_columns([column[:] for column in self._columns], self._rows)
 
@@ -230,6 +231,8 @@ class Chunk:
         self._planes, self.stamp_floor = self._planes_of(self.consumers), min(self.stamps)
 
     def _planes_of(self, column: array[int]) -> list[int]:
+        """Returns a bitmap for each bit of the column's values, which has the rows with that
+        bit."""
         if column == column[:1] * len(column):
             return [column[0] >> n & 1 and self.bits for n in range(column[0].bit_length())]
         data, size = column.tobytes(), column.itemsize

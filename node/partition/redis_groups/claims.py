@@ -1,4 +1,8 @@
-"""Moves pending entries between consumers. Idle times are checked here, so one claimer wins."""
+"""Applies XCLAIM, XAUTOCLAIM and XNACK, which move pending entries between consumers.
+
+Idle times are checked here, in the state machine, so only one of several claimers wins. An entry is
+idle enough if its stamp, the time of its last delivery, is at most `stamp_max`.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ _NACKED = "the consumer released the entry with XNACK"
 
 
 def claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
-    if (consumer := context.see(step, result)) is None:
+    if (consumer := context.touch_consumer(step, result)) is None:
         return
     group, now_ms = context.group, context.now_ms
     if step.HasField("id") and (last_id := id_of(step.id)) > (group.last_id or 0):
@@ -62,7 +66,7 @@ def _skip_unread(queue: Queue, position: int) -> None:
 
 
 def auto_claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
-    if (consumer := context.see(step, result)) is None:
+    if (consumer := context.touch_consumer(step, result)) is None:
         return
     pending, now_ms = context.group.pending, context.now_ms
     stamp_max = idle_stamp_max(now_ms, step.min_idle_ms)
@@ -98,7 +102,7 @@ def _take(
         deliveries = step.retry_count
     elif step.just_id:
         deliveries = entry.deliveries
-    elif context.gives_up(entry):
+    elif context.try_dead_letter(entry):
         return
     else:
         deliveries = delivered_again(entry)
@@ -127,7 +131,7 @@ def nack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> Non
             deliveries = step.retry_count
         elif step.mode == pb.GroupStep.MODE_SILENT:
             deliveries = max(0, entry.deliveries - 1)
-        elif context.gives_up(entry, _NACKED, is_fatal=is_fatal):
+        elif context.try_dead_letter(entry, _NACKED, is_fatal=is_fatal):
             continue
         else:
             deliveries = DELIVERIES_MAX if is_fatal else entry.deliveries

@@ -30,8 +30,9 @@ class StepContext:
         self.now_ms = machine.wall_time_ms
         self._failed_attempts_max = failed_attempts_max
 
-    def see(self, step: pb.GroupStep, result: pb.StepResult) -> Consumer | None:
-        """Returns the step's consumer, or refuses the step if a new one does not fit."""
+    def touch_consumer(self, step: pb.GroupStep, result: pb.StepResult) -> Consumer | None:
+        """Updates the seen time of the step's consumer, which is created if necessary. Returns None
+        and refuses the step if a new one does not fit."""
         pending = self.group.pending
         consumer = self.group.consumers.see(step.consumer, self.now_ms, lambda: pending.by_consumer)
         if consumer is None:
@@ -42,9 +43,8 @@ class StepContext:
         self.group.consumers.put(Consumer(consumer.number, self.now_ms, self.now_ms, consumer.name))
 
     def is_stored(self, offset: int) -> bool:
-        return (
-            0 <= offset < self.machine.stable_offset and self.machine.live_offset(offset) == offset
-        )
+        machine = self.machine
+        return 0 <= offset < machine.stable_offset and machine.live_offset(offset) == offset
 
     def redeliver(self, entry: Pending, consumer: int, stamp: int, deliveries: int) -> None:
         changed = Pending(
@@ -55,7 +55,9 @@ class StepContext:
             self.queue.count_delivered(1)
             self.queue.context.counts.redelivered_records += 1
 
-    def gives_up(self, entry: Pending, reason: str = _CLAIMED, *, is_fatal: bool = False) -> bool:
+    def try_dead_letter(
+        self, entry: Pending, reason: str = _CLAIMED, *, is_fatal: bool = False
+    ) -> bool:
         """Makes the entry a dead letter if its subscription allows it no further attempt."""
         limit, queue = self._failed_attempts_max, self.queue
         is_last = limit > 0 and (is_fatal or entry.deliveries >= limit)

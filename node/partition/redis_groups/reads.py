@@ -1,4 +1,9 @@
-"""Applies the reads of a consumer group: new entries, idle ones, and a consumer's history."""
+"""Applies the reads of a consumer group: new entries, idle ones, and a consumer's history.
+
+The machine does not know the ids of unread entries, so the command brings a window that lists them:
+first waiting entries, which the queue's cursor has passed, and then fresh ones. A read that the
+window cannot serve is postponed, and the leader plans it again.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,7 @@ class NewEntries:
         self._offsets = window.fresh.offsets[:]
         self._ms, self._seq = window.fresh.ms[:], window.fresh.seq[:]
         self._waiting_done = 0
-        self._is_shared = False  # An earlier read has taken from the window.
+        self._is_partly_taken = False  # An earlier read has taken from the window.
 
     def _add_entries_ahead(self, ahead: pb.EntriesAhead) -> None:
         """Fills the window with the entries of an XADD. If other records may be among or before
@@ -58,11 +63,11 @@ class NewEntries:
         queue, group, wanted = context.queue, context.group, step.count
         fresh = len(self._offsets) - bisect_left(self._offsets, queue.cursor)
         left = fresh + len(window.rows) - self._waiting_done
-        is_short = left < wanted if self._is_shared else not left
+        is_short = left < wanted if self._is_partly_taken else not left
         if window.seeks != queue.seeks or (is_short and not window.is_complete):
             result.is_postponed = True
             return
-        if (consumer := context.see(step, result)) is None:
+        if (consumer := context.touch_consumer(step, result)) is None:
             return
         if step.HasField("min_idle_ms"):
             _claim_idle(context, step, consumer.number, result)
@@ -76,7 +81,7 @@ class NewEntries:
         self._take_waiting(wanted - claimed, owner, result.entries)
         self._take_fresh(wanted - len(result.entries.ms), owner, result.entries)
         if new := len(result.entries.ms) - claimed:
-            self._is_shared = True
+            self._is_partly_taken = True
             queue.count_delivered(new)
             queue.count_acknowledged(new if step.no_ack else 0)
         if claimed or (new and owner):
@@ -85,9 +90,8 @@ class NewEntries:
     def _take_waiting(self, wanted: int, owner: int, taken: pb.EntryColumns) -> None:
         context, rows, entries = self._context, self._window.rows, self._window.waiting
         queue, group = context.queue, context.group
-        is_counted = (
-            context.machine.machine_version >= features.CLASSIFIED_GROUPS and not group.is_shared
-        )
+        counts_waiting = context.machine.machine_version >= features.CLASSIFIED_GROUPS
+        is_counted = counts_waiting and not group.is_shared
         while wanted and (at := self._waiting_done) < len(rows):
             self._waiting_done += 1
             row, offset = queue.waiting.get(rows[at]), entries.offsets[at]
@@ -109,6 +113,8 @@ class NewEntries:
             wanted -= 1
 
     def _take_fresh(self, wanted: int, owner: int, taken: pb.EntryColumns) -> None:
+        """Moves the cursor over new entries. They become pending for `owner`, or are settled at
+        once if that is 0, as with NOACK."""
         context, known = self._context, self._offsets
         queue, group = context.queue, context.group
         queue.skip_unwanted(self._window.first_offset)
@@ -147,7 +153,7 @@ class NewEntries:
 
 def read_history(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
     """Delivers a consumer's entries again. A deleted one is listed, but does not change."""
-    if (consumer := context.see(step, result)) is None:
+    if (consumer := context.touch_consumer(step, result)) is None:
         return
     group = context.group
     stamp = group.stamp(context.now_ms)
@@ -164,7 +170,7 @@ def _claim_idle(
     """Claims the entries that have been idle the longest, for the option CLAIM."""
     group, now_ms = context.group, context.now_ms
     for entry in idle_entries(context, idle_stamp_max(now_ms, step.min_idle_ms), step.count):
-        if context.gives_up(entry):
+        if context.try_dead_letter(entry):
             continue
         add_entry(result.entries, entry.id, entry.offset)
         result.idle_ms.append(max(0, now_ms - entry.delivered_at_ms))

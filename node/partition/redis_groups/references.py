@@ -1,4 +1,8 @@
-"""Implements what the options ACKED and DELREF of deletions mean for subscriptions."""
+"""Implements what the options ACKED and DELREF of deletions mean for subscriptions.
+
+A subscription references an entry until it has read and acknowledged it. ACKED spares referenced
+entries, and DELREF also removes a deleted entry from all pending lists.
+"""
 
 from __future__ import annotations
 

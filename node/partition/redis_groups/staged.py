@@ -16,7 +16,7 @@ from node.partition.redis_groups.group import PENDING_LEASE_ID
 
 
 def first_lost(queue: Queue, transaction: int, acks: QueueAcks) -> tuple[int, int] | None:
-    """Returns, twice, an offset that is not pending or belongs to another transaction."""
+    """Returns a range of one offset that is not pending or belongs to another transaction."""
     for key, bits in _runs(acks):
         free = 0 if queue.group is None else queue.group.pending.unstaged(key, transaction)
         if lost := bits & ~free:

@@ -125,7 +125,7 @@ def _set_counters(group: StreamGroup, step: pb.GroupStep) -> None:
 
 
 def _create_consumer(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
-    if context.group.consumers.get(step.consumer) is None and context.see(step, result):
+    if context.group.consumers.get(step.consumer) is None and context.touch_consumer(step, result):
         result.count = 1
 
 
@@ -150,7 +150,7 @@ def _ack_delete(
 ) -> tuple[Effect, ...]:
     machine = context.machine
     pending, queues = context.group.pending, machine.queues
-    doomed: dict[int, tuple[int, int]] = {}  # the offset and id, by place in the step
+    deleted: dict[int, tuple[int, int]] = {}  # the offset and id, by place in the step
     for place, entry_id in enumerate(ids_of(step.entries)):
         if (entry := pending.get(entry_id)) is None:
             result.outcomes.append(_NOT_PENDING)
@@ -166,10 +166,10 @@ def _ack_delete(
         if step.mode == _Step.MODE_DELETE_REFERENCES:
             references.drop_id(queues, entry_id, machine.wall_time_ms)
         if offset is not None:
-            doomed[place] = offset, entry_id
+            deleted[place] = offset, entry_id
         result.outcomes.append(_DELETED)
-    outcomes, effects = delete_entries(machine, doomed.values())
-    for place, outcome in zip(doomed, outcomes, strict=True):
+    outcomes, effects = delete_entries(machine, deleted.values())
+    for place, outcome in zip(deleted, outcomes, strict=True):
         if outcome is DeleteOutcome.REFERENCED:  # Another queue is moving it as a dead letter.
             result.outcomes[place] = _STILL_REFERENCED
     return effects

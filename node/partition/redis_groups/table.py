@@ -155,10 +155,8 @@ class PendingTable:
             return None
         chunk = self._searchable(place)
         at = chunk.row_of(entry_id)
-        is_pending = (
-            chunk.id_at(at) == entry_id and chunk.bits >> chunk.offsets[at] - chunk.base & 1
-        )
-        return (chunk, at) if is_pending else None
+        is_pending = chunk.bits >> chunk.offsets[at] - chunk.base & 1
+        return (chunk, at) if is_pending and chunk.id_at(at) == entry_id else None
 
     # --- changing --------------------------------------------------------------------------------
 
@@ -275,6 +273,7 @@ class PendingTable:
         return count
 
     def _tally(self, chunk: Chunk, bits: int, sign: int, *, defers: bool = False) -> None:
+        """Adds entries to the counts of their consumers, or subtracts them if `sign` is -1."""
         targets = [(self._by_consumer, bits)]
         for transaction, staged in self._staged_bits.get(chunk.base // CHUNK_OFFSETS, {}).items():
             if staged & bits:

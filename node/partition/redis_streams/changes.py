@@ -1,4 +1,9 @@
-"""Applies the changes that Redis clients make to a stream's entries, each of them once."""
+"""Applies the changes that Redis clients make to a stream's entries, each of them once.
+
+A change names its writer and has a rising number. The stream keeps each writer's latest result,
+which answers a repeat. An entry is undecided if its id or its idempotence key conflicts with an
+open transaction, because an abort would remove the conflict.
+"""
 
 from __future__ import annotations
 
@@ -42,9 +47,8 @@ from node.partition.redis_streams.ids import (
     unpack_id,
     unpack_ids,
 )
-from node.partition.redis_streams.removal import delete_entries
+from node.partition.redis_streams.removal import Trimmer, delete_entries
 from node.partition.redis_streams.table import LatestChange
-from node.partition.redis_streams.trims import Trimmer
 from node.partition.transaction_steps import end_transaction, join
 from node.partition.transactions import Key
 from node.v1 import entries_pb2 as pb
@@ -98,9 +102,8 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
         note_ids(machine, append, decided_id)
         for digests, place in numbering.remembered.items():
             offset = -1 if append.transaction is None else appended.base_offset + place
-            machine.idempotence.remember(
-                digests, Remembered(ids[place], machine.log_time_ms, offset)
-            )
+            remembered = Remembered(ids[place], machine.log_time_ms, offset)
+            machine.idempotence.remember(digests, remembered)
         if change.add.trims:
             effects += _trim_after(Trimmer(machine, change, old_last_id, ids), change.add, outcomes)
         if change.HasField("copy"):
@@ -169,6 +172,8 @@ def _finish(machine: Partition, change: pb.EntryChange, result: pb.EntryResult) 
 
 
 def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | None) -> _Numbering:
+    """Gives each entry of a batch its id, or the reason why it is not stored. `own` is the batch's
+    transaction."""
     last_id, now_ms = machine.entries.last_id, machine.wall_time_ms
     first = automatic_id(last_id, now_ms)
     if not add.modes and first + count <= ID_MAX:
@@ -177,7 +182,9 @@ def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | N
     numbering, outcomes, operands, at = _Numbering(ids), bytearray(), add.operands, 0
     others = OtherTransactions(machine, own)
     for mode in add.modes or bytes(count):
-        entry_id, highest_id, digests = automatic_id(last_id, now_ms), ID_MAX, b""
+        entry_id = automatic_id(last_id, now_ms)
+        highest_id = ID_MAX  # the highest id that the entry would accept
+        digests = b""
         if mode == IdMode.IDEMPOTENT:
             digests, at = operands[at : at + 2 * DIGEST_BYTES], at + 2 * DIGEST_BYTES
             place = numbering.remembered.get(digests)

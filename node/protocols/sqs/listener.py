@@ -1,6 +1,9 @@
 """Takes each HTTP request of the SQS port through the same steps.
 
 node limits -> body -> authentication -> browser check -> SqsProtocol -> response
+
+The browser check keeps a web page from sending requests with a visitor's network access or client
+certificate.
 """
 
 from __future__ import annotations
@@ -140,9 +143,8 @@ class SqsServer(HttpServer):
                 context = await self._caller(request, transport, body)
                 transfer.charge_to(context.principal.name)
                 with self.slots.taken(context.principal.restricted_name):
-                    return await self._protocol.handle(
-                        self._parts(request, transport, body), context
-                    )
+                    parts = self._parts(request, transport, body)
+                    return await self._protocol.handle(parts, context)
         except ConnectionError:
             raise
         except Exception as failure:
@@ -164,11 +166,10 @@ class SqsServer(HttpServer):
             context.origin = cache(context.origin)
         await connection.client.note_request(request, context)
         if mode is not AuthMode.DISABLED:
+            digest = await signature.digest(body)
             context.credentials = partial(
                 signature.credentials_of,
-                signature.HttpParts(
-                    request.method, request.raw_path, request.headers, await signature.digest(body)
-                ),
+                signature.HttpParts(request.method, request.raw_path, request.headers, digest),
                 now_ms=self.node.wall_ms(),
                 # SDKs always sign, so a client that has no access key sends a foreign one.
                 ignores_foreign_keys=mode is AuthMode.PERMISSIVE

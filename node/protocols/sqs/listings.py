@@ -9,18 +9,15 @@ from functools import partial
 from node.api.queues.calls import Queue
 from node.protocols.sqs.call import SqsCall, integer, required
 from node.protocols.sqs.errors import invalid, no_such_queue
-from node.protocols.sqs.resolver import QueueResolver
+from node.protocols.sqs.resolver import QueueOperations
 from node.protocols.sqs.shapes import Parameters
 
 PAGE_MAX = 1_000
 _TOKEN_PREFIX = "after "
 
 
-class QueueListings:
+class QueueListings(QueueOperations):
     """Lists queues by name. A page token holds the last name, so any node can continue."""
-
-    def __init__(self, resolver: QueueResolver) -> None:
-        self._resolver = resolver
 
     async def get_queue_url(self, call: SqsCall) -> Parameters:
         name = required(call.parameters, "QueueName")

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import base64
 
-from node.api.broker import BrokerApi
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.protocols.sqs.call import SqsCall, integer, required
 from node.protocols.sqs.errors import QUEUE_GONE, SqsError, error_of, invalid
-from node.protocols.sqs.resolver import QueueResolver
+from node.protocols.sqs.resolver import QueueOperations
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sqs_queue import SqsQueue
 from quorumq.v1 import admin_pb2 as pb
@@ -24,12 +23,8 @@ _STATUSES = {
 }
 
 
-class MoveTasks:
+class MoveTasks(QueueOperations):
     """Starts, lists and cancels the redrives of dead-letter queues."""
-
-    def __init__(self, api: BrokerApi, resolver: QueueResolver) -> None:
-        self._api = api
-        self._resolver = resolver
 
     async def start_message_move_task(self, call: SqsCall) -> Parameters:
         source = await self._queue(required(call.parameters, "SourceArn"), "SourceArn", call)

@@ -8,13 +8,13 @@ from typing import Any
 import orjson
 
 from node.api.queues.calls import QueueChange
-from node.protocols.sqs import broker_settings, queue_attributes
+from node.protocols.sqs import queue_attributes
 from node.protocols.sqs.call import SqsCall, required
 from node.protocols.sqs.errors import SqsError, invalid_value
 from node.protocols.sqs.queue_admin import report_without_effect
-from node.protocols.sqs.resolver import QueueResolver
+from node.protocols.sqs.resolver import QueueOperations
 from node.protocols.sqs.shapes import REQUESTS, Parameters
-from node.protocols.sqs.sqs_queue import SqsQueue
+from node.protocols.sqs.sqs_queue import SqsQueue, change_of
 
 ACTIONS_MAX = 7
 PRINCIPALS_MAX = 50
@@ -26,11 +26,8 @@ _OWNER_ACTIONS = frozenset(
 )
 
 
-class QueuePermissions:
+class QueuePermissions(QueueOperations):
     """Writes the statements that SQS would, and reports that they grant nothing."""
-
-    def __init__(self, resolver: QueueResolver) -> None:
-        self._resolver = resolver
 
     async def add_permission(self, call: SqsCall) -> None:
         queue = await self._resolver.queue_of(call)
@@ -115,4 +112,4 @@ def _has_label(statement: Any, label: str) -> bool:
 def _with_statements(queue: SqsQueue, policy: Parameters, statements: list[Any]) -> QueueChange:
     text = orjson.dumps(policy | {"Statement": statements}).decode() if statements else ""
     changes = queue_attributes.normalized({"Policy": text}, is_fifo=queue.is_fifo)
-    return broker_settings.change_of(queue, changes, "")
+    return change_of(queue, changes, "")

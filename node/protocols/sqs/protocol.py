@@ -44,8 +44,8 @@ class SqsProtocol:
     ) -> None:
         self._work = api.work
         resolver = QueueResolver(api, account=account, region=region)
-        sender, settler = MessageSender(api, resolver, wall_ms), MessageSettler(api, resolver)
-        self._receiver = MessageReceiver(api, resolver)
+        sender, settler = MessageSender(resolver, wall_ms), MessageSettler(resolver)
+        self._receiver = MessageReceiver(resolver)
         # These use this node's copy of the catalog, so they work while the controller is down.
         self._on_messages: dict[str, _Serve] = {
             "SendMessage": sender.send_message,
@@ -56,7 +56,7 @@ class SqsProtocol:
             "ChangeMessageVisibility": settler.change_message_visibility,
             "ChangeMessageVisibilityBatch": settler.change_message_visibility_batch,
         }
-        admin, moves = QueueAdministration(api, resolver), MoveTasks(api, resolver)
+        admin, moves = QueueAdministration(resolver), MoveTasks(resolver)
         listings, tags = QueueListings(resolver), QueueTags(resolver)
         permissions = QueuePermissions(resolver)
         self._on_queues: dict[str, _Serve] = {

@@ -1,4 +1,8 @@
-"""Parses requests of the Query protocol, and renders its responses."""
+"""Parses requests of the Query protocol, and renders its responses.
+
+A request is a URL-encoded form with dotted names, such as `Attribute.1.Name`. The response is XML,
+or JSON of the same structure if the client asks for that.
+"""
 
 from __future__ import annotations
 

@@ -8,16 +8,21 @@ from collections.abc import Mapping
 
 import orjson
 
-from node.api.broker import BrokerApi
 from node.api.names import escape
 from node.base.rpc.errors import RequestRefused
-from node.protocols.sqs import broker_settings, queue_attributes, tags
+from node.protocols.sqs import queue_attributes, tags
 from node.protocols.sqs.call import SqsCall, required
 from node.protocols.sqs.errors import SqsError, invalid, invalid_value, no_such_queue
 from node.protocols.sqs.queue_attributes import WRITABLE, RedrivePolicy
-from node.protocols.sqs.resolver import QueueResolver
+from node.protocols.sqs.resolver import QueueOperations
 from node.protocols.sqs.shapes import Parameters
-from node.protocols.sqs.sqs_queue import FIFO_SUFFIX, SqsQueue
+from node.protocols.sqs.sqs_queue import (
+    DEDUPLICATION_WINDOW_MS,
+    FIFO_SUFFIX,
+    SqsQueue,
+    change_of,
+    spec_of,
+)
 from quorumq.v1 import admin_pb2 as pb
 
 logger = logging.getLogger(__name__)
@@ -32,12 +37,8 @@ _COUNTS = (
 _READABLE = WRITABLE | {*_COUNTS, "All", "QueueArn", "CreatedTimestamp", "LastModifiedTimestamp"}
 
 
-class QueueAdministration:
+class QueueAdministration(QueueOperations):
     """Keeps a queue's catalog object, topic and subscription in step with its attributes."""
-
-    def __init__(self, api: BrokerApi, resolver: QueueResolver) -> None:
-        self._api = api
-        self._resolver = resolver
 
     async def create_queue(self, call: SqsCall) -> Parameters:
         name = call.parameters.get("QueueName", "")
@@ -56,7 +57,7 @@ class QueueAdministration:
             target = await self._dead_letter_topic(name, is_fifo, wanted, call)
             if is_fifo:
                 await self._check_existing_topic(name, call)
-            spec = broker_settings.spec_of(attributes, given_tags, target)
+            spec = spec_of(attributes, given_tags, target)
             declared, is_new = await self._api.queues.declare(name, spec, call.context)
             queue = self._resolver.parsed(declared)
         if not is_new:
@@ -70,7 +71,7 @@ class QueueAdministration:
         changes = queue_attributes.normalized(given, is_fifo=queue.is_fifo)
         target = await self._dead_letter_topic(queue.name, queue.is_fifo, changes, call)
         queue = await self._resolver.update(
-            queue, lambda current: broker_settings.change_of(current, changes, target), call
+            queue, lambda current: change_of(current, changes, target), call
         )
         report_without_effect(queue, changes, call, is_change=True)
 
@@ -119,7 +120,7 @@ class QueueAdministration:
             if topic.name == topic_name and not topic.config.dedup_window_ms:
                 raise invalid(
                     f"The topic {topic_name} exists and has no dedup_window_ms, which a FIFO queue"
-                    f" needs. Set it to {broker_settings.DEDUPLICATION_WINDOW_MS}."
+                    f" needs. Set it to {DEDUPLICATION_WINDOW_MS}."
                 )
 
     def _writable(self, queue: SqsQueue, call: SqsCall) -> dict[str, str]:

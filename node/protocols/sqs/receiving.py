@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-from node.api.broker import BrokerApi
 from node.api.records import DeliveredRecord, decode_delivery
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import STEP_BYTES, Steps, pass_over
@@ -19,7 +18,7 @@ from node.protocols.sqs.message_attributes import (
 )
 from node.protocols.sqs.messages import StoredMessage
 from node.protocols.sqs.queue_attributes import VISIBILITY_S_MAX, WAIT_S_MAX
-from node.protocols.sqs.resolver import QueueResolver
+from node.protocols.sqs.resolver import QueueOperations, QueueResolver
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sqs_queue import SqsQueue
 from node.v1 import wire_pb2 as wire
@@ -35,12 +34,11 @@ EXPANDING_MAX, _LARGE_BYTES = 2, 128 << 10
 _ALIGNED_WAIT_MS_MIN = 10_000
 
 
-class MessageReceiver:
+class MessageReceiver(QueueOperations):
     """Turns each receive into one pull, and the leased records into messages."""
 
-    def __init__(self, api: BrokerApi, resolver: QueueResolver) -> None:
-        self._api = api
-        self._resolver = resolver
+    def __init__(self, resolver: QueueResolver) -> None:
+        super().__init__(resolver)
         self._long_polls: dict[asyncio.Timeout, None] = {}
         self._is_draining = False
         self._expanding = asyncio.Semaphore(EXPANDING_MAX)
@@ -94,6 +92,7 @@ class MessageReceiver:
         elif request.wait_ms >= _ALIGNED_WAIT_MS_MIN:
             # Waking the process costs more than answering, so idle polls end together each second.
             request.wait_ms -= int(asyncio.get_running_loop().time() * 1000) % 1000
+        # A node that begins to drain makes the timeout of each long poll expire.
         try:
             if not request.wait_ms:
                 return await self._api.receive(request, call.context)
@@ -103,10 +102,8 @@ class MessageReceiver:
                     return await self._api.receive(request, call.context)
                 finally:
                     del self._long_polls[poll]
-        except TimeoutError:
-            return wire.PullResponse()
-        except RequestRefused as refused:
-            if refused.reason != "NODE_DRAINING":
+        except (TimeoutError, RequestRefused) as error:
+            if isinstance(error, RequestRefused) and error.reason != "NODE_DRAINING":
                 raise
             return wire.PullResponse()
 

@@ -29,7 +29,7 @@ class QueueResolver:
 
     def __init__(self, api: BrokerApi, *, account: str, region: str) -> None:
         self.account = account
-        self._api = api
+        self.api = api
         self._region = region
         self._parsed: dict[str, SqsQueue] = {}
 
@@ -55,7 +55,7 @@ class QueueResolver:
         if not _NAME.fullmatch(name):
             return None
         try:
-            queue = await self._api.queues.find(name, call.context, fresh=call.needs_fresh)
+            queue = await self.api.queues.find(name, call.context, fresh=call.needs_fresh)
         except RequestRefused as refused:
             if refused.reason != "PERMISSION_DENIED":
                 raise
@@ -72,7 +72,7 @@ class QueueResolver:
 
     async def visible(self, call: SqsCall, prefix: str, after: str, count: int) -> Sequence[Queue]:
         """Returns the first queues after a name that the caller may see and that SQS can name."""
-        queues = self._api.queues
+        queues = self.api.queues
         return await queues.list(call.context, _is_named, count=count, prefix=prefix, after=after)
 
     async def sources_of(
@@ -86,7 +86,7 @@ class QueueResolver:
                 or (queue.name == target.name and self.is_own_target(target))
             )
 
-        return await self._api.queues.list(call.context, is_source, count=count, after=after)
+        return await self.api.queues.list(call.context, is_source, count=count, after=after)
 
     def is_own_target(self, queue: SqsQueue) -> bool:
         """Returns whether the queue's RedrivePolicy names the queue itself."""
@@ -97,7 +97,7 @@ class QueueResolver:
         self, queue: SqsQueue, change: Callable[[SqsQueue], QueueChange], call: SqsCall
     ) -> SqsQueue:
         """Changes a queue atomically. `change` is called again if another change came first."""
-        updated = await self._api.queues.update(
+        updated = await self.api.queues.update(
             queue.name, lambda current: change(self.parsed(current)), call.context
         )
         return self.parsed(updated)
@@ -118,7 +118,7 @@ class QueueResolver:
 
     def arn_of_topic(self, topic: str, call: SqsCall) -> str:
         """Returns the ARN of a topic's queue, even if that is deleted or hidden from the caller."""
-        if (queue := self._api.queues.of_topic(topic, call.context)) is not None:
+        if (queue := self.api.queues.of_topic(topic, call.context)) is not None:
             return self.arn(queue.name)
         name = topic.removeprefix(f"{call.context.namespace}/")
         return self.arn(unescape(name) or name)
@@ -134,3 +134,11 @@ class QueueResolver:
 
 def _is_named(queue: Queue) -> bool:
     return _NAME.fullmatch(queue.name) is not None
+
+
+class QueueOperations:
+    """Is the base of the classes that serve operations, each in a method of its name."""
+
+    def __init__(self, resolver: QueueResolver) -> None:
+        self._resolver = resolver
+        self._api = resolver.api

@@ -8,12 +8,18 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from node.api.auth.permissions import ANONYMOUS
-from node.api.broker import BrokerApi
 from node.api.topics.publishing import Published
 from node.base.rpc.errors import RequestRefused
 from node.protocols.sqs import message_attributes
-from node.protocols.sqs.batches import EntryResult, batch_result, entries_of, single_result
-from node.protocols.sqs.call import SqsCall, integer, required
+from node.protocols.sqs.call import (
+    EntryResult,
+    SqsCall,
+    batch_result,
+    entries_of,
+    integer,
+    required,
+    single_result,
+)
 from node.protocols.sqs.errors import (
     NOT_TEXT,
     QUEUE_GONE,
@@ -27,7 +33,7 @@ from node.protocols.sqs.identifiers import UUID_BYTES, uuid_text
 from node.protocols.sqs.message_attributes import TRACE_HEADER, md5_of, md5_of_attributes
 from node.protocols.sqs.messages import SqsMessage, checked_token, sequence_number, to_record
 from node.protocols.sqs.queue_attributes import DELAY_S_MAX, MESSAGE_BYTES_MAX
-from node.protocols.sqs.resolver import QueueResolver
+from node.protocols.sqs.resolver import QueueOperations, QueueResolver
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sqs_queue import SqsQueue
 from quorumq.v1 import records_pb2 as pb
@@ -43,12 +49,11 @@ class _Outgoing(NamedTuple):
     size: int
 
 
-class MessageSender:
+class MessageSender(QueueOperations):
     """Validates messages and passes them to the publisher that all connections share."""
 
-    def __init__(self, api: BrokerApi, resolver: QueueResolver, wall_ms: Callable[[], int]) -> None:
-        self._api = api
-        self._resolver = resolver
+    def __init__(self, resolver: QueueResolver, wall_ms: Callable[[], int]) -> None:
+        super().__init__(resolver)
         self._wall_ms = wall_ms
 
     async def send_message(self, call: SqsCall) -> Parameters:

@@ -7,14 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.api.broker import BrokerApi
 from node.api.queues.receipts import is_receipt_of
 from node.base.rpc.errors import RequestRefused
-from node.protocols.sqs.batches import EntryResult, batch_result, entries_of, single_result
-from node.protocols.sqs.call import SqsCall, integer, required
+from node.protocols.sqs.call import (
+    EntryResult,
+    SqsCall,
+    batch_result,
+    entries_of,
+    integer,
+    required,
+    single_result,
+)
 from node.protocols.sqs.errors import QUEUE_GONE, SqsError, error_of, invalid_value, missing, quoted
 from node.protocols.sqs.queue_attributes import VISIBILITY_S_MAX
-from node.protocols.sqs.resolver import QueueResolver
+from node.protocols.sqs.resolver import QueueOperations
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sqs_queue import SqsQueue
 from quorumq.v1 import messaging_pb2 as pb
@@ -24,12 +30,8 @@ _ACKNOWLEDGE = pb.Acknowledge()
 _DELETED = pb.SETTLEMENT_OUTCOME_SETTLED, pb.SETTLEMENT_OUTCOME_ALREADY_SETTLED
 
 
-class MessageSettler:
+class MessageSettler(QueueOperations):
     """Settles the entries of a request with one call on the broker."""
-
-    def __init__(self, api: BrokerApi, resolver: QueueResolver) -> None:
-        self._api = api
-        self._resolver = resolver
 
     async def delete_message(self, call: SqsCall) -> None:
         queue = await self._resolver.queue_of(call)

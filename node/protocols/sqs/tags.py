@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from node.api.queues.calls import QueueChange
 from node.protocols.sqs.call import SqsCall, required
 from node.protocols.sqs.errors import NOT_TEXT, invalid
-from node.protocols.sqs.resolver import QueueResolver
+from node.protocols.sqs.resolver import QueueOperations
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sqs_queue import SqsQueue, encoded
 
@@ -17,11 +17,8 @@ VALUE_LENGTH_MAX = 256
 _BAD_KEY = f"Tag keys must be between 1 and {KEY_LENGTH_MAX} characters in length."
 
 
-class QueueTags:
+class QueueTags(QueueOperations):
     """Stores tags in the catalog object of their queue."""
-
-    def __init__(self, resolver: QueueResolver) -> None:
-        self._resolver = resolver
 
     async def list_queue_tags(self, call: SqsCall) -> Parameters:
         queue = await self._resolver.queue_of(call)

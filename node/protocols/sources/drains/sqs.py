@@ -37,7 +37,6 @@ from node.protocols.sources.drains.model import (
     plan_item,
 )
 from node.protocols.sources.drains.transport import http_request, http_session
-from node.protocols.sqs.broker_settings import DEDUPLICATION_WINDOW_MS
 from node.protocols.sqs.call import SqsCall
 from node.protocols.sqs.errors import SqsError
 from node.protocols.sqs.exchange import SqsRequest
@@ -54,7 +53,7 @@ from node.protocols.sqs.queue_attributes import (
 )
 from node.protocols.sqs.resolver import QueueResolver
 from node.protocols.sqs.sending import fifo_dedup_id, parse_message
-from node.protocols.sqs.sqs_queue import FIFO_SUFFIX, SqsQueue
+from node.protocols.sqs.sqs_queue import DEDUPLICATION_WINDOW_MS, FIFO_SUFFIX, SqsQueue
 from quorumq.channel import CLUSTER_ID_HEADER
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 from quorumq.v1.queues_pb2 import QueueConfig
