@@ -26,7 +26,7 @@ letters (small_topics.py).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from cluster import features
@@ -38,13 +38,13 @@ from node.cli.backup.commit_hold import CommitHold
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.partition_copy import CopiedPartition, Destination, PartitionCopy
 from node.cli.backup.small_topics import SmallTopics
+from node.cli.backup.topology import dead_letter_exchanges
 from node.cli.backup.transfer import CALLS_AT_ONCE, Pace, TransferProgress
-from node.cli.backup.unnumbered_letters import UnnumberedLetters
 from node.store.metadata.objects.model import SCHEDULE_KIND
 from node.store.metadata.objects.schedule_sessions import awaited_session
 from node.v1 import backup_pb2 as pb
 from node.v1.backup_pb2 import BackupCatalog
-from node.v1.catalog_pb2 import Topic
+from node.v1.catalog_pb2 import SUBSCRIPTION_KIND_QUEUE, Topic
 from node.v1.objects_pb2 import StoredObject
 from quorumq.errors import QuorumqError, TopicNotFound
 
@@ -60,6 +60,10 @@ _FOLLOW_EVERY_S = 2.0
 # Before anything is held, small topics are copied again until only a few have changed.
 _CATCH_UPS_MAX, _CAUGHT_UP_TOPICS = 5, 500
 _NAMED_TOPICS_MAX = 10
+_SENDERS_AT_ONCE = 4  # Each needs a capture, of which an older node keeps only 16.
+
+# For each queue that has given up records: its next dead-letter number, and how many wait.
+_Progress = dict[str, tuple[int, int]]
 
 
 class ConsistentCut:
@@ -392,3 +396,44 @@ class EarliestSchedules:
         objects = BackupCatalog(objects=ordered).objects  # a copy, which outlives the deletion
         del catalog.objects[:]
         catalog.objects.extend(objects)
+
+
+class UnnumberedLetters:
+    """Detects dead letters that their receivers cannot tell from published messages.
+
+    Before machine version 10, a queue publishes its dead letters through its exchange like any
+    client, and it still does so with those that were waiting at the upgrade. Only the state of the
+    sending partition shows that they have moved.
+    """
+
+    def __init__(
+        self, calls: BackupCalls, new_copy: Callable[[PartitionId], PartitionCopy]
+    ) -> None:
+        self._calls = calls
+        self._new_copy = new_copy
+        self._senders: dict[PartitionId, _Progress] = {}
+
+    async def possible_receivers(self, rows: BackupCatalog) -> set[PartitionId]:
+        """Returns the partitions of all queues if a letter may have moved since the last call."""
+        routed = dead_letter_exchanges(rows)
+        sending = {row.topic for row in rows.subscriptions if row.number in routed}
+        senders: dict[PartitionId, _Progress] = {}
+
+        async def read(place: PartitionId) -> None:
+            with suppress(TopicNotFound):
+                if not (await self._calls.inspect(place)).numbers_letters:
+                    machine = await self._new_copy(place).read_state()
+                    senders[place] = {
+                        queue.subscription_id: (queue.next_dead_letter, queue.dead_letter_records)
+                        for queue in machine.queues
+                        if queue.next_dead_letter > 1
+                    }
+
+        places = places_of(topic for topic in rows.topics if topic.number in sending)
+        await for_each(places, read, _SENDERS_AT_ONCE)
+        earlier, self._senders = self._senders, senders
+        # A sender that is no longer listed may have sent some before its deletion or upgrade.
+        if all(senders.get(place) == earlier.get(place, {}) for place in {*earlier, *senders}):
+            return set()
+        queues = {row.topic for row in rows.subscriptions if row.kind == SUBSCRIPTION_KIND_QUEUE}
+        return set(places_of(topic for topic in rows.topics if topic.number in queues))

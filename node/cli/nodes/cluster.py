@@ -28,7 +28,7 @@ from node.cli.framework.session import (
     yes_option,
 )
 from node.cli.framework.target import ClusterTarget
-from node.cli.mirrors.health import mirror_warnings
+from node.cli.mirrors.display import mirror_warnings
 from node.cli.nodes import encryption, recovery, remote_store, set_aside, transfers
 from node.cli.nodes.operations import operate, show_operation, wait_option
 from node.store.metadata.topics.model import SHARED_TOPIC

@@ -10,12 +10,13 @@ import asyncio
 from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, suppress
-from itertools import chain, islice
+from itertools import islice
 
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow, EngineSnapshot
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import bad_request
+from node.base.work.runners import PacedItems
 from node.messaging.backup.captures import (
     BATCHES_MAX,
     PAGE_BYTES,
@@ -63,7 +64,7 @@ class SharedExporter:
         await self._access.current(Deadline.of(call))
         response = pb.ListSharedTopicsResponse(next_topic=self._catalog.numbers.next_topic)
         numbers = list(islice(self._catalog.shared.numbers(request.after), TOPICS_MAX))
-        for count, number in enumerate(numbers, 1):
+        async for count, number in PacedItems(enumerate(numbers, 1), _TOPICS_PER_STEP):
             if (topic := self._catalog.topic(number)) is not None:
                 response.topics.add(
                     number=number,
@@ -78,8 +79,6 @@ class SharedExporter:
             if count == TOPICS_MAX or (count % 100 == 0 and response.ByteSize() >= PAGE_BYTES):
                 response.next_after = number
                 break
-            if count % _TOPICS_PER_STEP == 0:
-                await asyncio.sleep(0)
         return response
 
     async def export_topics(
@@ -90,16 +89,19 @@ class SharedExporter:
         catalog = self._catalog
         response = pb.ExportTopicsResponse()
         size = 0
-        named = (catalog.topic_by_name(n) or catalog.hidden_topic(n) for n in request.names)
-        for topic in chain(map(catalog.topic, request.numbers), named):
+        async for key in PacedItems[int | str](
+            [*request.numbers, *request.names], _TOPICS_PER_STEP
+        ):
+            if isinstance(key, int):
+                topic = catalog.topic(key)
+            else:
+                topic = catalog.topic_by_name(key) or catalog.hidden_topic(key)
             response.count += 1
             if topic is not None and not topic.is_internal:
                 rows = self._rows_of(topic)
                 response.rows.MergeFrom(rows)
                 if (size := size + rows.ByteSize()) >= PAGE_BYTES:
                     break
-            if response.count % _TOPICS_PER_STEP == 0:
-                await asyncio.sleep(0)
         return response
 
     def _rows_of(self, topic: Topic) -> pb.BackupCatalog:
@@ -160,7 +162,7 @@ class SharedExporter:
         response: pb.ExportInstancesResponse,
     ) -> None:
         pack, size = pb.BackupInstances(), 0
-        for number in request.numbers:
+        async for number in PacedItems(request.numbers, _TOPICS_PER_STEP):
             response.count += 1
             instance = None
             with suppress(CorruptRow):  # Reading it as a partition will have it repaired.
@@ -171,8 +173,6 @@ class SharedExporter:
                 pack.instances.append(instance)
                 if (size := size + instance.ByteSize()) >= PAGE_BYTES:
                     break
-            if response.count % _TOPICS_PER_STEP == 0:
-                await asyncio.sleep(0)
         response.instances = pack.SerializeToString()
 
     async def _instance(

@@ -163,17 +163,16 @@ class MirrorService:
 
     async def alter(self, request: pb.AlterMirrorRequest, call: Call) -> pb.AlterMirrorResponse:
         row = new = _unpromoted(await self._current(request.name, call))
+        config = pb.MirrorConfig.FromString(row.config)
         if request.HasField("paused"):
             if request.paused and row.phase is MirrorPhase.DRAINING:
                 raise _conflict(row, "is being promoted; resume it to cancel that")
             phase = MirrorPhase.PAUSED if request.paused else MirrorPhase.RUNNING
             new = replace(new, phase=phase, promotion=b"")
         if request.HasField("bytes_per_s"):
-            config = pb.MirrorConfig.FromString(row.config)
             config.bytes_per_s = request.bytes_per_s
             new = replace(new, config=config.SerializeToString(deterministic=True))
         if request.HasField("allow_data_loss"):
-            config = pb.MirrorConfig.FromString(new.config)
             if not config.drain:
                 raise bad_request("allow_data_loss", "applies only to a mirror that drains queues")
             config.allow_data_loss = request.allow_data_loss
@@ -181,7 +180,7 @@ class MirrorService:
         if request.HasField("secrets"):
             _check_size(request)
             check = SourceSecurity if row.peer_cluster_id else tls_context
-            check(pb.MirrorConfig.FromString(row.config), request.secrets)
+            check(config, request.secrets)
             new = replace(new, secrets=request.secrets.SerializeToString(deterministic=True))
         is_resumed = request.HasField("paused") and not request.paused
         if request.replace_conflicts and row.peer_cluster_id:  # Its driver does the work.

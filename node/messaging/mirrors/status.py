@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import heapq
 from contextlib import suppress
 from itertools import islice
 
 from node.base.background.timing import wait_at_most
-from node.base.work.steps import slices
+from node.base.work.runners import PacedItems
 from node.messaging.mirrors.failback.extents import Extents
 from node.messaging.mirrors.failback.replacement import conflicting_names, is_conflict
 from node.messaging.mirrors.progress import LISTED_MAX
@@ -139,10 +138,9 @@ async def _handed_over_subject(catalog: TopicCatalog, row: StoredMirror) -> str:
     for topic in filter(is_affected, catalog.topics()):
         return f"topic {topic.name}"
     numbers = list(islice(catalog.shared.numbers(0), _EXAMINED_MAX + 1))
-    for some in slices(numbers[:_EXAMINED_MAX], _EXAMINED_PER_STEP):
-        for topic in filter(is_affected, filter(None, map(catalog.topic, some))):
-            return f"topic {topic.name}"
-        await asyncio.sleep(0)
+    async for number in PacedItems(numbers[:_EXAMINED_MAX], _EXAMINED_PER_STEP):
+        if (shared := catalog.topic(number)) and is_affected(shared):
+            return f"topic {shared.name}"
     return "any topic that it selects" if len(numbers) > _EXAMINED_MAX else ""
 
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.cli.mirrors.health import mirror_warnings
+from node.cli.mirrors.display import mirror_warnings
 from node.protocols.sources.drains import stomp
 from node.protocols.sources.drains.model import SourceBroker
 from quorumq.errors import QuorumqError

@@ -383,3 +383,27 @@ async def test_a_name_that_passes_to_another_stream_during_the_backup_is_stored_
         await redis.call("DEL", "live")
         await scene.restore(client)
     assert await redis.call("XRANGE", "live", "-", "+") == [[b"1-1", [b"f", b"next"]]]
+
+
+@with_backups
+async def test_import_requests_that_arrive_twice_at_once_store_each_record_once(
+    scene, *, monkeypatch
+):
+    call = HookedCalls.call
+    repeated = set()
+
+    async def twice(self, method, request):
+        if not isinstance(request, pb.ImportPartitionRequest | pb.ImportInstancesRequest):
+            return await call(self, method, request)
+        repeated.add(type(request))
+        return (await asyncio.gather(call(self, method, request), call(self, method, request)))[1]
+
+    await fill(scene.client)
+    await declare(scene.client, "large")
+    await produce(scene.client, "large", [b"x" * 5_000])
+    await scene.create()
+    monkeypatch.setattr(HookedCalls, "call", twice)
+    async with scene.restored() as client:
+        await assert_filled(client)
+        assert await drain(client, "large") == [b"x" * 5_000]
+    assert len(repeated) == 2

@@ -19,6 +19,7 @@ from cluster.api import NotLeader
 from cluster.controller.model import number_of
 from node.base.rpc.backup_methods import EXPORT_INSTANCES
 from node.base.rpc.fan_out import for_each
+from node.base.work.runners import PacedItems
 from node.messaging.mirrors.context import MirrorWriter
 from node.messaging.mirrors.feed.logs import PROBED_MAX
 from node.messaging.mirrors.standby.copier import Diverged, PartitionCopier
@@ -204,12 +205,8 @@ class SharedFollower(Follower):
         await writer.flush()
 
     async def _source_indexes(self, topics: Sequence[Topic]) -> dict[str, int]:
-        indexes = {}
-        for count, topic in enumerate(topics, 1):
-            indexes[topic.source_id] = self._source_index(topic)
-            if count % _LOADS_PER_STEP == 0:
-                await asyncio.sleep(0)
-        return indexes
+        paced = PacedItems(topics, _LOADS_PER_STEP)
+        return {topic.source_id: self._source_index(topic) async for topic in paced}
 
     async def _check(self, writer: MirrorWriter, result: pb.Pulled, numbers: list[int]) -> None:
         """Copies those of the instances that differ from the source's, and moves the cursor."""
