@@ -50,7 +50,7 @@ def overlook_the_oldest_segment(patch):
 
 
 def delete_nothing(patch):
-    patch.setattr(collector.ObjectCollector, "_doom", lambda *_arguments: None)
+    patch.setattr(collector.ObjectDeleter, "schedule", lambda *_arguments: None)
 
 
 @pytest.mark.exhaustive
