@@ -71,7 +71,6 @@ from cluster.v1 import calls_pb2 as pb
 
 __all__ = [
     "MEMBERSHIP_KEY",
-    "Membership",
     "OF_ONE_GROUP",
     "Bootstrap",
     "CatalogMachine",
@@ -86,6 +85,7 @@ __all__ = [
     "Group",
     "HostOptions",
     "Leadership",
+    "Membership",
     "MistakenFounding",
     "NotAMember",
     "NotLeader",

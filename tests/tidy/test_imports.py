@@ -95,7 +95,7 @@ def test_every_module_that_the_rules_name_exists() -> None:
     )
     named = {n for n in named if within(n, ("cluster", "node", "quorumq", "bench", "jepsen"))}
     missing = {name for name in named if not any(within(module, (name,)) for module in there)}
-    assert missing == {"cluster.v1", "node.v1", "quorumq.v1"}, "which are generated"
+    assert missing == {"node.v1", "quorumq.v1"}, "which are generated"
 
 
 def test_the_import_rule_can_fail() -> None:

@@ -14,6 +14,7 @@ from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind
 from node.store.metadata.subscription_names import named_subscription
+from node.store.metadata.topics.growth import grown_slot_map
 from node.store.metadata.topics.model import (
     SLOTS_PER_PARTITION,
     Subscription,
@@ -23,7 +24,6 @@ from node.store.metadata.topics.model import (
     namespace_of,
 )
 from node.store.metadata.topics.names import escape
-from node.store.metadata.topics.growth import grown_slot_map
 from node.store.metadata.topics.subscription_settings import QueueSettings
 
 _OWN_SUBSCRIPTION = "queue"  # A queue without an object is this subscription of its topic.

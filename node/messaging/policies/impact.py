@@ -219,7 +219,7 @@ class ImpactEstimator:
         left = catalog.shared.count_in(namespace)
         questions_max = len(estimate.questions) + SHARED_QUESTIONS_MAX
         names = partial(catalog.shared.names, f"{namespace}/")
-        async for name in Scan(names, str, "", MATCHED_PER_TURN, 0):
+        async for name in Scan(names, str, "", MATCHED_PER_TURN):
             if len(estimate.questions) >= questions_max or not deadline.left_s():
                 policies = (*former.policies, *estimate.after.policies)
                 local = PolicySet(one for one in policies if one.namespace == namespace)

@@ -248,7 +248,8 @@ QUOTA = _security_kind(
     limit=(security.QUOTAS_MAX, "quotas"),
 )
 
-# A standby stores its place in this order while it lists its source, so add new kinds at the end.
+# Each kind follows those that it refers to. A standby stores its place in this order while it lists
+# its source, so new kinds go at the end.
 KINDS = TOPIC, SUBSCRIPTION, OBJECT, EXCHANGE, BINDING, PRODUCER, USER, TOKEN, ACL, QUOTA
 BY_TAG = {kind.tag: kind for kind in (*KINDS, DENY)}
 BY_TABLE = {kind.table: kind for kind in KINDS}

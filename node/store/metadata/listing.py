@@ -88,7 +88,7 @@ def rows_of(catalog: TopicTables, topic: Topic) -> SharedRows:
 
 
 class Scan(AsyncIterator[T], Generic[T]):
-    """Reads a listing a few items at a time, and suspends for `pause_s` between the reads.
+    """Reads a listing a few items at a time, and yields to the event loop between the reads.
 
     Whatever exists throughout is yielded exactly once. An item may have changed since it was read
     if the caller awaits. `after` is the key of the last item yielded, from which a new scan can
@@ -96,25 +96,19 @@ class Scan(AsyncIterator[T], Generic[T]):
     """
 
     def __init__(
-        self,
-        read: Callable[[str], Iterator[T]],
-        key: Callable[[T], str],
-        after: str,
-        per_turn: int,
-        pause_s: float,
+        self, read: Callable[[str], Iterator[T]], key: Callable[[T], str], after: str, per_turn: int
     ) -> None:
         self.after = after
         self._read = read
         self._key = key
         self._per_turn = per_turn
-        self._pause_s = pause_s
         self._items: deque[T] | None = None
         self._has_more = True
 
     async def __anext__(self) -> T:
         if not self._items and self._has_more:
             if self._items is not None:
-                await asyncio.sleep(self._pause_s)
+                await asyncio.sleep(0)
             self._items = deque(islice(self._read(self.after), self._per_turn))
             self._has_more = len(self._items) == self._per_turn
         if not self._items:
@@ -124,23 +118,16 @@ class Scan(AsyncIterator[T], Generic[T]):
         return item
 
 
-def scan_topics(
-    catalog: TopicTables, prefix: Prefixes = "", after: str = "", *, pause_s: float = 0
-) -> Scan[SharedRows]:
+def scan_topics(catalog: TopicTables, prefix: Prefixes = "", after: str = "") -> Scan[SharedRows]:
     read = _of_each(partial(topic_rows, catalog), prefix)
-    return Scan(read, _name_of, after, ROWS_PER_TURN, pause_s)
+    return Scan(read, _name_of, after, ROWS_PER_TURN)
 
 
 def scan_names(
-    catalog: TopicTables,
-    prefix: Prefixes = "",
-    after: str = "",
-    *,
-    pause_s: float = 0,
-    with_shared: bool = True,
+    catalog: TopicTables, prefix: Prefixes = "", after: str = "", *, with_shared: bool = True
 ) -> Scan[str]:
     read = _of_each(partial(topic_names, catalog, with_shared=with_shared), prefix)
-    return Scan(read, str, after, NAMES_PER_TURN, pause_s)
+    return Scan(read, str, after, NAMES_PER_TURN)
 
 
 def scan_queue_keys(
@@ -148,12 +135,11 @@ def scan_queue_keys(
     prefix: Prefixes = "",
     after: str = "",
     *,
-    pause_s: float = 0,
     others: Sequence[str] = (),
     per_turn: int = ROWS_PER_TURN,
 ) -> Scan[str]:
     read = _of_each(partial(queue_keys, catalog, others=others), prefix)
-    return Scan(read, str, after, per_turn, pause_s)
+    return Scan(read, str, after, per_turn)
 
 
 def _of_each(
