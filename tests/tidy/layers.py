@@ -83,7 +83,8 @@ EXCEPTIONS = {
     # These tables store their rows as protobuf messages.
     _each(
         "node.partition", "coordinator group_rows mirrors mqtt_session redis_groups redis_streams"
-    ): ("node.v1", "quorumq.v1", "google.protobuf"),
+    ): ("node.v1", "quorumq.v1"),
+    _each("node.partition", "coordinator state"): ("google.protobuf",),
     # The attributes of a queue are part of its stored definition.
     _each("node.store.metadata", "holding_queues routing.filter_index"): (
         *("node.v1", "google.protobuf"),
