@@ -36,8 +36,6 @@ from node.store.metadata.policies.topics import (
 from node.store.metadata.topics.model import SubscriptionKind, namespace_of
 from quorumq.v1 import policies_pb2 as pb
 
-__all__ = ["PolicyApi"]
-
 
 class PolicyApi:
     """Offers each RPC of policies.proto as `await api.policies.rpc_name(request, context)`.

@@ -22,7 +22,9 @@ _BURST_CPU_S = 10.0  # Less work than this fills no cache.
 
 async def release_when_idle(empty_caches: Callable[[], None]) -> None:
     """Calls `empty_caches` in the first idle interval after a burst of work."""
-    burst_s, before_s, is_trim_due = 0.0, time.process_time(), False
+    burst_s = 0.0
+    before_s = time.process_time()
+    is_trim_due = False
     async for _ in every(_INTERVAL_S):
         used_s, before_s = time.process_time() - before_s, time.process_time()
         if used_s > _IDLE_CPU_SHARE * _INTERVAL_S:

@@ -169,7 +169,9 @@ class AdminCluster:
 
     async def _own_report(self) -> pb.NodeInfo:
         catalog = self._access.catalog
-        short, missing, salvaged = 0, set[int](), 0
+        short = 0
+        missing = set[int]()
+        salvaged = 0
         async for group in PacedItems(self._cluster.groups(), _GROUPS_PER_TURN):
             salvaged += group.is_salvaged
             row = catalog.group(group.group_id) if group.is_leader else None

@@ -116,7 +116,9 @@ class _Tally:
 async def _scan(
     catalog: TopicCatalog, local: LocalReplica, request: own.ScanRequest
 ) -> own.ScanResponse:
-    store, tally, within = local.store, _Tally(), Deadline(STEP_S)
+    store = local.store
+    tally = _Tally()
+    within = Deadline(STEP_S)
     if (topic := catalog.topic(local.topic)) is None:
         raise topic_deleted()
     pending, recognizer = PendingLetters(catalog, local), LetterRecognizer(catalog, topic, local)

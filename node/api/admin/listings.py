@@ -81,7 +81,9 @@ class AdminListings:
     async def list_subscriptions(
         self, request: pb.ListSubscriptionsRequest, call: Call
     ) -> pb.ListSubscriptionsResponse:
-        catalog, deadline, text = self._catalog, Deadline.of(call), request.name_contains.lower()
+        catalog = self._catalog
+        deadline = Deadline.of(call)
+        text = request.name_contains.lower()
         first = await self._access.topic(request.topic, None, deadline) if request.topic else None
         if first is None:
             await self._access.fresh(deadline)

@@ -31,9 +31,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, check_within
 from node.base.rpc.fan_out import ask_each
 from node.base.work.runners import PacedItems
-from node.delivery.subscriptions.readings import (
-    InstanceReader,
-)
+from node.delivery.subscriptions.readings import InstanceReader
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.workers import by_node

@@ -250,7 +250,8 @@ class Authorizer:
         return [rules for name in known if (rules := self._denies[name])]
 
     def _forget(self) -> None:
-        self._version, self._has_denies = self._catalog.edits, self._catalog.has_denies
+        self._version = self._catalog.edits
+        self._has_denies = self._catalog.has_denies
         self._indexes.clear()
         self._denies.clear()
         self._common_names = (DEFAULT_PRINCIPAL,) if self._load(DEFAULT_PRINCIPAL) else ()

@@ -113,7 +113,10 @@ class DenyRules:
         """Follows all bindings, whatever their keys. It assumes the worst of too many of them."""
         if not self._limits_producing or (namespace, first) in self._harmless:
             return False
-        catalog, names, seen, count = self._catalog, [first], {first}, 0
+        catalog = self._catalog
+        names = [first]
+        seen = {first}
+        count = 0
         for name in names:  # The list grows.
             if (namespace, name) in self._harmless:
                 continue

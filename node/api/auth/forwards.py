@@ -325,7 +325,9 @@ class ForwardIndex:
 
     def _visit(self, place: Place) -> Steps[Iterable[Place]]:
         """Renews the forwards of a place, and returns where its messages can go next."""
-        catalog, forwards, following = self._catalog, list[Forward](), list[Place]()
+        catalog = self._catalog
+        forwards = list[Forward]()
+        following = list[Place]()
         if place.is_exchange:
             exchange = catalog.exchange(place.namespace, place.name)
             for name in alternates_of(catalog, exchange) if exchange else ():

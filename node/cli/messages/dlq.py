@@ -145,7 +145,9 @@ async def _unsettled(
 
     Returns None if a partition cannot list them, because it has no leader or an older one.
     """
-    letters, others, token = list[pb.ListedDeadLetter](), 0, ""
+    letters = list[pb.ListedDeadLetter]()
+    others = 0
+    token = ""
     while True:
         page = await client.admin.summarize_dead_letters(
             topic, max_records=1, page_token=token, list_letters=True

@@ -40,7 +40,9 @@ class HttpClient(LiveConnection):
 
     def __init__(self, protocol: str, transport: asyncio.Transport, since_ms: int) -> None:
         host, port, *_ = transport.get_extra_info("peername") or ("", 0)
-        self.protocol, self.peer, self.since_ms = protocol, (host, port), since_ms
+        self.protocol = protocol
+        self.peer = (host, port)
+        self.since_ms = since_ms
         self.activity = ClientActivity()
         self.received_bytes = self.sent_bytes = 0
         self._transport = transport

@@ -141,7 +141,8 @@ class WorkerProcess:
                 self.status = message
                 on_status()
         elif isinstance(message, MetricsReport):
-            self.families, self._is_asked = message.families or self.families, False
+            self.families = message.families or self.families
+            self._is_asked = False
             self._reported.set()
         elif isinstance(message, Failure):
             self.failure = message.error

@@ -78,7 +78,8 @@ class _SupervisorLink:
         tasks.start(self._report(), name="report")
 
     def attach(self, node: server.Node | None) -> None:
-        self._node, self._is_catalog_current = node, False
+        self._node = node
+        self._is_catalog_current = False
         if self._refreshing is not None:
             self._refreshing.cancel()
 

@@ -71,7 +71,8 @@ class BacklogMeter:
         try:
             sample, taken_at, _ = await self._statistics.sample(node_ids, Deadline(_SAMPLE_WAIT_S))
         except RequestRefused:
-            self._point, self._covered = _unknown_point(), None
+            self._point = _unknown_point()
+            self._covered = None
             return
         if taken_at == self._taken_at:
             return

@@ -128,7 +128,8 @@ class ActivityMeter:
         if request.slots[0] != self._slot:
             self._activity = _difference(now, self._reading)
             self._activity.progress = self._statistics.counters.partition_changes
-            self._slot, self._reading = request.slots[0], now
+            self._slot = request.slots[0]
+            self._reading = now
         return self._activity
 
 

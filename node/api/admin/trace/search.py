@@ -33,7 +33,9 @@ _BYTES_PER_TURN = 256 << 10
 
 async def search(local: LocalReplica, request: own.ScanRequest) -> own.ScanResponse:
     """Returns the newest matches below `position`. Raises CorruptRow or CorruptEntry."""
-    store, response, within = local.store, own.ScanResponse(), Deadline(STEP_S)
+    store = local.store
+    response = own.ScanResponse()
+    within = Deadline(STEP_S)
     scanned = response.range
     scanned.partition = local.partition
     if request.window_only:
@@ -120,7 +122,9 @@ async def find_letter(
         or bool(machine.compacted)
     )
     # The broker stores dead letters uncompressed, so most batches are rejected without parsing.
-    mark, size, turns = encoded([("offset", request.offset)]), 0, 0
+    mark = encoded([("offset", request.offset)])
+    size = 0
+    turns = 0
     if request.is_routed:
         mark = DeathOrigin(
             subscription=request.subscription, partition=request.partition, offset=request.offset
@@ -171,7 +175,9 @@ async def find_copy(
     local: LocalReplica, request: own.LinkRequest, within: Deadline
 ) -> own.LinkResponse:
     """Searches the record index, beginning with the batches of the latest redrive."""
-    response, batches, fetcher = own.LinkResponse(), 0, Fetcher()
+    response = own.LinkResponse()
+    batches = 0
+    fetcher = Fetcher()
     latest, first = local.store.machine.redrives.last_returned, request.from_offset
     ranges = [(max(first, latest.start), latest.stop), (first, latest.start)]
     if request.is_hinted:
