@@ -4,18 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from cluster.controller.commands import (
-    CatalogCommand,
-    CatalogRefused,
-    CatalogReply,
-    Done,
-)
+from cluster.controller.commands import CatalogCommand, CatalogRefused, CatalogReply, Done
 from node.store.metadata.holding_queues import holding_topic
-from node.store.metadata.refusals import (
-    bad_name,
-    conflict,
-    stale,
-)
+from node.store.metadata.refusals import bad_name, conflict, stale
 from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.topics.apply import LONG_SETTINGS, delete_topic
 from node.store.metadata.topics.commands import DeleteTopic

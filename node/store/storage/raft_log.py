@@ -17,6 +17,7 @@ lost, and the replica must not vote with the shortened log.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
@@ -40,7 +41,6 @@ from node.store.storage.deleting import POINT_DELETES_MAX, delete_all
 from node.store.storage.log_meta import LogMeta, Segment
 from node.store.storage.log_sizes import STORED_OVERHEAD_BYTES, LogSizes
 from node.store.storage.tail_cache import TailBudget, TailCache
-from node.store.storage.term_runs import TermRuns
 
 _LOAD_STEP_BYTES = 1 << 20  # verified between two yields to the event loop while a log opens
 _LOAD_ENTRY_BYTES = 4 << 10  # the fixed cost of reading an entry, expressed in bytes
@@ -469,6 +469,42 @@ class RaftLog:
 
     def _put_sizes(self, batch: WriteBatch) -> None:
         batch.put(self._key(keys.LOG_SIZES), self._sizes.encode(self._meta.first_index))
+
+
+class TermRuns:
+    """Stores the terms of a log's tail with run-length encoding. Terms never decrease and change
+    only with the leader, so a tail of any length has few runs."""
+
+    def __init__(self) -> None:
+        self._starts: list[int] = []  # the first index of each run, ascending
+        self._terms: list[int] = []
+
+    def append(self, index: int, term: int) -> None:
+        """Records the term of a new last entry."""
+        terms = self._terms
+        if not terms or terms[-1] != term:
+            assert not terms or terms[-1] < term, f"term {term} after {terms[-1]} at {index}"
+            self._starts.append(index)
+            terms.append(term)
+
+    def at(self, index: int) -> int:
+        """Returns the term of an entry that was appended and has not been dropped."""
+        if index >= self._starts[-1]:
+            return self._terms[-1]
+        return self._terms[bisect_right(self._starts, index) - 1]
+
+    def truncate(self, index: int) -> None:
+        """Discards the terms from `index` on."""
+        while self._starts and self._starts[-1] >= index:
+            self._starts.pop()
+            self._terms.pop()
+
+    def drop_below(self, index: int) -> None:
+        """Discards the runs that end below `index`."""
+        runs = bisect_right(self._starts, index) - 1
+        if runs > 0:
+            del self._starts[:runs]
+            del self._terms[:runs]
 
 
 def _stored_bytes(entries: Sequence[Entry]) -> int:

@@ -11,7 +11,7 @@ from node.store.metadata.shared import moving
 from node.store.metadata.shared.commands import BeginMove
 from node.store.metadata.topics import commands as t
 from node.store.replica import instance
-from node.store.shared import seed
+from node.store.shared import moves
 from node.store.storage import keys
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.amqp.harness import with_amqp
@@ -22,7 +22,7 @@ from tests.simulation.shared.harness import restart_all, shared_replicas, until_
 
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch):
-    monkeypatch.setattr(seed, "_BATCH_BYTES", 1)
+    monkeypatch.setattr(moves, "_BATCH_BYTES", 1)
 
 
 async def fill(client, count):

@@ -34,12 +34,7 @@ from node.store.metadata.objects.group_records import record_of
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.objects.schedule_sessions import awaited_session
 from node.store.metadata.routing.model import StoredExchange
-from node.store.metadata.topics.model import (
-    NamedProducer,
-    Subscription,
-    Topic,
-    is_short_name,
-)
+from node.store.metadata.topics.model import NamedProducer, Subscription, Topic, is_short_name
 from node.v1 import mirror_feed_pb2 as pb
 from quorumq.v1.mirrors_pb2 import MirrorConfig
 

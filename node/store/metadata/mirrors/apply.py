@@ -8,12 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster.controller.catalog import Handlers
-from cluster.controller.commands import (
-    CatalogCommand,
-    CatalogRefused,
-    CatalogReply,
-    Done,
-)
+from cluster.controller.commands import CatalogCommand, CatalogRefused, CatalogReply, Done
 from node.store.metadata import kinds
 from node.store.metadata.copies import confines_copies
 from node.store.metadata.mirrors import commands as m
@@ -42,11 +37,7 @@ from node.store.metadata.mirrors.tables import (
 from node.store.metadata.mirrors.topics import delete_copy, expire, release, set_aside
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import SCHEDULE_KIND
-from node.store.metadata.refusals import (
-    over_limit,
-    refusal,
-    stale,
-)
+from node.store.metadata.refusals import over_limit, refusal, stale
 from node.store.metadata.renaming import RenameTopic
 from node.store.metadata.shared.commands import BeginMove
 from node.store.metadata.shared.model import SHARED_GROUPS

@@ -26,12 +26,7 @@ from node.store.metadata.mirrors.model import (
 )
 from node.store.metadata.mirrors.tables import COPIED, FORMER_MIRRORS, UNRECORDED, MirrorTables
 from node.store.metadata.objects.commands import PutObject
-from node.store.metadata.objects.model import (
-    GROUP_KIND,
-    POLICY_KINDS,
-    QUEUE_KIND,
-    StoredObject,
-)
+from node.store.metadata.objects.model import GROUP_KIND, POLICY_KINDS, QUEUE_KIND, StoredObject
 from node.store.metadata.policies.scope import clear_scope
 from node.store.metadata.routing.commands import AddBindings
 from node.store.metadata.routing.model import StoredBinding, StoredExchange

@@ -12,9 +12,7 @@ from typing import Any
 from node.store.metadata import kinds
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.routing.tables import RoutingTables
-from node.store.metadata.security.model import (
-    StoredAcl,
-)
+from node.store.metadata.security.model import StoredAcl
 from node.store.metadata.topics.model import Subscription, Topic
 
 TOPIC = kinds.TOPIC.tag

@@ -27,9 +27,7 @@ from node.store.metadata.objects.model import (
     QUEUE_KIND,
     StoredObject,
 )
-from node.store.metadata.refusals import (
-    conflict,
-)
+from node.store.metadata.refusals import conflict
 from node.store.metadata.restore.apply import refuse_rows
 from node.store.metadata.routing.apply import import_topology
 from node.store.metadata.routing.commands import ImportTopology
@@ -41,10 +39,7 @@ from node.store.metadata.security.model import (
     StoredUser,
     is_user_principal,
 )
-from node.store.metadata.topics.apply import (
-    create_subscription,
-    subscription_limits,
-)
+from node.store.metadata.topics.apply import create_subscription, subscription_limits
 from node.store.metadata.topics.commands import CreateSubscription
 from node.store.metadata.topics.model import (
     PRODUCER_ID_MARGIN,

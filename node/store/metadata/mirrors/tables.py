@@ -38,10 +38,7 @@ from node.store.metadata.mirrors.model import (
     StoredMirror,
 )
 from node.store.metadata.mirrors.selection import selection_of
-from node.store.metadata.objects.model import (
-    POLICY_KINDS,
-    StoredObject,
-)
+from node.store.metadata.objects.model import POLICY_KINDS, StoredObject
 from node.store.metadata.routing.model import StoredBinding
 from node.store.metadata.sweeps.tables import SweepTables
 from node.store.metadata.topics.model import Subscription, Topic

@@ -153,7 +153,7 @@ class TopicCopier:
         tables.put(topic)
         _list(tables, topic, is_listed=True)
         number = topic.number.to_bytes(8)  # A later step may fail.
-        tables.put_mirror_page(topic.mirror, COPIED, _key(keys.TOPIC, topic.source_id), number)
+        tables.put_mirror_page(topic.mirror, COPIED, _page_name(topic), number)
         return topic
 
     def _shared_group_count(self) -> int:
@@ -213,7 +213,7 @@ def set_aside(tables: MirrorTables, topic: Topic, keep_ms: int) -> None:
     tables.record_deletion(stored_topic_event("SetAside", topic, detail))
     if topic.mirror:
         _list(tables, topic, is_listed=False)
-        tables.put_mirror_page(topic.mirror, COPIED, _key(keys.TOPIC, topic.source_id), None)
+        tables.put_mirror_page(topic.mirror, COPIED, _page_name(topic), None)
         topic = expire(tables, topic, topic.mirror, keep_ms)
     for stored in tables.objects_of_topic(topic.topic_id):
         tables.drop(stored)
@@ -304,5 +304,5 @@ def _slot_name(topic: Topic) -> bytes:
     return slot_of_instance(topic.group_ids[0]).to_bytes() + topic.number.to_bytes(8)
 
 
-def _key(kind: str, source_id: str) -> bytes:
-    return keys.key(kind, source_id).encode()
+def _page_name(copy: Topic) -> bytes:
+    return keys.key(keys.TOPIC, copy.source_id).encode()

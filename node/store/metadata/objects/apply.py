@@ -16,14 +16,7 @@ from node.store.metadata.objects.model import (
     StoredObject,
     is_object_kind,
 )
-from node.store.metadata.refusals import (
-    bad_config,
-    bad_name,
-    conflict,
-    over_limit,
-    refusal,
-    stale,
-)
+from node.store.metadata.refusals import bad_config, bad_name, conflict, over_limit, refusal, stale
 from node.store.metadata.routing.filter_index import FILTERS_BYTES_MAX, has_filters, session_owner
 from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.security.model import is_user_principal

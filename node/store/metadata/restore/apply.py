@@ -18,16 +18,10 @@ from node.store.metadata import kinds
 from node.store.metadata.copies import history_of
 from node.store.metadata.objects.apply import import_objects
 from node.store.metadata.objects.commands import ImportObjects
-from node.store.metadata.refusals import (
-    already_exists,
-    over_limit,
-    refusal,
-)
+from node.store.metadata.refusals import already_exists, over_limit, refusal
 from node.store.metadata.restore import commands as r
 from node.store.metadata.routing.tables import RoutingTables
-from node.store.metadata.security.model import (
-    is_user_principal,
-)
+from node.store.metadata.security.model import is_user_principal
 from node.store.metadata.topics.apply import create_subscription, create_topic, delete_topic
 from node.store.metadata.topics.commands import (
     CreateTopic,
@@ -37,12 +31,7 @@ from node.store.metadata.topics.commands import (
     TopicReason,
 )
 from node.store.metadata.topics.growth import grown
-from node.store.metadata.topics.model import (
-    NUMBER_MAX,
-    NamedProducer,
-    Topic,
-    TopicCounters,
-)
+from node.store.metadata.topics.model import NUMBER_MAX, NamedProducer, Topic, TopicCounters
 
 
 def create_hidden_topic(tables: RoutingTables, command: r.CreateHiddenTopic) -> CatalogReply:

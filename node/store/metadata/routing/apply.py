@@ -8,11 +8,7 @@ from dataclasses import replace
 
 from cluster.controller.commands import CatalogReason, CatalogReply
 from node.store.metadata.objects.model import QUEUE_KIND
-from node.store.metadata.refusals import (
-    over_limit,
-    refusal,
-    stale,
-)
+from node.store.metadata.refusals import over_limit, refusal, stale
 from node.store.metadata.routing import commands as r
 from node.store.metadata.routing.model import (
     ALL_BINDINGS_BYTES_MAX,

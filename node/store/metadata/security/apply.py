@@ -6,11 +6,7 @@ from collections import Counter
 from dataclasses import replace
 
 from cluster.controller.commands import CatalogRefused, CatalogReply, Done
-from node.store.metadata.refusals import (
-    already_exists,
-    over_limit,
-    refusal,
-)
+from node.store.metadata.refusals import already_exists, over_limit, refusal
 from node.store.metadata.security import commands as s
 from node.store.metadata.security.model import (
     ACLS_MAX,

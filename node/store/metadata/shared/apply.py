@@ -11,10 +11,7 @@ from dataclasses import replace
 from cluster.controller.apply_groups import create_groups, refuse_groups
 from cluster.controller.commands import CatalogRefused, CatalogReply, Done
 from cluster.controller.model import identity
-from node.store.metadata.refusals import (
-    bad_config,
-    over_limit,
-)
+from node.store.metadata.refusals import bad_config, over_limit
 from node.store.metadata.shared.commands import ForgetNotices, ReplaceSharedGroup
 from node.store.metadata.shared.model import SHARED_GROUPS, SHARED_TOPICS_MAX, TOPICS_PER_RUN
 from node.store.metadata.topics.commands import CreateTopic

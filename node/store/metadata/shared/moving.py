@@ -14,11 +14,7 @@ from cluster.controller.apply_operations import refuse_replica_move
 from cluster.controller.commands import CatalogRefused, CatalogReply, Done
 from cluster.controller.model import PARTITIONS_MAX, REPLICAS_MAX, CatalogGroup, ObservedReplicas
 from node.store.metadata.objects.model import ALL_OBJECTS_BYTES_MAX, OBJECTS_MAX
-from node.store.metadata.refusals import (
-    conflict,
-    over_limit,
-    stale,
-)
+from node.store.metadata.refusals import conflict, over_limit, stale
 from node.store.metadata.shared.commands import BeginMove, FinishMove
 from node.store.metadata.topics.apply import unknown_topic
 from node.store.metadata.topics.model import (

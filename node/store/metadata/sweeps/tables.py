@@ -7,10 +7,7 @@ from dataclasses import replace
 
 from cluster.controller.commands import CatalogReply, Done
 from cluster.controller.table import Table
-from node.store.metadata.objects.model import (
-    POLICY_KINDS,
-    StoredObject,
-)
+from node.store.metadata.objects.model import POLICY_KINDS, StoredObject
 from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.sweeps.model import (
     CHANGED_POLICIES_MAX,

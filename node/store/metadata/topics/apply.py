@@ -70,15 +70,22 @@ def create_topic(
     refused = None if is_internal else _refuse_topic(tables, command)
     if refused is not None:
         return refused
+    factor = command.replication_factor
+    slot = None
     if command.is_shared:
-        slot: int | CatalogRefused | None = choose_slot(tables, command, given_slot)
-    else:
-        slot = _refuse_groups(tables, command)
-    if isinstance(slot, CatalogRefused):
-        return slot
+        chosen = choose_slot(tables, command, given_slot)
+        if isinstance(chosen, CatalogRefused):
+            return chosen
+        slot = chosen
+    elif refused := refuse_groups(
+        tables,
+        partitions=command.partitions,
+        replication_factor=factor,
+        assignment=command.assignment,
+    ):
+        return refused
     number = tables.take_number("next_topic", of=TopicCounters)
     topic_id = identity("t", cluster_id=tables.cluster_id, number=number)
-    factor = command.replication_factor
     if slot is None:
         group_ids = create_groups(
             tables, owner=number, replication_factor=factor, assignment=command.assignment
@@ -100,15 +107,6 @@ def create_topic(
         )
     )
     return t.TopicCreated(topic_id=topic_id, already_existed=False)
-
-
-def _refuse_groups(tables: TopicTables, command: t.CreateTopic) -> CatalogRefused | None:
-    return refuse_groups(
-        tables,
-        partitions=command.partitions,
-        replication_factor=command.replication_factor,
-        assignment=command.assignment,
-    )
 
 
 def alter_topic(tables: TopicTables, command: t.AlterTopic) -> CatalogReply:

@@ -12,11 +12,7 @@ from dataclasses import replace
 
 from cluster.controller.apply_groups import create_groups, refuse_groups
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
-from node.store.metadata.refusals import (
-    bad_config,
-    conflict,
-    over_limit,
-)
+from node.store.metadata.refusals import bad_config, conflict, over_limit
 from node.store.metadata.security.tables import SecurityTables
 from node.store.metadata.topics.apply import refuse_over_quota, unknown_topic
 from node.store.metadata.topics.commands import BeginGrowth, FinishGrowth

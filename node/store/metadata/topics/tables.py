@@ -8,12 +8,7 @@ from cluster.controller.model import CatalogGroup, number_of
 from cluster.controller.table import Table
 from cluster.controller.tables import Changes, Tables
 from node.store.metadata.mirrors.model import StoredMirror
-from node.store.metadata.objects.model import (
-    POLICY_KINDS,
-    QUEUE_KIND,
-    ObjectCounters,
-    StoredObject,
-)
+from node.store.metadata.objects.model import POLICY_KINDS, QUEUE_KIND, ObjectCounters, StoredObject
 from node.store.metadata.shared.model import (
     FIRST_INSTANCE_ID,
     SharedCounters,

@@ -16,8 +16,8 @@ from node.store.storage.durability import DurableMark
 from node.store.storage.iteration import read_error
 from node.store.storage.log_meta import LogMeta, Segment
 from node.store.storage.log_sizes import LogSizes
+from node.store.storage.raft_log import TermRuns
 from node.store.storage.tail_cache import ENTRY_OVERHEAD_BYTES, TailBudget, TailCache
-from node.store.storage.term_runs import TermRuns
 from tests.conformance.storage_backends import command
 from tests.simulation.memory_engine import MemoryBatch
 
