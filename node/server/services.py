@@ -57,7 +57,7 @@ from node.api.queues.calls import QueueApi
 from node.api.queues.consuming import ConsumingApi
 from node.api.redis_streams.entries import StreamEntriesApi
 from node.api.redis_streams.groups import StreamGroupApi
-from node.api.redis_streams.renaming import StreamRenamingApi
+from node.api.redis_streams.keys import StreamRenamingApi
 from node.api.schedules import ScheduleApi
 from node.api.topics.group_configs import GroupConfigApi
 from node.api.topics.groups import GroupApi

@@ -12,7 +12,7 @@ from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.base.work.runners import PacedItems, WorkPace
 from node.delivery.dead_letters.pending import PendingLetters
-from node.delivery.kafka_groups.records import local_readers
+from node.delivery.kafka_groups.locator import local_readers
 from node.delivery.subscriptions.readings import (
     READ_US,
     READING_S,

@@ -1,26 +1,36 @@
-"""Finds, creates and deletes the topics that Redis clients see as keys."""
+"""Finds, creates, renames and deletes the topics that Redis clients see as keys.
+
+Each node resolves keys in its own copy of the catalog. A deletion or renaming therefore waits at
+the `TopologyBarrier` until the other nodes that serve Redis clients have seen it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.rules import CREATE_TOPIC, DELETE_TOPIC
+from node.api.access.renaming_rights import check_renaming
+from node.api.access.rules import CREATE_TOPIC, DELETE_TOPIC, require
 from node.api.admin.service import AdminService
+from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.api.topics.topology import TopologyApi
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
+from node.base.work.runners import WorkPace
+from node.log.redis_streams.renaming import StreamRenaming
 from node.messaging.routing.barrier import TopologyBarrier
 from node.store.metadata.listing import Scan, key_prefixes, scan_topics
 from node.store.metadata.listing_pages import before_bookmark, bookmark, bookmarked_number
+from node.store.metadata.partition_router import require_topic
 from node.store.metadata.shared.model import SharedRows
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.v1 import definitions_pb2 as own
+from node.v1.definitions_pb2 import RenameStreamRequest
 from quorumq.v1 import admin_pb2 as pb
 
-__all__ = ["StreamKeysApi", "Topic", "bookmark", "key_of_stream"]
+__all__ = ["StreamKeysApi", "StreamRenamingApi", "Topic", "bookmark", "key_of_stream"]
 
 
 def key_of_stream(topic: Topic) -> bytes | None:
@@ -123,3 +133,45 @@ class StreamKeysApi:
         # Otherwise, another node could add the next entry to the deleted topic.
         await self._barrier.spread()
         return is_deleted
+
+
+class StreamRenamingApi:
+    """Offers `await rename(request, context)` for full names. See `StreamRenaming.rename`."""
+
+    def __init__(
+        self, renaming: StreamRenaming, admission: Admission, barrier: TopologyBarrier
+    ) -> None:
+        self._renaming = renaming
+        self._barrier = barrier
+        self._admission = admission
+        self.rename = admission.change("RenameTopic", self._rename, _renaming_rights)
+
+    async def _rename(self, request: RenameStreamRequest, context: RequestContext) -> bool:
+        def check(topic: Topic) -> None:
+            require(context, [Permission(Action.DELETE, topic.name)])
+            if key_of_stream(topic) is None:
+                text = f"topic {topic.name} was not created through Redis"
+                raise RequestRefused("OPERATION_CONFLICT", text)
+
+        if self._admission.is_enabled:
+            await self._check_rights(request, context)
+        is_renamed = await self._renaming.rename(request, check, Deadline.of(context))
+        await self._barrier.spread()
+        return is_renamed
+
+    async def _check_rights(self, request: RenameStreamRequest, context: RequestContext) -> None:
+        await self._admission.refresh_rights()
+        topic = require_topic(self._admission.catalog, request.name, None)
+        pace = WorkPace()
+        for cost_us in check_renaming(self._admission, topic, request.new_name, context):
+            await pace.spend(cost_us)
+
+
+def _renaming_rights(
+    request: RenameStreamRequest, _context: RequestContext
+) -> Iterator[Permission]:
+    """These would allow the caller to copy the entries and to delete the original."""
+    for action in (Action.CONSUME, Action.DELETE):
+        yield Permission(action, request.name)
+    for action in (Action.CREATE, Action.PRODUCE):
+        yield Permission(action, request.new_name)

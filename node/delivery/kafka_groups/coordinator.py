@@ -26,7 +26,13 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems
 from node.delivery.kafka_groups.commits import GroupCommits
-from node.delivery.kafka_groups.locator import FIND_S, REMOVE_MEMBER, CoordinatorLocator
+from node.delivery.kafka_groups.locator import (
+    FIND_S,
+    READ_RECORDS,
+    REMOVE_MEMBER,
+    CoordinatorLocator,
+    records_here,
+)
 from node.delivery.kafka_groups.membership import GroupMembership
 from node.delivery.kafka_groups.model import (
     GroupError,
@@ -36,7 +42,6 @@ from node.delivery.kafka_groups.model import (
     PartitionName,
 )
 from node.delivery.kafka_groups.offsets import GroupOffsets
-from node.delivery.kafka_groups.records import READ_RECORDS, records_here
 from node.delivery.kafka_groups.removal import GroupRemoval
 from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm, CoordinatorTerms
 from node.delivery.unused import expires_in_ms, reap

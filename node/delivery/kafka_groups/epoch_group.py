@@ -21,7 +21,6 @@ from node.delivery.kafka_groups.epoch_member import (
     HeartbeatAnswer,
     MemberProfile,
 )
-from node.delivery.kafka_groups.machine import Machine
 from node.delivery.kafka_groups.model import (
     GROUP_BYTES_MAX,
     GROUP_MEMBERS_MAX,
@@ -30,6 +29,7 @@ from node.delivery.kafka_groups.model import (
     GroupError,
     GroupRefused,
     GroupState,
+    Machine,
     MemberClaim,
     MemberDescription,
 )

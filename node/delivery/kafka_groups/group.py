@@ -17,7 +17,6 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from node.base.work.steps import Steps, weighed
-from node.delivery.kafka_groups.machine import Machine
 from node.delivery.kafka_groups.member import GroupMember, JoinReply, SyncReply
 from node.delivery.kafka_groups.model import (
     GROUP_BYTES_MAX,
@@ -33,6 +32,7 @@ from node.delivery.kafka_groups.model import (
     GroupSync,
     GroupSynced,
     GroupType,
+    Machine,
     MemberClaim,
 )
 from node.v1.groups_pb2 import GroupAssignment, GroupRecord

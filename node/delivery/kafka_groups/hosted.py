@@ -18,13 +18,13 @@ from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import in_turns
-from node.delivery.kafka_groups.machine import Machine
 from node.delivery.kafka_groups.model import (
     GROUP_TOPICS_MAX,
     GROUPS_MAX,
     GroupError,
     GroupRefused,
     GroupType,
+    Machine,
 )
 from node.delivery.kafka_groups.stores import GroupStore
 from node.store.metadata.objects.access import CatalogObjects

@@ -24,9 +24,8 @@ from cluster.api import (
 from cluster.tasks import TaskGroup
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.delivery.kafka_groups.locator import CoordinatorLocator
+from node.delivery.kafka_groups.locator import CoordinatorLocator, record_of_rows
 from node.delivery.kafka_groups.model import GroupError, GroupRefused
-from node.delivery.kafka_groups.records import record_of_rows
 from node.store.metadata.fenced_rows import PAGE_BYTES, FencedRowWriter, propose_rows
 from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.store.metadata.topics.model import GROUPS_TOPIC

@@ -26,12 +26,12 @@ from node.delivery.kafka_groups.consumer_group import ConsumerGroupMachine
 from node.delivery.kafka_groups.group import GroupMachine
 from node.delivery.kafka_groups.hosted import HostedGroup
 from node.delivery.kafka_groups.locator import CoordinatorLocator
-from node.delivery.kafka_groups.machine import Machine
 from node.delivery.kafka_groups.model import (
     ALL_GROUPS_BYTES_MAX,
     GroupError,
     GroupRefused,
     GroupType,
+    Machine,
 )
 from node.delivery.kafka_groups.offsets import GroupOffsets
 from node.delivery.kafka_groups.share_group import ShareGroupMachine

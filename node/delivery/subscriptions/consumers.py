@@ -8,8 +8,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.base.rpc.fan_out import ask_all, ask_each
 from node.base.rpc.paging import after_of, page_size, token_of
-from node.delivery.kafka_groups.locator import CoordinatorLocator
-from node.delivery.kafka_groups.records import subscription_members
+from node.delivery.kafka_groups.locator import CoordinatorLocator, subscription_members
 from node.delivery.subscriptions.consumer_views import RANGES_MAX, ConsumerViews, merge_session
 from node.delivery.subscriptions.partition_pages import partition_page, place_token
 from node.store.metadata.catalog_access import CatalogAccess

@@ -16,7 +16,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.base.rpc.fan_out import ask_all
 from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
-from node.delivery.kafka_groups.records import subscription_members
+from node.delivery.kafka_groups.locator import subscription_members
 from node.delivery.subscriptions.consumers import subscription_of
 from node.delivery.subscriptions.partition_pages import chosen_partitions
 from node.delivery.subscriptions.views import SubscriptionViews

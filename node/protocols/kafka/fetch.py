@@ -7,20 +7,22 @@ as fit into the response. A client that names its rack may be redirected to a re
 from __future__ import annotations
 
 import asyncio
+import struct
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from kafka.protocol.consumer import FetchRequest
 
 from node.api.auth.quotas import Traffic
 from node.api.topics.log_reading import FetchedPartition
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.batches.batch_encoder import encode_steps, gap_marker
+from node.protocols.kafka.batches.batch_format import varint
 from node.protocols.kafka.errors import KafkaCode, code_of
-from node.protocols.kafka.fetch_response import FetchAnswer, encode_fetch_response
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.read_replicas import ReadReplicas
 from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
@@ -40,6 +42,13 @@ _FIRST_ZSTD_VERSION = 10
 READ_COMMITTED = 1
 
 _CacheKey = tuple[str, int, int, int, int, int, bool]
+
+_FIRST_LOG_START_VERSION, _FIRST_SESSION_VERSION = 5, 7
+_FIRST_PREFERRED_REPLICA_VERSION, _FIRST_FLEXIBLE_VERSION = 11, 12
+_PARTITION = struct.Struct(">ihqq")
+# A transport writes one large part faster than many small ones.
+_JOINED_BYTES_MAX = 16 << 10
+_QUICK_ROWS, _ROW_US = 1_000, 2
 
 
 class EncodedBatches:
@@ -239,3 +248,66 @@ def _answer(
     if code is KafkaCode.REQUEST_TIMED_OUT:  # Java's consumer fails on this code in a fetch.
         code = KafkaCode.NOT_LEADER_OR_FOLLOWER
     return FetchAnswer(one.partition, call.fail(code), -1, -1, -1, [], replica)
+
+
+class FetchAnswer(NamedTuple):
+    """Holds the result for one partition."""
+
+    partition: int
+    code: KafkaCode
+    first_offset: int
+    end_offset: int
+    stable_offset: int
+    batches: list[bytes]
+    read_replica: int = -1
+
+
+def encode_fetch_response(
+    version: int,
+    throttle_ms: int,
+    code: KafkaCode,
+    topics: Sequence[tuple[str, Sequence[FetchAnswer]]],
+) -> Steps[list[bytes]]:
+    """Encodes a response of versions 4 to 12 as a list of parts, without copying large batches."""
+    is_flexible = version >= _FIRST_FLEXIBLE_VERSION
+    length, no_tags = (_compact_length, b"\0") if is_flexible else (_length, b"")
+    no_aborts = length(0)  # Aborted records are never sent, so none need be listed.
+    parts: list[bytes] = []
+    rows = 0
+    text = bytearray(throttle_ms.to_bytes(4))
+    if version >= _FIRST_SESSION_VERSION:
+        text += struct.pack(">hi", code, 0)
+    text += length(len(topics))
+    for name, answers in topics:
+        encoded = name.encode()
+        text += length(len(encoded)) if is_flexible else len(encoded).to_bytes(2)
+        text += encoded + length(len(answers))
+        for partition, error, first_offset, end_offset, stable_offset, batches, replica in answers:
+            text += _PARTITION.pack(partition, error, end_offset, stable_offset)
+            if version >= _FIRST_LOG_START_VERSION:
+                text += first_offset.to_bytes(8, signed=True)
+            text += no_aborts
+            if version >= _FIRST_PREFERRED_REPLICA_VERSION:
+                text += replica.to_bytes(4, signed=True)
+            text += length(sum(map(len, batches)))
+            for batch in batches:
+                if len(batch) <= _JOINED_BYTES_MAX:
+                    text += batch
+                else:
+                    parts += (bytes(text), batch) if text else (batch,)
+                    text.clear()
+            text += no_tags
+            if (rows := rows + 1) > _QUICK_ROWS:
+                yield _ROW_US
+        text += no_tags
+        if (rows := rows + 1) > _QUICK_ROWS:
+            yield _ROW_US
+    return [*parts, bytes(text + no_tags)]
+
+
+def _length(count: int) -> bytes:
+    return count.to_bytes(4)
+
+
+def _compact_length(count: int) -> bytes:
+    return varint(count + 1)

@@ -12,7 +12,6 @@ from node.protocols.redis import (
     entry_following,
     entry_reading,
     group_admin,
-    group_claiming,
     group_info,
     group_reading,
     group_settling,
@@ -63,8 +62,8 @@ _STREAM_COMMANDS = (
     Command("xackdel", -6, group_settling.xackdel, "write fast", _FIRST),
     Command("xnack", -7, group_settling.xnack, "write fast", _FIRST),
     Command("xpending", -3, group_info.xpending, "readonly", _FIRST),
-    Command("xclaim", -6, group_claiming.xclaim, "write fast", _FIRST),
-    Command("xautoclaim", -6, group_claiming.xautoclaim, "write fast", _FIRST),
+    Command("xclaim", -6, group_settling.xclaim, "write fast", _FIRST),
+    Command("xautoclaim", -6, group_settling.xautoclaim, "write fast", _FIRST),
 )
 
 # The keys are the names in upper case.

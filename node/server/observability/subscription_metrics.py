@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from prometheus_client.core import Metric
 
 from node.base.work.runners import PacedItems
-from node.delivery.kafka_groups.records import local_readers
+from node.delivery.kafka_groups.locator import local_readers
 from node.delivery.subscriptions.readings import (
     SubscriptionReading,
 )

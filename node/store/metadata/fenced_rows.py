@@ -10,11 +10,9 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
-from functools import partial
 from itertools import islice
 
 from cluster.api import NotLeader
-from cluster.frames import wake
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.coalescer import Coalescer, batch_length
 from node.partition.commands import ChangeGroupRows, GroupRowsChanged
@@ -61,7 +59,7 @@ class FencedRowWriter:
             raise NotLeader("the term has ended")
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters[done] = None
-        self.add(partial(wake, done))
+        self.add(lambda: None if done.done() else done.set_result(None))
         try:
             await done
         finally:

@@ -8,8 +8,12 @@ from kafka.protocol import admin as wire
 from kafka.protocol.consumer import ListOffsetsRequest
 
 from node.protocols.kafka.admin.config_types import ConfigSource
-from node.protocols.kafka.admin.tiering_configs import COPY_DISABLE, DELETE_ON_DISABLE, ENABLE
-from node.protocols.kafka.admin.topic_configs import new_configs
+from node.protocols.kafka.admin.topic_configs import (
+    COPY_DISABLE,
+    DELETE_ON_DISABLE,
+    ENABLE,
+    new_configs,
+)
 from node.protocols.kafka.errors import KafkaCode as Code
 from node.protocols.kafka.errors import KafkaRefused
 from node.protocols.sources.kafka.topics import _translated

@@ -24,7 +24,7 @@ from node.delivery.dead_letters.provenance import (
     is_given_up,
     redrive_of,
 )
-from node.delivery.kafka_groups.records import subscription_members
+from node.delivery.kafka_groups.locator import subscription_members
 from node.delivery.queue.coverage import is_excluded, precedes_start
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.redis_groups import views as named

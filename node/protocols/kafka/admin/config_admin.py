@@ -33,8 +33,7 @@ from node.protocols.kafka.admin.group_configs import (
     describe_group,
     edit_configs,
 )
-from node.protocols.kafka.admin.tiering_configs import ENABLE
-from node.protocols.kafka.admin.topic_configs import TopicConfigs
+from node.protocols.kafka.admin.topic_configs import ENABLE, TopicConfigs
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, invalid_request
 from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import (

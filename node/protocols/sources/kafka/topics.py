@@ -20,8 +20,12 @@ from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import WorkPace
 from node.base.work.steps import slices
 from node.protocols.kafka.admin.config_types import DEFAULTS, POLICY, ConfigSource
-from node.protocols.kafka.admin.tiering_configs import LOCAL_FIELDS, TIERING_CONFIGS
-from node.protocols.kafka.admin.topic_configs import TopicConfigs, new_configs
+from node.protocols.kafka.admin.topic_configs import (
+    LOCAL_FIELDS,
+    TIERING_CONFIGS,
+    TopicConfigs,
+    new_configs,
+)
 from node.protocols.kafka.errors import KafkaRefused
 from node.protocols.kafka.names import kafka_name, topic_name
 from node.protocols.sources.kafka.connection import Brokers, code_name

@@ -16,7 +16,7 @@ from node.partition.commands import (
     Reason,
 )
 from node.partition.machine import PartitionMachine
-from node.protocols.kafka.consumer_protocol import parse_assignment, subscribed_topics
+from node.protocols.kafka.group_members import parse_assignment, subscribed_topics
 from node.store.replica import codec
 
 
