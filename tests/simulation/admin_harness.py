@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import pytest
@@ -16,8 +15,6 @@ from tests.simulation.cluster import SimCluster
 
 Q = TypeVar("Q")
 R = TypeVar("R")
-
-Scenario = Callable[[SimCluster], Awaitable[None]]
 
 
 async def ask(

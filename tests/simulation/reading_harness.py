@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -19,7 +19,6 @@ from tests.simulation.admin_harness import ask
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.harness import simulated
 
-Scenario = Callable[[SimCluster], Awaitable[None]]
 Response = messaging_pb2.ReadResponse
 
 

@@ -18,7 +18,7 @@ from quorumq.errors import QuorumqError
 from quorumq.produce_link import ProduceLink
 from quorumq.v1 import messaging_pb2, records_pb2
 from tests.simulation.cluster import SimCluster, SimNode
-from tests.simulation.produce.test_producing import Scenario, batch, stored
+from tests.simulation.produce.test_producing import batch, stored
 from tests.simulation.reading_harness import with_topic
 
 GROUP_ID = 2
@@ -143,7 +143,7 @@ async def with_leader(cluster):
     yield cluster
 
 
-def play_throttled(scenario: Scenario) -> None:
+def play_throttled(scenario) -> None:
     """A partition takes three commands of 1,000 bytes that are not committed, and no fourth."""
     for machine_version in (features.SHARED_DEDUP - 1, features.SHARED_DEDUP):
         with_leader.run(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -18,8 +17,6 @@ from quorumq.v1 import errors_pb2, messaging_pb2, records_pb2
 from tests.simulation.cluster import SimCluster
 from tests.simulation.network import NetworkFaults
 from tests.simulation.reading_harness import with_topic
-
-Scenario = Callable[[SimCluster], Awaitable[None]]
 
 
 def batch(*values: bytes, key: bytes | None = None, dedup_id: str = "") -> records_pb2.RecordBatch:

@@ -4,7 +4,6 @@ that are behind is bounded (invariant 3)."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 
 import pytest
@@ -28,8 +27,6 @@ KIB = 1 << 10
 TAIL_BYTES = 20 * KIB
 TRIMMED_BYTES = 8 * KIB
 ENTRY_BYTES = 100  # at most, of the small records that writers write
-
-Scenario = Callable[[SimCluster, int, Writer], Awaitable[None]]
 
 
 @with_topic(
