@@ -24,8 +24,8 @@ from node.base.work.budget import WorkBudget
 from node.base.work.runners import PacedWork
 from node.base.work.steps import completed
 from node.protocols.activemq.destinations.destination import Destination, Kind
+from node.protocols.activemq.destinations.feeds import Receiver, SubscribeOptions
 from node.protocols.activemq.destinations.message import Message, Nested
-from node.protocols.activemq.destinations.options import Receiver, SubscribeOptions
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire import message_codec as fast
 from node.protocols.activemq.openwire.addresses import destination_of

@@ -18,8 +18,8 @@ from node.base.config import NodeConfig
 from node.base.counters import NodeCounters
 from node.base.work.budget import WorkBudget
 from node.base.work.runners import PacedWork
+from node.protocols.activemq.destinations.feeds import Receiver, SubscribeOptions
 from node.protocols.activemq.destinations.message import Message
-from node.protocols.activemq.destinations.options import Receiver, SubscribeOptions
 from node.protocols.activemq.stomp.frames import FatalError, Frame, Version, encode_frame
 from node.protocols.activemq.stomp.parser import FrameParser
 from node.protocols.activemq.stomp.server import StompServer, StompWebSocketServer

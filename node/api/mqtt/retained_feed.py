@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
-from functools import partial
 from itertools import islice, takewhile
 
 from node.api.mqtt.access import MqttAccess
@@ -19,7 +18,7 @@ from node.base.background.timing import backoff_s
 from node.base.filters.topic_filters import has_wildcards
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
-from node.messaging.mqtt.retained.service import PAGE_S
+from node.messaging.mqtt.retained.service import PAGE_S, RetainedMessagePage
 from node.messaging.mqtt.routing.subscriptions import MqttSubscription
 from node.messaging.mqtt.sessions.session import PersistentSession
 
@@ -101,23 +100,27 @@ class RetainedFeed:
         return self._wanted.get(subscription.filter) is subscription
 
     async def _send(self, wanted: _Selection) -> None:
-        read = partial(
-            self._parts.retained.matching, self._access.namespace, wanted.filter, names=wanted.names
-        )
-        pages = read()
-        after = ""
-        stored_until = ""
-        while page := await anext(pages, None):
+        after = stored_until = ""
+        while True:
+            page, next_after, _ = await self._read(wanted, after)
             if not any(map(self._is_wanted, wanted.by_filter.values())):
                 return
-            self._deliveries.retained.last_topic = after
-            await self._offer(page, wanted, stored_until)
-            after = page[-1].topic
-            stored_until = max(stored_until, after)
-            del page  # Only the delivery queue counts what waits for the client.
-            if not await self._caught_up():
-                after = self._deliveries.retained.last_topic
-                pages = read(after=after)
+            if page:
+                self._deliveries.retained.last_topic = after
+                await self._offer(page, wanted, stored_until)
+                stored_until = max(stored_until, page[-1].topic)
+                del page  # Only the delivery queue counts what waits for the client.
+                if not await self._caught_up():
+                    after = self._deliveries.retained.last_topic
+                    continue
+            if not next_after:
+                return
+            after = next_after
+
+    async def _read(self, wanted: _Selection, after: str) -> RetainedMessagePage:
+        return await self._parts.retained.page(
+            self._access.namespace, wanted.filter, Deadline(PAGE_S), after=after, names=wanted.names
+        )
 
     async def _offer(self, page: list[MqttMessage], wanted: _Selection, stored_until: str) -> None:
         """Adds a page to the session's queue or to the delivery queue. The topics up to
@@ -149,13 +152,7 @@ class RetainedFeed:
             for some in _portions(messages):
                 await self._session.enqueue(some)
             stored = {one.topic: one for one in messages}
-            page = await self._parts.retained.page(
-                self._access.namespace,
-                wanted.filter,
-                Deadline(PAGE_S),
-                after=after,
-                names=wanted.names,
-            )
+            page = await self._read(wanted, after)
             current = (_copy(one, wanted.subscription_of(one)) for one in page.messages)
             messages = [one for one in current if stored.get(one.topic, one) != one]
             if not messages:

@@ -136,31 +136,18 @@ class Route:
 _HEADERS_PER_STEP, _HEADER_US = 100, 5
 
 
+@dataclass(slots=True)
 class _Message:
     """Gives exchanges the parts of a message, and notes whether they read more than its keys."""
 
-    __slots__ = (
-        "_headers",
-        "_pairs",
-        "_record",
-        "budget",
-        "is_cacheable",
-        "is_skipped",
-        "keys",
-        "misses_queue",
-    )
-
-    def __init__(
-        self, keys: Sequence[str], headers: Headers, record: LazyRecord, steps_max: float
-    ) -> None:
-        self.budget = StepBudget(steps_max)
-        self.keys = tuple(dict.fromkeys(keys))
-        self.is_cacheable = True
-        self.misses_queue = False
-        self.is_skipped: Callable[[StoredBinding], bool] | None = None
-        self._headers = headers
-        self._record = record
-        self._pairs: dict[Pair, None] | None = None
+    keys: tuple[str, ...]  # without repeats
+    _headers: Headers
+    _record: LazyRecord
+    budget: StepBudget
+    is_cacheable: bool = True
+    misses_queue: bool = False
+    is_skipped: Callable[[StoredBinding], bool] | None = None
+    _pairs: dict[Pair, None] | None = None
 
     def pairs(self) -> Steps[dict[Pair, None]]:
         if self._pairs is None:
@@ -227,7 +214,7 @@ class ExchangeRouter:
         Raises NotQuick if the route takes more work than may be done at once.
         """
         return self.cached(namespace, exchange, keys) or self._work.quickly(
-            self._route(namespace, exchange, keys, _Message(keys, headers, record, math.inf))
+            self._route(namespace, exchange, keys, headers, record, math.inf)
         )
 
     async def resolve(
@@ -241,12 +228,19 @@ class ExchangeRouter:
     ) -> Route | None:
         """Does the same for any route, as the work budget allows. Raises TooManySteps."""
         return self.cached(namespace, exchange, keys) or await self._work.run(
-            self._route(namespace, exchange, keys, _Message(keys, headers, record, steps_max))
+            self._route(namespace, exchange, keys, headers, record, steps_max)
         )
 
     def _route(
-        self, namespace: str, exchange: str, keys: tuple[str, ...], message: _Message
+        self,
+        namespace: str,
+        exchange: str,
+        keys: tuple[str, ...],
+        headers: Headers,
+        record: LazyRecord,
+        steps_max: float,
     ) -> Steps[Route | None]:
+        message = _Message(tuple(dict.fromkeys(keys)), headers, record, StepBudget(steps_max))
         version = self._catalog.version
         if (first := self._catalog.exchange(namespace, exchange)) is None:
             return None

@@ -7,10 +7,9 @@ from node.api.mqtt.model import ConnectRequest
 from node.protocols.mqtt import handshake
 from node.protocols.mqtt.encoder import Encoder
 from node.protocols.mqtt.fields import Properties, Property
-from node.protocols.mqtt.host import Host
 from node.protocols.mqtt.packets import V5, V31, Auth, Connect, Disconnect, Packet
 from node.protocols.mqtt.reasons import MqttError, Reason, protocol_error
-from node.protocols.mqtt.session import Blocking, Session
+from node.protocols.mqtt.session import Blocking, Host, Session
 
 
 class Conversation:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
+from node.api.admin.connections.calls import ClientActivity
 from node.api.mqtt.client import MqttClient
-from node.api.mqtt.model import MqttMessage, SubscribeRequest
+from node.api.mqtt.model import MqttMessage, Receiver, SubscribeRequest
 from node.base.filters.topic_filters import (
     TOPIC_BYTES_MAX,
     TOPIC_LEVELS_MAX,
@@ -15,9 +16,11 @@ from node.base.filters.topic_filters import (
     split_shared,
 )
 from node.base.rpc.errors import RequestRefused
+from node.protocols.connection.intake import Intake
+from node.protocols.connection.login import Login
+from node.protocols.connection.server import ProtocolServer
 from node.protocols.mqtt.encoder import PINGRESP, Encoder
 from node.protocols.mqtt.handshake import RECEIVE_MAX
-from node.protocols.mqtt.host import Host
 from node.protocols.mqtt.messages import TopicAliases, message_in, ttl_ms_of
 from node.protocols.mqtt.packets import (
     Acknowledgement,
@@ -35,6 +38,42 @@ Blocking = Coroutine[Any, Any, None]
 _DELIVERIES_PER_TURN = 512
 _PROPERTIES_PER_DELIVERY = 8  # This many cost as much as a delivery.
 _NOT_FOUND = MqttError(Reason.PACKET_IDENTIFIER_NOT_FOUND, "")
+
+
+class Host(Receiver, Protocol):
+    """Describes an `MqttConnection` to the parts that execute its packets."""
+
+    server: ProtocolServer
+    intake: Intake
+    login: Login
+    activity: ClientActivity
+
+    @property
+    def account(self) -> str: ...
+
+    @property
+    def is_taking(self) -> bool: ...
+
+    @property
+    def is_writable(self) -> bool: ...
+
+    def new_login(self) -> Login: ...
+
+    def on_logged_in(self) -> None: ...
+
+    def on_connected(self, connack: bytes) -> None: ...
+
+    def send(self, packet: bytes) -> None: ...
+
+    def take_subscribes(self) -> list[Subscribe]: ...
+
+    def count_error(self, error: MqttError) -> None: ...
+
+    def advance_soon(self) -> None: ...
+
+    def end_input(self) -> None: ...
+
+    def fail(self, failure: Exception) -> None: ...
 
 
 class _Answer(NamedTuple):

@@ -11,8 +11,8 @@ from cluster.tasks import TaskGroup
 from node.api.context import RequestContext
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import DestinationError
+from node.protocols.activemq.destinations.feeds import SubscribeOptions
 from node.protocols.activemq.destinations.message import Message
-from node.protocols.activemq.destinations.options import SubscribeOptions
 from node.protocols.activemq.destinations.service import Destinations
 from node.store.metadata.listing import topic_names
 from quorumq.v1.queues_pb2 import GetQueueRequest

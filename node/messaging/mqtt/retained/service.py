@@ -6,7 +6,7 @@ Those of a namespace are the records of one compacted topic, whose keys are the 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -160,15 +160,6 @@ class RetainedMessages:
                 return RetainedMessagePage(messages, page.next_after, page.message_count)
         return RetainedMessagePage([], "", 0)
 
-    def matching(
-        self, namespace: str, topic_filter: str, after: str = "", names: Sequence[str] = ()
-    ) -> AsyncIterator[list[MqttMessage]]:
-        """Yields the messages for a new subscription in pages, and reads none of them ahead.
-
-        After an error, the iteration can be continued.
-        """
-        return _Pages(partial(self.page, namespace, topic_filter, names=names), after)
-
     def _destination(self, namespace: str) -> _Destination | None:
         known = self._destinations.get(namespace)
         is_current = known is not None and self._catalog.topic(known.topic.number) is not None
@@ -216,22 +207,6 @@ class RetainedMessages:
         self, topic: Topic, request: ReadRetainedRequest, deadline: Deadline
     ) -> RetainedPage:
         return await self._router.ask(topic.group_ids[0], self._leader.read, request, deadline)
-
-
-class _Pages(AsyncIterator[list[MqttMessage]]):
-    """This is not a generator, because the event loop closes an abandoned one in a new task."""
-
-    def __init__(self, read: Callable[..., Awaitable[RetainedMessagePage]], after: str) -> None:
-        self._read = read
-        self._after: str | None = after
-
-    async def __anext__(self) -> list[MqttMessage]:
-        while self._after is not None:
-            page = await self._read(Deadline(PAGE_S), after=self._after)
-            self._after = page.next_after or None
-            if page.messages:
-                return page.messages
-        raise StopAsyncIteration
 
 
 def _messages(page: RetainedPage) -> Steps[list[MqttMessage]]:

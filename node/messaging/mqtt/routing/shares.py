@@ -58,6 +58,9 @@ class ShareMember:
     is_auto_ack = False
 
     def __init__(self, queue: QueueHandle, source: MessageSource, receiver: ShareReceiver) -> None:
+        # The source calls these two and `deliver`.
+        self.room = receiver.room
+        self.cancelled = receiver.lost
         self._queue = queue
         self._source = source
         self._receiver = receiver
@@ -85,11 +88,6 @@ class ShareMember:
                 await self._source.flush()
                 await self._queue.release()
 
-    # The source calls these.
-
-    def room(self) -> int:
-        return self._receiver.room()
-
     def deliver(self, message: SourcedMessage) -> None:
         found = message_of(message.record)
         if not (is_topic_name(found.topic) and self._receiver.deliver(found, message.receipt)):
@@ -97,9 +95,6 @@ class ShareMember:
 
     def _discard(self, receipt: Any) -> None:
         self._source.settle((receipt,), Disposition.REJECT, reason=DISCARDED_UNDELIVERABLE)
-
-    def cancelled(self, why: RequestRefused) -> None:
-        self._receiver.lost(why)
 
 
 class SharedSubscriptions:

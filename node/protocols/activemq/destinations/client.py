@@ -24,6 +24,7 @@ from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations import management
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
+from node.protocols.activemq.destinations.feeds import Receiver, SubscribeOptions
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.naming import (
     CLIENT_ID_PREFIX,
@@ -31,7 +32,6 @@ from node.protocols.activemq.destinations.naming import (
     durable_queue,
     members_of,
 )
-from node.protocols.activemq.destinations.options import Receiver, SubscribeOptions
 from node.protocols.activemq.destinations.parts import ClientParts, as_errors
 from node.protocols.activemq.destinations.sending import Sender, SendListener
 from node.protocols.activemq.destinations.settling import Settlements

@@ -25,9 +25,8 @@ from node.base.filters.jms_fields import EXPIRED_CAUSE
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
-from node.protocols.activemq.destinations.feeds import Delivered, Feed
+from node.protocols.activemq.destinations.feeds import Delivered, Feed, Receiver, SubscribeOptions
 from node.protocols.activemq.destinations.message import Message
-from node.protocols.activemq.destinations.options import Receiver, SubscribeOptions
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.settling import Settlements, fitted_cause
 from node.protocols.activemq.destinations.transactions import Held, OpenTransactions

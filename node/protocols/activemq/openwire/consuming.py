@@ -14,7 +14,7 @@ from functools import partial
 from node.api.queues.consuming import Disposition
 from node.protocols.activemq.destinations.client import Client
 from node.protocols.activemq.destinations.errors import DestinationError
-from node.protocols.activemq.destinations.options import SubscribeOptions
+from node.protocols.activemq.destinations.feeds import SubscribeOptions
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.addresses import required_destination
 from node.protocols.activemq.openwire.advisories import (

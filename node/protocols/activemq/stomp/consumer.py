@@ -9,13 +9,12 @@ from node.api.admin.connections.calls import ClientActivity, client_text
 from node.base.filters.selector import SelectorError, admit_selector
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.errors import DestinationError
+from node.protocols.activemq.destinations.feeds import SubscribeOptions
 from node.protocols.activemq.destinations.message import Message
-from node.protocols.activemq.destinations.options import SubscribeOptions
 from node.protocols.activemq.destinations.subscription import Subscription
 from node.protocols.activemq.stomp.frames import Frame, SentHeaders, StompError, Version, quoted
-from node.protocols.activemq.stomp.messages import headers_of
+from node.protocols.activemq.stomp.messages import headers_of, queue_settings
 from node.protocols.activemq.stomp.names import DestinationNames
-from node.protocols.activemq.stomp.queue_settings import queue_settings
 
 # These are ActiveMQ's defaults.
 QUEUE_PREFETCH, TOPIC_PREFETCH, DURABLE_PREFETCH, BROWSER_PREFETCH = 1_000, 32_767, 100, 500
