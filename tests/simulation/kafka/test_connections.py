@@ -11,7 +11,7 @@ from kafka.protocol.metadata import ApiVersionsRequest, MetadataRequest
 from kafka.protocol.producer import ProduceRequest
 
 from node.api.auth.quotas import Traffic
-from node.protocols.connection import budget, pipelined, request_pools
+from node.protocols.connection import budget, pipelined
 from node.protocols.kafka import connection
 from node.protocols.kafka.codec import parse_request
 from node.protocols.kafka.request_check import ELEMENTS_MAX, MalformedRequest
@@ -101,7 +101,7 @@ async def test_a_connection_stops_reading_at_its_limit(cluster, echo):
 @one_node
 async def test_connections_share_a_budget_for_requests(cluster, echo):
     clients = [await opened(cluster) for _ in range(20)]
-    size = request_pools.PRODUCING_BYTES_MAX // 12
+    size = budget.PRODUCING_BYTES_MAX // 12
     answers = [send(client, PRODUCE, n, 10, padding=size) for n, client in enumerate(clients)]
     await asyncio.sleep(1)
     assert len(echo.started) == 12
@@ -112,7 +112,7 @@ async def test_connections_share_a_budget_for_requests(cluster, echo):
 
 @one_node
 async def test_large_long_polls_wait_for_each_other_and_delay_nothing_else(cluster, echo):
-    size = request_pools.OTHER_BYTES_MAX // 4
+    size = budget.OTHER_BYTES_MAX // 4
     answers = [send(await opened(cluster), FETCH, n, 10, padding=size) for n in range(6)]
     other = await opened(cluster)
     await asyncio.gather(send(other, PRODUCE, 6, padding=size), send(other, FETCH, 7))
@@ -122,7 +122,7 @@ async def test_large_long_polls_wait_for_each_other_and_delay_nothing_else(clust
 
 @one_node
 async def test_endless_large_polls_are_closed_only_if_others_need_the_memory(cluster, echo):
-    size = request_pools.OTHER_BYTES_MAX // 4
+    size = budget.OTHER_BYTES_MAX // 4
     pollers = [await opened(cluster) for _ in range(4)]
     for client in pollers:
         send(client, FETCH, 0, 1e6, padding=size)
