@@ -1,0 +1,322 @@
+"""Encodes and decodes the type system of AMQP 1.0 (part 1 of the specification).
+
+A value keeps its AMQP type. None, bool, bytes, str, UUID, list and dict stand for the obvious
+types, a plain int is a long, and a plain float is a double. The other types have classes here.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from node.protocols.amqp10.errors import DecodeError
+
+DEPTH_MAX = 32
+VALUES_MAX = 10_000  # of one `Decoder`
+# A sender can choose UUIDs and compound values with equal hashes, which make a dict quadratic.
+_VALUES_PER_UNUSUAL_KEY = 50
+
+
+class UByte(int):
+    """Represents an unsigned integer of 8 bits."""
+
+
+class UShort(int):
+    """Represents an unsigned integer of 16 bits."""
+
+
+class UInt(int):
+    """Represents an unsigned integer of 32 bits."""
+
+
+class ULong(int):
+    """Represents an unsigned integer of 64 bits."""
+
+
+class Byte(int):
+    """Represents a signed integer of 8 bits."""
+
+
+class Short(int):
+    """Represents a signed integer of 16 bits."""
+
+
+class Int(int):
+    """Represents a signed integer of 32 bits."""
+
+
+class Timestamp(int):
+    """Counts milliseconds since the Unix epoch."""
+
+
+class Float(float):
+    """Represents a floating-point number of 32 bits."""
+
+
+class Decimal32(bytes):
+    """Holds the 4 bytes of an IEEE 754 decimal."""
+
+
+class Decimal64(bytes):
+    """Holds the 8 bytes of an IEEE 754 decimal."""
+
+
+class Decimal128(bytes):
+    """Holds the 16 bytes of an IEEE 754 decimal."""
+
+
+class Char(str):
+    """Holds one code point."""
+
+
+class Symbol(str):
+    """Represents a name. It equals the string with the same text, also as a key."""
+
+
+class Encoded(bytes):
+    """Holds a value that `encode` copies unchanged."""
+
+
+class Described(NamedTuple):
+    """Gives a value a descriptor, which is normally a Symbol or a ULong."""
+
+    descriptor: Any
+    value: Any
+
+
+class Array(NamedTuple):
+    """Holds values of one type, as in `Array(Symbol, ["a"])`. Descriptors apply to each item."""
+
+    kind: type
+    items: Sequence[Any]
+    descriptors: tuple[Any, ...] = ()
+
+
+# Each type has this format code in its widest encoding, which is the one that arrays use.
+_WIDE_CODES: dict[type, int] = {
+    **{type(None): 0x40, bool: 0x56, UByte: 0x50, UShort: 0x60, UInt: 0x70, ULong: 0x80},
+    **{Byte: 0x51, Short: 0x61, Int: 0x71, int: 0x81, Float: 0x72, float: 0x82, Timestamp: 0x83},
+    **{Decimal32: 0x74, Decimal64: 0x84, Decimal128: 0x94, Char: 0x73, UUID: 0x98},
+    **{bytes: 0xB0, str: 0xB1, Symbol: 0xB3, list: 0xD0, dict: 0xD1, Array: 0xF0},
+}
+_KINDS: dict[int, type] = {
+    **{code: kind for kind, code in _WIDE_CODES.items()},
+    **{code - 0x10: kind for kind, code in _WIDE_CODES.items() if code >= 0xB0},
+    **{0x41: bool, 0x42: bool, 0x43: UInt, 0x44: ULong, 0x45: list},
+    **{0x52: UInt, 0x53: ULong, 0x54: Int, 0x55: int},
+}
+_CONSTANTS = {0x40: None, 0x41: True, 0x42: False, 0x43: UInt(0), 0x44: ULong(0)}
+_LAYOUTS = {
+    **{0x50: "B", 0x51: "b", 0x52: "B", 0x53: "B", 0x54: "b", 0x55: "b", 0x56: "B", 0x60: "H"},
+    **{0x61: "h", 0x70: "I", 0x71: "i", 0x72: "f", 0x73: "4s", 0x74: "4s", 0x80: "Q", 0x81: "q"},
+    **{0x82: "d", 0x83: "q", 0x84: "8s", 0x94: "16s", 0x98: "16s"},
+}
+_BUILDERS: dict[int, Callable[[Any], Any]] = {
+    0x56: (False, True).__getitem__,
+    0x73: lambda raw: Char(raw.decode("utf-32-be", "surrogatepass")),
+    0x98: lambda raw: UUID(bytes=raw),
+}
+_FIXED = {
+    code: (struct.Struct(">" + layout), _BUILDERS.get(code, _KINDS[code]))
+    for code, layout in _LAYOUTS.items()
+}
+# These integers have an encoding of one byte: its format code, and its lowest value.
+_SMALL: dict[type, tuple[int, int]] = {
+    UInt: (0x52, 0),
+    ULong: (0x53, 0),
+    Int: (0x54, -128),
+    int: (0x55, -128),
+}
+_SIZE = struct.Struct(">I")
+
+
+class Decoder:
+    """Reads values from `at` on. Together they may contain at most `values_max` elements."""
+
+    def __init__(self, data: bytes, at: int = 0, values_max: int = VALUES_MAX) -> None:
+        self.at = at
+        self.values = 0
+        self._data = data
+        self._values_max = values_max
+
+    def read(self) -> Any:
+        """Returns the next value. Raises DecodeError."""
+        try:
+            self._count(1, 0)
+            return self._value(0)
+        except (IndexError, struct.error):
+            raise DecodeError("a value is truncated or out of range") from None
+        except UnicodeDecodeError:
+            raise DecodeError("a text is not valid Unicode") from None
+
+    def skip(self) -> None:
+        """Passes the next value without checking its content. Raises DecodeError."""
+        data = self._data
+        while data.startswith(b"\x00", self.at):
+            self.at += 1
+            self.read()
+        code = data[self.at] if self.at < len(data) else 0
+        if code < 0xA0 or code not in _KINDS:
+            self.read()
+            return
+        start = self.at + (5 if code & 0x10 else 2)
+        self.at = start + int.from_bytes(data[self.at + 1 : start])
+        if self.at > len(data):
+            raise DecodeError("a value is truncated")
+
+    def _count(self, values: int, depth: int) -> None:
+        self.values += values
+        if self.values > self._values_max:
+            raise DecodeError(f"more than {self._values_max} values are encoded together")
+        if depth > DEPTH_MAX:
+            raise DecodeError(f"values are nested more than {DEPTH_MAX} levels deep")
+
+    def _value(self, depth: int, code: int = 0) -> Any:
+        """The items of an array have no format code of their own, so it passes theirs."""
+        data = self._data
+        at = self.at
+        if not code:
+            code = data[at]
+            at = self.at = at + 1
+        if code in _CONSTANTS:
+            return _CONSTANTS[code]
+        if code in _FIXED:
+            layout, build = _FIXED[code]
+            self.at = at + layout.size
+            return build(layout.unpack_from(data, at)[0])
+        if not code:
+            self._count(2, depth + 1)
+            return Described(self._value(depth + 1), self._value(depth + 1))
+        if code not in _KINDS:
+            raise DecodeError(f"0x{code:02x} is not a format code")
+        if code == 0x45:
+            return []
+        if code & 0x10:
+            start = at + 4
+            end = start + _SIZE.unpack_from(data, at)[0]
+        else:
+            start = at + 1
+            end = start + data[at]
+        if end > len(data):
+            raise DecodeError("a value is truncated")
+        if code >= 0xC0:
+            return self._compound(code, start, end, depth + 1)
+        self.at = end
+        kind = _KINDS[code]
+        return data[start:end] if kind is bytes else kind(data[start:end], "utf-8")
+
+    def _compound(self, code: int, start: int, end: int, depth: int) -> Any:
+        self.at = start + (4 if code & 0x10 else 1)
+        count = int.from_bytes(self._data[start : self.at])
+        self._count(count, depth)
+        kind = _KINDS[code]
+        value: Any
+        if kind is not Array:
+            value = [self._value(depth) for _ in range(count)]
+        elif not count and self.at == end:  # Some encoders give an empty array no type.
+            value = Array(type(None), [])
+        else:
+            value = self._array(count, depth)
+        if self.at != end:
+            raise DecodeError("the size of a list, map or array does not match its content")
+        return self._map(value) if kind is dict else value
+
+    def _array(self, count: int, depth: int) -> Array:
+        descriptors = []
+        while not (code := self._data[self.at]):
+            self.at += 1
+            self._count(1, depth)
+            descriptors.append(self._value(depth))
+        self.at += 1
+        if code not in _KINDS:
+            raise DecodeError(f"0x{code:02x} is not a format code")
+        items = [self._value(depth, code) for _ in range(count)]
+        return Array(_KINDS[code], items, tuple(descriptors))
+
+    def _map(self, items: list[Any]) -> dict[Any, Any]:
+        if len(items) % 2:
+            raise DecodeError("a map has a key without a value")
+        keys = items[::2]
+        for key in keys:
+            if not isinstance(key, (str, int, bytes)):
+                self._count(_VALUES_PER_UNUSUAL_KEY, 0)
+        try:
+            return dict(zip(keys, items[1::2], strict=True))
+        except TypeError:
+            raise DecodeError("the key of a map is a list, a map or an array") from None
+
+
+def decode(data: bytes, values_max: int = VALUES_MAX) -> Any:
+    """Returns the one value that the bytes hold. Raises DecodeError."""
+    decoder = Decoder(data, 0, values_max)
+    value = decoder.read()
+    if decoder.at != len(data):
+        raise DecodeError("bytes follow the value")
+    return value
+
+
+def encode(value: Any) -> bytes:
+    """Returns a compact encoding. The value must have exactly one of this module's types."""
+    kind = type(value)
+    if value is None:
+        return b"\x40"
+    if kind is bool:
+        return b"\x41" if value else b"\x42"
+    if kind is Encoded:
+        return bytes(value)
+    if kind is Described:
+        return b"\x00" + encode(value.descriptor) + encode(value.value)
+    if kind in _SMALL:
+        code, lowest = _SMALL[kind]
+        if lowest <= value < lowest + 256:
+            return b"%c%c" % (code, value & 0xFF)
+    code = _WIDE_CODES[kind]
+    if code in _FIXED:
+        return b"%c%b" % (code, _wide(kind, value))
+    if code < 0xC0:
+        data = value if kind is bytes else value.encode(errors="replace")
+        if len(data) < 256:
+            return b"%c%c%b" % (code - 0x10, len(data), data)
+        return struct.pack(">BI", code, len(data)) + data
+    return compound(kind, *_elements(kind, value))
+
+
+def compound(kind: type, count: int, elements: bytes) -> bytes:
+    """Returns a list, dict or Array whose `count` elements are encoded already."""
+    code = _WIDE_CODES[kind]
+    if kind is list and not count:
+        return b"\x45"
+    if len(elements) < 255 and count < 256:
+        return b"%c%c%c%b" % (code - 0x10, len(elements) + 1, count, elements)
+    return struct.pack(">BII", code, len(elements) + 4, count) + elements
+
+
+def _elements(kind: type, value: Any) -> tuple[int, bytes]:
+    if kind is list:
+        return len(value), b"".join(map(encode, value))
+    if kind is dict:
+        return 2 * len(value), b"".join([encode(key) + encode(one) for key, one in value.items()])
+    parts = [b"\x00" + encode(descriptor) for descriptor in value.descriptors]
+    parts.append(bytes([_WIDE_CODES[value.kind]]))
+    parts += [_wide(value.kind, item) for item in value.items]
+    return len(value.items), b"".join(parts)
+
+
+def _wide(kind: type, value: Any) -> bytes:
+    """Returns the widest encoding of a value, without the format code."""
+    code = _WIDE_CODES[kind]
+    if value is None:
+        return b""
+    if kind is UUID:
+        value = value.bytes
+    elif kind is Char:
+        value = value.encode("utf-32-be", "surrogatepass")
+    if code in _FIXED:
+        return _FIXED[code][0].pack(value)
+    if code < 0xC0:
+        data: bytes = value if kind is bytes else value.encode(errors="replace")
+        return _SIZE.pack(len(data)) + data
+    count, elements = _elements(kind, value)
+    return struct.pack(">II", len(elements) + 4, count) + elements

@@ -1,0 +1,145 @@
+"""Converts between described lists and classes whose annotations name the type of each field."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from functools import partial
+from types import NoneType, UnionType
+from typing import (
+    Annotated,
+    Any,
+    ClassVar,
+    NamedTuple,
+    Union,
+    dataclass_transform,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+from node.protocols.amqp10 import codec
+from node.protocols.amqp10.codec import Array, Described, Symbol, ULong
+from node.protocols.amqp10.errors import DecodeError
+
+# A field of one of these types takes a plain Python value.
+U8 = Annotated[int, codec.UByte]
+U16 = Annotated[int, codec.UShort]
+U32 = Annotated[int, codec.UInt]
+U64 = Annotated[int, ULong]
+TimeMs = Annotated[int, codec.Timestamp]
+Name = Annotated[str, Symbol]
+Names = tuple[str, ...]  # symbols
+Fields = dict[str, Any]  # a map whose keys are symbols
+
+_BITS: dict[type, int] = {codec.UByte: 8, codec.UShort: 16, codec.UInt: 32, ULong: 64}
+_Conversion = Callable[[Any], Any]
+
+
+class _Field(NamedTuple):
+    name: str
+    read: _Conversion  # This returns None for a value of the wrong type.
+    write: _Conversion
+    is_mandatory: bool
+
+
+_BY_DESCRIPTOR: dict[int | str, type[Composite]] = {}
+
+
+@dataclass_transform(kw_only_default=True, field_specifiers=(dataclasses.field,))
+class Composite:
+    """Makes each subclass a dataclass. A field without a default is mandatory."""
+
+    CODE: ClassVar[int]
+    NAME: ClassVar[str]
+    DESCRIPTOR: ClassVar[str]
+    _FIELDS: ClassVar[list[_Field]]
+
+    def __init_subclass__(cls, code: int, name: str) -> None:
+        cls.CODE = code
+        cls.NAME = name
+        cls.DESCRIPTOR = f"amqp:{name}:list"
+        hints = get_type_hints(cls, include_extras=True)
+        cls._FIELDS = []
+        for one in dataclasses.fields(dataclasses.dataclass(kw_only=True)(cls)):
+            is_mandatory = all(
+                default is dataclasses.MISSING for default in (one.default, one.default_factory)
+            )
+            cls._FIELDS.append(_Field(one.name, *_conversions(hints[one.name]), is_mandatory))
+        _BY_DESCRIPTOR[code] = _BY_DESCRIPTOR[cls.DESCRIPTOR] = cls
+
+    def described(self) -> Described:
+        values = []
+        for name, _, write, _ in self._FIELDS:
+            value = getattr(self, name)
+            values.append(None if value is None else write(value))
+        while values and values[-1] is None:
+            values.pop()
+        return Described(ULong(self.CODE), values)
+
+    def encode(self) -> bytes:
+        return codec.encode(self.described())
+
+
+def composite_of(value: Any) -> Composite:
+    """Converts a decoded value with a numeric or symbolic descriptor. Raises DecodeError."""
+    if type(value) is not Described or type(value.value) is not list:
+        raise DecodeError("a described list is expected")
+    if not isinstance(value.descriptor, (int, str)) or value.descriptor not in _BY_DESCRIPTOR:
+        raise DecodeError("a list has an unknown descriptor")
+    kind = _BY_DESCRIPTOR[value.descriptor]
+    given = iter(value.value)
+    values = {}
+    for name, read, _, is_mandatory in kind._FIELDS:
+        if (item := next(given, None)) is not None:
+            values[name] = read(item)
+            if values[name] is None:
+                raise DecodeError(f"{name.replace('_', '-')} of {kind.NAME} has the wrong type")
+        elif is_mandatory:
+            raise DecodeError(f"{name.replace('_', '-')} of {kind.NAME} is mandatory")
+    return kind(**values)
+
+
+def _conversions(hint: Any) -> tuple[_Conversion, _Conversion]:
+    choices = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
+    kinds = tuple(one for one in choices if one is not NoneType)
+    kind = kinds[0]
+    if kind is Any:
+        return _unchanged, _unchanged
+    if kind == Names:
+        return _read_names, lambda names: Array(Symbol, names) if names else None
+    if kind == Fields:
+        return _read_fields, lambda fields: {Symbol(k): v for k, v in fields.items()} or None
+    if get_origin(kind) is Annotated:
+        plain, wire = get_args(kind)
+        if wire in _BITS:
+            return partial(_read_unsigned, 1 << _BITS[wire]), wire
+        return partial(_read_plain, wire if plain is int else plain), wire
+    if issubclass(kind, Composite):
+        return lambda value: _read_plain(kinds, composite_of(value)), Composite.described
+    return partial(_read_plain, kind), kind
+
+
+def _unchanged(value: Any) -> Any:
+    return value
+
+
+def _read_plain(kind: type | tuple[type, ...], value: Any) -> Any:
+    return value if isinstance(value, kind) else None
+
+
+def _read_unsigned(limit: int, value: Any) -> int | None:
+    return int(value) if type(value) in _BITS and value < limit else None
+
+
+def _read_names(value: Any) -> Names | None:
+    """A field with several values may also hold a single one, and some clients send a list."""
+    if isinstance(value, Array):
+        value = value.items
+    names = tuple(value) if isinstance(value, list) else (value,)
+    return names if all(isinstance(name, str) for name in names) else None
+
+
+def _read_fields(value: Any) -> Fields | None:
+    is_valid = isinstance(value, dict) and all(isinstance(key, str) for key in value)
+    return value if is_valid else None

@@ -1,0 +1,142 @@
+"""Splits an encoded message into its sections, and checks them (part 3.2 of the specification)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import Any
+
+from node.protocols.amqp10.codec import Decoder, Described, Symbol, ULong, decode, encode
+from node.protocols.amqp10.composites import U8, U32, Composite, Name, TimeMs, composite_of
+from node.protocols.amqp10.errors import DecodeError
+
+
+class Section(IntEnum):
+    """Lists the descriptors of sections, in the order that they have in a message."""
+
+    HEADER = 0x70
+    DELIVERY_ANNOTATIONS = 0x71
+    MESSAGE_ANNOTATIONS = 0x72
+    PROPERTIES = 0x73
+    APPLICATION_PROPERTIES = 0x74
+    DATA = 0x75
+    SEQUENCE = 0x76
+    VALUE = 0x77
+    FOOTER = 0x78
+
+
+_NAMES = (
+    *("header:list", "delivery-annotations:map", "message-annotations:map", "properties:list"),
+    *("application-properties:map", "data:binary", "amqp-sequence:list", "amqp-value:*"),
+    "footer:map",
+)
+_SECTIONS: dict[int | str, Section] = {
+    **{one.value: one for one in Section},
+    **{f"amqp:{name}": one for name, one in zip(_NAMES, Section, strict=True)},
+}
+_BODIES = (Section.DATA, Section.SEQUENCE, Section.VALUE)
+# These sections may be repeated, and their values must have one of these format codes.
+_REPEATABLE = {Section.DATA: b"\xa0\xb0", Section.SEQUENCE: b"\x45\xc0\xd0"}
+_VALUES_PER_SECTION = 4  # Finding a section takes as long as decoding so many values.
+
+
+class Header(Composite, code=0x70, name="header"):
+    """Holds the details of a message's delivery."""
+
+    durable: bool = False
+    priority: U8 | None = None
+    ttl: U32 | None = None
+    first_acquirer: bool = False
+    delivery_count: U32 = 0
+
+
+class Properties(Composite, code=0x73, name="properties"):
+    """Holds the standard properties of a message."""
+
+    message_id: Any = None
+    user_id: bytes | None = None
+    to: str | None = None
+    subject: str | None = None
+    reply_to: str | None = None
+    correlation_id: Any = None
+    content_type: Name | None = None
+    content_encoding: Name | None = None
+    absolute_expiry_time: TimeMs | None = None
+    creation_time: TimeMs | None = None
+    group_id: str | None = None
+    group_sequence: U32 | None = None
+    reply_to_group_id: str | None = None
+
+
+@dataclass(slots=True)
+class Message:
+    """Holds a message whose body is not decoded. A missing section has its defaults."""
+
+    header: Header = field(default_factory=Header)
+    annotations: dict[Any, Any] = field(default_factory=dict)
+    properties: Properties = field(default_factory=Properties)
+    application_properties: dict[str, Any] = field(default_factory=dict)
+    body_kind: Section | None = None
+    body: list[bytes] = field(default_factory=list)  # the encoded value of each body section
+    # These are the start and the end of each kind of section in the payload.
+    spans: dict[Section, tuple[int, int]] = field(default_factory=dict)
+
+    def value(self) -> Any:
+        """Decodes the first body section. Raises DecodeError."""
+        return decode(self.body[0]) if self.body else None
+
+
+def section(kind: Section, value: Any) -> bytes:
+    return b"\x00\x53%c%b" % (kind, encode(value))
+
+
+def parse_message(payload: bytes) -> Message:
+    """Raises DecodeError. Like other brokers, this accepts a message without a body."""
+    message = Message()
+    decoder = Decoder(payload)
+    previous = None
+    while (start := decoder.at) < len(payload):
+        kind = _read_descriptor(decoder, payload)
+        if kind is previous and kind in _REPEATABLE:
+            start = message.spans[kind][0]
+        elif previous is not None and (kind <= previous or (kind in _BODIES and message.body)):
+            raise DecodeError(f"the section {kind.name.lower()} is out of place")
+        if kind in _BODIES:
+            value_at = decoder.at
+            decoder.skip()
+            if kind in _REPEATABLE and payload[value_at] not in _REPEATABLE[kind]:
+                raise DecodeError(f"the section {kind.name.lower()} has the wrong type")
+            message.body_kind = kind
+            message.body.append(payload[value_at : decoder.at])
+        elif (value := decoder.read()) is not None:
+            _add_section(message, kind, value)
+        message.spans[kind] = start, decoder.at
+        previous = kind
+    return message
+
+
+def _read_descriptor(decoder: Decoder, payload: bytes) -> Section:
+    if not payload[decoder.at]:
+        decoder.at += 1
+        decoder.values += _VALUES_PER_SECTION
+        descriptor = decoder.read()
+        if type(descriptor) in (ULong, Symbol) and descriptor in _SECTIONS:
+            return _SECTIONS[descriptor]
+    raise DecodeError("a message contains a value that is not a section")
+
+
+def _add_section(message: Message, kind: Section, value: Any) -> None:
+    if kind in (Section.HEADER, Section.PROPERTIES):
+        match composite_of(Described(kind, value)):
+            case Header() as header:
+                message.header = header
+            case Properties() as properties:
+                message.properties = properties
+        return
+    key_types = str if kind is Section.APPLICATION_PROPERTIES else (str, ULong)
+    if type(value) is not dict or not all(isinstance(key, key_types) for key in value):
+        raise DecodeError(f"the section {kind.name.lower()} is not a map of names")
+    if kind is Section.MESSAGE_ANNOTATIONS:
+        message.annotations = value
+    elif kind is Section.APPLICATION_PROPERTIES:
+        message.application_properties = value
