@@ -138,6 +138,7 @@ class DestinationApi:
         self._queues = queues
         self._live = live
         self._routing = routing
+        self.barrier = routing.barrier
         self.join = partial(routing.topology.join, features.MESSAGE_GROUPS)
         self._router = router
         self._catalog = router.catalog
@@ -166,17 +167,12 @@ class DestinationApi:
         self._watchers[listener] = None
         return partial(self._watchers.pop, listener, None)
 
-    @property
-    def is_cut_off(self) -> bool:
-        """Whether the routes to replicated destinations are provisional, and no others valid."""
-        return self._routing.barrier.is_cut_off
-
     async def catch_up(self, context: RequestContext, *, is_thorough: bool = False) -> None:
         """Waits for the destinations whose creation an ActiveMQ client has seen. With
         `is_thorough` it asks the controller, so that those of all protocols are known."""
         with AS_REFUSALS:
             await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
-            await self._routing.barrier.catch_up(Deadline.of(context))
+            await self.barrier.catch_up(Deadline.of(context))
             if is_thorough:
                 await self._routing.topology.refresh(Deadline.of(context))
 
@@ -422,7 +418,7 @@ class DestinationApi:
         if (topic := self.directory.topic(context.namespace, name)) is not None:
             request = pb.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
             await self._delete_topic(request, context)
-            await self._routing.barrier.spread()
+            await self.barrier.spread()
 
     async def delete_subscriber(self, subscriber: Subscriber, context: RequestContext) -> None:
         """Fails with OPERATION_CONFLICT if one of its queues has a consumer."""
@@ -480,7 +476,7 @@ class DestinationApi:
                 if queue is not None:
                     queue.resource = ""  # No ACL entry can name it in advance.
                     if takes_messages:
-                        await self._routing.barrier.spread()
+                        await self.barrier.spread()
                     return queue
             raise QueueLocked(name)
 
@@ -516,7 +512,9 @@ class DestinationApi:
     def _route(self, namespace: str, queue: RoutedQueue) -> Route:
         exchange = self._catalog.exchange(namespace, DEFAULT_EXCHANGE)
         assert exchange is not None, "every namespace has it"
-        return Route(exchange, [queue], is_provisional=self.is_cut_off and queue.target is None)
+        return Route(
+            exchange, [queue], is_provisional=self.barrier.is_cut_off and queue.target is None
+        )
 
     def _topic_target(self, namespace: str, topic: Topic) -> SendTarget:
         route = self._route(namespace, RoutedQueue(topic.name, topic.name, topic_id=topic.topic_id))
@@ -551,7 +549,7 @@ class DestinationApi:
         for _ in range(_ATTEMPTS_MAX):
             queue = await declarations.declare(key, name, with_chosen_name(key, spec), context)
             if queue := queue or await declarations.find(key, context, fresh=True):
-                await self._routing.barrier.spread()
+                await self.barrier.spread()
                 return queue
         raise QueueLocked(name)
 

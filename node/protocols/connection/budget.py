@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Protocol
+from weakref import WeakValueDictionary
 
 from node.api.auth.quotas import Traffic
 from node.base.background.timing import every
 from node.base.shares import UserShares
-from node.protocols.connection.inflations import Inflations
 from node.protocols.connection.reservations import BodyReservations
 from node.protocols.connection.transit_bytes import TransitBytes, TransitHolder
 
@@ -25,6 +27,26 @@ OTHER_BYTES_MAX = 16 << 20
 SMALL_REQUEST_BYTES = 64 << 10  # A connection may always have one such request in progress.
 # After this long, a large request that is not a produce gives way to those that wait for memory.
 LINGERING_S = 15.0
+
+INFLATIONS_MAX, USER_INFLATIONS_MAX = 4, 2
+
+
+class Inflations:
+    """Lets a few large bodies of a port exist at a time, since their size is not announced.
+
+    They cannot share the reservations of incoming frames. Complete frames that wait to be inflated
+    could fill those, and then none of them would proceed.
+    """
+
+    def __init__(self) -> None:
+        self._all = asyncio.Semaphore(INFLATIONS_MAX)
+        self._of_user: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+
+    @asynccontextmanager
+    async def reserved(self, user: str) -> AsyncIterator[None]:
+        own = self._of_user.setdefault(user, asyncio.Semaphore(USER_INFLATIONS_MAX))
+        async with own, self._all:
+            yield
 
 
 class Requester(TransitHolder, Protocol):

@@ -10,7 +10,7 @@ from node.protocols.activemq.openwire import bodies
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.command_codec import encode_frame
 from node.protocols.activemq.openwire.java_text import encode_java
-from node.protocols.connection.inflations import USER_INFLATIONS_MAX
+from node.protocols.connection.budget import USER_INFLATIONS_MAX
 from tests.simulation.api.declared import Declared
 from tests.simulation.openwire.client import Thrown, properties_of, text_of
 from tests.simulation.openwire.harness import with_openwire

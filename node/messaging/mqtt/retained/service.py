@@ -90,12 +90,10 @@ class RetainedMessages:
         self._routing = routing
         self._plan_topic = plan_topic
         self._leader = RetainedLeader(router, now_ms)
+        self.close = self._leader.close
         self._destinations: dict[str, _Destination] = {}  # by namespace
         self._preparing = WeakValueDictionary[str, asyncio.Lock]()
         self._checks = KeyedTasks(tasks, "retained messages")
-
-    def close(self) -> None:
-        self._leader.close()
 
     @property
     def names_max(self) -> int:

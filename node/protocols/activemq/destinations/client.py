@@ -33,7 +33,7 @@ from node.protocols.activemq.destinations.naming import (
     members_of,
 )
 from node.protocols.activemq.destinations.parts import ClientParts, as_errors
-from node.protocols.activemq.destinations.sending import Sender, SendListener
+from node.protocols.activemq.destinations.sending import Send, Sender, SendListener
 from node.protocols.activemq.destinations.settling import Settlements
 from node.protocols.activemq.destinations.subscribing import FeedAttacher
 from node.protocols.activemq.destinations.subscription import Subscription
@@ -119,7 +119,7 @@ class Client:
         except DestinationError as error:
             done(error)
             return None
-        return self._sender.send(message, done, within, may_be_repeated)
+        return self._sender.send(Send(message, done, within, may_be_repeated))
 
     def flush(self) -> Awaitable[None] | None:
         """Waits until earlier sends are answered, and earlier settlements and closings are durable.
@@ -141,7 +141,7 @@ class Client:
                 failures.append(failure)
 
         async def send(message: Message) -> None:
-            if (waiting := self._sender.send(message, note, None, False)) is not None:
+            if (waiting := self._sender.send(Send(message, note))) is not None:
                 await waiting
 
         try:

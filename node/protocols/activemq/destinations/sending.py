@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import NamedTuple
 
 from node.api.exchanges.publishing import ExchangePublisher, RoutedMessage
 from node.base.progress import Progress
@@ -33,6 +34,20 @@ SendListener = Callable[[DestinationError | None], None]
 
 # These bound the copies of one turn. Each copy and each property is as costly as this many bytes.
 _COPIED_BYTES_MAX, _COPY_BYTES, _PROPERTY_BYTES = 4 << 20, 16 << 10, 1 << 10
+
+
+class Send(NamedTuple):
+    """Holds the arguments of `Client.send`."""
+
+    message: Message
+    done: SendListener
+    within: Transaction | None = None
+    is_repeatable: bool = False
+
+    def fail(self, error: DestinationError) -> None:
+        if self.within is not None:  # Clients do not wait for such sends, so the commit reports it.
+            self.within.failure = self.within.failure or error
+        self.done(error)
 
 
 class _AllCopies:
@@ -61,23 +76,20 @@ class Sender:
         self._activity = self._context.client
         self._publisher: ExchangePublisher | None = None
 
-    def send(
-        self, message: Message, done: SendListener, within: Transaction | None, is_repeatable: bool
-    ) -> Awaitable[None] | None:
-        """Implements `Client.send`. `within` is the transaction that buffers the message, if
-        any."""
-        publisher = self._publisher
+    def send(self, send: Send) -> Awaitable[None] | None:
+        """The caller must await a result that is not None before its next message."""
+        publisher, message = self._publisher, send.message
         if publisher is None or not (publisher.batch or publisher.has_room):
-            return self._send_slowly(message, done, within, is_repeatable)
+            return self._send_slowly(send)
         try:
             copies = self._targets.known(message.destination, self._context)
         except (DestinationError, RequestRefused):
             copies = None
         if not copies or not all(publisher.may_send(one.target.route) for one in copies):
-            return self._send_slowly(message, done, within, is_repeatable)
+            return self._send_slowly(send)
         if message.properties and is_scheduled(message) and lacks_holding_queue(message, copies):
-            return self._send_slowly(message, done, within, is_repeatable)
-        return self._accept(message, copies, done, within, is_repeatable)
+            return self._send_slowly(send)
+        return self._accept(send, copies)
 
     async def prepare(
         self, destination: Destination, new_queue: QueueConfig | None = None
@@ -124,9 +136,8 @@ class Sender:
         if self._publisher is not None:
             self._publisher.close()
 
-    async def _send_slowly(
-        self, message: Message, done: SendListener, within: Transaction | None, is_repeatable: bool
-    ) -> None:
+    async def _send_slowly(self, send: Send) -> None:
+        message = send.message
         try:
             with as_errors():
                 publisher = await self.publisher()
@@ -138,24 +149,19 @@ class Sender:
                     await self._parts.retrying(partial(self._targets.open_holding_queues, copies))
                 copies = await self.prepare(message.destination, message.new_queue)
         except DestinationError as error:
-            _fail(error, done, within)
+            send.fail(error)
             return
-        if (waiting := self._accept(message, copies, done, within, is_repeatable)) is not None:
+        if (waiting := self._accept(send, copies)) is not None:
             await waiting
 
     def _accept(
-        self,
-        message: Message,
-        copies: tuple[Copy, ...],
-        done: SendListener,
-        within: Transaction | None,
-        is_repeatable: bool,
-        places: range | None = None,
+        self, send: Send, copies: tuple[Copy, ...], places: range | None = None
     ) -> Awaitable[None] | None:
         """Encodes the copies, or only those at `places`, and stores, buffers or schedules them."""
+        message, done, within, is_repeatable = send
         if places is None:
             if len(copies) > 1 and (at_once := _copies_per_turn(message)) < len(copies):
-                return self._accept_in_turns(message, copies, done, within, is_repeatable, at_once)
+                return self._accept_in_turns(send, copies, at_once)
             places = range(len(copies))
         # A transaction that a client repeats has new outcomes, and must not be taken for the old.
         dedup_id = short_id(message.message_id) if is_repeatable and within is None else ""
@@ -164,7 +170,7 @@ class Sender:
             if within is not None:
                 within.add(routed, schedules)
         except DestinationError as error:
-            _fail(error, done, within)
+            send.fail(error)
             return None
         if within is not None or not copies:
             done(None)
@@ -177,24 +183,16 @@ class Sender:
             self._publisher.add((one,), done)
         return self._schedule_all(schedules, done) if schedules else None
 
-    async def _accept_in_turns(
-        self,
-        message: Message,
-        copies: tuple[Copy, ...],
-        done: SendListener,
-        within: Transaction | None,
-        is_repeatable: bool,
-        at_once: int,
-    ) -> None:
+    async def _accept_in_turns(self, send: Send, copies: tuple[Copy, ...], at_once: int) -> None:
         """Encodes further copies only when the earlier ones are stored, which bounds the memory."""
         starts = range(0, len(copies), at_once)
-        done = _AllCopies(len(starts), done)
+        send = send._replace(done=_AllCopies(len(starts), send.done))
         for start in starts:
             await asyncio.sleep(0)
             if start:
                 await self.progress.wait()
             places = range(start, min(start + at_once, len(copies)))
-            waiting = self._accept(message, copies, done, within, is_repeatable, places)
+            waiting = self._accept(send, copies, places)
             if waiting is not None:
                 await waiting
 
@@ -253,9 +251,3 @@ def _encoded(
             )
         routed.append(RoutedMessage(target.route, record.SerializeToString(), has_id))
     return routed, schedules
-
-
-def _fail(error: DestinationError, done: SendListener, within: Transaction | None) -> None:
-    if within is not None:  # Clients do not wait for such sends, so the commit reports the failure.
-        within.failure = within.failure or error
-    done(error)

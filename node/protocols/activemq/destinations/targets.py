@@ -69,9 +69,9 @@ class SendTargets:
     def known(self, destination: Destination, context: RequestContext) -> tuple[Copy, ...] | None:
         """Returns the copies by this node's catalog, or None if the caller has to use `open`."""
         api, namespace, cached = self._api, context.namespace, self._cached
-        is_stale = self._version != api.version or self._is_cut_off != api.is_cut_off
+        is_stale = self._version != api.version or self._is_cut_off != api.barrier.is_cut_off
         if is_stale or len(cached) > _CACHED_MAX:
-            self._version, self._is_cut_off = api.version, api.is_cut_off
+            self._version, self._is_cut_off = api.version, api.barrier.is_cut_off
             cached.clear()
         if self._is_cut_off and any(one.is_pattern for one in members_of(destination)):
             return None  # It may match destinations that this node does not know.

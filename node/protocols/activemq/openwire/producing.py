@@ -94,60 +94,43 @@ class Producing:
             )
             size = len(content or b"") + len(properties or b"")
             encoded = content, properties, is_compressed
-            if not self._fill_quickly(message, *encoded):
-                slowly = partial(
-                    self._send_slowly, message, encoded, head, size, asked, transaction
-                )
-                self._run_blocking(slowly, len(frame))
-                return
+            is_filled = self._fill_quickly(message, *encoded)
         except JmsError as error:
             self._conclude(head, size, asked, transaction, error)
             return
-        if (waiting := self._submit(message, head, size, asked, transaction)) is not None:
-            self._run_blocking(lambda: waiting, max(len(frame), len(message.body or b"")))
-
-    def _submit(
-        self,
-        message: Message,
-        head: MessageHead,
-        size: int,
-        asked: Asked,
-        transaction: OpenTransaction | None,
-        answered: asyncio.Event | None = None,
-    ) -> Awaitable[None] | None:
-        done: SendListener
         if asked is not None and transaction is None:
             done = partial(self._respond, asked)
         else:
             done = partial(self._conclude, head, size, asked, transaction)
-        if answered is not None:
-            done = partial(_and_set, done, answered)
         may_be_repeated = self._fails_over and transaction is None
         may_be_repeated &= asked is not None or message.is_persistent
-        return self._client.send(
-            message, done, transaction=transaction, may_be_repeated=may_be_repeated
+        submit = partial(
+            self._client.send, message, transaction=transaction, may_be_repeated=may_be_repeated
         )
+        if not is_filled:
+            slowly = partial(self._send_slowly, message, encoded, submit, done)
+            self._run_blocking(slowly, len(frame))
+        elif (waiting := submit(done)) is not None:
+            self._run_blocking(lambda: waiting, max(len(frame), len(message.body or b"")))
 
     async def _send_slowly(
         self,
         message: Message,
         encoded: tuple[bytes | None, bytes | None, bool],
-        head: MessageHead,
-        size: int,
-        asked: Asked,
-        transaction: OpenTransaction | None,
+        submit: Callable[[SendListener], Awaitable[None] | None],
+        done: Callable[[DestinationError | JmsError | None], None],
     ) -> None:
-        """A large inflated body keeps its reservation until it is stored."""
+        """Decodes in steps. A large inflated body keeps its reservation until it is stored."""
         is_compressed = encoded[2]
         async with self._link.inflating() if is_compressed else nullcontext():
             try:
                 await self._link.work.run(filling(message, *encoded))
             except JmsError as error:
-                self._conclude(head, size, asked, transaction, error)
+                done(error)
                 return
             await asyncio.sleep(0)  # Joining a large body and storing it each take a while.
             answered = asyncio.Event()
-            waiting = self._submit(message, head, size, asked, transaction, answered)
+            waiting = submit(partial(_and_set, done, answered))
             if waiting is not None:
                 await waiting
             if is_compressed and len(message.body or b"") > LARGE_BODY_BYTES:
@@ -193,7 +176,7 @@ class Producing:
             lambda _: intake.hold_command(-held_bytes)
         )
 
-    def _respond(self, asked: int, failure: DestinationError | None) -> None:
+    def _respond(self, asked: int, failure: DestinationError | JmsError | None) -> None:
         if failure is None:
             self._link.output.send(response_frame(asked))
         else:
