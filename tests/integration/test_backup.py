@@ -9,9 +9,9 @@ import pytest_asyncio
 from node.api.names import escape
 from node.base.rpc.backup_methods import IMPORT_CATALOG
 from node.cli.backup import manifest
-from node.cli.backup.abort import unfinished_topics
 from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.cli.backup.restore import PRODUCER_ID_MARGIN
+from node.cli.backup.upload import unfinished_topics
 from node.local_cluster import LocalCluster
 from node.v1 import backup_pb2 as pb
 from quorumq import RecordOptions, connect

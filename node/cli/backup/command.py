@@ -18,7 +18,6 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import every
 from node.base.encryption.key_source import KeySource
 from node.cli.backup import inventory, manifest, packs, reader
-from node.cli.backup.abort import unfinished_topics
 from node.cli.backup.calls import BackupCalls
 from node.cli.backup.create import BackupCreation
 from node.cli.backup.encryption import unlock
@@ -27,7 +26,7 @@ from node.cli.backup.manifest import BackupStore, Manifest
 from node.cli.backup.prune import plan_pruning, prune
 from node.cli.backup.restore import BackupRestore
 from node.cli.backup.transfer import Pace, TransferProgress
-from node.cli.backup.upload import RestoredTopic
+from node.cli.backup.upload import RestoredTopic, unfinished_topics
 from node.cli.backup.verify import compare, verify
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup

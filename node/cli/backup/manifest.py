@@ -11,10 +11,13 @@ import json
 import re
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import Any, Protocol
+
+from google.protobuf.message import DecodeError
 
 from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.store.objects.store import WholeFileStore
+from quorumq.channel import M
 
 BackupStore = WholeFileStore
 
@@ -29,6 +32,12 @@ _CHUNK = re.compile(
     r"(?P<folder>records/t[0-9a-f]+-[0-9a-f]+/\d+/)"
     r"(?P<first>\d+)-(?P<end>\d+)-(?P<first_ms>\d+)-(?P<last_ms>\d+)-" + _CHECKED
 )
+
+
+class FileSource(Protocol):
+    """Is the part of a store that reading a backup needs."""
+
+    def get(self, name: str) -> bytes | None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +147,7 @@ def size_of(name: str) -> int:
     return int(name.rpartition("/")[2].split("-")[-2])
 
 
-def read_checked(store: BackupStore, name: str) -> bytes:
+def read_checked(store: FileSource, name: str) -> bytes:
     """Returns a chunk or blob. Raises BackupDamaged unless it has the checksum in its name."""
     data = store.get(name)
     if data is None:
@@ -148,6 +157,20 @@ def read_checked(store: BackupStore, name: str) -> bytes:
     if not name.endswith(hashlib.sha256(data).hexdigest()):
         raise BackupDamaged(f"{name} has a wrong checksum")
     return data
+
+
+def read_message(store: FileSource, name: str, message_type: type[M], complaint: str) -> M:
+    """Parses a chunk or blob. Raises BackupDamaged, with `complaint` if it cannot be parsed."""
+    try:
+        return message_type.FromString(read_checked(store, name))
+    except DecodeError as error:
+        raise BackupDamaged(f"{name} {complaint}: {error}") from error
+
+
+def data_sizes(store: BackupStore) -> dict[str, int]:
+    """Returns the size of each chunk and blob in the store."""
+    files = store.files(RECORDS) | store.files(BLOBS)
+    return {name: file.size for name, file in files.items() if is_data_file(name)}
 
 
 def manifest_name(backup_id: str) -> str:

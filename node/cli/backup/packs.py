@@ -6,16 +6,14 @@ import hashlib
 from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple
 
-from google.protobuf.message import DecodeError
-
 from node.cli.backup import manifest
 from node.cli.backup.errors import BackupDamaged
-from node.cli.backup.manifest import BackupStore, Manifest, Pack, PartitionFiles, TopicFiles
+from node.cli.backup.manifest import FileSource, Manifest, Pack, PartitionFiles, TopicFiles
 from node.store.metadata.objects.model import QUEUE_KIND
-from node.store.objects.store import StoredFile
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
-from quorumq.channel import M
+
+_NO_PACK = "is not a part of a pack"
 
 
 class PackedTopic(NamedTuple):
@@ -29,17 +27,17 @@ class PackedTopic(NamedTuple):
         return self.rows.topics[0]
 
 
-def read_rows(store: BackupStore, pack: Pack) -> pb.BackupCatalog:
-    rows = _parsed(pb.BackupCatalog, store, pack.rows)
+def read_rows(store: FileSource, pack: Pack) -> pb.BackupCatalog:
+    rows = manifest.read_message(store, pack.rows, pb.BackupCatalog, _NO_PACK)
     if len(rows.topics) != pack.topics:
         raise BackupDamaged(f"{pack.rows} has {len(rows.topics)} topics instead of {pack.topics}")
     return rows
 
 
-def read_pack(store: BackupStore, pack: Pack) -> list[PackedTopic]:
+def read_pack(store: FileSource, pack: Pack) -> list[PackedTopic]:
     """Raises BackupDamaged."""
     rows = read_rows(store, pack)
-    stored = _parsed(pb.BackupInstances, store, pack.instances).instances
+    stored = manifest.read_message(store, pack.instances, pb.BackupInstances, _NO_PACK).instances
     instances = {one.number: one for one in stored}
     try:
         found = {
@@ -60,19 +58,19 @@ def read_pack(store: BackupStore, pack: Pack) -> list[PackedTopic]:
     return list(found.values())
 
 
-def packed_topics(store: BackupStore, backup: Manifest) -> Iterator[Topic]:
+def packed_topics(store: FileSource, backup: Manifest) -> Iterator[Topic]:
     for pack in backup.packs or ():
         yield from read_rows(store, pack).topics
 
 
-def packed_files(store: BackupStore, backup: Manifest) -> Iterator[TopicFiles]:
+def packed_files(store: FileSource, backup: Manifest) -> Iterator[TopicFiles]:
     """Describes each packed topic by the files that it would have by itself."""
     for pack in backup.packs or ():
         yield from map(Unpacked(store).add, read_pack(store, pack))
 
 
 def find_packed(
-    store: BackupStore, backup: Manifest, names: Collection[str], alias: Callable[..., str]
+    store: FileSource, backup: Manifest, names: Collection[str], alias: Callable[..., str]
 ) -> Iterator[PackedTopic]:
     """Yields the topics that have one of the names, or a queue whose `alias` is one."""
     for pack in backup.packs or () if names else ():
@@ -86,8 +84,7 @@ def find_packed(
 class Unpacked:
     """Is a store in which some packed topics also have the files of an ordinary one."""
 
-    def __init__(self, store: BackupStore) -> None:
-        self.location = store.location
+    def __init__(self, store: FileSource) -> None:
         self._store = store
         self._files: dict[str, bytes] = {}
 
@@ -109,19 +106,3 @@ class Unpacked:
 
     def get(self, name: str) -> bytes | None:
         return self._files[name] if name in self._files else self._store.get(name)
-
-    def put(self, name: str, data: bytes) -> None:
-        self._store.put(name, data)
-
-    def files(self, folder: str) -> dict[str, StoredFile]:
-        return self._store.files(folder)
-
-    def delete(self, name: str) -> None:
-        self._store.delete(name)
-
-
-def _parsed(message_type: type[M], store: BackupStore, name: str) -> M:
-    try:
-        return message_type.FromString(manifest.read_checked(store, name))
-    except DecodeError as error:
-        raise BackupDamaged(f"{name} is not a part of a pack: {error}") from error

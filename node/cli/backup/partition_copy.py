@@ -62,12 +62,8 @@ class Destination:
 
     def intact_files(self) -> set[str]:
         """Lists the files that have the size that their names state."""
-        files = self.store.files(manifest.RECORDS) | self.store.files(manifest.BLOBS)
-        return {
-            name
-            for name, file in files.items()
-            if manifest.is_data_file(name) and file.size == manifest.size_of(name)
-        }
+        sizes = manifest.data_sizes(self.store)
+        return {name for name, size in sizes.items() if size == manifest.size_of(name)}
 
     async def put(self, name: str, data: bytes) -> None:
         if name not in self.names:

@@ -44,12 +44,11 @@ def plan_pruning(store: BackupStore, keep: int | None, named: Collection[str]) -
         else:
             kept[backup.cluster_id] += 1
             needed |= backup.files()
-    data = store.files(manifest.RECORDS) | store.files(manifest.BLOBS)
-    unneeded = {n: file for n, file in data.items() if manifest.is_data_file(n) and n not in needed}
-    partial = {n: f for n, f in store.files(TEMPORARY).items() if n.startswith(f"{TEMPORARY}part-")}
-    return Pruning(
-        sorted(removed), {name: file.size for name, file in (unneeded | partial).items()}
-    )
+    files = {name: size for name, size in manifest.data_sizes(store).items() if name not in needed}
+    for name, file in store.files(TEMPORARY).items():
+        if name.startswith(f"{TEMPORARY}part-"):
+            files[name] = file.size
+    return Pruning(sorted(removed), files)
 
 
 async def prune(store: BackupStore, keep: int | None, named: Collection[str]) -> Pruning:

@@ -7,11 +7,9 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import suppress
 
-from google.protobuf.message import DecodeError
-
 from node.cli.backup import inventory, manifest, packs
 from node.cli.backup.errors import BackupDamaged, BackupFailed
-from node.cli.backup.manifest import BackupStore, Manifest, PartitionFiles
+from node.cli.backup.manifest import BackupStore, FileSource, Manifest, PartitionFiles
 from node.partition.commands import NewerMachineVersion
 from node.partition.imports import unpack_segments
 from node.partition.machine import PartitionMachine
@@ -62,17 +60,14 @@ def _absent(store: BackupStore, backup: Manifest, topics: list[str]) -> set[str]
     return absent
 
 
-def read_catalog(store: BackupStore, backup: Manifest) -> pb.BackupCatalog:
+def read_catalog(store: FileSource, backup: Manifest) -> pb.BackupCatalog:
     """Raises BackupDamaged if the backup lacks something that the cluster's catalog held."""
-    try:
-        catalog = pb.BackupCatalog.FromString(manifest.read_checked(store, backup.catalog))
-    except DecodeError as error:
-        raise BackupDamaged(f"{backup.catalog} is not a catalog: {error}") from error
+    catalog = manifest.read_message(store, backup.catalog, pb.BackupCatalog, "is not a catalog")
     inventory.check_complete(backup, catalog)
     return catalog
 
 
-def read_state(store: BackupStore, files: PartitionFiles) -> PartitionMachine:
+def read_state(store: FileSource, files: PartitionFiles) -> PartitionMachine:
     return parse_state(b"".join(manifest.read_checked(store, name) for name in files.state))
 
 
@@ -89,7 +84,7 @@ def parse_state(packed: bytes) -> PartitionMachine:
 
 
 def read_batches(
-    store: BackupStore, files: PartitionFiles, ranges: list[tuple[int, int]], start: int = 0
+    store: FileSource, files: PartitionFiles, ranges: list[tuple[int, int]], start: int = 0
 ) -> Iterator[list[pb.BackupBatch]]:
     """Yields the live batches from the offset `start` on, one chunk at a time.
 
@@ -108,7 +103,8 @@ def read_batches(
         if wanted is None or chunk is None or chunk.end <= wanted:
             continue
         found = []
-        for batch in _parse_chunk(store, name).batches:
+        stored = manifest.read_message(store, name, pb.BackupBatches, "does not hold batches")
+        for batch in stored.batches:
             end = batch.base_offset + batch.record_count
             if wanted is not None and batch.base_offset <= wanted < end:
                 found.append(batch)
@@ -116,10 +112,3 @@ def read_batches(
         yield found
     if wanted is not None:
         raise BackupDamaged(f"no file has the record at offset {wanted}")
-
-
-def _parse_chunk(store: BackupStore, name: str) -> pb.BackupBatches:
-    try:
-        return pb.BackupBatches.FromString(manifest.read_checked(store, name))
-    except DecodeError as error:
-        raise BackupDamaged(f"{name} does not hold batches: {error}") from error

@@ -15,17 +15,23 @@ from cluster import features
 from cluster.controller.model import number_of
 from node.base.rpc import backup_methods as methods
 from node.base.rpc.fan_out import for_each
-from node.cli.backup import inventory, packs, reader, renaming
+from node.cli.backup import inventory, packs, reader
 from node.cli.backup.calls import BackupCalls, ClusterCatalog
 from node.cli.backup.errors import BackupFailed
-from node.cli.backup.manifest import BackupStore, Manifest, Pack, TopicFiles
+from node.cli.backup.manifest import FileSource, Manifest, Pack, TopicFiles
 from node.cli.backup.topology import policies_in, promote_policies, restored_bindings
 from node.cli.backup.transfer import Pace, TransferProgress
 from node.cli.backup.translation import whole_transactions
 from node.cli.backup.upload import RestoredTopic, Upload, pages
 from node.cli.backup.verify import verify
+from node.store.metadata.copies import former_names, names_after_renaming
 from node.store.metadata.holding_queues import holding_key, topic_of
-from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.objects.model import (
+    MQTT_INBOUND_KIND,
+    MQTT_OUTBOUND_KIND,
+    QUEUE_KIND,
+    SCHEDULE_KIND,
+)
 from node.store.metadata.policies.matching import PolicySet, ResourceKind, stored_policy
 from node.store.metadata.policies.precedence import OWN
 from node.store.metadata.policies.subjects import named_subject
@@ -43,6 +49,8 @@ _AT_ONCE = 4
 _ESTIMATED_MAX = 10_000  # small topics
 _PACK_WARNINGS_MAX = 10
 _NEEDS_EMPTY_CLUSTER = "A whole backup needs a cluster without topics; --topic restores single ones"
+# Attributes whose names begin like this make a queue an MQTT session or share, or a JMS subscriber.
+_SUBSCRIBING_ATTRIBUTES = "mqtt", "activemq"
 
 
 @dataclass(eq=False)
@@ -50,7 +58,7 @@ class BackupRestore:
     """Restores the whole backup, or the topics in `names`, which maps their names to new ones."""
 
     calls: BackupCalls
-    store: BackupStore
+    store: FileSource
     backup: Manifest
     names: Mapping[str, str]
     replication_factor: int | None
@@ -247,7 +255,7 @@ class BackupRestore:
         return topics, is_started
 
     def _rename(self, row: Topic, target: ClusterCatalog) -> None:
-        renaming.rename_topic(row, self.names.get(row.name, row.name))
+        rename_topic(row, self.names.get(row.name, row.name))
         if row.is_inert and target.machine_version < features.CONFINED_COPIES:
             self.warnings.append(
                 f"not all nodes are upgraded, so {row.name} sends dead letters like the original,"
@@ -344,9 +352,9 @@ class BackupRestore:
         for row in self._catalog.objects:
             if (topic := by_old_id.get(row.topic_id)) is not None:
                 if topic.row.name != topic.files.name:
-                    if renaming.stays_with_original(row, topic.files.name):
+                    if stays_with_original(row, topic.files.name):
                         continue
-                    renaming.unsubscribe(row)
+                    unsubscribe(row)
                 row.name = topic.row.name if row.name == topic.files.name else row.name
                 row.topic_id = topic.topic_id
                 row.subscription_id = topic.subscription_ids.get(row.subscription_id, "")
@@ -394,3 +402,31 @@ def _in_the_way(topic: Topic, advice: str) -> BackupFailed:
         f"another restore of {topic.name} is unfinished. Repeat that command with --backup"
         f" {backup_id}, or run `quorumq backup abort`",
     )
+
+
+def rename_topic(row: Topic, name: str) -> None:
+    """Makes a topic that is restored under another name inert, so that it sends no dead letters
+    until it is activated. A copy that gets the original's name back takes its place instead."""
+    if name == row.name:
+        return
+    row.is_inert = name not in former_names(row.name, row.former_names[:1])
+    row.former_names[:] = names_after_renaming(row.name, row.former_names)
+    row.name = name
+
+
+def stays_with_original(row: StoredObject, topic_name: str) -> bool:
+    """Returns whether the object would connect a copy to the clients of the original."""
+    if row.kind == QUEUE_KIND:
+        return row.name != topic_name
+    return row.kind in (SCHEDULE_KIND, MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND)
+
+
+def unsubscribe(row: StoredObject) -> None:
+    """Makes the queue of a session or a subscriber an ordinary queue."""
+    if row.kind != QUEUE_KIND:
+        return
+    definition = QueueDefinition.FromString(row.value)
+    for attribute in list(definition.attributes):
+        if attribute.startswith(_SUBSCRIBING_ATTRIBUTES):
+            del definition.attributes[attribute]
+    row.value = definition.SerializeToString(deterministic=True)

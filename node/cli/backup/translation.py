@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from node.base.records.sparse import shrunk
 from node.cli.backup import packs, reader
-from node.cli.backup.manifest import BackupStore, Manifest
+from node.cli.backup.manifest import FileSource, Manifest
 from node.partition.commands import ADDRESSED, LogPlace, PositionCommit, TransactionRef
 from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN, pack_segments
@@ -126,7 +126,7 @@ def _start_offset(machine: PartitionMachine, row: Subscription) -> int:
 
 
 def whole_transactions(
-    store: BackupStore, backup: Manifest, catalog: BackupCatalog
+    store: FileSource, backup: Manifest, catalog: BackupCatalog
 ) -> frozenset[TransactionKey]:
     """Returns the open transactions of a standby's backup that a restore commits, by the rule of a
     forced promotion. The first topics of `catalog` must be those of the manifest. Raises
@@ -145,7 +145,7 @@ def whole_transactions(
 
 
 def _copies(
-    store: BackupStore, backup: Manifest, catalog: BackupCatalog
+    store: FileSource, backup: Manifest, catalog: BackupCatalog
 ) -> Iterator[tuple[tuple[str, int], PartitionMachine]]:
     """Yields the partitions of mirrors, each with its topic id and its number at the source."""
     for files, row in zip(backup.topics, catalog.topics, strict=False):

@@ -1,4 +1,4 @@
-"""Sends the content of a backup to the cluster that it is restored into.
+"""Fills the hidden topics of a restore, and discards those of an aborted one.
 
 An ordinary partition takes several requests. The small shared topics of a pack are sent whole, a
 few dozen in each request. Both are first translated to their new ids.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -22,7 +22,7 @@ from node.base.work.steps import slices
 from node.cli.backup import packs, reader
 from node.cli.backup.calls import BackupCalls
 from node.cli.backup.errors import BackupFailed
-from node.cli.backup.manifest import BackupStore, Pack, TopicFiles
+from node.cli.backup.manifest import FileSource, Pack, TopicFiles
 from node.cli.backup.packs import PackedTopic
 from node.cli.backup.topology import restored_bindings
 from node.cli.backup.transfer import Pace, TransferProgress
@@ -41,6 +41,7 @@ _PAGE_BATCHES, _PAGE_ROWS = 1_000, 200
 _STALLS_MAX = 100
 
 Row = TypeVar("Row", bound=Message)
+_NAMED_SHARED_MAX = 100
 
 
 @dataclass(slots=True)
@@ -60,7 +61,7 @@ class Upload:
     """Serves one restore. Its methods raise BackupFailed and QuorumqError."""
 
     calls: BackupCalls
-    store: BackupStore
+    store: FileSource
     restore_id: str
     pace: Pace
     progress: TransferProgress
@@ -243,3 +244,42 @@ def pages(rows: Sequence[Row], count_max: int = _PAGE_ROWS) -> Iterator[list[Row
     while count := batch_length((row.ByteSize() for row in rest), count_max, _REQUEST_BYTES):
         yield rest[:count]
         del rest[:count]
+
+
+@dataclass(slots=True)
+class UnfinishedTopics:
+    """Collects hidden topics. Of many shared ones, only the first are kept by name."""
+
+    names: list[str] = field(default_factory=list)
+    unnamed_count: int = 0
+    _dedicated: list[Topic] = field(default_factory=list)
+    _shared: array[int] = field(default_factory=lambda: array("Q"))
+
+    def add(self, topics: Iterable[Topic], names: Collection[str]) -> None:
+        for topic in topics:
+            if not topic.is_hidden or (names and topic.name not in names):
+                continue
+            if not topic.is_shared:
+                self._dedicated.append(topic)
+            else:
+                self._shared.append(topic.number)
+            if names or len(self._shared) <= _NAMED_SHARED_MAX:
+                self.names.append(topic.name)
+            else:
+                self.unnamed_count += 1
+
+    async def discard(self, calls: BackupCalls) -> None:
+        for topic in self._dedicated:
+            request = pb.EndRestoreRequest(topic_id=topic.topic_id, topic=topic.name, discards=True)
+            await calls.call(methods.END_RESTORE, request)
+        await end_hidden(calls, self._shared, TransferProgress(), discards=True)
+
+
+async def unfinished_topics(calls: BackupCalls, names: Collection[str] = ()) -> UnfinishedTopics:
+    """Returns the hidden topics with these names, by default all."""
+    found, catalog = UnfinishedTopics(), await calls.catalog(("topics",))
+    found.add(catalog.rows.topics, names)
+    if catalog.shared_factor:
+        async for page in calls.shared_topics():
+            found.add(page, names)
+    return found

@@ -12,7 +12,7 @@ from node.base.rpc.fan_out import for_each
 from node.cli.backup import inventory, manifest, packs, reader
 from node.cli.backup.calls import BackupCalls
 from node.cli.backup.errors import BackupDamaged
-from node.cli.backup.manifest import BackupStore, Manifest, Pack, TopicFiles
+from node.cli.backup.manifest import FileSource, Manifest, Pack, TopicFiles
 from node.cli.backup.transfer import TransferProgress
 from node.v1.backup_pb2 import BackupCatalog
 
@@ -21,7 +21,7 @@ _SHOWN_PROBLEMS_MAX = 10
 
 
 async def verify(
-    store: BackupStore,
+    store: FileSource,
     backup: Manifest,
     topics: list[TopicFiles],
     progress: TransferProgress,
@@ -70,7 +70,7 @@ async def verify(
     return producer_ids
 
 
-def _check_pack(store: BackupStore, pack: Pack) -> None:
+def _check_pack(store: FileSource, pack: Pack) -> None:
     for one in packs.read_pack(store, pack):
         unpacked = packs.Unpacked(store)
         (files,) = unpacked.add(one).partitions
@@ -81,7 +81,7 @@ def _check_pack(store: BackupStore, pack: Pack) -> None:
             raise BackupDamaged(f"{one.topic.name}: {error.message}") from error
 
 
-def _damaged_files(store: BackupStore, names: tuple[str, ...]) -> list[str]:
+def _damaged_files(store: FileSource, names: tuple[str, ...]) -> list[str]:
     """Describes every damaged file, so that an operator can replace them all at once."""
     problems = []
     for name in names:
@@ -93,7 +93,7 @@ def _damaged_files(store: BackupStore, names: tuple[str, ...]) -> list[str]:
 
 
 async def compare(
-    calls: BackupCalls, store: BackupStore, backup: Manifest, catalog: BackupCatalog
+    calls: BackupCalls, store: FileSource, backup: Manifest, catalog: BackupCatalog
 ) -> str:
     """Returns the cluster's id. If that is the backup's, raises BackupDamaged if the backup lacks
     something that the cluster had. Of a packed topic, only the presence is checked."""

@@ -45,8 +45,8 @@ _GAP_OFFSETS_MAX = 1 << 31
 class Capture:
     """Holds a partition as it was at one applied index."""
 
-    used_at: float
-    prefix: bytes  # of the record index in the snapshots
+    used_at: float = 0.0
+    prefix: bytes = b""  # of the record index in the snapshots
     task: asyncio.Task[None] | None = None
     failure: RequestRefused | None = None
     summary: pb.CapturePartitionResponse = field(default_factory=pb.CapturePartitionResponse)
@@ -54,6 +54,34 @@ class Capture:
     checkpoint: EngineSnapshot | None = None
     pieces: list[list[bytes]] = field(default_factory=list)  # the segment names of each
     release_remote: Callable[[], object] | None = None  # ends the hold on offloaded records
+
+    async def take_snapshots(
+        self, cluster: Cluster, local: LocalReplica, describe: Callable[[EngineSnapshot], None]
+    ) -> bool:
+        """Writes a checkpoint, and returns False if that was interrupted.
+
+        `records` is taken, and passed to `describe`, at the moment whose state is written. It needs
+        a snapshot of its own, because a trim may be applied before the checkpoint is complete.
+        """
+        group = local.raft
+        index = -1
+
+        def freeze() -> None:
+            nonlocal index
+            index = group.applied_index
+            if group is not local.group or isinstance(local.store, SharedStore):
+                # A backup needs many checkpoints of a shared group. Requested ones keep its log.
+                group.snapshots.is_checkpoint_requested |= group.checkpoint_index != index
+            if self.failure is None:  # The checkpoint outlives a capture that has been closed.
+                self.records = cluster.platform.engine.snapshot()
+                describe(self.records)
+
+        await local.group.read_index()
+        await cluster.checkpoint(group, freeze)
+        if local.group.failure is not None or group.checkpoint_index != index:
+            return False
+        self.checkpoint = cluster.platform.engine.snapshot()
+        return True
 
     def close(self) -> None:
         if self.task is not None:
@@ -150,9 +178,13 @@ class Captures:
                 del self._captures[key]
 
     async def _take(self, local: LocalReplica, capture: Capture) -> None:
+        def describe(records: EngineSnapshot) -> None:
+            capture.release_remote = local.store.hold_remote(records)
+            _summarize(local.store.machine, capture.summary)
+
         try:
-            await local.group.read_index()
-            await self._freeze(local, capture)
+            if not await capture.take_snapshots(self._cluster, local, describe):
+                raise capture_lost()
             await self._list_pieces(local, capture)
         except CorruptRow:
             self._cluster.renew_checkpoint(local.raft)
@@ -161,43 +193,12 @@ class Captures:
             capture.failure = refused_of(error)
         capture.task = None
 
-    async def _freeze(self, local: LocalReplica, capture: Capture) -> None:
-        """Takes two snapshots, because a trim may be applied while the checkpoint is written."""
-
-        def freezing() -> None:
-            if capture.failure is None:
-                capture.records = self._engine.snapshot()
-                capture.release_remote = local.store.hold_remote(capture.records)
-                _summarize(local.store.machine, capture.summary)
-
-        if not await checkpoint_now(self._cluster, local, freezing):
-            raise capture_lost()
-        capture.checkpoint = self._engine.snapshot()
-
     async def _list_pieces(self, local: LocalReplica, capture: Capture) -> None:
         for segments in _pieces(self._segments(local, capture)):
             packed = pack_segments(segments)
             capture.pieces.append([name for name, _ in segments])
             capture.summary.pieces.add(sha256=hashlib.sha256(packed).hexdigest(), size=len(packed))
             await asyncio.sleep(0)
-
-
-async def checkpoint_now(
-    cluster: Cluster, local: LocalReplica, freezing: Callable[[], None]
-) -> bool:
-    """Returns whether the stored checkpoint has the state in which `freezing` was called."""
-    group, index = local.raft, -1
-
-    def note_index() -> None:
-        nonlocal index
-        index = group.applied_index
-        if local.raft is not local.group or isinstance(local.store, SharedStore):
-            # A backup needs many checkpoints of a shared group, and requested ones keep its log.
-            group.snapshots.is_checkpoint_requested |= group.checkpoint_index != index
-        freezing()
-
-    await cluster.checkpoint(group, note_index)
-    return local.group.failure is None and group.checkpoint_index == index
 
 
 def unrestored_records(machine: PartitionMachine) -> int:

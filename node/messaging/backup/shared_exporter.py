@@ -20,10 +20,10 @@ from node.base.work.runners import PacedItems
 from node.messaging.backup.captures import (
     BATCHES_MAX,
     PAGE_BYTES,
+    Capture,
     StoredInstances,
     add_batch,
     add_gap,
-    checkpoint_now,
     unrestored_records,
 )
 from node.messaging.backup.places import routed
@@ -129,29 +129,22 @@ class SharedExporter:
     async def _instances(
         self, host: LocalReplica, request: pb.ExportInstancesRequest
     ) -> pb.ExportInstancesResponse:
-        """Takes two snapshots, because a trim may be applied while the checkpoint is written."""
+        """Exports instances from a capture of their whole group, which lasts for this call."""
         _check_count(len(request.numbers))
-        store, engine = shared_store_of(host), self._cluster.platform.engine
-        response, taken = pb.ExportInstancesResponse(), list[EngineSnapshot]()
-        is_waiting = True  # The checkpoint outlives a call that has timed out.
+        store = shared_store_of(host)
+        response = pb.ExportInstancesResponse()
 
-        def freezing() -> None:
-            if is_waiting:
-                response.index = host.raft.applied_index
-                taken.append(engine.snapshot())
+        def describe(_records: EngineSnapshot) -> None:
+            response.index = host.raft.applied_index
 
-        try:
-            await host.group.read_index()
-            if not await checkpoint_now(self._cluster, host, freezing):
+        with closing(Capture()) as capture:
+            if not await capture.take_snapshots(self._cluster, host, describe):
                 raise LeaderNotReady("the checkpoint was interrupted")
-            with closing(engine.snapshot()) as snapshot:
-                checkpoints = CheckpointStore(engine, host.group_id)
-                stored = StoredInstances(checkpoints, snapshot, store.machine.machine_version)
-                await self._export(stored, taken[0], request, response)
-        finally:
-            is_waiting = False
-            for records in taken:
-                records.close()
+            assert capture.checkpoint is not None
+            assert capture.records is not None
+            checkpoints = CheckpointStore(self._cluster.platform.engine, host.group_id)
+            stored = StoredInstances(checkpoints, capture.checkpoint, store.machine.machine_version)
+            await self._export(stored, capture.records, request, response)
         return response
 
     async def _export(

@@ -17,6 +17,7 @@ from cluster import features
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each, for_each
+from node.base.work.runners import PacedItems
 from node.base.work.steps import slices
 from node.messaging.mirrors.context import OWN_STAMP, MirrorContext, MirrorWriter
 from node.messaging.mirrors.places import CopiedPlaces
@@ -166,13 +167,12 @@ class Promoter:
         """Returns the topics whose partitions in this group have a decision for open work."""
         awake = list(host.store.awake) if isinstance(host.store, SharedStore) else [host.topic]
         found = []
-        for numbers in slices(awake, _LOADS_PER_STEP):
-            for topic in filter(None, map(self._catalog.topic, numbers)):
-                if topic.mirror == step.mirror and not topic.kept_until_ms:
-                    machine = self._local(host, topic.number).store.machine
-                    if machine.mirror.decisions.keys() & machine.transactions.open.keys():
-                        found.append(topic.number)
-            await asyncio.sleep(0)
+        async for number in PacedItems(awake, _LOADS_PER_STEP):
+            topic = self._catalog.topic(number)
+            if topic is not None and topic.mirror == step.mirror and not topic.kept_until_ms:
+                machine = self._local(host, number).store.machine
+                if machine.mirror.decisions.keys() & machine.transactions.open.keys():
+                    found.append(number)
         return found
 
     def _local(self, host: LocalReplica, number: int) -> LocalReplica:

@@ -8,10 +8,10 @@ from random import Random
 import pytest
 
 from node.cli.backup import cut, manifest, reader, small_topics, upload
-from node.cli.backup.abort import unfinished_topics
 from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.cli.backup.prune import prune
 from node.cli.backup.transfer import TransferProgress
+from node.cli.backup.upload import unfinished_topics
 from node.cli.backup.verify import compare, verify
 from node.messaging.backup import exporter, shared_exporter
 from node.store.replica import transfers

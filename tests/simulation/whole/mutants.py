@@ -46,7 +46,7 @@ MUTANTS = {
     "restored_session_stays_subscribed": Mutant(
         "copy receives live messages",
         {
-            "node.cli.backup.renaming:unsubscribe": "return",
+            "node.cli.backup.restore:unsubscribe": "return",
             "node.messaging.mqtt.sessions.names:serves_mqtt": "return True",
         },
     ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from node.base.rpc.backup_methods import EXPORT_CATALOG
-from node.base.work.steps import slices
+from node.base.work.runners import PacedItems
 from node.messaging.mirrors.feed.catalog import KEYS_MAX, SelectedRows
 from node.messaging.mirrors.run import MirrorRun, SourceError
 from node.messaging.mirrors.standby.link import SourceLink, shown_peer
@@ -65,8 +65,6 @@ class ExportedCatalog:
             await asyncio.sleep(0)
         response = pb.ReadCatalogResponse(next_producer_id=pages[-1][1].next_producer_id)
         rows = SelectedRows(catalog, self._run.selection, response)
-        for some in slices(listed, KEYS_MAX):
-            for key in some:
-                rows.add(key, reports_absence=False)
-            await asyncio.sleep(0)
+        async for key in PacedItems(listed, KEYS_MAX):
+            rows.add(key, reports_absence=False)
         return response

@@ -18,8 +18,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import bad_request
 from node.base.rpc.feed_methods import ATTACH, READ_CATALOG
 from node.messaging.mirrors.failback.extents import NOTHING_OWN, Extents
-from node.messaging.mirrors.failback.leftovers import leftovers, taken_over
-from node.messaging.mirrors.failback.replacement import Replacement
+from node.messaging.mirrors.failback.replacement import Replacement, leftovers, taken_over
 from node.messaging.mirrors.feed.catalog import KEYS_MAX
 from node.messaging.mirrors.older_sources import captures
 from node.messaging.mirrors.older_sources.catalog import ExportedCatalog, identify

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from ssl import SSLContext
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import urlsplit
 
 from redis.asyncio import Connection
@@ -29,19 +29,13 @@ _COUNTERS = (
 )
 
 
-class Address(NamedTuple):
-    host: str
-    port: int
-    database: int
-
-
-def address_of(source: str) -> Address:
-    """Raises RequestRefused."""
+def address_of(source: str) -> tuple[str, int, int]:
+    """Returns the host, the port and the database. Raises RequestRefused."""
     with suppress(ValueError):
         parts = urlsplit(source)
         database = _DATABASE.fullmatch(parts.path)
         if parts.hostname and database and not (parts.query or parts.fragment) and parts.port != 0:
-            return Address(parts.hostname, parts.port or _PORT, int(database[1] or 0))
+            return parts.hostname, parts.port or _PORT, int(database[1] or 0)
     raise bad_request("config.source", "must have the form redis://HOST[:PORT][/DATABASE]")
 
 
@@ -58,14 +52,15 @@ class Link:
     """Never reconnects, because the server may then have other data. Raises SourceError."""
 
     def __init__(self, run: MirrorRun) -> None:
-        address, tls = address_of(run.config.source), run.ssl_context()
+        host, port, database = address_of(run.config.source)
+        tls = run.ssl_context()
         self._password = run.secrets.password or run.secrets.token
         self._failure = ""
         self._connections = [
             _Connection(
-                host=address.host,
-                port=address.port,
-                db=address.database,
+                host=host,
+                port=port,
+                db=database,
                 username=run.config.user or None,
                 password=self._password or None,
                 protocol=2,
