@@ -176,7 +176,7 @@ class _Sqs(SourceBroker):
                     del copied["RedrivePolicy"]
             request = SqsRequest("POST", "/", "", "", "", b"", "")
             call = SqsCall(request, {"QueueName": name, "Attributes": copied}, context)
-            await QueueAdministration(self.api, resolver).create_queue(call)
+            await QueueAdministration(resolver).create_queue(call)
         except SqsError as error:
             raise SourceError(f"the queue {name} cannot be created here: {error.message}") from None
         return name
