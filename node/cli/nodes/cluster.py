@@ -29,7 +29,7 @@ from node.cli.framework.session import (
 )
 from node.cli.framework.target import ClusterTarget
 from node.cli.mirrors.display import mirror_warnings
-from node.cli.nodes import encryption, recovery, remote_store, set_aside, transfers
+from node.cli.nodes import recovery, storage, transfers
 from node.cli.nodes.operations import operate, show_operation, wait_option
 from node.store.metadata.topics.model import SHARED_TOPIC
 from quorumq import Client, QuorumqError
@@ -80,9 +80,9 @@ _node_id = click.argument("node_id", type=click.IntRange(1, (1 << 31) - 1))
     "cluster",
     cls=CommandGroup,
     commands=[
-        encryption.command,
-        remote_store.own_command,
-        set_aside.delete_command,
+        storage.show_encryption,
+        storage.own_remote_store,
+        storage.delete_set_aside,
         transfers.throttle_command,
     ],
 )
@@ -120,10 +120,10 @@ def status(workers: bool) -> None:
         columns.insert(2, "workers")
         for row, node in zip(rows, cluster.nodes, strict=True):
             row.insert(2, _worker_count(node))
-    if encryption.is_used(cluster):
+    if storage.uses_encryption(cluster):
         columns.append("encryption")
         for row, node in zip(rows, cluster.nodes, strict=True):
-            row.append(encryption.state_of(node))
+            row.append(storage.encryption_state(node))
     table(rows, columns)
     if workers:
         table([row for node in cluster.nodes for row in _worker_rows(node)], _WORKER_COLUMNS)
@@ -253,7 +253,7 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
         if node.disk_full:
             room = shown_bytes(node.disk_free_bytes)
             problems.append(f"node {node.node_id} refuses records: its disk has {room} free")
-            problems += [set_aside.describe(cluster, node, one) for one in node.set_aside]
+            problems += [storage.describe_set_aside(cluster, node, one) for one in node.set_aside]
         if node.salvaged_replicas:
             problems.append(
                 f"node {node.node_id} has {node.salvaged_replicas:,} replicas that were salvaged"
@@ -271,7 +271,7 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
         where = f", on {', '.join(f'node {n}' for n in missing)}" if missing else ""
         lack = "1 partition lacks" if count == 1 else f"{count} partitions lack"
         problems.append(f"{lack} a replica that is in sync{where}")
-    return problems + remote_store.problems_of(cluster)
+    return problems + storage.remote_store_problems(cluster)
 
 
 def _is_down(worker: pb.WorkerInfo) -> bool:
@@ -337,9 +337,11 @@ def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
         )
     for node in cluster.nodes:
         warnings += [
-            set_aside.describe(cluster, node, one) for one in node.set_aside if not node.disk_full
+            storage.describe_set_aside(cluster, node, one)
+            for one in node.set_aside
+            if not node.disk_full
         ]
-    warnings += remote_store.warnings_of(cluster)
+    warnings += storage.remote_store_warnings(cluster)
     peers = ",".join(f"{node.node_id}={node.peer_endpoint}" for node in cluster.nodes)
     warnings += [
         f"node {node.node_id} has no other node in `peers`. If it loses its disk while the others"
@@ -347,7 +349,7 @@ def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
         for node in cluster.nodes
         if node.lists_no_peers
     ]
-    return warnings + encryption.warnings_of(cluster)
+    return warnings + storage.encryption_warnings(cluster)
 
 
 def _node_row(node: pb.NodeInfo) -> list[str]:

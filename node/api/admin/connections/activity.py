@@ -96,6 +96,7 @@ class ClientActivity:
     claim_slot: Callable[[str], Awaitable[None]] | None = None
 
     def sent(self, delivery: wire.Delivery) -> None:
+        """Counts the bytes and records of a delivery to the client."""
         batch = delivery.batch  # Each access copies it.
         self.sent_bytes += len(batch)
         if ranges := delivery.ranges:
@@ -110,6 +111,7 @@ class ClientActivity:
 
     @contextmanager
     def streaming(self, request: SessionRequest, queue: ConsumeSession | None) -> Iterator[None]:
+        """Lists a Consume stream for as long as the block runs."""
         self.name = request.consumer.consumer_name or self.name
         stream = OpenStream(request, queue)
         self.streams[stream] = None
@@ -119,7 +121,7 @@ class ClientActivity:
             del self.streams[stream]
 
     def poll(self, topic: str, subscription: str = "") -> PolledSource:
-        """The names have not been validated yet."""
+        """Records a pull or a read. It truncates the names, which are not validated yet."""
         key = topic, subscription = topic[:NAME_BYTES_MAX], subscription[:NAME_BYTES_MAX]
         source = self.sources.pop(key, None) or PolledSource(topic, subscription)
         source.used_at = asyncio.get_running_loop().time()
@@ -131,7 +133,8 @@ class ClientActivity:
     def pulled(
         self, source: PolledSource, delivery: wire.Delivery, subscription_id: str = ""
     ) -> None:
-        """Needs the subscription's id only for a delivery without receipts."""
+        """Counts a pulled delivery and remembers its lease. `subscription_id` is needed only if the
+        delivery has no receipts."""
         before = self.delivered
         self.sent(delivery)
         if not (count := self.delivered - before):
@@ -144,6 +147,7 @@ class ClientActivity:
         )
 
     def joined(self, group: str, member_id: str) -> None:
+        """Remembers that the client is a member of a Kafka group."""
         is_valid = 0 < len(group.encode(errors="replace")) <= NAME_BYTES_MAX
         if is_valid and (group in self.groups or len(self.groups) < REMEMBERED_MAX):
             self.groups[group] = member_id[:NAME_BYTES_MAX]

@@ -49,7 +49,7 @@ class Selection:
     def matches(
         self, connection_id: str, connection: LiveConnection, consumers: Iterable[ConsumerState]
     ) -> bool:
-        """Applies the other fields. It iterates over the consumers only if they matter."""
+        """Applies the fields that `admits` leaves out, reading `consumers` only if necessary."""
         has_text = self.has_text(connection_id, connection)
         namespace = self._wanted.namespace
         if has_text and not self._names_source and namespace in ("", connection.namespace):
@@ -59,8 +59,10 @@ class Selection:
     def has_text(self, connection_id: str, connection: LiveConnection) -> bool:
         if not self._text:
             return True
-        done, address = connection.activity, address_text(*connection.peer)
-        return self._occurs_in(connection_id, address, connection.user, done.name, done.library)
+        activity, address = connection.activity, address_text(*connection.peer)
+        return self._occurs_in(
+            connection_id, address, connection.user, activity.name, activity.library
+        )
 
     def matches_consumer(self, one: ConsumerState, connection_has_text: bool) -> bool:
         wanted = self._wanted

@@ -47,7 +47,7 @@ class Holdings:
         streams: dict[str, dict[OpenStream, int]] = {}  # by subscription id
         holders = (one for one in clients if one.leases or one.streams)
         async for client in PacedItems(holders, _CONNECTIONS_PER_TURN):
-            _group(client.leases or (), places)
+            _add_by_place(client.leases or (), places)
             for one in client.streams:
                 if one.queue is not None and (one.held or one.counted_at != client.delivered):
                     subscription_id = one.request.subscription.subscription_id
@@ -69,7 +69,7 @@ class Holdings:
     def release_steps(self, client: ClientActivity, deadline: Deadline) -> list[Step]:
         """Returns the steps that free the client's pulled messages and its Kafka partitions."""
         places: dict[_Place, list[PulledLease]] = {}
-        _group(client.leases or (), places)
+        _add_by_place(client.leases or (), places)
         steps: list[Step] = [partial(self._release, *item, deadline) for item in places.items()]
         remove = self._groups.remove_member
         steps += [partial(remove, escape(name), member) for name, member in client.groups.items()]
@@ -148,7 +148,7 @@ class Holdings:
         await self._router.ask(group_id, self._views.kick, request, deadline)
 
 
-def _group(leases: Iterable[PulledLease], places: dict[_Place, list[PulledLease]]) -> None:
+def _add_by_place(leases: Iterable[PulledLease], places: dict[_Place, list[PulledLease]]) -> None:
     for lease in leases:
         if lease.held:
             places.setdefault((lease.subscription_id, lease.partition), []).append(lease)

@@ -1,4 +1,7 @@
-"""Answers for the connections of this node."""
+"""Lists, describes and closes the connections of this node, for service.py on any node.
+
+A connection id consists of the node's id, its start time and the connection's number.
+"""
 
 from __future__ import annotations
 
@@ -102,7 +105,8 @@ class LocalConnections:
         await self._table.refresh()
         if (found := self.find(request.connection_id)) is None:
             return pb.DescribeConnectionResponse()
-        (number, one), names = found, cache(self._queue_name)
+        number, one = found
+        names = cache(self._queue_name)
         await self._holdings.count([one.activity])
         consumers = islice(_consumers_of(one, names), DESCRIBED_CONSUMERS_MAX)
         return pb.DescribeConnectionResponse(
@@ -122,7 +126,8 @@ class LocalConnections:
         await self._table.refresh()
         if (found := self.find(request.connection_id)) is None:
             return own.ConnectionEvicted()
-        (number, one), holdings, deadline = found, self._holdings, Deadline(CLOSE_S)
+        number, one = found
+        holdings, deadline = self._holdings, Deadline(CLOSE_S)
         await holdings.count([one.activity])
         info = self._info(number, one, self._queue_name)
         what = f"{one.protocol} connection {info.connection_id} from {address_text(*one.peer)}"

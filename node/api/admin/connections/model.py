@@ -72,8 +72,10 @@ class LiveConnection:
         self.close(why)
 
     def traffic(self) -> TrafficCounts:
-        done = self.activity
-        return TrafficCounts(done.published, done.delivered, done.received_bytes, done.sent_bytes)
+        activity = self.activity
+        return TrafficCounts(
+            activity.published, activity.delivered, activity.received_bytes, activity.sent_bytes
+        )
 
     def add_details(self, info: pb.ConnectionInfo) -> None:
         """Sets the fields that depend on the protocol. The state is `running` otherwise."""
@@ -82,13 +84,13 @@ class LiveConnection:
         return ()
 
     def held_messages(self) -> int:
-        done = self.activity
-        streamed = sum(stream.held for stream in done.streams)
-        return streamed + sum(lease.held for lease in done.held_leases())
+        activity = self.activity
+        streamed = sum(stream.held for stream in activity.streams)
+        return streamed + sum(lease.held for lease in activity.held_leases())
 
     def consumers(self) -> Iterator[ConsumerState]:
-        done = self.activity
-        for stream in done.streams:
+        activity = self.activity
+        for stream in activity.streams:
             request, queue = stream.request, stream.queue
             yield ConsumerState(
                 pb.CONSUMER_KIND_PUSH,
@@ -102,7 +104,7 @@ class LiveConnection:
                 session_id=request.consumer.session_id,
                 selector=request.consumer.selector,
             )
-        for group, member_id in done.groups.items():
+        for group, member_id in activity.groups.items():
             yield ConsumerState(
                 pb.CONSUMER_KIND_GROUP_MEMBER,
                 member_id,
@@ -110,7 +112,7 @@ class LiveConnection:
                 group=group,
                 session_id=member_id,
             )
-        for source, held in done.current_sources() if done.sources else ():
+        for source, held in activity.current_sources() if activity.sources else ():
             yield ConsumerState(
                 pb.CONSUMER_KIND_POLL if source.subscription else pb.CONSUMER_KIND_READ,
                 source.member_id,

@@ -1,4 +1,10 @@
-"""Assembles the trace of a record from its partition and from dead-letter topics."""
+"""Assembles the trace of a record from its partition and from dead-letter topics.
+
+A subscription that gives up on a record writes a *dead letter*, and a redrive turns that into a
+*copy* in the original topic. Both name their original, but the original does not name them, so
+following these *links* forwards is a bounded search. A search that is cut short adds a *caveat*,
+which marks the trace as partial.
+"""
 
 from __future__ import annotations
 
@@ -162,17 +168,17 @@ class Tracer:
         inspected: own.Inspected,
     ) -> _Position | None:
         """Adds the dead letter of a finished record, and returns the position of any copy."""
-        delivery, doubts = inspected.delivery, list[str]()
+        delivery, caveats = inspected.delivery, list[str]()
         link = topic.name, partition, delivery.offset, row.name
         request = _link_request(self._catalog, topic, partition, row, delivery)
         # A copy is stored before its dead letter leaves, so this order cannot miss both.
         letter = own.LinkResponse()
         if link not in self._known_copies:
-            letter = await self._find_letter(row, request, self._known_letters.get(link), doubts)
+            letter = await self._find_letter(row, request, self._known_letters.get(link), caveats)
         copy = own.LinkResponse()
         if letter.has_departed or not letter.HasField("details"):
             known = self._known_copies.get(link)
-            partition, copy = await self._search_copy(topic, request, known, doubts)
+            partition, copy = await self._search_copy(topic, request, known, caveats)
         found = copy if copy.HasField("details") else letter
         if found.HasField("details"):
             _add_dead_letter(delivery, found)
@@ -189,11 +195,11 @@ class Tracer:
             return None
         elif delivery.HasField("removal_cause") and not inspected.was_moved:
             delivery.state = pb.TRACE_STATE_DEAD_LETTERED
-            if not doubts:
+            if not caveats:
                 delivery.notes.append(
                     "The dead letter was not found, and may have been deleted since."
                 )
-        elif doubts and delivery.state == pb.TRACE_STATE_SETTLED:
+        elif caveats and delivery.state == pb.TRACE_STATE_SETTLED:
             delivery.state = pb.TRACE_STATE_UNSPECIFIED
             delivery.notes[:] = ["It is settled or dead-lettered."]
         elif delivery.state == pb.TRACE_STATE_DELETED and (letter.has_gaps or request.is_routed):
@@ -202,8 +208,8 @@ class Tracer:
             delivery.notes.append("Dead letters that have been deleted since are not shown.")
         if copy.has_gaps:
             delivery.notes.append("Copies that an earlier release redrove cannot be linked to it.")
-        delivery.notes.extend(doubts)
-        trace.is_partial |= bool(doubts)
+        delivery.notes.extend(caveats)
+        trace.is_partial |= bool(caveats)
         return None
 
     async def _find_letter(
@@ -211,7 +217,7 @@ class Tracer:
         row: Subscription,
         request: own.LinkRequest,
         known: tuple[str, int, int] | None,
-        doubts: list[str],
+        caveats: list[str],
     ) -> own.LinkResponse:
         """Returns the first dead letter that it finds, since an exchange may have made several."""
         names, places = self._targets.targets_of(row), list[tuple[Topic, int]]()
@@ -230,20 +236,22 @@ class Tracer:
             answer = await ask_briefly(self._router, group_id, operation, request, self._deadline)
             if isinstance(answer, RequestRefused):
                 why = unavailable(answer)
-                doubts.append(f"The dead-letter topic's leader did not answer: {why}.")
+                caveats.append(f"The dead-letter topic's leader did not answer: {why}.")
                 continue
             if answer.is_partial:
-                doubts.append("The search of the dead-letter topic reached its limit.")
+                caveats.append("The search of the dead-letter topic reached its limit.")
             if answer.HasField("details"):
                 answer.dead_letter_topic = target.name
                 return answer
             found.has_gaps |= answer.has_gaps
         if len(places) > LINK_PARTITIONS_MAX:
-            doubts.append(f"Only {LINK_PARTITIONS_MAX} partitions were searched for a dead letter.")
+            caveats.append(
+                f"Only {LINK_PARTITIONS_MAX} partitions were searched for a dead letter."
+            )
         return found
 
     async def _search_copy(
-        self, topic: Topic, request: own.LinkRequest, known: _Position | None, doubts: list[str]
+        self, topic: Topic, request: own.LinkRequest, known: _Position | None, caveats: list[str]
     ) -> tuple[int, own.LinkResponse]:
         """A copy is in the partition of its original, or has followed its key to an added one."""
         added = range(max(topic.initial_partitions, request.partition + 1), topic.partitions)
@@ -251,24 +259,24 @@ class Tracer:
         request.is_hinted, has_gaps = known is not None, False
         for partition, offset in [known] if known else places[:LINK_PARTITIONS_MAX]:
             request.from_offset = offset
-            copy = await self._find_copy(topic.group_ids[partition], request, doubts)
+            copy = await self._find_copy(topic.group_ids[partition], request, caveats)
             if copy.HasField("details"):
                 return partition, copy
             has_gaps |= copy.has_gaps
         if len(places) > LINK_PARTITIONS_MAX:
-            doubts.append(f"Only {LINK_PARTITIONS_MAX} partitions were searched for a copy.")
+            caveats.append(f"Only {LINK_PARTITIONS_MAX} partitions were searched for a copy.")
         return request.partition, own.LinkResponse(has_gaps=has_gaps)
 
     async def _find_copy(
-        self, group_id: int, request: own.LinkRequest, doubts: list[str]
+        self, group_id: int, request: own.LinkRequest, caveats: list[str]
     ) -> own.LinkResponse:
         operation = self._operations.copy
         answer = await ask_briefly(self._router, group_id, operation, request, self._deadline)
         if isinstance(answer, RequestRefused):
-            doubts.append(f"Finding a redriven copy needs a leader: {unavailable(answer)}.")
+            caveats.append(f"Finding a redriven copy needs a leader: {unavailable(answer)}.")
             return own.LinkResponse()
         if answer.is_partial:
-            doubts.append("The search for a redriven copy reached its limit.")
+            caveats.append("The search for a redriven copy reached its limit.")
         return answer
 
     async def _find_origin_of_deleted(self, trace: pb.RecordTrace, topic: Topic) -> None:
@@ -291,12 +299,16 @@ class Tracer:
             offset=trace.offset,
             by_dead_letter=True,
         )
-        asked, doubts = list(groups)[:PARTITIONS_PER_PAGE], list[str]()
+        asked, caveats = list(groups)[:PARTITIONS_PER_PAGE], list[str]()
         if not is_surveyed(self._catalog):
-            doubts.append("There are too many shared topics to search them for a redriven copy.")
+            caveats.append("There are too many shared topics to search them for a redriven copy.")
         if len(groups) > len(asked):
-            doubts.append(f"Only {len(asked)} source partitions were searched for a redriven copy.")
-        answers = await ask_each(asked, lambda group_id: self._find_copy(group_id, request, doubts))
+            caveats.append(
+                f"Only {len(asked)} source partitions were searched for a redriven copy."
+            )
+        answers = await ask_each(
+            asked, lambda group_id: self._find_copy(group_id, request, caveats)
+        )
         for group_id, answer in zip(asked, answers, strict=True):
             details, origin = answer.details, trace.origin
             if answer.HasField("details") and is_from(details, groups[group_id]):
@@ -308,8 +320,8 @@ class Tracer:
                 self._known_copies[link] = partition, answer.copy_offset
                 trace.notes[0] = "The dead letter was redriven, which removed it from this topic."
                 return
-        trace.notes.extend(dict.fromkeys(doubts))
-        trace.is_partial |= bool(doubts)
+        trace.notes.extend(dict.fromkeys(caveats))
+        trace.is_partial |= bool(caveats)
 
     def _explain_transit(
         self, row: Subscription, partition: int, delivery: pb.DeliveryTrace

@@ -1,4 +1,4 @@
-"""Explains why a queue does not lease a waiting record."""
+"""Explains why a record waits: for its time, its key, a consumer or an open transaction."""
 
 from __future__ import annotations
 
@@ -149,8 +149,8 @@ def _selecting(consumers: list[AttachedConsumer], subject: Subject) -> Iterator[
 def _consumer_waits(
     subject: Subject, settings: QueueSettings, leader: QueueLeader, *, is_ready: bool
 ) -> Iterator[pb.TraceWait]:
-    consumers = [consumer for consumer in leader.consumers if consumer.detached is None]
-    connected, consumers = consumers, [*_selecting(consumers, subject)]
+    connected = [consumer for consumer in leader.consumers if consumer.detached is None]
+    consumers = [*_selecting(connected, subject)]
     # A long poll is only a watcher until there are ready records, and would take this one if it
     # were ready. Likewise, credit comes to a partition only for ready records.
     if connected and not consumers:

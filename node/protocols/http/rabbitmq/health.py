@@ -10,7 +10,7 @@ from node.base.config.values import port_of
 from node.protocols.http import json_input
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.rabbitmq.call import ManagementCall, document, node_name
-from node.protocols.http.rabbitmq.nodes import cluster_view, own_listeners
+from node.protocols.http.rabbitmq.overview import cluster_view, own_listeners
 from quorumq.v1 import admin_pb2 as pb
 
 _DAY_MS = 86_400_000
@@ -47,7 +47,9 @@ async def check_quorum_critical(call: ManagementCall) -> JsonReply:
     topics = await topology.all_topics(call.context) + topology.stand_ins()
     for count, topic in enumerate(topics, 1):
         if any(
-            _needs(own, [*map(topology.node_of, at.live_replicas)], len(at.replicas))
+            _is_needed_for_majority(
+                own, [*map(topology.node_of, at.live_replicas)], len(at.replicas)
+            )
             for at in topology.places(topic)
         ):
             critical.append({"name": topic.name, "type": "quorum"})
@@ -59,7 +61,7 @@ async def check_quorum_critical(call: ManagementCall) -> JsonReply:
     # Only worker 0 of a node, which has the node's id, votes in the controller.
     reachable = {one.node_id for one in topology.listeners("amqp") if one.is_reachable}
     live = [node.node_id for node in nodes if node.node_id in reachable]
-    if _needs(own, live, len(nodes)):
+    if _is_needed_for_majority(own, live, len(nodes)):
         return _failed("the cluster would lose its majority if this node were stopped", queues=[])
     return _passed()
 
@@ -106,7 +108,7 @@ async def check_ready_for_clients(call: ManagementCall) -> JsonReply:
     return await check_connection_limit(call) if ready.status == 200 else ready
 
 
-def _needs(node_id: int, live: Sequence[int], members: int) -> bool:
+def _is_needed_for_majority(node_id: int, live: Sequence[int], members: int) -> bool:
     return node_id in live and len(live) - live.count(node_id) <= members // 2
 
 

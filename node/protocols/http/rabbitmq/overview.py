@@ -1,4 +1,4 @@
-"""Describes the broker as a whole: its overview, virtual hosts, feature flags and the caller."""
+"""Describes the broker: its overview, nodes, virtual hosts, feature flags and the caller."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections import defaultdict
 
 from node.api.auth.permissions import Action, Permission
 from node.api.context import DEFAULT_NAMESPACE
+from node.base.config import PROTOCOLS
 from node.base.config.values import port_of
 from node.base.work.steps import slices
 from node.protocols.amqp.arguments import DECLARABLE_TYPES
@@ -14,11 +15,11 @@ from node.protocols.amqp.vhosts import namespace_of, vhost_of
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
-from node.protocols.http.rabbitmq.call import ManagementCall, document, node_name
+from node.protocols.http.rabbitmq.call import ManagementCall, document, missing, node_name
 from node.protocols.http.rabbitmq.connections import all_connections
 from node.protocols.http.rabbitmq.exchanges import all_exchanges
-from node.protocols.http.rabbitmq.nodes import own_listeners
 from node.protocols.http.rabbitmq.queues import TOTALS, totals_of
+from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.admin_pb2 import GetStatisticsRequest
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.security_pb2 import WhoAmIRequest
@@ -29,6 +30,16 @@ _FEATURE_FLAGS = {
     "quorum_queue": "Queues are replicated with Raft",
     # RabbitMQ ties at-least-once dead-lettering to this flag, so NServiceBus requires it.
     "stream_queue": "Dead-lettering is at least once; queues of type stream are not supported",
+}
+
+_LISTENER_NAMES = {"mqtt_websocket": "http/web-mqtt", "stomp_websocket": "http/web-stomp"}
+_TLS_LISTENER_NAMES = {
+    "amqp": "amqp/ssl",
+    "http": "https",
+    "mqtt": "mqtt/ssl",
+    "mqtt_websocket": "https/web-mqtt",
+    "stomp": "stomp/ssl",
+    "stomp_websocket": "https/web-stomp",
 }
 
 
@@ -172,3 +183,48 @@ def _crowded_namespaces(call: ManagementCall) -> list[str]:
 
 def _wants_counts(call: ManagementCall, *fields: str) -> bool:
     return not call.is_set("disable_stats") and listing.wants(call, fields)
+
+
+async def cluster_view(call: ManagementCall) -> pb.GetClusterResponse:
+    return await call.api.admin.get_cluster(pb.GetClusterRequest(), call.context)
+
+
+async def list_nodes(call: ManagementCall) -> JsonReply:
+    return await listing.listed(call, [*map(_node_item, (await cluster_view(call)).nodes)])
+
+
+async def get_node(call: ManagementCall) -> JsonReply:
+    for info in (await cluster_view(call)).nodes:
+        if node_name(info.node_id) == call.path["name"]:
+            return listing.single(call, _node_item(info))
+    raise missing(f"there is no node '{call.path['name']}'")
+
+
+def own_listeners(call: ManagementCall) -> dict[str, str]:
+    """Returns this node's endpoints by protocol, under RabbitMQ's names where it has them."""
+    config = call.server.node.config
+    listeners = {"grpc": config.listen, "clustering": config.peer_listen}
+    for protocol in sorted(("http", *PROTOCOLS)):
+        if endpoint := getattr(config, f"{protocol}_listen"):
+            if config.tls_mode != "required" or protocol not in _TLS_LISTENER_NAMES:
+                listeners[_LISTENER_NAMES.get(protocol, protocol)] = endpoint
+            if config.tls_cert_file and protocol in _TLS_LISTENER_NAMES:
+                listeners[_TLS_LISTENER_NAMES[protocol]] = endpoint
+    return listeners
+
+
+def _node_item(info: pb.NodeInfo) -> JsonObject:
+    item = {
+        "name": node_name(info.node_id),
+        "type": "disc",
+        "running": info.state != pb.NODE_STATE_DEAD,
+        "being_drained": info.state in (pb.NODE_STATE_DRAINING, pb.NODE_STATE_DRAINED),
+        # Raft has no split brain, and a node has no memory alarm.
+        "partitions": [],
+        "mem_alarm": False,
+        "disk_free_alarm": info.disk_full,
+        "product_version": info.version,
+    }
+    if info.disk_total_bytes:
+        item["disk_free"] = info.disk_free_bytes
+    return item
