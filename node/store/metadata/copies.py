@@ -77,8 +77,7 @@ def awaits_promotion(tables: MirrorTables, row: StoredBinding | StoredObject) ->
     if isinstance(row, StoredObject):
         topic = tables.topic_by_id(row.topic_id)
     else:
-        queue = tables.subscription_by_id(row.subscription_id)
-        topic = None if queue is None else tables.topic(queue.topic)
+        topic = tables.topic_of_subscription(row.subscription_id)
     return is_standing_by(tables, topic) or bool(tables.mirrors_of(row))
 
 

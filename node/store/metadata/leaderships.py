@@ -51,7 +51,9 @@ class Leaderships:
                 if not waiters:
                     del self._waiters[group_id]
 
-    def watch(self, changed: Callable[[int], None], among: Callable[[], Iterable[int]]) -> None:
+    def watch(
+        self, changed: Callable[[int], None], among: Callable[[], Iterable[int]] = tuple
+    ) -> None:
         """Calls `changed` with a partition's id whenever its leader may have changed. The election
         of a shared group is reported for those of its instances that `among` returns."""
         self._watchers.append((changed, among))

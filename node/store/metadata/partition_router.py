@@ -113,6 +113,12 @@ class PartitionRouter:
         self.attention = replicas.attention
         self.instances = Instances(cluster, catalog, replicas)
         self._leaderships = Leaderships(cluster, catalog)
+        # Services reach these methods through the router.
+        self.led = replicas.led
+        self.replicas = replicas.all
+        self.leadership = self._leaderships.of
+        self.watch_leaders = self._leaderships.watch
+        self.lost = self._leaderships.forget
         self._epoch_waits: dict[int, _EpochWait] = {}  # by topic number
         self._guards: list[tuple[tuple[str, ...], Callable[[LocalReplica], None]]] = []
         self.watch_edits(lambda: self._end_epoch_waits(list(self._epoch_waits)))
@@ -263,14 +269,6 @@ class PartitionRouter:
             return None
         return local
 
-    def led(self) -> list[LocalReplica]:
-        """Returns the partitions that are led here and ready to serve."""
-        return self._replicas.led()
-
-    def replicas(self) -> list[LocalReplica]:
-        """Returns this node's replicas of Raft groups, whether they lead or not."""
-        return self._replicas.all()
-
     def consumed(self) -> list[LocalReplica]:
         """Returns the partitions led here that have a queue, a stream owner or a redrive."""
         return self.led_among(self.attention.consumed)
@@ -292,9 +290,6 @@ class PartitionRouter:
     def local(self, group_id: int) -> LocalReplica | None:
         """Returns this node's replica of a partition, and loads it if it is an instance."""
         return self.instances.get(group_id) or self._replicas.get(group_id)
-
-    def leadership(self, group_id: int) -> Leadership | None:
-        return self._leaderships.of(group_id)
 
     def keeps_up(self, local: LocalReplica) -> bool:
         """Returns whether the local replica appears to be receiving new entries."""
@@ -355,21 +350,10 @@ class PartitionRouter:
         """Returns whether the partition's topic was deleted."""
         return self.catalog.is_group_deleted(group_id)
 
-    def watch_leaders(
-        self, changed: Callable[[int], None], among: Callable[[], Iterable[int]] = tuple
-    ) -> None:
-        """Calls `changed` with a partition's id whenever its `leadership` may have changed. For
-        instances, that is certain only if `among` returns their ids."""
-        self._leaderships.watch(changed, among)
-
     def watch_led(self, changed: Callable[[int], None]) -> None:
         """Calls `changed` whenever a partition may have joined or left those that `led` returns."""
         self._cluster.watch_leaders(changed)
         self.instances.led_watchers.append(changed)
-
-    def lost(self, group_id: int, leadership: Leadership) -> None:
-        """Forgets a leadership after its node has reported that it is not the leader."""
-        self._leaderships.forget(group_id, leadership)
 
     # Operations
 

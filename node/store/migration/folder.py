@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shutil
 from collections.abc import Iterator
@@ -17,9 +18,16 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from cluster.interfaces import StorageError
+from cluster.api import MEMBERSHIP_KEY, Membership
+from cluster.controller.commands import Announcement
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from cluster.interfaces import Engine, Entry, EntryKind, StorageError, WriteBatch
 from node.base.startup import DataFolderUnusable
-from node.store.migration.replicas import Contents, rewrite
+from node.partition.commands import Append, Command
+from node.partition.machine import PartitionMachine
+from node.store.migration.catalog import CatalogTranslator
+from node.store.replica import codec
+from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.engine import RocksEngine
 from node.store.storage.folder import (
     ENGINE,
@@ -30,6 +38,9 @@ from node.store.storage.folder import (
     take_lock,
     write_identity,
 )
+from node.store.storage.raft_log import RaftLog
+
+_READ_BYTES_MAX = 4 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,3 +104,102 @@ def _link_or_copy(source: str, target: str) -> None:
 async def _rewrite_engine(path: Path) -> Contents | None:
     with contextlib.closing(RocksEngine.open(path / ENGINE, mark_path=path / MARK)) as engine:
         return await rewrite(engine)
+
+
+@dataclass(slots=True)
+class Contents:
+    """Counts what one node stores, including entries that are not known to be committed."""
+
+    topics: int = 0
+    subscriptions: int = 0
+    named_producers: int = 0
+    partitions: int = 0
+    records: int = 0
+
+
+async def rewrite(engine: Engine) -> Contents | None:
+    """Migrates the engine durably. Returns None if it holds nothing in the legacy format."""
+    membership = engine.get(MEMBERSHIP_KEY)
+    # This row was JSON. It changes in the same batch as the rest, so it identifies the format.
+    if membership is None or not membership.startswith(b"{"):
+        return None
+    batch = engine.new_batch()
+    batch.put(MEMBERSHIP_KEY, _membership(membership).encode())
+    catalog = _rewrite_controller(engine, batch).catalog
+    contents = Contents(catalog.topic_count, catalog.subscription_count, catalog.producer_count)
+    for group_id in range(CONTROLLER_GROUP_ID + 1, catalog.counters.next_group_id):
+        machine = _rewrite_partition(engine, batch, group_id)
+        if machine.applied_index and catalog.group(group_id) is not None:
+            contents.partitions += 1
+            contents.records += machine.count_records()
+    engine.write(batch)
+    await engine.sync()
+    return contents
+
+
+def _membership(data: bytes) -> Membership:
+    row = json.loads(data)
+    for founder in row["founders"]:
+        founder["advertised"] = founder.pop("client_endpoint")
+    founders = tuple(Announcement(**founder) for founder in row["founders"])
+    return Membership(row["cluster_id"], row["controller_replica_id"], founders)
+
+
+def _rewrite_controller(engine: Engine, batch: WriteBatch) -> CatalogTranslator:
+    log = RaftLog(engine, CONTROLLER_GROUP_ID)
+    checkpoints = CheckpointStore(engine, CONTROLLER_GROUP_ID)
+    translator = CatalogTranslator(data for _, data in checkpoints.segments())
+    if (meta := checkpoints.meta()) is not None:
+        checkpoints.stage(batch, translator.checkpoint())
+        checkpoints.replace(batch, meta)
+        # Earlier entries cannot be translated without the state before them. A follower that lacks
+        # them receives the checkpoint instead.
+        log.compact(batch, meta.index)
+        log.delete_history(batch, meta.index + 1)
+    for entry in _command_entries(log):
+        _replace_data(log, batch, entry, translator.translate(bytes(entry.data)))
+    return translator
+
+
+def _rewrite_partition(engine: Engine, batch: WriteBatch, group_id: int) -> PartitionMachine:
+    """Replays a partition, and rewrites the appends whose meaning changed.
+
+    An append with a known dedup id now consumes its producer sequence; under b8c6abc it did not.
+    Replaying it unchanged would discard the producer's next batch as a repeat, and shift every
+    later offset. Without the producer identity it has its original effect.
+    """
+    log, checkpoints = RaftLog(engine, group_id), CheckpointStore(engine, group_id)
+    machine = PartitionMachine()
+    if (meta := checkpoints.meta()) is not None:
+        machine = PartitionMachine.restored(meta.index, checkpoints.segments())
+    checkpoint_index, must_compact = machine.applied_index, False
+    for entry in _command_entries(log):
+        command: Command = codec.decode(entry.data)
+        if isinstance(command, Append) and command.producer is not None and command.dedup_id:
+            if entry.index <= checkpoint_index:
+                must_compact = True  # its outcome is unknown, so no follower may replay it
+            elif _is_duplicate(machine, command):
+                command = replace(command, producer=None)
+                _replace_data(log, batch, entry, codec.encode(command))
+        if entry.index > checkpoint_index:
+            machine.apply(entry.index, entry.term, command)
+    if must_compact:
+        log.compact(batch, checkpoint_index)
+    return machine
+
+
+def _is_duplicate(machine: PartitionMachine, append: Append) -> bool:
+    now_ms = max(machine.log_time_ms, append.stamp.log_time_ms)
+    return machine.dedup.find(append.dedup_id, machine.settings, now_ms) is not None
+
+
+def _command_entries(log: RaftLog) -> Iterator[Entry]:
+    index = log.first_index
+    while index <= log.last_index:
+        entries = log.entries(index, log.last_index, _READ_BYTES_MAX)
+        yield from (entry for entry in entries if entry.kind is EntryKind.COMMAND)
+        index += len(entries)
+
+
+def _replace_data(log: RaftLog, batch: WriteBatch, entry: Entry, data: bytes) -> None:
+    log.repair(batch, Entry.create(index=entry.index, term=entry.term, kind=entry.kind, data=data))

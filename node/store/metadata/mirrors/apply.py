@@ -243,8 +243,7 @@ def _changed_topic(tables: MirrorTables, command: CatalogCommand) -> Topic | Non
             is_read_only = replaced is not None and tables.why_read_only(replaced)
             return replaced if is_read_only else tables.topic_by_id(command.topic_id)
         case t.AlterSubscription() | t.DeleteSubscription():
-            row = tables.subscription_by_id(command.subscription_id)
-            return None if row is None else tables.topic(row.topic)
+            return tables.topic_of_subscription(command.subscription_id)
         case o.DeclareQueue() | o.ChangeQueue():
             return tables.topic_by_id(command.put.topic_id)
         case o.DeleteObject():

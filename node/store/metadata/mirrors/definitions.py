@@ -94,8 +94,7 @@ def _is_own_binding(tables: MirrorTables, mirror: StoredMirror, row: StoredBindi
     """Returns whether the binding was made in this cluster, or leads to a queue that was."""
     if not row.queue_key:
         return tables.origin(mirror, row) in (None, Origin.LOCAL)
-    queue = tables.subscription_by_id(row.subscription_id)
-    topic = None if queue is None else tables.topic(queue.topic)
+    topic = tables.topic_of_subscription(row.subscription_id)
     return topic is None or not topic.mirror
 
 

@@ -256,8 +256,8 @@ class _RowCopier:
         row = replace(source, subscription_id=self._subscription_id(source.subscription_id))
         old = tables.binding_by_identity.get(row.identity)
         if old is not None and old.subscription_id != row.subscription_id:
-            bound = tables.subscription_by_id(old.subscription_id)
-            if bound and (topic := tables.topic(bound.topic)) and topic.mirror == self._mirror:
+            topic = tables.topic_of_subscription(old.subscription_id)
+            if topic is not None and topic.mirror == self._mirror:
                 tables.drop(old)  # The source has replaced the queue.
         require(import_topology(tables, ImportTopology(exchanges=(), bindings=(row,))))
 

@@ -38,12 +38,8 @@ class Selection:
     def has_topic(self, topic: Topic) -> bool:
         """A topic's delayed messages go with it. The copies of other mirrors are not passed on."""
         namespace, _, name = topic.name.partition("/")
-        if (
-            topic.is_internal
-            or topic.is_hidden
-            or topic.mirror
-            or not self.has_namespace(namespace)
-        ):
+        is_ordinary = not (topic.is_internal or topic.is_hidden or topic.mirror)
+        if not (is_ordinary and self.has_namespace(namespace)):
             return False
         names = name, name.removesuffix(HOLDING_SUFFIX)
         return self.pattern is None or any(self.has_name(unescape(one) or one) for one in names)

@@ -55,9 +55,8 @@ def add_bindings(tables: RoutingTables, command: r.AddBindings) -> CatalogReply:
     for row in command.bindings:
         if not _is_valid_binding(row):
             return _INVALID
-        if not _has_exchanges(tables, row, ()) or not _has_queue(
-            tables, row, command.queue_objects
-        ):
+        has_exchanges = _has_exchanges(tables, row, ())
+        if not (has_exchanges and _has_queue(tables, row, command.queue_objects)):
             return stale(f"{row.source} or {row.destination} was deleted")
     return _add(tables, [], _missing(tables, command.bindings))
 
@@ -147,8 +146,7 @@ def _has_queue(tables: RoutingTables, row: StoredBinding, objects: Collection[in
     if stored is not None:
         is_same = stored.subscription_id == row.subscription_id
         return is_same and (bool(row.subscription_id) or stored.number in objects)
-    subscription = tables.subscription_by_id(row.subscription_id)
-    topic = None if subscription is None else tables.topic(subscription.topic)
+    topic = tables.topic_of_subscription(row.subscription_id)
     return topic is not None and topic.name == row.queue_key
 
 

@@ -350,6 +350,10 @@ class TopicTables(Tables):
         row = row or self.subscription(number_of(subscription_id))
         return row if row is not None and row.subscription_id == subscription_id else None
 
+    def topic_of_subscription(self, subscription_id: str) -> Topic | None:
+        row = self.subscription_by_id(subscription_id)
+        return None if row is None else self.topic(row.topic)
+
     def subscription_by_name(self, topic: int, name: str) -> Subscription | None:
         if (shared := self._shared_topic(topic)) is not None:
             return shared.subscription_by_name.get(name)
