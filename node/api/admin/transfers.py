@@ -53,14 +53,7 @@ class AdminTransfers:
 
         def put(request_id: int) -> PutObject:
             row = self._catalog.object_by_name(NODE_KIND, ALL_NODES)
-            revision = 0 if row is None else row.revision
-            return PutObject(
-                kind=NODE_KIND,
-                name=ALL_NODES,
-                value=value,
-                revision=revision,
-                request_id=request_id,
-            )
+            return PutObject.over(row, NODE_KIND, ALL_NODES, value, request_id)
 
         await self._objects.write(put, deadline)
         return pb.SetTransferLimitResponse()

@@ -49,13 +49,8 @@ class GroupConfigChanges:
             configs, row = self._edited(key, edit), config_row(self._catalog, key)
             if not configs.values or configs == stored_configs(self._catalog, key):
                 return None
-            return PutObject(
-                kind=GROUP_CONFIG_KIND,
-                name=object_name(key),
-                value=configs.SerializeToString(deterministic=True),
-                revision=0 if row is None else row.revision,
-                request_id=request_id,
-            )
+            value = configs.SerializeToString(deterministic=True)
+            return PutObject.over(row, GROUP_CONFIG_KIND, object_name(key), value, request_id)
 
         def emptied() -> StoredObject | None:
             return None if self._edited(key, edit).values else config_row(self._catalog, key)

@@ -366,13 +366,8 @@ class StoreOwnership:
             change(state)
             if note is not None and state == self._state():
                 return state
-            put = PutObject(
-                kind=NODE_KIND,
-                name=REMOTE_STORE_NOTE,
-                value=state.SerializeToString(deterministic=True),
-                revision=note.revision if note else 0,
-                request_id=self._new_token(),
-            )
+            value = state.SerializeToString(deterministic=True)
+            put = PutObject.over(note, NODE_KIND, REMOTE_STORE_NOTE, value, self._new_token())
             reply = await self._cluster.controller.propose(put)
             if not isinstance(reply, CatalogRefused):
                 return state

@@ -117,10 +117,7 @@ class PolicyService:
             return None
         self._refuse_if_full(policy)
         kind, name = identity_of(policy)
-        revision = 0 if row is None else row.revision
-        return PutObject(
-            kind=kind, name=name, value=value, revision=revision, request_id=request_id
-        )
+        return PutObject.over(row, kind, name, value, request_id)
 
     def _refuse_if_full(self, policy: pb.Policy) -> None:
         policies = policies_of(self._catalog).policies

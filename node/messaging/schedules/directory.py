@@ -31,15 +31,8 @@ class Schedule:
 
     def replaced_by(self, stored: StoredSchedule, request_id: int) -> PutObject:
         row = self.row
-        return PutObject(
-            kind=row.kind,
-            name=row.name,
-            value=stored.SerializeToString(),
-            revision=row.revision,
-            topic_id=row.topic_id,
-            subscription_id=row.subscription_id,
-            request_id=request_id,
-        )
+        value = stored.SerializeToString()
+        return PutObject.over(row, row.kind, row.name, value, request_id)
 
 
 class ScheduleDirectory:

@@ -180,15 +180,8 @@ class MappingService:
         becomes_local = wanted is not None and self._catalog.mirrors_of(target.row)
         if not target.filters or (filters == target.filters and not becomes_local):
             return None
-        return o.PutObject(
-            kind=kind,
-            name=target.row.name,
-            value=StoredMappings(exchange=mapping.exchange, filters=filters).SerializeToString(),
-            revision=target.row.revision,
-            topic_id=target.row.topic_id,
-            subscription_id=target.row.subscription_id,
-            request_id=request_id,
-        )
+        value = StoredMappings(exchange=mapping.exchange, filters=filters).SerializeToString()
+        return o.PutObject.over(target.row, kind, target.row.name, value, request_id)
 
     def _creation(
         self, kind: str, mapping: pb.MqttMapping, first: MappedFilter, request_id: int

@@ -3,6 +3,8 @@ view, and each may be repeated."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from cluster.controller.commands import CatalogCommand, CatalogReply
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.topics.commands import (
@@ -26,6 +28,18 @@ class PutObject(CatalogCommand):
     topic_id: str = ""
     subscription_id: str = ""
     request_id: int
+
+    @classmethod
+    def over(
+        cls, old: StoredObject | None, kind: str, name: str, value: bytes, request_id: int
+    ) -> PutObject:
+        """Returns the command that creates an object without a topic, or gives `old` this value."""
+        put = cls(kind=kind, name=name, value=value, revision=0, request_id=request_id)
+        if old is None:
+            return put
+        return replace(
+            put, revision=old.revision, topic_id=old.topic_id, subscription_id=old.subscription_id
+        )
 
 
 class DeleteObject(CatalogCommand):

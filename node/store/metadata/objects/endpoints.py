@@ -69,13 +69,8 @@ def _update_command(
     if endpoints_of(catalog, node_id) == endpoints:
         return None
     row = catalog.object_by_name(NODE_KIND, _object_name(node_id))
-    return PutObject(
-        kind=NODE_KIND,
-        name=_object_name(node_id),
-        value=NodeDefinition(protocol_endpoints=endpoints).SerializeToString(deterministic=True),
-        revision=0 if row is None else row.revision,
-        request_id=request_id,
-    )
+    value = NodeDefinition(protocol_endpoints=endpoints).SerializeToString(deterministic=True)
+    return PutObject.over(row, NODE_KIND, _object_name(node_id), value, request_id)
 
 
 def _find_obsolete(catalog: TopicTables, without_listeners: int) -> StoredObject | None:
