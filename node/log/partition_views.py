@@ -11,7 +11,6 @@ from functools import partial
 
 from cluster.api import Cluster, Group
 from node.base.records.batches import cut
-from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.errors import RequestRefused
 from node.log.queue_opening import accounts_version
 from node.log.read.held_back import await_transactions, removal_blocked
@@ -130,7 +129,7 @@ class PartitionViews:
                 cause = _removal(machine, was_recovered=bool(group and group.recovered_at_ms))
             raise refusal("RECORD_NOT_FOUND", f"record {offset} was {cause}")
         row, place = found[0].row, offset - found[0].row.base_offset
-        single = cut(found[0].batch, first=place, last=place, uncompressed_bytes_max=BYTES_LIMIT)
+        single = cut(found[0].batch, first=place, last=place)
         return pb.GetRecordResponse(
             partition=local.partition,
             offset=offset,

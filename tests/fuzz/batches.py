@@ -122,16 +122,14 @@ def _check_columns(append: Append, records: Sequence[pb.Record]) -> None:
 
 def _check_cuts(data: bytes, records: list[pb.Record]) -> None:
     last = len(records) - 1
-    for piece in batches.pieces(
-        data, first=0, last=last, bytes_max=400, uncompressed_bytes_max=_BYTES_MAX
-    ):
+    for piece in batches.pieces(data, first=0, last=last, bytes_max=400):
         if piece.batch is not None:
             assert len(piece.batch) <= 400
             assert _records(piece.batch) == records[piece.first : piece.last + 1]
-    cutter = batches.BatchCutter(data, uncompressed_bytes_max=_BYTES_MAX)
+    cutter = batches.BatchCutter(data)
     assert _records(cutter.select(range(0, last + 1, 2))) == records[::2]
     created = [one.timestamp_ms if one.HasField("timestamp_ms") else 0 for one in records]
-    first = batches.first_created(data, 5, append_time_ms=0, uncompressed_bytes_max=_BYTES_MAX)
+    first = batches.first_created(data, 5, append_time_ms=0)
     assert first == next((place for place, ms in enumerate(created) if ms >= 5), None)
 
 

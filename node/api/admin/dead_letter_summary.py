@@ -7,7 +7,6 @@ from functools import partial
 
 from node.api.admin.scans import BATCH_COST_BYTES, RECORDS_PER_TURN, STEP_S, scan_page
 from node.base.records.batches import records_of
-from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Call, Deadline
 from node.delivery.dead_letters.letters import Letter, may_be_letter
 from node.delivery.dead_letters.pending import PendingLetters
@@ -127,7 +126,7 @@ async def _scan(
     fetcher = Fetcher()
     while found := await fetcher.read(store.read, position, bytes_max=0):
         row = found[0].row
-        bodies = records_of(found[0].batch, uncompressed_bytes_max=BYTES_LIMIT)
+        bodies = records_of(found[0].batch)
         size += BATCH_COST_BYTES
         begin = max(store.machine.live_offset(position), row.base_offset)
         position = min(row.next_offset, begin + request.records_max - records)

@@ -124,7 +124,7 @@ def split_by_partition(
 
 def divide(batch: bytes | memoryview, parts: Sequence[range]) -> Steps[list[bytes]]:
     """Returns an uncompressed batch for each of the ranges, which cover the batch in order."""
-    opened = open_batch(batch, BYTES_LIMIT)
+    opened = open_batch(batch)
     # The state covers the whole batch, so it must not be stored before the last part.
     state, opened.producer_state = opened.producer_state, b""
     found = []
@@ -135,19 +135,19 @@ def divide(batch: bytes | memoryview, parts: Sequence[range]) -> Steps[list[byte
     return [*found, select_records(opened, parts[-1])]
 
 
-def cut(batch: bytes, *, first: int, last: int, uncompressed_bytes_max: int) -> bytes:
+def cut(batch: bytes, *, first: int, last: int) -> bytes:
     """Returns an uncompressed batch of the places from `first` to `last`, both included."""
-    opened = open_batch(batch, uncompressed_bytes_max)
+    opened = open_batch(batch)
     return select_records(opened, _indexes(opened, first, last))
 
 
 class BatchCutter:
     """Parses a batch once for many selections."""
 
-    def __init__(self, batch: bytes, *, uncompressed_bytes_max: int) -> None:
+    def __init__(self, batch: bytes) -> None:
         self._opened = parse(wire.OpaqueRecordBatch, batch)
         self.size_bytes = len(batch) + self._opened.uncompressed_bytes
-        _expand(self._opened, uncompressed_bytes_max)
+        _expand(self._opened, BYTES_LIMIT)
 
     def select(self, places: Sequence[int]) -> bytes:
         """Returns an uncompressed batch of the records at these ascending places."""
@@ -161,10 +161,10 @@ class BatchCutter:
         return selected.SerializeToString()
 
 
-def records_of(batch: bytes, *, uncompressed_bytes_max: int = BYTES_LIMIT) -> Sequence[bytes]:
+def records_of(batch: bytes) -> Sequence[bytes]:
     """Returns the serialized records by place, up to the last one that the batch still has. Those
     that compaction has removed are empty."""
-    opened = open_batch(batch, uncompressed_bytes_max)
+    opened = open_batch(batch)
     if not opened.offset_deltas:
         return opened.records.records
     records = [b""] * (opened.offset_deltas[-1] + 1)
@@ -173,11 +173,9 @@ def records_of(batch: bytes, *, uncompressed_bytes_max: int = BYTES_LIMIT) -> Se
     return records
 
 
-def pieces(
-    batch: bytes, *, first: int, last: int, bytes_max: int, uncompressed_bytes_max: int
-) -> list[Piece]:
+def pieces(batch: bytes, *, first: int, last: int, bytes_max: int) -> list[Piece]:
     """Divides the places from `first` to `last` into the fewest batches within `bytes_max`."""
-    opened = open_batch(batch, uncompressed_bytes_max)
+    opened = open_batch(batch)
     records, indexes = opened.records.records, _indexes(opened, first, last)
     places = opened.offset_deltas or range(len(records))
     overhead = len(opened.producer_state) + 64
@@ -204,12 +202,10 @@ def pieces(
     return found
 
 
-def first_created(
-    batch: bytes, time_ms: int, *, append_time_ms: int, uncompressed_bytes_max: int
-) -> int | None:
+def first_created(batch: bytes, time_ms: int, *, append_time_ms: int) -> int | None:
     """Returns the place of the first record created at or after `time_ms`, if there is one. A
     record without a timestamp counts as created when it was appended."""
-    opened = open_batch(batch, uncompressed_bytes_max)
+    opened = open_batch(batch)
     for index, record in enumerate(opened.records.records):
         fields = records_pb2.Record.FromString(record)
         if (fields.timestamp_ms if fields.HasField("timestamp_ms") else append_time_ms) >= time_ms:
@@ -224,10 +220,10 @@ def _indexes(opened: wire.OpaqueRecordBatch, first: int, last: int) -> range:
     return range(first, last + 1)
 
 
-def open_batch(batch: bytes | memoryview, uncompressed_bytes_max: int) -> wire.OpaqueRecordBatch:
+def open_batch(batch: bytes | memoryview) -> wire.OpaqueRecordBatch:
     """Parses a batch as far as the bytes of each record, and decompresses it if necessary."""
     opened = parse(wire.OpaqueRecordBatch, batch)
-    _expand(opened, uncompressed_bytes_max)
+    _expand(opened, BYTES_LIMIT)
     return opened
 
 

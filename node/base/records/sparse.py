@@ -16,7 +16,7 @@ import zstandard
 from node.base.records.batches import open_batch, select_records
 from node.base.records.compression import COMPRESSED, decompressed
 from node.base.records.deaths import LETTER_PREFIX
-from node.base.records.ingest import BYTES_LIMIT, CODEC_ZSTD, parse
+from node.base.records.ingest import CODEC_ZSTD, parse
 from node.partition.offset_bits import offsets_of
 from node.v1 import command_pb2
 from node.v1 import wire_pb2 as wire
@@ -61,7 +61,7 @@ def delivered_offsets(delivery: wire.Delivery) -> Sequence[int]:
 def surviving(batch: bytes, removed: int) -> tuple[int | None, bytes]:
     """Returns the first place that is not `removed`, and an uncompressed batch of the survivors
     whose deltas count from there. The place is None if no record is left."""
-    opened = open_batch(batch, BYTES_LIMIT)
+    opened = open_batch(batch)
     places = _places(opened)
     if not (kept := _kept_indexes(places, removed)):
         return None, b""
@@ -73,7 +73,7 @@ def surviving(batch: bytes, removed: int) -> tuple[int | None, bytes]:
 def shrunk(batch: bytes, removed: int, *, saving_min: float = 0.0) -> bytes | None:
     """Returns the batch without the `removed` places, compressed if it was. Returns None unless
     that saves more than the given share of its records' bytes, and some records survive."""
-    opened = open_batch(batch, BYTES_LIMIT)
+    opened = open_batch(batch)
     places, records = _places(opened), opened.records.records
     kept = _kept_indexes(places, removed)
     listed = wire.OpaqueRecordList(records=[records[index] for index in kept])
@@ -127,7 +127,7 @@ def keyed_records(batch: bytes, wanted: int) -> Iterator[tuple[int, bytes, bool]
 
 def batch_without(batch: bytes, skipped: int) -> bytes:
     """Returns the batch of the stored records. `skipped` has a bit for each of the others."""
-    opened = open_batch(batch, BYTES_LIMIT)
+    opened = open_batch(batch)
     if opened.offset_deltas:  # Compaction has rewritten the entry from the stored records.
         return batch
     return select_records(opened, kept_places(opened.record_count, skipped))

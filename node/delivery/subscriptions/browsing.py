@@ -13,7 +13,6 @@ from typing import NamedTuple
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector, compile_selector, compiling_us
 from node.base.records.batches import records_of
-from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Deadline
 from node.base.work.runners import WorkPace
 from node.delivery.queue.coverage import PacedFilter
@@ -78,7 +77,7 @@ async def browse(
         end = min(begin + _RECORDS_AT_ONCE, stored.row.next_offset, store.machine.next_offset)
         if len(rows) == _RECORDS_AT_ONCE:  # of the others nothing is known here
             end = min(end, rows[-1].offset + 1)
-        bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
+        bodies = records_of(stored.batch)
         held = _held(queue, cursor, rows, begin, end)
         removed = store.machine.compacted.bits(begin, max(0, end - begin))
         for offset in sorted(held):

@@ -18,7 +18,6 @@ from functools import partial
 
 from cluster.api import RandomSource
 from node.base.records.batches import PartitionShare, batch_of, records_of, split_by_partition
-from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.work.steps import Steps, completed
@@ -139,7 +138,7 @@ class KeyedRequests:
         stale = sorted(request.stale)
         try:
             if stale:
-                records = records_of(bytes(batch), uncompressed_bytes_max=BYTES_LIMIT)
+                records = records_of(bytes(batch))
                 batch = batch_of([records[place] for place in stale])
             shares = shares or completed(self.splitting(topic, batch))
         except Exception as error:

@@ -13,7 +13,6 @@ from cluster.interfaces import CorruptEntry, CorruptRow
 from node.base.background.timing import backoff_s
 from node.base.records.batches import pieces
 from node.base.records.compression import COMPRESSED, decompressed
-from node.base.records.ingest import BYTES_LIMIT
 from node.base.records.sparse import is_dense, places_of, surviving
 from node.log.read.request import MESSAGE_BYTES_MAX, ReceiveLimits, record_skipped
 from node.partition.commands import ADDRESSED
@@ -200,7 +199,6 @@ def cut_delivery(
         first=first - base_offset,
         last=end - base_offset - 1,
         bytes_max=limits.message_bytes_max - _ENVELOPE_BYTES,
-        uncompressed_bytes_max=BYTES_LIMIT,
     ):
         offset = base_offset + piece.first
         if piece.batch is None:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from node.base.records.batches import first_created, records_of
-from node.base.records.ingest import BYTES_LIMIT, NUMBER_MAX
+from node.base.records.ingest import NUMBER_MAX
 from node.base.records.sparse import surviving
 from node.base.records.timestamps import APPEND_TIMED
 from node.base.rpc.call import Deadline
@@ -240,7 +240,7 @@ class _RecordTimes:
             if not self._store.find(offset) or (stored := _stored(self._store, offset)) is None:
                 return None
             row = stored.row
-            records = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
+            records = records_of(stored.batch)
             self._opened = row.base_offset, records
         record = Record.FromString(records[offset - row.base_offset])
         return record.timestamp_ms if record.HasField("timestamp_ms") else row.append_time_ms
@@ -263,9 +263,7 @@ def _first_created(store: PartitionStore, first_offset: int, time_ms: int) -> in
         if row.append_time_ms < time_ms:
             return None
         time_ms = 0  # Every record matches, whatever its own timestamp is.
-    place = first_created(
-        batch, time_ms, append_time_ms=row.append_time_ms, uncompressed_bytes_max=BYTES_LIMIT
-    )
+    place = first_created(batch, time_ms, append_time_ms=row.append_time_ms)
     return None if place is None else row.base_offset + skipped + place
 
 

@@ -11,7 +11,6 @@ from typing import Protocol
 
 from node.base.records.batches import records_of
 from node.base.records.compression import COMPRESSED
-from node.base.records.ingest import BYTES_LIMIT
 from node.log.redis_streams.batch import pause_if_large
 from node.log.redis_streams.index import (
     RowIds,
@@ -198,4 +197,4 @@ def _open(store: PartitionStore, row: RecordRow) -> tuple[Sequence[bytes], int]:
     cost = len(batch) + len(row.columns) + _RECORD_COST_BYTES * row.record_count
     if row_features(row) & COMPRESSED:
         cost += OpaqueRecordBatch.FromString(batch).uncompressed_bytes
-    return records_of(batch, uncompressed_bytes_max=BYTES_LIMIT), cost
+    return records_of(batch), cost

@@ -15,7 +15,6 @@ from node.api.admin.trace.causes import (
 )
 from node.api.admin.trace.waits import Subject, prepared_waits, queue_waits, transaction_waits
 from node.base.records.batches import records_of
-from node.base.records.ingest import BYTES_LIMIT
 from node.delivery.dead_letters.provenance import (
     append_of,
     details_of,
@@ -131,7 +130,7 @@ class Inspection:
                 response.notes.append(f"The record was deleted by {causes}. {start}")
             return None
         place = offset - row.base_offset
-        body = records_of(store.batch(row), uncompressed_bytes_max=BYTES_LIMIT)[place]
+        body = records_of(store.batch(row))[place]
         record, append = records_pb2.Record.FromString(body), append_of(self._local, row)
         response.append_time_ms = row.append_time_ms
         response.entry_id = shown_id(store, row, offset)

@@ -9,7 +9,7 @@ import asyncio
 
 from node.api.admin.scans import BATCH_COST_BYTES, STEP_S
 from node.base.records.batches import records_of
-from node.base.records.ingest import BYTES_LIMIT, FEATURES
+from node.base.records.ingest import FEATURES
 from node.base.rpc.call import Deadline
 from node.delivery.dead_letters.letters import encoded
 from node.delivery.dead_letters.provenance import append_of, details_of, redrive_of
@@ -79,7 +79,7 @@ async def _search_batch(
     last: int,
 ) -> int:
     """Examines the offsets from `last` down to `first`, and returns the lowest one it reached."""
-    bodies = records_of(batch, uncompressed_bytes_max=BYTES_LIMIT)
+    bodies = records_of(batch)
     machine, by_key = local.store.machine, request.HasField("key")
     wanted = request.key if by_key else request.dedup_id.encode()
     for offset in range(last, first - 1, -1):
@@ -153,7 +153,7 @@ def _match_letter(
 ) -> bool:
     """Puts a match into the response. Returns whether it is still in the dead-letter topic."""
     append = append_of(local, stored.row)
-    for place, body in enumerate(records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)):
+    for place, body in enumerate(records_of(stored.batch)):
         offset = stored.row.base_offset + place
         if mark not in body or not local.store.machine.stored_bits(offset, 1):
             continue

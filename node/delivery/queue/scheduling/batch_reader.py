@@ -12,7 +12,6 @@ from node.base.filters.subjects import SubjectTrie, matches_subject
 from node.base.records.batches import BatchCutter
 from node.base.records.compression import decompressed
 from node.base.records.groups import GROUPED, named_group, ordering_key
-from node.base.records.ingest import BYTES_LIMIT
 from node.base.records.sparse import padded
 from node.base.work.budget import (
     BATCH_US,
@@ -153,7 +152,7 @@ class BatchReader:
         """Returns a batch of the records at these ascending places."""
         batch = self._cache.get(self._owner, stored.base_offset)
         if batch.cutter is None:
-            batch.cutter = BatchCutter(self.batch(stored), uncompressed_bytes_max=BYTES_LIMIT)
+            batch.cutter = BatchCutter(self.batch(stored))
             self._cache.grow(
                 batch, batch.cutter.size_bytes + _CUTTER_RECORD_BYTES * stored.record_count
             )

@@ -9,10 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from google.protobuf.message import DecodeError
-
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.policies.subjects import definition_of
 from node.store.metadata.public_rows import topic_config
 from node.store.metadata.subscription_names import subscription_name
 from node.store.metadata.topics import subscription_settings
@@ -108,7 +107,7 @@ class QueueDirectory:
             row = catalog.subscription_by_id(stored.subscription_id)
         if topic is None or row is None or row.kind is not SubscriptionKind.QUEUE:
             return None
-        definition = _definition(stored)
+        definition = definition_of(stored) if stored else QueueDefinition()
         # A restore may have renamed the queue, so the stored name serves only hashed keys.
         name = unescape(key.partition("/")[2]) or definition.name
         if not name:
@@ -133,10 +132,3 @@ class QueueDirectory:
             created_at_ms=(stored or row).created_at_ms,
             modified_at_ms=stored.modified_at_ms if stored else row.created_at_ms,
         )
-
-
-def _definition(stored: StoredObject | None) -> QueueDefinition:
-    try:
-        return QueueDefinition.FromString(stored.value if stored else b"")
-    except DecodeError:  # Only a restore can store an unchecked value.
-        return QueueDefinition()

@@ -8,7 +8,6 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from node.base.records.batches import BatchCutter
-from node.base.records.ingest import BYTES_LIMIT
 from node.base.records.sparse import batch_count, places_of
 from node.base.work.steps import Steps
 from node.protocols.kafka.batches.batch_encoder import encode_steps
@@ -91,7 +90,7 @@ def _pieces(deliveries: Sequence[wire.Delivery], ranges: list[_Range]) -> Iterat
             if sum(map(len, runs)) == (batch_count(batch) or len(places_of(batch))):
                 yield delivery
                 continue
-            cutters[number] = BatchCutter(batch, uncompressed_bytes_max=BYTES_LIMIT)
+            cutters[number] = BatchCutter(batch)
         base_offset = delivery.base_offset
         yield wire.Delivery(
             base_offset=runs[0].start,

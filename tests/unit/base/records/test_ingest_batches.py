@@ -172,7 +172,7 @@ def test_a_batch_with_dedup_ids_has_no_limit_of_its_own() -> None:
 def test_a_cut_has_the_records_asked_for(is_compressed: bool) -> None:
     records = [Record(value=b"%d" % place) for place in range(5)]
     batch = batch_of(*records, is_compressed=is_compressed, has_hashes=True)
-    cut = batches.cut(batch, first=1, last=3, uncompressed_bytes_max=BYTES_MAX)
+    cut = batches.cut(batch, first=1, last=3)
     assert values(cut) == [b"1", b"2", b"3"]
     assert list(RecordBatch.FromString(cut).key_hashes) == [1, 2, 3]
     assert RecordBatch.FromString(cut).features == (FEATURES["subject"] if is_compressed else 0)
@@ -181,7 +181,7 @@ def test_a_cut_has_the_records_asked_for(is_compressed: bool) -> None:
 def test_a_cut_of_a_batch_with_holes_keeps_their_distances() -> None:
     stored = RecordBatch.FromString(batch_of(*(Record(value=b"%d" % n) for n in range(3))))
     stored.offset_deltas.extend((0, 4, 9))
-    cut = batches.cut(stored.SerializeToString(), first=4, last=9, uncompressed_bytes_max=BYTES_MAX)
+    cut = batches.cut(stored.SerializeToString(), first=4, last=9)
     assert list(RecordBatch.FromString(cut).offset_deltas) == [0, 5]
 
 
@@ -196,7 +196,6 @@ def test_pieces_fit_and_are_everything(sizes: list[int], data: st.DataObject) ->
         first=first,
         last=last,
         bytes_max=bytes_max,
-        uncompressed_bytes_max=BYTES_MAX,
     )
     places = [place for piece in found for place in range(piece.first, piece.last + 1)]
     assert places == list(range(first, last + 1))
@@ -217,7 +216,5 @@ def test_the_first_record_created_at_a_time(time_ms: int) -> None:
     )
     # The record without timestamp was created when it was appended, at 10.
     expected = {0: 0, 5: 0, 6: 2, 10: 2, 11: None}[time_ms]
-    found = batches.first_created(
-        batch, time_ms, append_time_ms=10, uncompressed_bytes_max=BYTES_MAX
-    )
+    found = batches.first_created(batch, time_ms, append_time_ms=10)
     assert found == expected

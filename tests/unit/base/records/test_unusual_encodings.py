@@ -55,7 +55,7 @@ def test_the_last_member_of_a_oneof_is_the_schedule(first: Record, last: Record)
 
 def test_a_packed_list_is_not_a_timestamp() -> None:
     batch = batch_of(packed("timestamp_ms", b"\x09"), Record(timestamp_ms=9).SerializeToString())
-    assert first_created(batch, 9, append_time_ms=1, uncompressed_bytes_max=100) == 1
+    assert first_created(batch, 9, append_time_ms=1) == 1
 
 
 def keyed_batch(body: bytes = KEYED, **fields: object) -> bytes:
