@@ -5,5 +5,5 @@ topology.py     declaring and deleting exchanges, binding and unbinding
 barrier.py      making a change known to every node that routes
 router.py       from an exchange and routing keys to queues, with matching.py and arguments.py
 copies.py       handing one copy to each queue
-origin.py       the header that names a record's exchange
+publisher.py    batching the messages of one sender, with back-pressure
 """

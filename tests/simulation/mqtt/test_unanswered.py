@@ -6,7 +6,7 @@ import pytest
 
 from jepsen.clients import mqtt_packets as p
 from node.base.rpc.errors import RequestRefused
-from node.messaging.live import gaps, link
+from node.messaging.live import forwarding, link
 from node.messaging.live.forwarding import SILENCE_S_MAX
 from node.messaging.mqtt.owners.lease import HANDOVER_S
 from node.messaging.mqtt.sessions.session import PersistentSession
@@ -186,7 +186,7 @@ async def test_a_late_change_of_subscriptions_cannot_undo_that_of_a_successor(
 def test_a_live_subscriber_that_has_missed_a_message_is_disconnected(
     monkeypatch, sent_after_s, topics_max
 ):
-    monkeypatch.setattr(gaps, "TOPICS_MAX", topics_max)
+    monkeypatch.setattr(forwarding, "TOPICS_MAX", topics_max)
 
     async def scenario(cluster):
         publisher = await cluster.connect("publisher", 1)
