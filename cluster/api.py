@@ -245,7 +245,7 @@ class Cluster:
         founders = range(1, len(membership.founders) + 1)
         log, snapshots = self._controller_storage()
         raft = self._options.raft
-        self.host.create_replica(
+        controller = self.host.create_replica(
             group_id=CONTROLLER_GROUP_ID,
             replica_id=membership.controller_replica_id,
             log=log,
@@ -260,6 +260,8 @@ class Cluster:
                 apply_bytes_max=_CONTROLLER_APPLY_BYTES_MAX,
             ),
         )
+        if len(founders) == 1 and not controller.last_index:
+            controller.campaign()  # The sole voter of a new group has no leader to wait for.
         self.host.start()
         if is_restart and not await self._initial_peers.check():
             watch = self._initial_peers.watch(self.platform.failed)
@@ -466,7 +468,8 @@ class Cluster:
         Those voters will soon accept only small entries. A large entry would then block everything
         behind it forever, including the trim that frees space.
         """
-        return not self.host.peers.need_full_disk(group.configuration.voters)
+        peers = self.host.peers
+        return not (peers.full and peers.need_full_disk(group.configuration.voters))
 
     def keeps_up(self, group: Group) -> bool:
         """Returns whether the group has a leader, and the local replica has accepted everything

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 
 from cluster.controller import commands as c
 from cluster.controller.access import ControllerAccess, ControllerUnavailable
@@ -50,11 +51,18 @@ class Registration:
         """Founds the catalog if this node is the first controller leader, and then registers this
         node. Runs until cancelled."""
         catalog = self._controller.catalog
+        peers = self._host.peers
         while not catalog.cluster_id:
             if membership.founders and self._host.groups[CONTROLLER_GROUP_ID].is_leader:
                 await self._propose(
                     c.Found(cluster_id=membership.cluster_id, members=membership.founders)
                 )
+            elif len(membership.founders) == 1 and not peers.leader_of(CONTROLLER_GROUP_ID):
+                # A sole founder leads after two flushes, long before the next retry.
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_FOUND_RETRY_S):
+                        await peers.leader_change(CONTROLLER_GROUP_ID, None)
+                continue
             await asyncio.sleep(_FOUND_RETRY_S)
         assert catalog.cluster_id == membership.cluster_id, (
             f"the controller is of cluster {shown(catalog.cluster_id)}, this node of"
