@@ -12,6 +12,9 @@ import asyncio
 from cluster.group import Group
 
 QUIET_S = 0.005
+# uvloop's clock shows whole milliseconds. A timer for a mere rounding error would fire at once, and
+# be set again until the next millisecond.
+_ROUNDING_S = 1e-6
 
 
 class CommitNotifier:
@@ -39,7 +42,7 @@ class CommitNotifier:
         now = self._loop.time()
         for group, (applied_at, last_index) in list(self._unannounced.items()):
             quiet_at = applied_at + QUIET_S
-            if quiet_at > now:
+            if quiet_at > now + _ROUNDING_S:
                 self._timer = self._loop.call_at(quiet_at, self._announce)
                 break
             del self._unannounced[group]

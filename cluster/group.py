@@ -41,6 +41,7 @@ from cluster.raft.configuration import Configuration
 from cluster.raft.core import RaftCore, Ready
 from cluster.raft.errors import NotLeader
 from cluster.raft.messages import (
+    AppendEntries,
     AppendEntriesReply,
     Entry,
     EntryKind,
@@ -57,7 +58,7 @@ logger = logging.getLogger(__name__)
 # per MiB.
 _REPLAY_BYTES_PER_ENTRY = 10 << 10
 
-# The entries that a follower may receive before it applies them; see `postpones_apply`. Each entry
+# The entries that a follower may receive before it applies them; see `_may_postpone`. Each entry
 # counts with a fixed cost in addition to its data.
 _POSTPONED_BYTES_MAX = 64 << 10
 _POSTPONED_ENTRY_BYTES = 2 << 10
@@ -144,6 +145,7 @@ class Group:
         self._readers: dict[asyncio.Future[int], None] = {}  # all waiting reads, confirmed or not
         self._reads: list[tuple[int, asyncio.Future[int]]] = []  # (index to apply first, waiter)
         self._unsynced: list[Ready] = []
+        self.postpones_apply = False  # It leaves its committed entries for a later turn.
         self._postponable_bytes = 0  # what remains of _POSTPONED_BYTES_MAX
         self._notified_leader_term = 0  # the term in which the machine was told that it leads
 
@@ -191,22 +193,6 @@ class Group:
         log = self.core.log
         has_command = log.unstable and log.unstable[-1].kind is EntryKind.COMMAND
         return bool(has_command or self._pending or self._readers or not log.commit_index)
-
-    @property
-    def postpones_apply(self) -> bool:
-        """Whether this replica leaves its committed entries for a later turn.
-
-        A follower for which nothing waits applies the entries of a busy group in batches. It does
-        so only while its last entry is uncommitted, because the leader then sends another message.
-        A heartbeat or a tick ends the delay.
-        """
-        core = self.core
-        return (
-            self._postponable_bytes > 0
-            and core.role is Role.FOLLOWER
-            and core.log.commit_index < core.log.last_index
-            and not (self._pending or self._reads or self.machine.is_watched)
-        )
 
     @property
     def configuration(self) -> Configuration:
@@ -317,16 +303,35 @@ class Group:
 
     def apply_soon(self) -> None:
         """Ends `postpones_apply` until entries have been applied."""
+        self.postpones_apply = False
         self._postponable_bytes = 0
 
     def step(self, message: Message) -> None:
         self.core.step(message)
         kind = type(message)
+        self.postpones_apply = type(message) is AppendEntries and self._may_postpone(message)
         if kind is Heartbeat:
             self.apply_soon()
         # Replies that arrive after the majority's usually need no turn.
         if (kind is not AppendEntriesReply and kind is not HeartbeatReply) or self.core.has_work:
             self._request_turn(self)
+
+    def _may_postpone(self, received: AppendEntries) -> bool:
+        """Counts the received entries, and returns whether applying can wait.
+
+        A follower for which nothing waits applies the entries of a busy group in batches. It does
+        so only while its last entry is uncommitted, because the leader then sends another message.
+        Any other message or a tick ends the delay.
+        """
+        for entry in received.entries:
+            self._postponable_bytes -= entry.size + _POSTPONED_ENTRY_BYTES
+        core = self.core
+        return (
+            self._postponable_bytes > 0
+            and core.role is Role.FOLLOWER
+            and core.log.commit_index < core.log.last_index
+            and not (self._pending or self._reads or self.machine.is_watched)
+        )
 
     # --- one turn --------------------------------------------------------------------------------
 
@@ -336,14 +341,13 @@ class Group:
         Returns the messages that may be sent immediately, whether this group needs an fsync of the
         batch, and the checkpoint to fetch, if any.
         """
-        if not self.core.has_output:
+        if self._notified_leader_term and self.core.role is not Role.LEADER:
             self._notify_leadership()
+        if not self.core.has_output:
             return [], False, None
         ready = self.core.ready()
         if ready.entries:
             self.log.append(batch, ready.entries)
-            for entry in ready.entries:
-                self._postponable_bytes -= entry.size + _POSTPONED_ENTRY_BYTES
         if ready.hard_state is not None:
             self.log.put_hard_state(batch, ready.hard_state)
         for context, index in ready.reads:
@@ -362,8 +366,7 @@ class Group:
             if self._unsynced:
                 self._unsynced.append(ready)  # its replies may depend on a write in progress
             else:
-                messages = messages + self._deliver_to_self(ready.after_sync)
-        self._notify_leadership()
+                messages = messages + ready.after_sync
         return messages, must_sync, ready.install
 
     def synced(self) -> list[Message]:
@@ -372,31 +375,25 @@ class Group:
         messages: list[Message] = []
         for ready in readies:
             self.core.synced(ready)
-            messages += ready.after_sync
-        return self._deliver_to_self(messages) if messages else messages
+        for ready in readies:
+            for message in ready.after_sync:
+                if message.to == self.core.replica_id:  # a candidate's vote for itself
+                    self.step(message)
+                else:
+                    messages.append(message)
+        return messages
 
-    def _deliver_to_self(self, messages: list[Message]) -> list[Message]:
-        """Delivers a candidate's vote for itself like any other vote. Returns the other
-        messages."""
-        others = []
-        for message in messages:
-            if message.to == self.core.replica_id:
-                self.core.step(message)
-                self._request_turn(self)
-            else:
-                others.append(message)
-        return others
-
-    def apply(self, batch: WriteBatch) -> None:
-        """Applies committed entries up to the limit for one turn. More may remain."""
+    def apply(self, batch: WriteBatch) -> bool:
+        """Applies committed entries up to the limit for one turn. Returns whether more remain."""
         entries = self.core.take_committed()
         if not entries:
-            return
+            return False
         replies = self.machine.apply(entries, batch)
         assert len(replies) == len(entries), f"{len(replies)} replies to {len(entries)} entries"
         self.core.applied(entries[-1].index)
         self.entries_since_checkpoint += len(entries)
-        if not self.core.has_committed:
+        has_more = self.core.has_committed
+        if not has_more:
             self._postponable_bytes = _POSTPONED_BYTES_MAX
         pending = self._pending
         for entry, reply in zip(entries, replies, strict=True):
@@ -406,6 +403,7 @@ class Group:
         if self._reads:
             self._answer_reads()
         self._notify_leadership()
+        return has_more
 
     def _resolve_proposals(self, entry: Entry, reply: object) -> None:
         """Resolves the proposals that an applied entry decides.

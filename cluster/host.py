@@ -277,10 +277,6 @@ class Host:
             return
         self._pending_groups[group.group_id] = group
         self._awake[group.group_id] = group
-        if not self._turn_scheduled:
-            self._schedule_turn()
-
-    def _schedule_turn(self) -> None:
         if not self._turn_scheduled and not self._stopped:
             self._turn_scheduled = True
             self._loop.call_soon(self._scheduled_turn)
@@ -322,7 +318,7 @@ class Host:
                 self._start_flush()
             elif not self._flushing:
                 self._collected.clear()
-        if self.peers.leads_unsent():
+        if self.peers.has_unsent_leads:
             self._outbox.send(beat=True)
 
     def _run_for_groups(
@@ -345,11 +341,13 @@ class Host:
                 any_true |= step_function(group, turn, must_sync)
             except OF_ONE_GROUP as error:
                 self._stop_group(group, error)
+            if turn.rows or turn.earlier:
+                turn.assign_to(group)
             turn.work_bytes += GROUP_BYTES + group.log.read_bytes - read_bytes
             if turn.work_bytes >= ends_at:
                 if left := {other.group_id: other for other in groups if other.failure is None}:
                     self._pending_groups = left | self._pending_groups
-                    self._schedule_turn()
+                    self._want(next(iter(left.values())))
                 break
         return any_true
 
@@ -363,7 +361,6 @@ class Host:
 
     def _collect(self, group: Group, batch: TurnBatch, _: bool) -> bool:
         """Collects a group's writes and messages. Returns whether the batch needs an fsync."""
-        batch.select_group(group)
         if group.core.configuration.learners:
             self._laggards.notice(group)
         messages, must_sync, install = group.collect(batch)
@@ -381,26 +378,26 @@ class Host:
         that flush, while no request waits for a follower to apply.
         """
         core = group.core
-        is_due = core.has_committed and not group.postpones_apply
+        is_due = not group.postpones_apply and core.has_committed
         applied = is_due and (not must_sync or group.is_leader)
         if applied:
-            batch.select_group(group)
-            group.apply(batch)
+            is_due = group.apply(batch)
             self.checkpointer.has_applied = True
-            is_due = core.has_committed
-        is_leader = group.is_leader
-        if applied and is_leader:
-            self._commit_notifier.applied(group)
+        leads_here = False
+        if core.leadership is not None and group.is_leader:
+            leads_here = not core.leadership.transferee
+            if applied:
+                self._commit_notifier.applied(group)
         self.peers.observe(
             group.group_id,
             term=0 if core.is_salvaged else core.term,
-            node_id=self.peers.node_of(core.leader_id),
-            leads_here=is_leader and not core.transferee,
+            node_id=self.peers.replica_nodes.get(core.leader_id, 0),
+            leads_here=leads_here,
         )
-        if is_due:
+        if is_due and applied:
+            self._want(group)
+        elif is_due:
             self._pending_groups[group.group_id] = group
-            if applied:
-                self._schedule_turn()
         elif self._flushing:
             self._uncollected[group.group_id] = group
         return applied
@@ -450,7 +447,7 @@ class Host:
         if messages := group.synced():
             self._outbox.post(group, messages)
         core = group.core
-        if (core.has_committed and not group.postpones_apply) or core.has_output:
+        if (not group.postpones_apply and core.has_committed) or core.has_output:
             self._pending_groups[group.group_id] = group  # the next turn follows immediately
             self._awake[group.group_id] = group
 
@@ -473,6 +470,7 @@ class Host:
         self._ticks += 1
         self.running_clock.tick()
         self.time.tick()
+        self._intake.tick()
         if len(self._pending_groups) < _ELECTION_BACKLOG_MAX:
             self._clocks.process_node_failures()
             for group in self._clocks.probe(self._ticks):

@@ -34,14 +34,23 @@ class Intake:
         self._peers = peers
         self._room_bytes_min = room_bytes_min
         self._is_full = False
+        self._unchecked_bytes = 0  # what may still pass in this tick without a check of the disk
+
+    def tick(self) -> None:
+        self._unchecked_bytes = 0
 
     def takes(self, group: Group, message: AppendEntries) -> bool:
         """Returns whether to accept an append from a leader. Raises StorageError."""
         if not message.entries:
             return True
+        for entry in message.entries:
+            self._unchecked_bytes -= entry.size
+        if self._unchecked_bytes > 0:
+            return True
         if self._engine.pressure >= 1.0:
             return False
         if self.has_room(group.group_id):
+            self._unchecked_bytes = 0 if self._is_full else _SMALL_APPEND_BYTES
             return True
         if self._engine.room_bytes < self._room_bytes_min // 2:
             return False

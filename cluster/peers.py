@@ -66,12 +66,13 @@ class Peers:
         self.machines: dict[int, int] = {}  # see machine_median
         self.full: dict[int, None] = {}  # nodes last known to have full disks, including this one
         self._nodes: dict[int, PeerState] = {}
-        self._node_of_replica: dict[int, int] = {}
+        self.replica_nodes: dict[int, int] = {}  # node ids by replica id
         self._replicas: dict[int, dict[int, None]] = {}  # group -> replicas whose nodes are known
         # Group -> (term, node); node 0 means no known leader.
         self._leaders: dict[int, tuple[int, int]] = {}
         self._my_leads: dict[int, int] = {}  # group -> term
         self._leads_version = 1
+        self.has_unsent_leads = False  # Some peer has not been sent that version.
         # Group -> version of its last change, in ascending order.
         self._lead_changes: dict[int, int] = {}
         self._watchers: dict[int, list[asyncio.Future[tuple[int, int] | None]]] = {}
@@ -87,6 +88,7 @@ class Peers:
     def set_node(self, node_id: int) -> None:
         if node_id != self.node_id and node_id not in self._nodes:
             self._nodes[node_id] = PeerState()
+            self.resend_leads(node_id)
             self._notify_absence()
 
     def watch_absences(self, absent: Callable[[], None]) -> None:
@@ -99,6 +101,7 @@ class Peers:
 
     def forget_node(self, node_id: int) -> None:
         self._nodes.pop(node_id, None)
+        self._check_unsent_leads()
         self.full.pop(node_id, None)
 
     def is_alive(self, node_id: int) -> bool:
@@ -133,18 +136,20 @@ class Peers:
         state = self._nodes.get(peer.node_id)
         if state is None:
             state = self._nodes[peer.node_id] = PeerState()
+            self.resend_leads(peer.node_id)
         news = News.NONE if state.alive else News.BACK
         if state.boot_id != peer.boot_id:
             if state.boot_id:
                 news = News.ANOTHER_PROCESS
-            state.leads_known, state.leads_version, state.leads_version_sent = False, 0, 0
+            state.leads_known, state.leads_version = False, 0
+            self.resend_leads(peer.node_id)
         state.alive, state.silent_ticks, state.boot_id = True, 0, peer.boot_id
         if beat is not None:
             state.wall_base_ms = beat.wall_ms - self._clock.monotonic_ms()
             state.avoids_leadership = beat.avoids_leadership
             self.set_full(peer.node_id, beat.disk_full)
             if beat.asks_leads:
-                state.leads_version_sent = 0
+                self.resend_leads(peer.node_id)
             if beat.leads is not None:
                 self._apply_leads(peer.node_id, state, beat.leads)
         return news
@@ -201,19 +206,19 @@ class Peers:
 
     def replica_is_on(self, group_id: int, replica_id: int, node_id: int) -> bool:
         """Returns False if the replica is known to be on another node. Records it if unknown."""
-        known = self._node_of_replica.get(replica_id)
+        known = self.replica_nodes.get(replica_id)
         if known is None:
-            self._node_of_replica[replica_id] = known = node_id
+            self.replica_nodes[replica_id] = known = node_id
             self._replicas.setdefault(group_id, {})[replica_id] = None
         return known == node_id
 
     def node_of(self, replica_id: int) -> int:
         """Returns the node id of a replica, or 0 if it is unknown."""
-        return self._node_of_replica.get(replica_id, 0)
+        return self.replica_nodes.get(replica_id, 0)
 
     def is_away(self, replica_id: int) -> bool:
         """Returns whether the replica's node is known and currently silent."""
-        node_id = self._node_of_replica.get(replica_id, self.node_id)
+        node_id = self.replica_nodes.get(replica_id, self.node_id)
         return node_id != self.node_id and not self.is_alive(node_id)
 
     # --- leaders ---------------------------------------------------------------------------------
@@ -259,6 +264,7 @@ class Peers:
                 if state.leads_version_sent != self._leads_version:
                     state.leads_version_sent = 0
         self._leads_version += 1
+        self.has_unsent_leads = bool(self._nodes)
         self._lead_changes.pop(group_id, None)
         self._lead_changes[group_id] = self._leads_version
 
@@ -322,7 +328,7 @@ class Peers:
     def group_gone(self, group_id: int) -> None:
         """Forgets a deleted group."""
         for replica_id in self._replicas.pop(group_id, ()):
-            del self._node_of_replica[replica_id]
+            del self.replica_nodes[replica_id]
         self._leaders.pop(group_id, None)
         self._notify_watchers(group_id, gone=True)
 
@@ -336,7 +342,8 @@ class Peers:
             leads = Leads(self._changed_since(since), version, since)
         else:
             leads = Leads(tuple(self._my_leads.items()), version)
-        if not self.leads_unsent():
+        self._check_unsent_leads()
+        if not self.has_unsent_leads:
             self._lead_changes.clear()
         return leads
 
@@ -352,15 +359,15 @@ class Peers:
         """Returns whether the next heartbeat should request the peer's complete list."""
         return not self._nodes[node_id].leads_known
 
-    def leads_unsent(self) -> bool:
-        for state in self._nodes.values():  # runs every turn, so it avoids a generator
-            if state.leads_version_sent != self._leads_version:
-                return True
-        return False
+    def _check_unsent_leads(self) -> None:
+        self.has_unsent_leads = any(
+            state.leads_version_sent != self._leads_version for state in self._nodes.values()
+        )
 
     def resend_leads(self, node_id: int) -> None:
         if node_id in self._nodes:
             self._nodes[node_id].leads_version_sent = 0
+            self.has_unsent_leads = True
 
     async def leader_change(self, group_id: int, seen: tuple[int, int] | None) -> None:
         """Waits until leader_of(group_id) differs from `seen` or the group is deleted.

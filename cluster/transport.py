@@ -107,7 +107,9 @@ class TcpTransport:
 
     def unsent_bytes(self, node_id: int) -> int:
         link = self._links.get(node_id)
-        return 0 if link is None or link.frames is None else link.frames.unsent_bytes
+        if link is None or link.frames is None or not link.frames.is_backed_up:
+            return 0  # What is below the socket's high-water mark is too little to matter.
+        return link.frames.unsent_bytes
 
     async def call(
         self, node_id: int, method: str, request: bytes, *, timeout_ms: int, endpoint: str = ""

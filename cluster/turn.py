@@ -8,14 +8,16 @@ lacks them. A write batch per group would cost 3 us per group and turn, while bu
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from cluster.cluster_time import ClusterTime
 from cluster.group import Group
 from cluster.interfaces import Envelope, NodeBeat, Transport, WriteBatch
 from cluster.peers import Peers
 from cluster.raft.messages import AppendEntries, Message, data_bytes
 
-# (key, value, None) is a put, (key, None, None) a delete, and (begin, None, end) a range delete.
-_Write = tuple[bytes, bytes | None, bytes | None]
+# A dict holds consecutive puts. (key, None) is a delete, and (begin, end) a range delete.
+_Write = dict[bytes, bytes] | tuple[bytes, bytes | None]
 # The fixed cost of a row, expressed in bytes. Measured: about 10 us per row, and 2 to 3 ms per MiB.
 ROW_BYTES = 4 << 10
 GROUP_BYTES = 12 << 10  # the fixed cost of processing a group and sending its messages: 30 us
@@ -29,37 +31,51 @@ class TurnBatch:
 
     def __init__(self) -> None:
         self.work_bytes = 0
-        self._parts: dict[Group, list[_Write]] = {}
-        self._part: list[_Write] = []
-
-    def select_group(self, group: Group) -> None:
-        """Attributes subsequent writes to `group`."""
-        self._part = self._parts.setdefault(group, [])
-
-    def put(self, key: bytes, value: bytes) -> None:
-        self._part.append((key, value, None))
-        self.work_bytes += len(value) + ROW_BYTES
+        self._parts: list[tuple[Group, list[_Write]]] = []
+        # The writes of the group that is being processed: its latest puts, and all before them.
+        self.rows: dict[bytes, bytes] = {}
+        self.earlier: list[_Write] = []
+        # Bound directly, so that the most frequent operation costs no Python call.
+        self.put: Callable[..., None] = self.rows.__setitem__
 
     def delete(self, key: bytes) -> None:
-        self._part.append((key, None, None))
+        if self.rows:
+            self._end_puts()
+        self.earlier.append((key, None))
 
     def delete_range(self, begin: bytes, end: bytes) -> None:
-        self._part.append((begin, None, end))
+        self._end_puts()
+        self.earlier.append((begin, end))
+
+    def _end_puts(self) -> None:
+        self.earlier.append(self.rows.copy())
+        self.rows.clear()
+
+    def assign_to(self, group: Group) -> None:
+        """Attributes the writes since the previous call to `group`, and counts their work."""
+        part = [*self.earlier, self.rows.copy()]
+        self.earlier.clear()
+        self.rows.clear()
+        self._parts.append((group, part))
+        for write in part:
+            if isinstance(write, dict):
+                self.work_bytes += sum(map(len, write.values())) + len(write) * ROW_BYTES
 
     def move_to(self, batch: WriteBatch) -> None:
         """Moves the writes to `batch`, discarding those of groups that have stopped."""
         put = batch.put
-        for group, part in self._parts.items():
+        for group, part in self._parts:
             if group.failure is not None:
                 continue
-            for key, value, end in part:
-                if value is not None:
-                    put(key, value)
-                elif end is None:
-                    batch.delete(key)
+            for write in part:
+                if isinstance(write, dict):
+                    for key, value in write.items():
+                        put(key, value)
+                elif write[1] is None:
+                    batch.delete(write[0])
                 else:
-                    batch.delete_range(key, end)
-        self._parts, self._part = {}, []
+                    batch.delete_range(write[0], write[1])
+        self._parts = []
 
 
 class Outbox:
@@ -82,7 +98,7 @@ class Outbox:
     def post(self, group: Group, messages: list[Message]) -> None:
         held: dict[int, None] = {}  # replicas whose remaining appends are dropped
         for message in messages:
-            node_id = self._peers.node_of(message.to)
+            node_id = self._peers.replica_nodes.get(message.to)
             if not node_id:
                 continue  # the replica's node is not known yet; Raft will resend
             if type(message) is AppendEntries and (size := data_bytes(message.entries)):
@@ -99,7 +115,7 @@ class Outbox:
 
     def send(self, *, beat: bool = False) -> None:
         outbox, self.messages, self._posted_bytes = self.messages, {}, {}
-        includes_beat = beat or self._peers.leads_unsent()
+        includes_beat = beat or self._peers.has_unsent_leads
         for node_id in self._peers.nodes if includes_beat else outbox:
             messages = outbox.get(node_id, [])
             node_beat = None

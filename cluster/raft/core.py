@@ -446,7 +446,7 @@ class RaftCore(RaftState):
         self._emitted_install = None
         self.log.reset_to(index)
         self._emitted_hard_state = (-1, -1)  # forces a write, so that the reply waits for the fsync
-        self.configurations = [(index, configuration)]
+        self.set_configurations([(index, configuration)])
         self._emitted_commit_index = index
         if install is not None:
             self.after_sync.append(

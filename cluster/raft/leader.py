@@ -6,6 +6,8 @@ of the host, so that all proposals of a turn share one message.
 
 from __future__ import annotations
 
+from operator import attrgetter
+
 from cluster.raft.configuration import Configuration, has_quorum, quorum_index
 from cluster.raft.errors import ChangeRefused, Compacted, NotLeader, Transferring
 from cluster.raft.messages import (
@@ -25,6 +27,7 @@ from cluster.raft.state import LeaderState, RaftState, Role
 
 _LAG_ELECTION_TIMEOUTS = 10  # a replica that lags for this long has stayed behind
 _REPLICATE = ProgressState.REPLICATE
+_match_index = attrgetter("match_index")
 
 # The content of an AppendEntries: prev_log_index, prev_log_term, the entries and their data bytes.
 _Append = tuple[int, int, list[Entry], int]
@@ -391,7 +394,7 @@ def _maybe_commit(state: RaftState, lead: LeaderState, advanced: Progress) -> No
     if advanced.match_index <= log.commit_index:
         return
     configuration_index, configuration = state.configurations[-1]
-    matched = {member: progress.match_index for member, progress in lead.progress.items()}
+    matched = dict(zip(lead.progress, map(_match_index, lead.progress.values()), strict=True))
     index = quorum_index(configuration, matched)
     if index <= log.commit_index or index < lead.first_index_of_term:
         return  # a majority commits only entries of the current term (Raft §5.4.2)
@@ -425,8 +428,9 @@ def collect(state: RaftState, lead: LeaderState) -> list[tuple[object, int]]:
     confirmed = _confirm_reads(state, lead) if lead.reads or lead.new_reads else []
     last_index = state.log.last_index
     previous: _Append | None = None
-    for member in _recipients(state, lead):
-        progress = lead.progress[member]
+    for member, progress in lead.progress.items():
+        if member == state.replica_id or not _may_send(state, lead, progress):
+            continue
         for _ in range(state.options.turn_appends_max):
             previous = _send_append(state, lead, member, previous)
             if progress.next_index > last_index or not _may_send(state, lead, progress):
@@ -440,23 +444,18 @@ def has_pending_work(state: RaftState, lead: LeaderState) -> bool:
     """Returns whether `collect` may have anything to do."""
     if lead.reads or lead.new_reads or lead.heartbeat_elapsed >= state.options.heartbeat_ticks:
         return True
-    return bool(_recipients(state, lead))
-
-
-def _recipients(state: RaftState, lead: LeaderState) -> list[int]:
-    """Returns the replicas to which an append may be sent now."""
-    recipients, last_index = [], state.log.last_index
+    last_index = state.log.last_index
     for member, progress in lead.progress.items():
         has_all = progress.next_index > last_index and progress.state is _REPLICATE
         if not has_all and member != state.replica_id and _may_send(state, lead, progress):
-            recipients.append(member)
-    return recipients
+            return True
+    return False
 
 
 def _may_send(state: RaftState, lead: LeaderState, progress: Progress) -> bool:
     """Returns whether the replica lacks entries and flow control allows sending some."""
     options, last_index = state.options, state.log.last_index
-    if progress.allowance(lead.appended_bytes) <= 0:
+    if progress.is_paced and progress.allowance(lead.appended_bytes) <= 0:
         return False
     if progress.state is _REPLICATE:
         return (
@@ -497,7 +496,7 @@ def _send_append(
     if append is None or append[0] != progress.next_index - 1:
         bytes_max = min(state.options.append_bytes_max, progress.allowance(lead.appended_bytes))
         try:
-            append = _read_append(state, progress.next_index - 1, bytes_max)
+            append = _read_append(state, lead, progress.next_index - 1, bytes_max)
         except Compacted:
             progress.become_snapshot(log.first_index - 1)
             _send_install(state, member, progress)
@@ -512,10 +511,12 @@ def _send_append(
     return append
 
 
-def _read_append(state: RaftState, prev: int, bytes_max: int) -> _Append:
+def _read_append(state: RaftState, lead: LeaderState, prev: int, bytes_max: int) -> _Append:
     """Reads the entries after `prev` that fit in one message. Raises Compacted."""
     log = state.log
-    prev_term = log.term(prev)
+    # An entry after the no-op needs no lookup. Reading its successor detects a compaction.
+    is_own = lead.first_index_of_term <= prev < log.last_index
+    prev_term = state.term if is_own else log.term(prev)
     entries: list[Entry] = []
     # A probe carries entries too. Most probes succeed, so this saves a round trip.
     if prev < log.last_index:

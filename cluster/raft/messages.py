@@ -72,10 +72,10 @@ class Entry:
         kind = _KINDS.get(number)
         if kind is None:
             raise ValueError(f"entry {index}: unknown kind {number}")
-        entry = cls(index, term, kind, encoded, size)
-        if crc != zlib.crc32(entry.data, zlib.crc32(_CRC_PREFIX.pack(number, term, index))):
+        data = memoryview(encoded)[HEADER_BYTES:]
+        if crc != zlib.crc32(data, zlib.crc32(_CRC_PREFIX.pack(number, term, index))):
             raise ValueError(f"entry {index} of term {term}: wrong CRC")
-        return entry
+        return cls(index, term, kind, encoded, size)
 
     @property
     def data(self) -> bytes | memoryview:

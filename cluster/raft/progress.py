@@ -41,6 +41,7 @@ class Progress:
         "acked_round",
         "inflight",
         "inflight_bytes",
+        "is_paced",
         "match_index",
         "match_watched",
         "next_index",
@@ -67,26 +68,24 @@ class Progress:
         self.sent_watched = 0
         self.stalled = False
         self.sent_bytes = 0  # the data of all entries sent, including repeats
-        self._allowed_bytes: int | None = None  # how far that may exceed the leader's appends
-
-    @property
-    def is_paced(self) -> bool:
-        return self._allowed_bytes is not None
+        self.is_paced = False
+        self._allowed_bytes = 0  # how far `sent_bytes` may then exceed the leader's appends
 
     def pace(self, appended_bytes: int) -> None:
         """Paces the replica, beginning with an allowance of zero."""
+        self.is_paced = True
         self._allowed_bytes = self.sent_bytes - appended_bytes
 
     def unpace(self) -> None:
-        self._allowed_bytes = None
+        self.is_paced = False
 
     def allow(self, size: int) -> None:
-        if self._allowed_bytes is not None:
+        if self.is_paced:
             self._allowed_bytes += size
 
     def allowance(self, appended_bytes: int) -> int:
         """Returns the bytes that may be sent now. An entry that exceeds them leaves a debt."""
-        if self._allowed_bytes is None:
+        if not self.is_paced:
             return sys.maxsize
         return self._allowed_bytes + appended_bytes - self.sent_bytes
 

@@ -130,7 +130,7 @@ class RaftState:
         self.log = log
         self.term = hard_state.term
         self.voted_for = hard_state.voted_for
-        self.configurations = list(configurations)
+        self.set_configurations(list(configurations))
         self.options = options
         self.random = random
         self.is_away = is_away
@@ -151,14 +151,11 @@ class RaftState:
         self.failed_reads: list[object] = []
         self.draw_election_timeout()
 
-    @property
-    def configuration(self) -> Configuration:
-        """The latest configuration in the log, committed or not (dissertation §4.1)."""
-        return self.configurations[-1][1] if self.configurations else Configuration()
-
-    @property
-    def configuration_index(self) -> int:
-        return self.configurations[-1][0] if self.configurations else 0
+    def set_configurations(self, configurations: list[tuple[int, Configuration]]) -> None:
+        """Makes the latest of them the `configuration`, committed or not (dissertation §4.1)."""
+        self.configurations = configurations
+        latest = configurations[-1] if configurations else (0, Configuration())
+        self.configuration_index, self.configuration = latest
 
     @property
     def is_promotable(self) -> bool:
@@ -231,9 +228,10 @@ class RaftState:
         back. The base configuration, from the compaction point or the group's creation, is
         committed and therefore never truncated.
         """
-        while self.configurations and self.configurations[-1][0] >= entries[0].index:
-            self.configurations.pop()
+        while self.configuration_index >= entries[0].index:
+            self.set_configurations(self.configurations[:-1])
         self.log.append(entries)
         for entry in entries:
             if entry.kind is EntryKind.CONFIGURATION:
-                self.configurations.append((entry.index, Configuration.decode(entry.data)))
+                added = entry.index, Configuration.decode(entry.data)
+                self.set_configurations([*self.configurations, added])

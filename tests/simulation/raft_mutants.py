@@ -165,7 +165,7 @@ MUTANTS = (
     Mutant(
         "keeps_truncated_configurations",
         "state",
-        "            self.configurations.pop()",
+        "            self.set_configurations(self.configurations[:-1])",
         "            break",
     ),
     Mutant(
@@ -297,7 +297,7 @@ MUTANTS = (
     Mutant(
         "forgets_the_configuration_of_a_checkpoint",
         "core",
-        "self.configurations = [(index, configuration)]",
+        "self.set_configurations([(index, configuration)])",
         "pass",
         scenario="wiped_node",
     ),
