@@ -52,6 +52,7 @@ class WireProtocol(Enum):
     REDIS = b"\x04"
     JMS = JMS_PROTOCOL
     MQTT = MQTT_PROTOCOL
+    AMQP10 = b"\x07"
 
 
 def is_ordinary_name(name: str) -> bool:

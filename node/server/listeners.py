@@ -50,7 +50,7 @@ _LISTENERS = {
     "http": _ListenerKind("http.adapter:HttpAdapter", "HTTP API", "the HTTP API and the console"),
     "sqs": _ListenerKind("sqs.listener:SqsServer", "SQS", "the Amazon SQS API"),
     "kafka": _ListenerKind("kafka.server:KafkaServer", "Kafka", "the Kafka protocol", True),
-    "amqp": _ListenerKind("amqp.server:AmqpServer", "AMQP", "AMQP 0-9-1"),
+    "amqp": _ListenerKind("amqp10.server:AmqpPortServer", "AMQP", "AMQP 0-9-1 and 1.0"),
     "redis": _ListenerKind("redis.server:RedisServer", "Redis", "Redis Streams"),
     "openwire": _ListenerKind("activemq.openwire.server:OpenWireServer", "OpenWire", "OpenWire"),
     "stomp": _ListenerKind("activemq.stomp.server:StompServer", "STOMP", "STOMP"),

@@ -8,7 +8,7 @@ from cluster.interfaces import StorageError
 from node.base.config import NodeConfig
 from node.protocols.activemq.openwire.server import OpenWireServer
 from node.protocols.activemq.stomp.server import StompServer, StompWebSocketServer
-from node.protocols.amqp.server import AmqpServer
+from node.protocols.amqp10.server import AmqpPortServer
 from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ServerParts
 from node.protocols.kafka.server import KafkaServer
@@ -26,7 +26,7 @@ SERVERS = {
     "openwire": OpenWireServer,
     "mqtt": MqttServer,
     "kafka": KafkaServer,
-    "amqp": AmqpServer,
+    "amqp": AmqpPortServer,
 }
 
 

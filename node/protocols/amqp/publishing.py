@@ -203,7 +203,7 @@ class ChannelPublishing:
                 self._channel.send(tag())
         for refused in _own_refusals(refusals):
             # Without confirms, only an error can show the publisher that a message was lost.
-            if refused.reason in _CLIENT_ERRORS or (first is None and not _is_overflow(refused)):
+            if refused.reason in _CLIENT_ERRORS or (first is None and not is_overflow(refused)):
                 self._channel.fail(refused, m.BasicPublish)
                 break
 
@@ -294,7 +294,7 @@ def _own_refusals(refusals: list[RequestRefused | None]) -> list[RequestRefused]
     return [why for why in filter(None, refusals) if not isinstance(why, RefusedByAll)]
 
 
-def _is_overflow(refused: RequestRefused) -> bool:
+def is_overflow(refused: RequestRefused) -> bool:
     """Returns whether a queue refused the message because it is full."""
     return refused.error.limit.name.startswith(("queue_", "transient_"))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 from node.api.transactions.buffer import TransactionBudget
@@ -29,9 +30,10 @@ class AmqpServer(ProtocolServer):
         super().__init__("amqp", node, port, idle_s=HANDSHAKE_S_MAX, budget=budget)
         parts = AmqpParts(api=node.api, node=node, counted=self.counted, tasks=self.tasks)
         publishing = partial(ChannelPublishing, parts, budget=TransactionBudget())
-        consuming = partial(ChannelConsuming, parts, node=NodeDeliveries())
+        self.deliveries = NodeDeliveries()
+        consuming = partial(ChannelConsuming, parts, node=self.deliveries)
         modules = AmqpModules(publishing, consuming, TopologyMethods(parts))
         self.shared = SharedByConnections(parts, modules)
 
-    def new_connection(self) -> AmqpConnection:
+    def new_connection(self) -> asyncio.Protocol:
         return AmqpConnection(self, self.shared)

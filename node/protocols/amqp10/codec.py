@@ -132,6 +132,16 @@ _SMALL: dict[type, tuple[int, int]] = {
 _SIZE = struct.Struct(">I")
 
 
+class _Work:
+    """Counts the values of all decoders. A few bytes can hold thousands of them, so a loop that
+    calls termini watches this to learn what they have cost."""
+
+    values = 0
+
+
+WORK = _Work()
+
+
 class Decoder:
     """Reads values from `at` on. Together they may contain at most `values_max` elements."""
 
@@ -170,6 +180,7 @@ class Decoder:
         self.values += values
         if self.values > self._values_max:
             raise DecodeError(f"more than {self._values_max} values are encoded together")
+        WORK.values += values
         if depth > DEPTH_MAX:
             raise DecodeError(f"values are nested more than {DEPTH_MAX} levels deep")
 

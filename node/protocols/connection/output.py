@@ -54,6 +54,7 @@ class Output:
         # These follow frames that are still being encoded, which come first. Each has its size.
         self._later: deque[tuple[Steps[bytes] | bytes, int]] = deque()
         self._later_bytes = 0
+        self._kept_bytes = 0
         self.is_paused = False  # The socket takes no more, because the client does not read.
         self._phase = _DELIVERING
 
@@ -114,6 +115,12 @@ class Output:
             self._collect(frames)
         if self._phase is _CLOSING:
             self.close()
+
+    def keep(self, size: int) -> None:
+        """Counts output that the protocol's flow control holds back, or releases it."""
+        self._kept_bytes += size
+        if self._phase is not _ENDED:
+            self._hold_unsent()
 
     def charge(self, size: int) -> None:
         """Ends the turn as early as `size` more bytes would, because a delivery was costly."""
@@ -184,7 +191,7 @@ class Output:
 
     def _hold_unsent(self) -> None:
         unread = self._transport.get_write_buffer_size() if self.is_paused else 0
-        self._hold(self._size + self._later_bytes + unread)
+        self._hold(self._size + self._later_bytes + self._kept_bytes + unread)
 
     def _hold(self, size: int) -> None:
         self._held_bytes = size

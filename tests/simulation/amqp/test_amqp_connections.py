@@ -43,7 +43,7 @@ async def test_the_handshake_refuses_what_rabbitmq_refuses(cluster):
         with closes("connection", code, text):
             await cluster.connect(**options)
     other, silent = cluster.socket(), cluster.socket()
-    other.write(b"AMQP\x00\x01\x00\x00")
+    other.write(b"AMQP\x01\x01\x00\x0a")
     await other.gone.wait()
     assert other.refusal == frames.PROTOCOL_HEADER
     assert not silent.gone.is_set()

@@ -1,0 +1,186 @@
+"""Sends the messages of a named queue on a link, and applies the client's outcomes to them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from node.api.admin.connections.calls import ConsumerState, client_text
+from node.api.queues.consuming import Consumption, Disposition, SourcedMessage
+from node.api.queues.named_queues import QueueHandle
+from node.base.background.timing import wait_at_most
+from node.base.rpc.errors import RequestRefused
+from node.protocols.amqp.parts import Waiting
+from node.protocols.amqp.topology import retrying
+from node.protocols.amqp10 import performatives as p
+from node.protocols.amqp10.errors import Amqp10Error, Condition
+from node.protocols.amqp10.messages import outgoing
+from node.protocols.amqp10.termini import SourceLink, SourceTerminus
+from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
+
+# Ready messages may be meant for other consumers, so a drain ends after so many waits in vain.
+_DRAIN_WAITS_MAX = 8
+_DRAIN_WAIT_S = 0.25
+_RELEASED_MAX = 1_000
+_DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND")
+
+
+class QueueSource(SourceTerminus):
+    """Implements `PushReceiver`."""
+
+    consumption: Consumption
+
+    def __init__(
+        self, link: SourceLink, queue: QueueHandle, *, priority: int = 0, selector: str = ""
+    ) -> None:
+        self.priority = priority
+        # A message that is too large for the client must not be acknowledged.
+        self.is_auto_ack = link.is_presettled and not link.attach.max_message_size
+        self._acknowledges = link.is_presettled and not self.is_auto_ack
+        self._link = link
+        self._queue = queue
+        self._selector = selector
+        self._is_withdrawn = False  # It takes nothing, so that the queue can be counted exactly.
+        self._is_cancelled = False
+        self._has_lost_outcomes = False
+        self._delivered: asyncio.Event | None = None  # during a drain
+        # A queue keeps no trace of a release, but such a message has had its first acquirer.
+        self._released: set[tuple[int, int]] = set()
+
+    async def start(self) -> None:
+        peer = self._link.peer
+        self.consumption = await peer.parts.api.consuming.consume(
+            self._queue, self, peer.new_context(), selector=self._selector
+        )
+
+    # --- what the queue calls
+
+    def room(self) -> int:
+        return 0 if self._is_withdrawn else self._link.room()
+
+    def deliver(self, message: SourcedMessage) -> None:
+        record, count, receipt = message
+        source = self.consumption.source
+        was_acquired = source.place_of(receipt) in self._released if self._released else False
+        payload = outgoing(
+            record, delivery_count=count, queue=self._queue.name, was_acquired=was_acquired
+        )
+        if self._acknowledges:
+            fits = len(payload) <= (self._link.attach.max_message_size or 0)
+            disposition = Disposition.ACKNOWLEDGE if fits else Disposition.RETURN
+            asyncio.get_running_loop().call_soon(source.settle, [receipt], disposition)
+        self._link.send(payload, receipt)
+        if self._delivered is not None:
+            self._delivered.set()
+
+    def cancelled(self, why: RequestRefused) -> None:
+        self._is_cancelled = True
+        if why.reason in _DELETED:
+            text = f"the queue '{self._queue.name}' has been deleted"
+            self._link.fail(Amqp10Error(Condition.RESOURCE_DELETED, text))
+        else:
+            self._link.fail(why)
+
+    # --- what the link calls
+
+    def wake(self) -> None:
+        self.consumption.wake()
+
+    async def available(self) -> int | None:
+        return await self.consumption.source.count_ready()
+
+    async def drain(self) -> None:
+        """Waits out a change of leader, because only a leader knows that the queue is empty."""
+        delivered = self._delivered = asyncio.Event()
+        vain_waits = 0
+        try:
+            while vain_waits < _DRAIN_WAITS_MAX and self.room() and await retrying(self._has_more):
+                await wait_at_most(_DRAIN_WAIT_S, delivered.wait())
+                vain_waits = 0 if delivered.is_set() else vain_waits + 1
+                delivered.clear()
+        finally:
+            if self._delivered is delivered:
+                self._delivered = None
+
+    async def _has_more(self) -> bool:
+        source = self.consumption.source
+        if await source.count_ready():
+            return True
+        # That count leaves out the messages that are on their way here, or back to the queue.
+        self._is_withdrawn = True
+        try:
+            await source.quiesce()
+            return await source.count_ready() > 0
+        finally:
+            self._is_withdrawn = False
+            asyncio.get_running_loop().call_soon(self.wake)
+
+    def settle(self, receipts: list[Any], outcome: p.Outcome) -> None:
+        source = self.consumption.source
+        disposition = disposition_of(outcome)
+        if disposition is Disposition.RETURN:
+            if len(self._released) >= _RELEASED_MAX:
+                self._released.clear()
+            self._released.update(map(source.place_of, receipts[:_RELEASED_MAX]))
+        # A client that settles second is told when its outcome is in effect.
+        is_final = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
+        is_confirmed = is_final and self._link.reply.rcv_settle_mode == p.SETTLES_SECOND
+        source.settle(receipts, disposition, on_lost=self._note_loss if is_confirmed else None)
+
+    def _note_loss(self) -> None:
+        self._has_lost_outcomes = True
+
+    def flush(self) -> Waiting:
+        return self._flush()
+
+    async def _flush(self) -> None:
+        await retrying(self.consumption.source.flush)
+        if self._has_lost_outcomes:
+            text = "messages have returned to their queue before their outcome arrived"
+            raise Amqp10Error(Condition.DETACH_FORCED, text)
+
+    def stop(self) -> None:
+        self.consumption.cancel()
+
+    def close(self, is_closed: bool) -> Waiting:
+        # A client whose connection was lost may be back already.
+        return None if self._is_cancelled or self._link.peer.is_lost else self._release()
+
+    async def _release(self) -> None:
+        with suppress(RequestRefused):  # An unused queue is then deleted a little later.
+            await self._queue.release()
+
+    def ack_timeout_ms(self) -> int:
+        return self._queue.ack_timeout_ms()
+
+    def consumers(self) -> Iterable[ConsumerState]:
+        link = self._link
+        queue = self._queue
+        is_stored = bool(queue.resource) and not queue.is_exclusive
+        yield ConsumerState(
+            CONSUMER_KIND_PUSH,
+            client_text(link.attach.name),
+            namespace=link.peer.context.namespace,
+            queue=queue.name,
+            topic=queue.resource if is_stored else "",
+            subscription=queue.subscription if is_stored else "",
+            channel=link.channel,
+            prefetch=min(link.credit + link.unsettled, p.UINT_MAX),
+            held_messages=None if link.is_presettled else link.unsettled,
+            priority=max(0, min(self.priority, 255)),
+            selector=self._selector,
+        )
+
+
+def disposition_of(outcome: p.Outcome) -> Disposition:
+    """A queue cannot keep a message from one consumer, so `undeliverable_here` dead-letters it."""
+    match outcome:
+        case p.Accepted():
+            return Disposition.ACKNOWLEDGE
+        case p.Rejected() | p.Modified(undeliverable_here=True):
+            return Disposition.REJECT
+        case p.Modified(delivery_failed=True):
+            return Disposition.REQUEUE
+    return Disposition.RETURN

@@ -1,0 +1,228 @@
+"""Runs a link on which the client sends: its credit, its transfers and their outcomes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Sequence
+from dataclasses import dataclass, field, replace
+
+from node.protocols.amqp.options import MESSAGE_BYTES_MAX
+from node.protocols.amqp10 import performatives as p
+from node.protocols.amqp10.codec import WORK
+from node.protocols.amqp10.errors import Amqp10Error, Condition
+from node.protocols.amqp10.frames import (
+    WORK_PER_FRAME,
+    WORK_PER_TURN,
+    dispositions,
+    serial_distance,
+)
+from node.protocols.amqp10.link import LinkEndpoint, LinkPhase
+from node.protocols.amqp10.termini import PRESETTLED, Resolver, TargetTerminus
+from node.protocols.amqp10.wire import SessionWire
+
+LINK_CREDIT = 4_096
+_TAG_BYTES_MAX = 32
+_ENTRY_BYTES = 128  # A message in the backlog takes this much besides its payload.
+
+
+@dataclass(slots=True)
+class _Partial:
+    """Collects a message that spans several frames."""
+
+    delivery: int
+    tag: bytes
+    transfer: p.Transfer
+    payload: bytearray = field(default_factory=bytearray)
+
+
+class IncomingLink(LinkEndpoint[TargetTerminus]):
+    """Implements `TargetLink`. While the target waits, messages gather in a *backlog*, and the
+    client gets no new credit."""
+
+    def __init__(self, wire: SessionWire, attach: p.Attach) -> None:
+        super().__init__(wire, attach)
+        self.reply.max_message_size = MESSAGE_BYTES_MAX
+        self.passing: asyncio.Task[None] | None = None  # This passes the backlog to the target.
+        self._delivery_count = attach.initial_delivery_count or 0
+        self._partial: _Partial | None = None
+        self._backlog: deque[tuple[int, bytes, bytes | None]] = deque()
+        # The client settles these unanswered deliveries first. Their tags must differ.
+        self._settled_second: dict[int, bytes] = {}
+        self._tags: set[bytes] = set()
+
+    async def _ask(self, resolver: Resolver) -> TargetTerminus | None:
+        return await resolver.target(self)
+
+    def _start(self) -> None:
+        self._renew_credit()
+
+    def take_flow(self, flow: p.Flow) -> None:
+        if flow.delivery_count is not None:
+            unused = serial_distance(self._delivery_count, flow.delivery_count)
+            # Some clients also count messages that they have yet to send, so only a sender that
+            # has drained is believed.
+            if flow.drain and 0 < unused <= self.credit:
+                self._delivery_count += unused
+                self.credit -= unused
+                self._renew_credit()
+        if flow.echo:
+            self._send_flow()
+
+    def _renew_credit(self) -> None:
+        if self.credit <= LINK_CREDIT // 2 and self.passing is None:
+            self.credit = LINK_CREDIT
+            self._send_flow()
+
+    # --- transfers
+
+    def take_transfer(
+        self, delivery: int | None, tag: bytes | None, transfer: p.Transfer, payload: bytes
+    ) -> None:
+        """The id and the tag replace those of `transfer`, which must not be changed."""
+        if transfer.message_format:
+            raise Amqp10Error(Condition.NOT_IMPLEMENTED, "only the message format 0 is supported")
+        if (partial := self._partial) is not None:
+            if delivery not in (None, partial.delivery) or tag not in (None, partial.tag):
+                raise _invalid("a delivery begins before the previous one is complete")
+            self._continue(partial, transfer, payload)
+            return
+        if delivery is None or tag is None or len(tag) > _TAG_BYTES_MAX:
+            raise _invalid(f"a delivery needs an id, and a tag of at most {_TAG_BYTES_MAX} bytes")
+        if transfer.resume:
+            raise Amqp10Error(Condition.NOT_IMPLEMENTED, "a delivery cannot be resumed")
+        if not self.credit:
+            raise Amqp10Error(Condition.TRANSFER_LIMIT_EXCEEDED, "the link has no credit")
+        self.credit -= 1
+        self._delivery_count += 1
+        if transfer.more or transfer.aborted:
+            self._partial = _Partial(delivery, tag, replace(transfer))
+            self._continue(self._partial, transfer, payload)
+        else:
+            self._complete(delivery, tag, transfer, payload)
+        if self.credit <= LINK_CREDIT // 2:
+            self._renew_credit()
+
+    def _continue(self, partial: _Partial, transfer: p.Transfer, payload: bytes) -> None:
+        if transfer.aborted:
+            self._drop_partial()
+            return
+        if len(partial.payload) + len(payload) > MESSAGE_BYTES_MAX:
+            text = f"a message has more than {MESSAGE_BYTES_MAX} bytes"
+            raise Amqp10Error(Condition.MESSAGE_SIZE_EXCEEDED, text)
+        partial.payload += payload
+        self._host.hold_partial(len(payload))
+        partial.transfer.settled |= transfer.settled
+        partial.transfer.state = transfer.state or partial.transfer.state
+        if not transfer.more:
+            self._drop_partial()
+            self._complete(partial.delivery, partial.tag, partial.transfer, bytes(partial.payload))
+
+    def _drop_partial(self) -> None:
+        if self._partial is not None:
+            self._host.hold_partial(-len(self._partial.payload))
+            self._partial = None
+
+    def _complete(self, delivery: int, tag: bytes, transfer: p.Transfer, payload: bytes) -> None:
+        if not payload:
+            raise Amqp10Error(Condition.NOT_IMPLEMENTED, "a message must have a section")
+        if transfer.settled:
+            delivery = PRESETTLED
+        elif transfer.rcv_settle_mode or self.reply.rcv_settle_mode:
+            self._note_settle_mode(delivery, tag, transfer.rcv_settle_mode)
+        state = transfer.state
+        transaction = state.txn_id if type(state) is p.TransactionalState else None
+        if self.passing is not None:
+            self._postpone(delivery, payload, transaction)
+        elif (waiting := self.terminus.receive(delivery, payload, transaction)) is None:
+            return
+        elif self.terminus.holds_connection:
+            self._host.block(waiting, len(payload), self.fail)
+        else:
+            self._postpone(delivery, payload, transaction)
+            self.passing = self._host.parts.tasks.start(self._pass(waiting), name="backlog")
+
+    def _note_settle_mode(self, delivery: int, tag: bytes, mode: int | None) -> None:
+        if self.reply.rcv_settle_mode == p.SETTLES_FIRST:
+            raise _invalid("rcv-settle-mode cannot be second on a link that settles first")
+        if tag in self._tags or delivery in self._settled_second:
+            raise Amqp10Error(Condition.ILLEGAL_STATE, "an unsettled delivery has this id or tag")
+        if mode != p.SETTLES_FIRST:
+            self._settled_second[delivery] = tag
+            self._tags.add(tag)
+
+    def _postpone(self, delivery: int, payload: bytes, transaction: bytes | None) -> None:
+        self._backlog.append((delivery, payload, transaction))
+        self._host.intake.hold_command(_ENTRY_BYTES + len(payload) + len(transaction or b""))
+
+    def _pop(self) -> None:
+        _, payload, transaction = self._backlog.popleft()
+        self._host.intake.hold_command(-_ENTRY_BYTES - len(payload) - len(transaction or b""))
+
+    async def _pass(self, waiting: Awaitable[None] | None) -> None:
+        """The message for which the target waits stays in the backlog, so that it is counted."""
+        try:
+            while self._backlog and (waiting is not None or self.error is None):
+                if waiting is not None:
+                    await waiting
+                    self._pop()
+                else:
+                    await asyncio.sleep(0)
+                waiting = self._host.parts.node.turns.run(self._pass_some)
+        except Exception as failure:
+            self.fail(failure)
+        finally:
+            self.passing = None
+            while self._backlog:
+                self._pop()
+        self._renew_credit()
+
+    def _pass_some(self) -> Awaitable[None] | None:
+        end = WORK.values + WORK_PER_TURN
+        while self._backlog and self.error is None and WORK.values < end:
+            WORK.values += WORK_PER_FRAME
+            if (waiting := self.terminus.receive(*self._backlog[0])) is not None:
+                return waiting
+            self._pop()
+        return None
+
+    # --- outcomes
+
+    def settle(self, deliveries: Sequence[int], state: p.DeliveryState) -> None:
+        if self.phase is LinkPhase.ENDED:
+            return
+        outcome = state.outcome if isinstance(state, p.TransactionalState) else state
+        has_presettled = PRESETTLED in deliveries
+        if isinstance(outcome, p.Rejected):
+            supported = self.attach.source.outcomes if self.attach.source else ()
+            if has_presettled or (supported and p.Rejected.DESCRIPTOR not in supported):
+                self.fail(_error_of_rejection(outcome))
+                return
+        if has_presettled:
+            deliveries = [one for one in deliveries if one != PRESETTLED]
+        if self._settled_second:
+            second = [one for one in dict.fromkeys(deliveries) if one in self._settled_second]
+            deliveries = [one for one in deliveries if one not in self._settled_second]
+            self._tags.difference_update([self._settled_second.pop(one) for one in second])
+            for body in dispositions(p.RECEIVER, second, False, state):
+                self._wire.send(body)
+        for body in dispositions(p.RECEIVER, deliveries, True, state):
+            self._wire.send(body)
+
+    async def _wind_down(self) -> None:
+        self._drop_partial()
+        if (passing := self.passing) is not None:
+            if self.error is None:
+                self._note(await self._host.closing_step(lambda: asyncio.wait([passing])))
+            passing.cancel()
+            await asyncio.wait([passing])
+
+
+def _invalid(text: str) -> Amqp10Error:
+    return Amqp10Error(Condition.INVALID_FIELD, text)
+
+
+def _error_of_rejection(rejected: p.Rejected) -> Amqp10Error:
+    if (error := rejected.error) is None:
+        return Amqp10Error(Condition.PRECONDITION_FAILED, "a message was rejected")
+    return Amqp10Error(Condition(error.condition), error.description or "", error.info)

@@ -1,0 +1,289 @@
+"""Runs a link on which the client receives: its credit, drains, deliveries and their outcomes."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any
+
+from node.api.queues.consuming import Disposition
+from node.api.queues.ledger import SETTLED_PER_TURN, DeliveryLedger, Settlement, Tagged
+from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedItems
+from node.base.work.steps import slices
+from node.protocols.amqp.deliveries import NODE_UNACKNOWLEDGED_MAX, PREFETCH_MAX
+from node.protocols.amqp10 import performatives as p
+from node.protocols.amqp10.codec import WORK
+from node.protocols.amqp10.errors import Amqp10Error, Condition
+from node.protocols.amqp10.frames import dispositions, serial_distance
+from node.protocols.amqp10.link import ATTACHED, LinkEndpoint, LinkPhase
+from node.protocols.amqp10.termini import Resolver, SourceTerminus
+from node.protocols.amqp10.wire import SessionWire
+
+_CONFIRMED_PER_TURN = 256
+_COUNT_S_MAX = 1.0  # A flow does not wait longer for the number of available messages.
+_BYTES_PER_VALUE = 16  # Converting a value takes as long as sending so many bytes of messages.
+
+# The tag of a delivery in its session's ledger is its id plus one, and never wraps.
+Delivery = tuple["OutgoingLink", Any]  # the link and the receipt
+
+
+class OutgoingLink(LinkEndpoint[SourceTerminus]):
+    """Implements `SourceLink`. Credit is kept here alone, so no change of leader affects it."""
+
+    def __init__(
+        self, wire: SessionWire, attach: p.Attach, ledger: DeliveryLedger[Delivery]
+    ) -> None:
+        super().__init__(wire, attach)
+        self.reply.initial_delivery_count = 0
+        if (source := self.reply.source) is not None:
+            source.filter = {}
+            source.outcomes = p.OUTCOMES
+            source.default_outcome = source.default_outcome or p.DELIVERY_FAILED
+        self.unsettled = 0
+        self._ledger = ledger
+        self._node = wire.host.node_deliveries
+        self._activity = wire.host.context.client
+        self._tags: dict[int, None] = {}  # of its deliveries in the ledger
+        self._oversized: list[Any] = []  # the receipt of a message that the client cannot take
+        self._is_draining = False
+        self._owes_flow = False
+        self._answering: asyncio.Task[None] | None = None
+        self._work_before = 0
+        # The client waits for the node to settle these, which it does once they are in effect.
+        self._unconfirmed: list[tuple[Tagged[Delivery], p.Outcome]] = []
+        self._confirming: asyncio.Task[None] | None = None
+
+    @property
+    def is_presettled(self) -> bool:
+        return self.reply.snd_settle_mode == p.SENDS_SETTLED
+
+    @property
+    def default_outcome(self) -> p.Outcome:
+        source = self.reply.source
+        return (source.default_outcome if source else None) or p.DELIVERY_FAILED
+
+    def ack_timeout_ms(self) -> int:
+        return self.terminus.ack_timeout_ms() if self.phase is ATTACHED else 0
+
+    async def _ask(self, resolver: Resolver) -> SourceTerminus | None:
+        return await resolver.source(self)
+
+    def _start(self) -> None:
+        self.terminus.wake()
+
+    # --- deliveries
+
+    def room(self) -> int:
+        if self.phase is not ATTACHED:
+            return 0
+        if self.unsettled >= PREFETCH_MAX and self._node.unacknowledged >= NODE_UNACKNOWLEDGED_MAX:
+            return 0
+        self._work_before = WORK.values
+        window = self._wire.room()
+        return window if window < self.credit else self.credit
+
+    def send(self, payload: bytes, receipt: Any = None) -> None:
+        is_settled = self.reply.snd_settle_mode == p.SENDS_SETTLED
+        if (size_max := self.attach.max_message_size) and len(payload) > size_max:
+            if not is_settled:
+                self._oversized.append(receipt)
+            text = f"a message has {len(payload)} bytes, but the link takes only {size_max}"
+            self.fail(Amqp10Error(Condition.MESSAGE_SIZE_EXCEEDED, text))
+            return
+        self._wire.deliver(self.attach.handle, payload, is_settled)
+        if not is_settled:
+            tag = self._wire.next_delivery
+            self._ledger.outstanding[tag] = self, receipt
+            self._tags[tag] = None
+            self.unsettled += 1
+            self._node.unacknowledged += 1
+        if converted := WORK.values - self._work_before:
+            self._host.output.charge(_BYTES_PER_VALUE * converted)
+        self._activity.delivered += 1
+        self._delivery_count += 1
+        self.credit -= 1
+        if self._owes_flow and not self.credit:
+            self._answer_flow()
+
+    def resume(self) -> None:
+        """Continues, because the session or the socket has room again."""
+        if self.phase is ATTACHED:
+            if self.credit:
+                self.terminus.wake()
+            if self._owes_flow and (self._answering is None or self._answering.done()):
+                self._answer_flow()
+
+    # --- credit
+
+    def take_flow(self, flow: p.Flow) -> None:
+        if flow.link_credit is not None:
+            in_flight = serial_distance(flow.delivery_count or 0, self._delivery_count)
+            self.credit = min(max(0, flow.link_credit - in_flight), p.UINT_MAX)
+        self._is_draining = flow.drain
+        self._owes_flow |= flow.drain or flow.echo
+        self.terminus.wake()
+        if self._owes_flow:
+            self._answer_flow()
+
+    def send_flow(self, properties: dict[str, Any] | None = None) -> None:
+        # Clients take `drain` for the end of their drain.
+        is_drained = self._is_draining and not self._owes_flow
+        self._send_flow(drain=is_drained, properties=properties or {})
+
+    def _answer_flow(self) -> None:
+        """Begins anew, because what has been found so far may predate the client's request."""
+        if self._answering is not None:
+            self._answering.cancel()
+        if self.phase is ATTACHED:
+            self._answering = self._host.parts.tasks.start(self._answer(), name="flow")
+
+    async def _answer(self) -> None:
+        """Sends the flow that is owed, unless deliveries must come first. Then `resume` follows."""
+        try:
+            if self._is_draining and self.credit:
+                if not await self._drain():
+                    return
+                available: int | None = 0
+            else:
+                available = await self._available()
+        except Exception as failure:
+            self.fail(failure)
+            return
+        is_current = self._answering is asyncio.current_task()
+        if is_current and not self._wire.is_sending(self.attach.handle):
+            self._owes_flow = False
+            self._send_flow(drain=self._is_draining, available=available)
+
+    async def _drain(self) -> bool:
+        """Uses up the credit, unless messages wait for room."""
+        while True:
+            await self.terminus.drain()
+            if self.room() or await self._available() == 0:
+                break
+            if not self.room():
+                return False
+        self._delivery_count += self.credit
+        self.credit = 0
+        if self.phase is ATTACHED:
+            self.terminus.wake()
+        return True
+
+    async def _available(self) -> int | None:
+        with suppress(RequestRefused, TimeoutError):
+            async with asyncio.timeout(_COUNT_S_MAX):
+                count = await self.terminus.available()
+                return count and min(count, p.UINT_MAX)
+        return None
+
+    # --- outcomes
+
+    def conclude(
+        self, taken: Tagged[Delivery], state: p.DeliveryState | None, is_settled: bool
+    ) -> None:
+        """Passes on the state of deliveries that have left the ledger."""
+        was_full = self.unsettled >= PREFETCH_MAX
+        for tag, _ in taken:
+            del self._tags[tag]
+        self.unsettled -= len(taken)
+        self._node.unacknowledged -= len(taken)
+        receipts = [delivery[1] for _, delivery in taken]
+        if isinstance(state, p.TransactionalState):
+            outcome = state.outcome or self.default_outcome
+            retirement = _Retirement(state.txn_id, receipts, outcome, self, taken, is_settled)
+            try:
+                self.terminus.retire(retirement)
+            except Exception as failure:
+                self.fail(failure)
+                retirement.roll_back()
+        else:
+            outcome = state if isinstance(state, p.Outcome) else self.default_outcome
+            self.apply(receipts, outcome)
+            if not is_settled:
+                self._confirm_later(taken, outcome)
+        if was_full:
+            self.resume()
+
+    def apply(self, receipts: list[Any], outcome: p.Outcome) -> None:
+        try:
+            self.terminus.settle(receipts, outcome)
+        except Exception as failure:
+            self.fail(failure)
+
+    def restore(self, taken: Tagged[Delivery]) -> None:
+        self._ledger.restore([Settlement(taken, Disposition.REQUEUE)])
+        self._tags.update((tag, None) for tag, _ in taken)
+        self.unsettled += len(taken)
+        self._node.unacknowledged += len(taken)
+
+    def confirm(self, taken: Tagged[Delivery], outcome: p.Outcome) -> None:
+        if self.phase is not LinkPhase.ENDED:
+            deliveries = [(tag - 1) & p.UINT_MAX for tag, _ in taken]
+            for body in dispositions(p.SENDER, deliveries, True, outcome):
+                self._wire.send(body)
+
+    def _confirm_later(self, taken: Tagged[Delivery], outcome: p.Outcome) -> None:
+        # The client's error or annotations may be large, and need not be repeated.
+        if isinstance(outcome, p.Modified):
+            outcome = replace(outcome, message_annotations={})
+        elif isinstance(outcome, p.Rejected):
+            outcome = p.Rejected()
+        self._unconfirmed.append((taken, outcome))
+        if self._confirming is None:
+            self._confirming = self._host.parts.tasks.start(self._confirm_all(), name="settling")
+
+    async def _confirm_all(self) -> None:
+        try:
+            while due := self._unconfirmed:
+                self._unconfirmed = []
+                if (flushing := self.terminus.flush()) is not None:
+                    await flushing
+                async for taken, outcome in PacedItems(due, _CONFIRMED_PER_TURN):
+                    self.confirm(taken, outcome)
+        except Exception as failure:
+            self.fail(failure)
+        self._confirming = None
+
+    async def _wind_down(self) -> None:
+        if self._answering is not None:
+            self._answering.cancel()
+        self._note(await self._host.closing_step(self.terminus.stop))
+        if self._wire.is_sending(self.attach.handle):
+            self._wire.abandon()
+            # The client has not got the whole message, so no outcome of its choice may apply.
+            if taken := self._ledger.take(self._wire.next_delivery, False):
+                self.conclude(taken, p.RELEASED, True)
+        if self._oversized:
+            self.apply(self._oversized, p.RELEASED)
+        for index, tags in enumerate(slices(sorted(self._tags), SETTLED_PER_TURN)):
+            if index:
+                await asyncio.sleep(0)
+            outstanding = self._ledger.outstanding
+            taken = [(tag, outstanding.pop(tag)) for tag in tags if tag in outstanding]
+            self.conclude(taken, None, True)
+        if (confirming := self._confirming) is not None:
+            self._note(await self._host.closing_step(lambda: asyncio.wait([confirming])))
+            confirming.cancel()
+
+
+@dataclass(slots=True)
+class _Retirement:
+    """Implements `Retirement`."""
+
+    transaction: bytes
+    receipts: list[Any]
+    outcome: p.Outcome
+    _link: OutgoingLink
+    _taken: Tagged[Delivery]
+    _is_settled: bool
+
+    def complete(self) -> None:
+        if not self._is_settled:
+            self._link.confirm(self._taken, self.outcome)
+
+    def roll_back(self) -> None:
+        if self._is_settled or self._link.phase is not ATTACHED:
+            self._link.apply(self.receipts, self._link.default_outcome)
+        else:
+            self._link.restore(self._taken)

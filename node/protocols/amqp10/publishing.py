@@ -1,0 +1,155 @@
+"""Publishes the messages of a link through exchanges. The default one reaches a queue by name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
+from node.base.records.wire_fields import field_head
+from node.base.rpc.errors import RequestRefused
+from node.protocols.amqp.parts import Waiting
+from node.protocols.amqp.publishing import is_overflow
+from node.protocols.amqp10 import performatives as p
+from node.protocols.amqp10.errors import (
+    Amqp10Error,
+    Condition,
+    ConnectionFailure,
+    SessionFailure,
+    error_of,
+)
+from node.protocols.amqp10.messages import envelope_of, value_after
+from node.protocols.amqp10.sections import Message, Properties
+from node.protocols.amqp10.termini import PRESETTLED, TargetLink, TargetTerminus
+from quorumq.v1.records_pb2 import Header, Record
+
+_REMEMBERED_BYTES_MAX = 512
+
+# This returns the exchange and the routing key of a message. An exception rejects the message.
+AddressOf = Callable[[Properties], tuple[str, str]]
+
+
+class _Routing(NamedTuple):
+    """Holds the arguments of `ExchangePublisher.route`."""
+
+    exchange: str
+    keys: tuple[str, ...]
+    headers: Callable[[], Iterable[Header]]
+    record: Callable[[], Record]
+
+
+class ExchangeTarget(TargetTerminus):
+    """Accepts a message when a majority has stored it, and releases one that no queue wants."""
+
+    publisher: ExchangePublisher
+
+    def __init__(self, link: TargetLink, address_of: AddressOf) -> None:
+        self._link = link
+        self._address_of = address_of
+        self._activity = link.peer.context.client
+        # Many publishers change only the body, so the last prefix is kept with its routing and its
+        # serialized record.
+        self._last: tuple[bytes, _Routing, bytes] | None = None
+
+    async def start(self) -> None:
+        peer = self._link.peer
+        self.publisher = await peer.parts.api.routing.open_publisher(peer.new_context())
+        self.publisher.on_answers = self._answer
+
+    def receive(self, delivery: int, payload: bytes, transaction: bytes | None) -> Waiting:
+        if transaction is not None:
+            raise Amqp10Error(Condition.NOT_IMPLEMENTED, "this target has no transactions")
+        last = self._last
+        if last is not None and (value := value_after(last[0], payload)) is not None:
+            _, routing, fields = last
+        else:
+            try:
+                routing, fields, value = self._open(payload)
+            except Exception as failure:
+                self._reject([delivery], failure)
+                return None
+        # Serialized messages merge by concatenation.
+        data = b"".join((field_head(Record.VALUE_FIELD_NUMBER, len(value)), value, fields))
+        publisher = self.publisher
+        if (publisher.batch or publisher.has_room) and (route := publisher.route(*routing)):
+            self._add(delivery, route, data)
+            return None
+        return self._add_after_waiting(delivery, routing, data)
+
+    def flush(self) -> Waiting:
+        self.publisher.flush()
+        return self.publisher.progress.so_far()
+
+    def close(self, is_closed: bool) -> Waiting:
+        self.publisher.close()
+        return None
+
+    def _open(self, payload: bytes) -> tuple[_Routing, bytes, bytes]:
+        message, record, value, prefix = envelope_of(payload)
+        user = self._link.peer.user
+        if (claimed := message.properties.user_id) and claimed != user.encode():
+            shown = claimed[:200].decode(errors="replace")
+            text = f"user_id property set to '{shown}' but authenticated user was '{user}'"
+            raise SessionFailure(Condition.UNAUTHORIZED_ACCESS, text)
+        exchange, key = self._address_of(message.properties)
+        record.subject = key
+        keys = (key, *_extra_routing_keys(message))
+        routing = _Routing(exchange, keys, lambda: record.headers, lambda: record)
+        fields = record.SerializeToString()
+        if 0 < len(prefix) <= _REMEMBERED_BYTES_MAX:
+            self._last = prefix, routing, fields
+        return routing, fields, value
+
+    async def _add_after_waiting(self, delivery: int, routing: _Routing, data: bytes) -> None:
+        publisher = self.publisher
+        if not publisher.has_room:
+            await publisher.room()
+        try:
+            route = publisher.route(*routing) or await publisher.resolve(*routing)
+        except RequestRefused as refused:
+            self._reject([delivery], refused)
+        else:
+            self._add(delivery, route, data)
+
+    def _add(self, delivery: int, route: Route, data: bytes) -> None:
+        self._activity.published += 1
+        if not route.is_routed:
+            self._link.settle([delivery], p.RELEASED)
+            delivery = PRESETTLED  # The publisher still counts the message, and charges for it.
+        self.publisher.add((RoutedMessage(route, data),), delivery)
+
+    def _answer(self, deliveries: list[int], refusals: list[RequestRefused | None]) -> None:
+        if not any(refusals):
+            self._link.settle(deliveries, p.ACCEPTED)
+            return
+        groups: dict[RequestRefused | None, list[int]] = {}
+        for delivery, refused in zip(deliveries, refusals, strict=True):
+            # A sender that wants no outcome keeps its link when a queue is full.
+            is_dropped = (
+                refused is None or isinstance(refused, RefusedByAll) or is_overflow(refused)
+            )
+            if delivery != PRESETTLED or not is_dropped:
+                groups.setdefault(refused, []).append(delivery)
+        for refused, same in groups.items():
+            if refused is None:
+                self._link.settle(same, p.ACCEPTED)
+            elif refused.error.outcome_known:
+                self._reject(same, refused)
+            else:  # Any outcome could be false, so the deliveries stay in doubt.
+                self._link.fail(
+                    ConnectionFailure(Condition.CONNECTION_FORCED, refused.error.message)
+                )
+
+    def _reject(self, deliveries: list[int], failure: Exception) -> None:
+        error = error_of(failure)
+        if isinstance(error, SessionFailure | ConnectionFailure):
+            self._link.fail(error)
+        else:
+            self._link.settle(deliveries, p.Rejected(error=p.Error.of(error)))
+
+
+def _extra_routing_keys(message: Message) -> list[str]:
+    keys = message.annotations.get("x-cc", [])
+    if type(keys) is not list or not all(type(key) is str and len(key) < 256 for key in keys):
+        raise Amqp10Error(Condition.INVALID_FIELD, "x-cc must be a list of routing keys")
+    return keys

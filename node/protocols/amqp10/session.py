@@ -1,0 +1,294 @@
+"""Passes the frames of a session to its links, and keeps the ledger of their deliveries."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterator
+from itertools import takewhile
+
+from node.api.queues.ack_timeouts import AckWatch
+from node.api.queues.ledger import SETTLED_PER_TURN, DeliveryLedger, Tagged
+from node.base.shares import UserShares
+from node.base.work.runners import PacedItems
+from node.base.work.steps import slices
+from node.protocols.amqp10 import performatives as p
+from node.protocols.amqp10.codec import WORK
+from node.protocols.amqp10.composites import Composite
+from node.protocols.amqp10.errors import (
+    Amqp10Error,
+    Condition,
+    ConnectionFailure,
+    SessionFailure,
+    error_of,
+)
+from node.protocols.amqp10.frames import framing_error, serial_distance
+from node.protocols.amqp10.incoming import IncomingLink
+from node.protocols.amqp10.link import ATTACHED
+from node.protocols.amqp10.outgoing import Delivery, OutgoingLink
+from node.protocols.amqp10.wire import INCOMING_WINDOW, OUTGOING_WINDOW, Host, SessionWire
+from quorumq.v1.connections_pb2 import ChannelInfo
+
+LINKS_MAX = 10_000  # of a connection
+# The links of one user may take this much memory on a node. Each keeps its decoded attach.
+NODE_LINK_BYTES_MAX = 256 << 20
+_LINK_BYTES = 4 << 10
+_ENDED_PER_TURN = 50
+
+AnyLink = IncomingLink | OutgoingLink
+
+
+class LinkRegistry:
+    """Bounds the links of one connection, and finds them by name."""
+
+    def __init__(self, node_bytes: UserShares, user: str) -> None:
+        self.sizes: dict[AnyLink, int] = {}
+        self._by_name: dict[tuple[str, bool], AnyLink] = {}
+        self._node_bytes = node_bytes
+        self._user = user
+
+    def add(self, link: AnyLink, attach_bytes: int) -> AnyLink | None:
+        """Returns the earlier link whose name it takes, if there is one."""
+        size = _LINK_BYTES + attach_bytes
+        if len(self.sizes) >= LINKS_MAX:
+            text = f"a connection may have {LINKS_MAX} links"
+            raise SessionFailure(Condition.RESOURCE_LIMIT_EXCEEDED, text)
+        if not self._node_bytes.fits(self._user, size):
+            text = "the node has no memory for more links"
+            raise SessionFailure(Condition.RESOURCE_LIMIT_EXCEEDED, text)
+        self._node_bytes.add(self._user, size)
+        self.sizes[link] = size
+        if link.address.startswith("/"):  # RabbitMQ ignores names, so its clients repeat them.
+            return None
+        key = link.attach.name, link.attach.role
+        earlier = self._by_name.get(key)
+        self._by_name[key] = link
+        return earlier
+
+    def remove(self, link: AnyLink) -> None:
+        self._node_bytes.add(self._user, -self.sizes.pop(link, 0))
+        key = link.attach.name, link.attach.role
+        if self._by_name.get(key) is link:
+            del self._by_name[key]
+
+
+class Session:
+    """Uses the client's channel as its own. It takes frames only while its wire `is_open`."""
+
+    def __init__(self, host: Host, channel: int, begin: p.Begin, registry: LinkRegistry) -> None:
+        self.wire = SessionWire(host, channel, begin, self.fail)
+        self.ledger: DeliveryLedger[Delivery] = DeliveryLedger()
+        self.error: Amqp10Error | None = None
+        self._host = host
+        self._registry = registry
+        self._links: dict[int, AnyLink] = {}
+        self._handle_max = begin.handle_max
+        self._ack_watch = AckWatch(self.ledger, _time_out)
+        # Clients send a disposition for each message, so a run of equal ones is applied at once.
+        self._run: tuple[int, int, p.Disposition] | None = None  # with its first and last tag
+        self._ending: asyncio.Task[None] | None = None
+        reply = p.Begin(
+            remote_channel=channel,
+            next_outgoing_id=0,
+            incoming_window=INCOMING_WINDOW,
+            outgoing_window=OUTGOING_WINDOW,
+            handle_max=begin.handle_max,
+        )
+        self.wire.send(reply.encode())
+
+    def outgoing_links(self) -> Iterator[OutgoingLink]:
+        for link in self._links.values():
+            if isinstance(link, OutgoingLink) and link.phase is ATTACHED:
+                yield link
+
+    def describe(self) -> ChannelInfo:
+        return ChannelInfo(
+            number=self.wire.channel,
+            consumer_count=sum(1 for _ in self.outgoing_links()),
+            held_messages=len(self.ledger.outstanding),
+            is_confirming=any(
+                isinstance(link, IncomingLink) and link.attach.snd_settle_mode != p.SENDS_SETTLED
+                for link in self._links.values()
+            ),
+            is_transactional=any(
+                isinstance(link.reply.target, p.Coordinator) for link in self._links.values()
+            ),
+        )
+
+    def resume(self) -> None:
+        """Begins with another link each time, since the first may take all the room."""
+        self.wire.continue_delivery()
+        WORK.values += len(self._links)
+        if links := list(self.outgoing_links()):
+            first = links[0].attach.handle
+            self._links[first] = self._links.pop(first)
+        for link in links:
+            link.resume()
+
+    def take(self, body: Composite, payload: bytes, size: int) -> None:
+        """Takes a frame from the general decoder. Its values occupy about `size` bytes."""
+        match body:
+            case p.Attach():
+                self._host.block(self._attach(body, size), size, self.fail)
+            case p.Detach():
+                self._host.block(self._detach(body), size, self.fail)
+            case p.Flow():
+                self.take_flow(body)
+            case p.Transfer():
+                self.take_transfer(body.handle, body.delivery_id, body.delivery_tag, body, payload)
+            # The node keeps nothing that a sender's disposition could release.
+            case p.Disposition(role=p.RECEIVER):
+                last = body.first if body.last is None else body.last
+                self.take_disposition(body.first, last, body)
+                self.apply_dispositions()
+
+    # --- links
+
+    async def _attach(self, attach: p.Attach, attach_bytes: int) -> None:
+        if not self.wire.is_open:
+            return
+        if attach.handle > self._handle_max:
+            raise framing_error(f"the handle {attach.handle} exceeds handle-max")
+        if attach.handle in self._links:
+            raise SessionFailure(Condition.HANDLE_IN_USE, f"the handle {attach.handle} is in use")
+        link: AnyLink
+        if attach.role is p.SENDER:
+            link = IncomingLink(self.wire, attach)
+        else:
+            link = OutgoingLink(self.wire, attach, self.ledger)
+        earlier = self._registry.add(link, attach_bytes)
+        self._links[attach.handle] = link
+        await link.open(earlier)
+        if isinstance(link, OutgoingLink) and self.wire.is_open:
+            self._host.parts.api.ack_timeouts.add(self._ack_watch, link)
+
+    async def _detach(self, detach: p.Detach) -> None:
+        link = self._link(detach.handle)
+        reply = p.Detach(handle=detach.handle, closed=detach.closed)
+        await asyncio.wait([link.end(reply, is_closed=detach.closed)])
+        self._remove(link)
+
+    def _link(self, handle: int) -> AnyLink:
+        if handle not in self._links:
+            raise SessionFailure(Condition.UNATTACHED_HANDLE, f"no link has the handle {handle}")
+        return self._links[handle]
+
+    def _remove(self, link: AnyLink) -> None:
+        self._links.pop(link.attach.handle, None)
+        self._registry.remove(link)
+
+    def take_flow(self, flow: p.Flow) -> None:
+        link = None if flow.handle is None else self._link(flow.handle)
+        has_reopened = self.wire.take_window(flow)
+        if link is None:
+            if flow.link_credit is not None:
+                raise SessionFailure(Condition.INVALID_FIELD, "link-credit needs a handle")
+            if flow.echo:
+                self.wire.send_flow()
+        elif "txn-id" in flow.properties:
+            text = "messages cannot be acquired in a transaction"
+            link.fail(Amqp10Error(Condition.NOT_IMPLEMENTED, text))
+        elif link.phase is ATTACHED:
+            try:
+                link.take_flow(flow)
+            except Exception as failure:
+                link.fail(failure)
+        if has_reopened:
+            self.resume()
+
+    def take_transfer(
+        self, handle: int, delivery: int | None, tag: bytes | None, rest: p.Transfer, payload: bytes
+    ) -> None:
+        self.wire.count_transfer()
+        link = self._link(handle)
+        if type(link) is not IncomingLink:
+            link.fail(Amqp10Error(Condition.ILLEGAL_STATE, "a receiver has sent a transfer"))
+        elif link.phase is ATTACHED:
+            try:
+                link.take_transfer(delivery, tag, rest, payload)
+            except Exception as failure:
+                link.fail(failure)
+
+    # --- dispositions
+
+    def take_disposition(self, first: int, last: int, rest: p.Disposition) -> None:
+        """Takes a receiver's disposition. `apply_dispositions` must precede any other event."""
+        count = (last - first) & p.UINT_MAX
+        if (run := self._run) is not None:
+            is_next = rest is run[2] and first == run[1] & p.UINT_MAX
+            if is_next and run[1] + count - run[0] < SETTLED_PER_TURN - 1:
+                self._run = run[0], run[1] + 1 + count, rest
+                return
+            self.apply_dispositions()
+        if serial_distance(first, last) < 0:
+            raise SessionFailure(Condition.INVALID_FIELD, "last precedes first in a disposition")
+        state = rest.state
+        outcome = state.outcome if isinstance(state, p.TransactionalState) else state
+        if not (rest.settled or isinstance(outcome, p.Outcome)):
+            return
+        upcoming = self.wire.next_delivery
+        tag = upcoming + serial_distance(upcoming, first) + 1
+        if count < SETTLED_PER_TURN:
+            self._run = tag, tag + count, rest
+        else:
+            self._host.block(self._conclude_many(tag, tag + count, rest), 0, self.fail)
+
+    def apply_dispositions(self) -> None:
+        if self._run is not None:
+            first, last, rest = self._run
+            self._run = None
+            WORK.values += last - first
+            self._conclude(range(first, last + 1), rest)
+
+    async def _conclude_many(self, first: int, last: int, rest: p.Disposition) -> None:
+        tags = list(filter(first.__le__, takewhile(last.__ge__, self.ledger.outstanding)))
+        for some in slices(tags, SETTLED_PER_TURN):
+            self._conclude(some, rest)
+            await asyncio.sleep(0)
+
+    def _conclude(self, tags: range | list[int], rest: p.Disposition) -> None:
+        outstanding = self.ledger.outstanding
+        by_link: defaultdict[OutgoingLink, Tagged[Delivery]] = defaultdict(list)
+        for tag in tags:
+            if tag in outstanding:
+                delivery = outstanding.pop(tag)
+                by_link[delivery[0]].append((tag, delivery))
+        for link, taken in by_link.items():
+            link.conclude(taken, rest.state, rest.settled)
+
+    # --- ending
+
+    def fail(self, failure: Exception) -> None:
+        error = error_of(failure)
+        if isinstance(error, ConnectionFailure):
+            self._host.fail(error)
+        elif self.wire.is_open:
+            self.error = error
+            self._host.report(error, "a session")
+            self.end(p.End())
+
+    def end(self, end: p.End | None) -> asyncio.Task[None]:
+        """Returns the task that ends the links and then sends `end`. The first call decides."""
+        if self._ending is None:
+            self.wire.is_open = False
+            self._host.parts.api.ack_timeouts.remove(self._ack_watch)
+            self._ending = self._host.parts.tasks.start(self._end(end), name="end")
+        return self._ending
+
+    async def _end(self, end: p.End | None) -> None:
+        links = list(self._links.values())
+        attached = [link for link in links if link.phase is ATTACHED]
+        if tasks := [link.end(None) async for link in PacedItems(links, _ENDED_PER_TURN)]:
+            await asyncio.wait(tasks)
+        for link in links:
+            self._remove(link)
+        for link in attached:  # No detach has told the client of their last errors.
+            self.error = self.error or link.error
+        if end is not None:
+            end.error = self.error and p.Error.of(self.error)
+            self.wire.send(end.encode())
+
+
+def _time_out(link: OutgoingLink, timeout_ms: int) -> None:
+    text = f"a delivery from '{link.address}' has not been settled within {timeout_ms} ms"
+    link.fail(Amqp10Error(Condition.RESOURCE_LIMIT_EXCEEDED, text))
