@@ -287,7 +287,7 @@ def encode(value: Any) -> bytes:
     if code in _FIXED:
         return b"%c%b" % (code, _wide(kind, value))
     if code < 0xC0:
-        data = value if kind is bytes else value.encode(errors="replace")
+        data: bytes = value if kind is bytes else value.encode(errors="replace")
         if len(data) < 256:
             return b"%c%c%b" % (code - 0x10, len(data), data)
         return struct.pack(">BI", code, len(data)) + data

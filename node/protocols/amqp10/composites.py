@@ -61,7 +61,8 @@ class Composite:
         cls.DESCRIPTOR = f"amqp:{name}:list"
         hints = get_type_hints(cls, include_extras=True)
         cls._FIELDS = []
-        for one in dataclasses.fields(dataclasses.dataclass(kw_only=True)(cls)):
+        dataclass: Any = dataclasses.dataclass(kw_only=True)(cls)
+        for one in dataclasses.fields(dataclass):
             is_mandatory = all(
                 default is dataclasses.MISSING for default in (one.default, one.default_factory)
             )

@@ -18,7 +18,7 @@ from node.api.context import RequestContext
 from node.api.queues.named_queues import QueueOwner
 from node.base.shares import UserShares
 from node.base.work.runners import PacedItems
-from node.protocols.amqp.closing import FINISH_S_MAX
+from node.protocols.amqp.connection import FINISH_S_MAX
 from node.protocols.amqp.deliveries import NodeDeliveries
 from node.protocols.amqp.options import (
     FRAME_BYTES_MAX,
@@ -382,7 +382,7 @@ class Amqp10Connection(PhasedConnection):
         if self._negotiation.is_complete:
             if self._reply is None:
                 self.output.send(frame(0, negotiation.refusing_answer(self.server.node).encode()))
-            close = p.Close(error=self._error and p.Error.of(self._error))
+            close = p.Close(error=p.Error.of(self._error) if self._error else None)
             self.output.send(frame(0, close.encode()))
         self.output.flush()
         self.output.end()  # Not even a heartbeat may follow a close.

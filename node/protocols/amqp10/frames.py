@@ -202,7 +202,7 @@ def dispositions(
 
 
 def _runs(numbers: Iterable[int]) -> Iterator[tuple[int, int]]:
-    first = None
+    first: int | None = None
     last = 0
     for number in numbers:
         if first is None:

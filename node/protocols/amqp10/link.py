@@ -23,7 +23,10 @@ from node.protocols.amqp10.wire import SessionWire
 
 T = TypeVar("T", bound=Terminus)
 
-_NODE_PROPERTY_TYPES = {"lifetime-policy": (Described,), "supported-dist-modes": (str, Array, list)}
+_NODE_PROPERTY_TYPES: dict[str, tuple[type, ...]] = {
+    "lifetime-policy": (Described,),
+    "supported-dist-modes": (str, Array, list),
+}
 
 
 class LinkPhase(Enum):
@@ -144,7 +147,7 @@ class LinkEndpoint(ABC, Generic[T]):
                 self._note(await self._host.closing_step(step))
         self.phase = LinkPhase.ENDED
         if detach is not None:
-            detach.error = self.error and p.Error.of(self.error)
+            detach.error = p.Error.of(self.error) if self.error else None
             self._wire.send(detach.encode())
 
     def _note(self, error: Amqp10Error | None) -> None:

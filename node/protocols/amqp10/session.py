@@ -285,7 +285,7 @@ class Session:
         for link in attached:  # No detach has told the client of their last errors.
             self.error = self.error or link.error
         if end is not None:
-            end.error = self.error and p.Error.of(self.error)
+            end.error = p.Error.of(self.error) if self.error else None
             self.wire.send(end.encode())
 
 
