@@ -147,6 +147,9 @@ class Group:
         self._unsynced: list[Ready] = []
         self.postpones_apply = False  # It leaves its committed entries for a later turn.
         self._postponable_bytes = 0  # what remains of _POSTPONED_BYTES_MAX
+        # The stored commit index is only a hint for a restart, so it is written once per tick. The
+        # controller writes it always, because a node acts on its catalog before it finds a leader.
+        self._is_hint_due = True
         self._notified_leader_term = 0  # the term in which the machine was told that it leads
 
     # --- status ----------------------------------------------------------------------------------
@@ -301,19 +304,28 @@ class Group:
         """Delays campaigning in a new group, whose first leader is another replica."""
         self.core.expect_leader()
 
+    def tick(self) -> None:
+        """Releases the work that a busy group does at most once per tick."""
+        self._is_hint_due = True
+        self.apply_soon()
+
     def apply_soon(self) -> None:
         """Ends `postpones_apply` until entries have been applied."""
         self.postpones_apply = False
         self._postponable_bytes = 0
 
     def step(self, message: Message) -> None:
-        self.core.step(message)
-        kind = type(message)
-        self.postpones_apply = type(message) is AppendEntries and self._may_postpone(message)
+        core, kind = self.core, type(message)
+        is_from_known_leader = message.sender == core.leader_id and message.term == core.term
+        core.step(message)
+        self.postpones_apply = (
+            is_from_known_leader and type(message) is AppendEntries and self._may_postpone(message)
+        )
         if kind is Heartbeat:
             self.apply_soon()
         # Replies that arrive after the majority's usually need no turn.
-        if (kind is not AppendEntriesReply and kind is not HeartbeatReply) or self.core.has_work:
+        is_reply = kind is AppendEntriesReply or kind is HeartbeatReply
+        if not is_reply or core.has_committed or core.has_output:
             self._request_turn(self)
 
     def _may_postpone(self, received: AppendEntries) -> bool:
@@ -348,8 +360,11 @@ class Group:
         ready = self.core.ready()
         if ready.entries:
             self.log.append(batch, ready.entries)
-        if ready.hard_state is not None:
-            self.log.put_hard_state(batch, ready.hard_state)
+        if (hard := ready.hard_state) is not None:
+            stored = self.log.hard_state
+            if self._is_hint_due or (hard.term, hard.voted_for) != (stored.term, stored.voted_for):
+                self.log.put_hard_state(batch, hard)
+                self._is_hint_due = self.core.options.announce_commit
         for context, index in ready.reads:
             assert isinstance(context, asyncio.Future)
             self._reads.append((index, context))

@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
+from operator import attrgetter
 
 from cluster.calls import PeerCalls
 from cluster.catch_ups import CatchUps
@@ -70,6 +71,7 @@ _TICK_SLICE_GROUPS = 500  # about 5 ms of work
 _LAGGARD_TICKS, _EXPIRY_TICKS = 5, 20  # between checks for new and for abandoned catch-ups
 _OPEN_BYTES_MAX = 256 << 10  # beyond this, postponing a write saves little and lengthens the next
 _LONG_TURN_BYTES = 8 << 20
+_postpones_apply = attrgetter("postpones_apply")
 
 
 class Host:
@@ -302,7 +304,9 @@ class Host:
             must_sync = self._run_for_groups(wanted, self._collect, turn, False, room)
             if self._outbox.messages:
                 self._outbox.send()  # these messages depend neither on this batch nor on applying
-        applied = self._run_for_groups(wanted, self._apply, turn, must_sync, room // 4)
+        applied = False
+        if self._flushing or not all(map(_postpones_apply, wanted.values())):
+            applied = self._run_for_groups(wanted, self._apply, turn, must_sync, room // 4)
         if applied or must_sync:
             # Applied rows can be derived again, so they wait for the next write, read or tick.
             turn.move_to(self.engine.open_batch())
@@ -447,7 +451,8 @@ class Host:
         if messages := group.synced():
             self._outbox.post(group, messages)
         core = group.core
-        if (not group.postpones_apply and core.has_committed) or core.has_output:
+        # Only followers postpone, and a flush gives them no new output.
+        if not group.postpones_apply and (core.has_committed or core.has_output):
             self._pending_groups[group.group_id] = group  # the next turn follows immediately
             self._awake[group.group_id] = group
 
@@ -495,7 +500,7 @@ class Host:
 
     def _tick_group(self, group: Group) -> None:
         self.checkpointer.consider(group)
-        group.apply_soon()
+        group.tick()
         if self._ticks % _LAGGARD_TICKS == 0:
             self._laggards.notice(group)
         if self._clocks.tick(group):
@@ -522,7 +527,8 @@ class Host:
             core = group.core
             if group.failure is not None or message.to != core.replica_id or core.is_salvaged:
                 continue  # addressed to a former or future replica, or to one that must not answer
-            if not self.peers.replica_is_on(group_id, message.sender, peer.node_id):
+            is_known = self.peers.replica_nodes.get(message.sender) == peer.node_id
+            if not (is_known or self.peers.replica_is_on(group_id, message.sender, peer.node_id)):
                 logger.error(
                     "node %d sent a message of replica %d, which it does not have",
                     peer.node_id,

@@ -29,7 +29,7 @@ from cluster.tasks import FailureReader, TaskGroup
 from cluster.tls_stream import TlsFailed
 from cluster.v1 import calls_pb2
 from cluster.v1 import peer_pb2 as pb
-from cluster.wire import decode_chunk, encode_catch_up_request, encode_envelopes
+from cluster.wire import decode_chunk, encode_catch_up_request, encode_envelope, encode_envelopes
 from cluster.worker_address import certified_id, split_endpoint
 
 logger = logging.getLogger(__name__)
@@ -97,7 +97,8 @@ class TcpTransport:
         link = self._links.get(node_id)
         if link is None or (frames := link.frames) is None:
             return
-        for parts in encode_envelopes(envelope):
+        may_split = len(envelope.messages) > 1
+        for parts in encode_envelopes(envelope) if may_split else [encode_envelope(envelope)]:
             if frames.is_backed_up and (
                 frames.unsent_bytes + sum(map(len, parts)) > self.queue_bytes_max
             ):

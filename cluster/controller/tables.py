@@ -68,6 +68,9 @@ class Tables:
         self.edits += 1
         self._tables: dict[type[Any], Table[Any]] = {}
         self._counters = self._add(Table("counters", Counters, lambda _: 0, block_rows=1))
+        self._counters.follow(self._counters_changed)
+        self.counters = Counters()
+        self.version = self.counters.version
         self._members = self._add(Table("members", Member, lambda row: row.node_id, block_rows=64))
         self._gone = self._add(
             Table(
@@ -127,18 +130,14 @@ class Tables:
 
     # --- lookups ---------------------------------------------------------------------------------
 
-    @property
-    def counters(self) -> Counters:
-        return self._counters.rows.get(0) or Counters()
+    def _counters_changed(self, _old: Counters | None, new: Counters | None) -> None:
+        self.counters = new or Counters()
+        self.version = self.counters.version
 
     @property
     def cluster_id(self) -> str:
         """The cluster id, which is empty until the cluster is founded."""
         return self.counters.cluster_id
-
-    @property
-    def version(self) -> int:
-        return self.counters.version
 
     def member(self, node_id: int) -> Member | None:
         return self._members.rows.get(node_id)

@@ -417,8 +417,8 @@ class RaftCore(RaftState):
         them, because their replacements may not be durable yet.
         """
         self.log.synced(ready.number)
-        if self.role is Role.LEADER:
-            leader.synced(self)
+        if self.leadership is not None:
+            leader.synced(self, self.leadership)
 
     def applied(self, index: int) -> None:
         """Reports that the state machine has applied all entries up to `index`."""

@@ -376,10 +376,9 @@ def not_sent(state: RaftState, message: AppendEntries) -> None:
         progress.not_sent(message.prev_log_index)
 
 
-def synced(state: RaftState) -> None:
+def synced(state: RaftState, lead: LeaderState) -> None:
     """Advances the leader's own match index. Like any replica, it counts toward a quorum only for
     entries that are durable on its disk."""
-    lead = leadership_of(state)
     progress = lead.progress.get(state.replica_id)
     if progress is not None and progress.matched(state.log.durable_index):
         _maybe_commit(state, lead, progress)
@@ -494,7 +493,9 @@ def _send_append(
     """
     log, progress = state.log, lead.progress[member]
     if append is None or append[0] != progress.next_index - 1:
-        bytes_max = min(state.options.append_bytes_max, progress.allowance(lead.appended_bytes))
+        bytes_max = state.options.append_bytes_max
+        if progress.is_paced:
+            bytes_max = min(bytes_max, progress.allowance(lead.appended_bytes))
         try:
             append = _read_append(state, lead, progress.next_index - 1, bytes_max)
         except Compacted:
