@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import islice, product
+from urllib.parse import unquote
 
 from google.protobuf.message import DecodeError
 
@@ -61,6 +62,7 @@ _AMQP, _KAFKA, _SQS = (WireProtocol[name].value for name in ("AMQP", "KAFKA", "S
 _AMQP_REPLY_TO = 0x02
 _AMQP_EARLIER = ((0x80, 1, 0), (0x40, 1, 0), (0x20, 4, 0), (0x10, 0, 1), (0x08, 0, 1), (0x04, 1, 0))
 _AMQP_FIELD = re.compile(rb"\x08reply-to[Sx]\x00\x00(?=(..))", re.DOTALL)
+_AMQP10_ADDRESS = re.compile(r"/(queues|exchanges)/([^/]*)/?(.*)", re.DOTALL)
 _SQS_JSON_AT = 18
 
 
@@ -114,7 +116,7 @@ class ReplyRule:
 
     def _is_granted(self, namespace: str, member: str, context: RequestContext) -> bool:
         """Returns whether the caller has a right on one meaning of a name, existing or not."""
-        name, _, options = member.strip(_BLANKS).partition("?")
+        name, _, options = _amqp10_name(member).strip(_BLANKS).partition("?")
         if prefix := _JMS_PREFIX.match(name):
             name = name[prefix.end() :]
         if "/" in options:  # An AMQP responder may find an exchange in them.
@@ -150,6 +152,10 @@ class ReplyRule:
         # The messages of a JMS client may go to one of these instead.
         for suffix in (DIRECT_SUFFIX, TOPIC_SUFFIX) if may_be_topic else (DIRECT_SUFFIX,):
             yield from self._queue_resources(namespace, name + suffix, must_exist=True)
+        if (found := _AMQP10_ADDRESS.fullmatch(name)) and found[1] == "exchanges":
+            exchange = unquote(found[2])  # Unlike in the form below, it may contain a slash.
+            if exchange and self._catalog.exchange(namespace, exchange):
+                yield f"{namespace}/{escape(exchange)}"
         if "/" in name:
             # Spring AMQP reads `exchange/key`, and RabbitMQ's Java client `type://exchange/key`.
             exchange, _, key = name.split("://", 1)[-1].partition("/")
@@ -225,10 +231,21 @@ def _readings(addresses: list[str]) -> Iterator[tuple[str, str]]:
 
 def _names_in(address: str) -> Iterator[str]:
     yield address
+    if (name := _amqp10_name(address)) != address:
+        yield from _names_in(name)
     for member in address.split(",", REPLY_NAMES_MAX) if _JMS_SYNTAX.search(address) else ():
         yield (name := member.partition("?")[0].strip(_BLANKS))
         while prefix := _JMS_PREFIX.match(name):
             yield (name := name[prefix.end() :].strip(_BLANKS))
+
+
+def _amqp10_name(address: str) -> str:
+    """Converts RabbitMQ's AMQP 1.0 address to the name of a queue, or to `exchange/key`."""
+    found = _AMQP10_ADDRESS.fullmatch(address) if len(address) <= _LENGTH_MAX else None
+    if found is None:
+        return address
+    kind, name, key = map(unquote, found.groups())
+    return name if kind == "queues" else f"{name}/{key}"
 
 
 def _reply_addresses(batch: bytes) -> list[str]:
@@ -252,7 +269,10 @@ def _reply_addresses(batch: bytes) -> list[str]:
 
 
 def _hidden_addresses(data: bytes) -> Iterator[bytes]:
-    """Yields the addresses in a record's protocol data, which any producer can write."""
+    """Yields the addresses in a record's protocol data, which any producer can write.
+
+    That of AMQP 1.0 hides none: its adapter ignores it unless the headers show its addresses.
+    """
     if data.startswith(_AMQP):
         if data[1:2] and data[1] & _AMQP_REPLY_TO:
             yield _amqp_property(data)

@@ -6,6 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from node.protocols.amqp.options import MESSAGE_BYTES_MAX
 from node.protocols.amqp10 import performatives as p
@@ -21,7 +22,10 @@ from node.protocols.amqp10.link import LinkEndpoint, LinkPhase
 from node.protocols.amqp10.termini import PRESETTLED, Resolver, TargetTerminus
 from node.protocols.amqp10.wire import SessionWire
 
-LINK_CREDIT = 4_096
+# A link gets credit for about as many messages as its backlog takes without pausing the whole
+# connection, so that a blocked publisher does not hold back the outcomes of consumers.
+_BACKLOG_BYTES_HIGH = 4 << 20
+_CREDIT_MIN, _FIRST_CREDIT, _CREDIT_MAX = 16, 1_024, 4_096
 _TAG_BYTES_MAX = 32
 _ENTRY_BYTES = 128  # A message in the backlog takes this much besides its payload.
 
@@ -36,6 +40,12 @@ class _Partial:
     payload: bytearray = field(default_factory=bytearray)
 
 
+class _Postponed(NamedTuple):
+    arguments: tuple[int, bytes, bytes | None]  # of `TargetTerminus.receive`
+    size: int
+    may_pause: bool
+
+
 class IncomingLink(LinkEndpoint[TargetTerminus]):
     """Implements `TargetLink`. While the target waits, messages gather in a *backlog*, and the
     client gets no new credit."""
@@ -45,8 +55,11 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         self.reply.max_message_size = MESSAGE_BYTES_MAX
         self.passing: asyncio.Task[None] | None = None  # This passes the backlog to the target.
         self._delivery_count = attach.initial_delivery_count or 0
+        self._granted = _FIRST_CREDIT  # by the latest flow
+        self._message_bytes = 0  # of the latest message
         self._partial: _Partial | None = None
-        self._backlog: deque[tuple[int, bytes, bytes | None]] = deque()
+        self._backlog: deque[_Postponed] = deque()
+        self._backlog_bytes = 0
         # The client settles these unanswered deliveries first. Their tags must differ.
         self._settled_second: dict[int, bytes] = {}
         self._tags: set[bytes] = set()
@@ -70,8 +83,11 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
             self._send_flow()
 
     def _renew_credit(self) -> None:
-        if self.credit <= LINK_CREDIT // 2 and self.passing is None:
-            self.credit = LINK_CREDIT
+        if self.credit <= self._granted // 2 and self.passing is None:
+            if self._message_bytes:
+                fitting = _BACKLOG_BYTES_HIGH // (_ENTRY_BYTES + self._message_bytes)
+                self._granted = max(_CREDIT_MIN, min(fitting, _CREDIT_MAX))
+            self.credit = max(self.credit, self._granted)
             self._send_flow()
 
     # --- transfers
@@ -100,7 +116,7 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
             self._continue(self._partial, transfer, payload)
         else:
             self._complete(delivery, tag, transfer, payload)
-        if self.credit <= LINK_CREDIT // 2:
+        if self.credit <= self._granted // 2:
             self._renew_credit()
 
     def _continue(self, partial: _Partial, transfer: p.Transfer, payload: bytes) -> None:
@@ -126,6 +142,11 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
     def _complete(self, delivery: int, tag: bytes, transfer: p.Transfer, payload: bytes) -> None:
         if not payload:
             raise Amqp10Error(Condition.NOT_IMPLEMENTED, "a message must have a section")
+        if self.attach.snd_settle_mode == (
+            p.SENDS_UNSETTLED if transfer.settled else p.SENDS_SETTLED
+        ):
+            raise _invalid("the settled flag of a transfer contradicts the link's snd-settle-mode")
+        self._message_bytes = len(payload)
         if transfer.settled:
             delivery = PRESETTLED
         elif transfer.rcv_settle_mode or self.reply.rcv_settle_mode:
@@ -152,12 +173,16 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
             self._tags.add(tag)
 
     def _postpone(self, delivery: int, payload: bytes, transaction: bytes | None) -> None:
-        self._backlog.append((delivery, payload, transaction))
-        self._host.intake.hold_command(_ENTRY_BYTES + len(payload) + len(transaction or b""))
+        size = _ENTRY_BYTES + len(payload) + len(transaction or b"")
+        self._backlog_bytes += size
+        may_pause = self._backlog_bytes > _BACKLOG_BYTES_HIGH or self._host.budget.is_input_scarce
+        self._backlog.append(_Postponed((delivery, payload, transaction), size, may_pause))
+        self._host.intake.hold_command(size, may_pause=may_pause)
 
     def _pop(self) -> None:
-        _, payload, transaction = self._backlog.popleft()
-        self._host.intake.hold_command(-_ENTRY_BYTES - len(payload) - len(transaction or b""))
+        _, size, may_pause = self._backlog.popleft()
+        self._backlog_bytes -= size
+        self._host.intake.hold_command(-size, may_pause=may_pause)
 
     async def _pass(self, waiting: Awaitable[None] | None) -> None:
         """The message for which the target waits stays in the backlog, so that it is counted."""
@@ -181,7 +206,7 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         end = WORK.values + WORK_PER_TURN
         while self._backlog and self.error is None and WORK.values < end:
             WORK.values += WORK_PER_FRAME
-            if (waiting := self.terminus.receive(*self._backlog[0])) is not None:
+            if (waiting := self.terminus.receive(*self._backlog[0].arguments)) is not None:
                 return waiting
             self._pop()
         return None

@@ -8,11 +8,13 @@ except for the delivery annotations, which are meant for one hop.
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any, NamedTuple
+from urllib.parse import unquote_to_bytes
 from uuid import UUID
 
 from node.api.exchanges.publishing import EXCHANGE_HEADER
@@ -40,7 +42,9 @@ _PROPERTY_HEADERS = {
     name: name.replace("_", "-")
     for name in ("message_id", "correlation_id", "reply_to", "content_type", "content_encoding")
 }
+_REPLY_HEADERS = ("reply-to", "JMSReplyTo")
 _X_EXCHANGE, _X_ROUTING_KEY = Symbol("x-exchange"), Symbol("x-routing-key")
+_QUEUE_ADDRESS = re.compile(rb"/queues/([^/,]{1,800})")
 _SIZE = struct.Struct(">I")
 
 
@@ -70,8 +74,32 @@ def envelope_of(payload: bytes) -> Envelope:
     hop_start, hop_end = spans.get(Section.DELIVERY_ANNOTATIONS, (0, 0))
     sections = payload[:hop_start] + payload[hop_end:start] + payload[end:]
     record = _record_of(message)
+    if replies := reply_addresses(message):
+        for address in unlisted(replies, record):
+            record.headers.add(name="reply-to", type=pb.HEADER_TYPE_STRING, value=address)
     record.protocol_data = protocol_data(WireProtocol.AMQP10, form + sections)
     return Envelope(message, record, value, prefix)
+
+
+def reply_addresses(message: Message) -> tuple[bytes, ...]:
+    """Returns every value that some consumer may take for the reply address."""
+    values = message.properties.reply_to, *map(message.application_properties.get, _REPLY_HEADERS)
+    texts = [one for one in values if isinstance(one, (str, bytes))]
+    return tuple(one.encode(errors="replace") if isinstance(one, str) else one for one in texts)
+
+
+def unlisted(replies: tuple[bytes, ...], record: pb.Record) -> list[bytes]:
+    """Returns the reply addresses that no header shows, in full or as the name of a queue.
+
+    A producer's rights are checked only for headers, so protocol data with others is not trusted.
+    """
+    listed = {header.value for header in record.headers if header.name in _REPLY_HEADERS}
+    return [one for one in replies if one not in listed and _queue_in(one) not in listed]
+
+
+def _queue_in(address: bytes) -> bytes | None:
+    found = _QUEUE_ADDRESS.fullmatch(address)
+    return unquote_to_bytes(found[1]) if found else None
 
 
 def value_after(prefix: bytes, payload: bytes) -> bytes | None:
@@ -146,11 +174,12 @@ def outgoing(
     if data[:1] == _PROTOCOL:
         try:  # Any producer can write protocol data.
             if annotations or len(data) > _CACHED_BYTES_MAX:
-                before, after = _around_body(data, failures, is_first, route, annotations)
+                before, after, replies = _around_body(data, failures, is_first, route, annotations)
             else:
-                before, after = _around_body_cached(data, failures, is_first, route)
-            value = record.value
-            return b"".join((before, _body_head(data[1:3], value), value, after))
+                before, after, replies = _around_body_cached(data, failures, is_first, route)
+            if not (replies and unlisted(replies, record)):
+                value = record.value
+                return b"".join((before, _body_head(data[1:3], value), value, after))
         except DecodeError:
             pass
     message = _foreign_message(record)
@@ -168,7 +197,8 @@ def _around_body(
     is_first: bool,
     route: tuple[str, str] | None,
     annotations: Mapping[str, Any] | None = None,
-) -> tuple[bytes, bytes]:
+) -> tuple[bytes, bytes, tuple[bytes, ...]]:
+    """Returns the sections before and after the body, and their reply addresses."""
     sections = data[3:]
     message = parse_message(sections)
     if message.body:
@@ -177,7 +207,7 @@ def _around_body(
     bare_at = max((end for kind, (_, end) in spans.items() if kind < Section.PROPERTIES), default=0)
     footer_at = spans[Section.FOOTER][0] if Section.FOOTER in spans else len(sections)
     head = _annotated(message, failures, is_first, route, annotations)
-    return head + sections[bare_at:footer_at], sections[footer_at:]
+    return head + sections[bare_at:footer_at], sections[footer_at:], reply_addresses(message)
 
 
 _around_body_cached = lru_cache(maxsize=256)(_around_body)

@@ -21,6 +21,7 @@ from node.protocols.amqp10.frames import (
     transfer_frame,
 )
 from node.protocols.amqp10.termini import Peer, Resolver
+from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.intake import Intake
 
 # Link credit and the intake limit a publisher, so the window is renewed without conditions.
@@ -32,6 +33,7 @@ class Host(Peer, Protocol):
     """Describes a connection to its sessions and links."""
 
     intake: Intake
+    budget: MemoryBudget
     frame_bytes_max: int  # of those that the node sends
     resolvers: list[Resolver]
     node_deliveries: NodeDeliveries

@@ -148,8 +148,13 @@ class Intake:
             text = f"the incomplete messages of a connection exceed {PARTIAL_BYTES_MAX} bytes"
             raise InputTooLarge(text)
 
-    def hold_command(self, size: int) -> None:
-        """Counts one command that waits to be executed."""
+    def hold_command(self, size: int, *, may_pause: bool = True) -> None:
+        """Counts one command that waits to be executed. Without `may_pause`, the protocol's own
+        flow control must bound such commands."""
+        if not may_pause:
+            self._partial_bytes += size
+            self._schedule()
+            return
         self._backlog_bytes += size
         if abs(size) > LARGE_BODY_BYTES:
             self._budget.bodies.keep(self, size)
