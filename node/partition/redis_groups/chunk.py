@@ -1,5 +1,17 @@
 """Stores the pending entries of neighbouring offsets in columns, at 45 bytes for each.
 
+A pending entry is one that a Redis group has delivered and that is not acknowledged yet. A chunk
+covers CHUNK_OFFSETS consecutive offsets from its `base`, and has two views of its entries:
+
+- A row is a position in the columns, which are arrays sorted by offset.
+- A bitmap is an integer whose bit i stands for the offset `base + i`. Every set of entries that a
+  method takes or returns is a bitmap.
+
+With base 1024, entries at the offsets 1024 and 1027 are the rows 0 and 1, and the bitmap 0b1001.
+
+The consumers' numbers are also kept as bit planes: plane n is the bitmap of the rows whose number
+has bit n set. Finding the entries of a consumer then takes one operation for each plane.
+
 One command may remove millions of entries, so a removal only clears bits. Its rows stay in the
 columns until a checkpoint, which proceeds chunk by chunk, drops them.
 """
@@ -26,7 +38,9 @@ NO_CONSUMER = 0
 # Entries without a consumer have negative stamps, in the order of their release.
 TICK_BITS = 16
 
-_TYPES = "qQQIqQB"
+_COLUMN_TYPES = "qQQIqQ"  # the array type of each field of Pending, except `holds`
+_ONE_VALUE, _ALL_VALUES = b"\1", b"\0"  # In a checkpoint, one of these precedes each column.
+# Table n translates a byte into the digit "0" or "1" of its bit n, for `int(digits, 2)`.
 _DIGITS = [bytes(b"01"[byte >> bit & 1] for byte in range(256)) for bit in range(8)]
 _MARKS = bytes.maketrans(b"ab", b"\0\1")
 _BYTES = bytes(range(256))
@@ -35,7 +49,11 @@ assert sys.byteorder == "little", "checkpoints store the columns as they are in 
 
 
 class Pending(NamedTuple):
-    """Describes one pending entry. It `holds` its record if that is not settled and in no row."""
+    """Describes one pending entry. Its Redis id is `ms`-`seq`.
+
+    `holds` is 1 while the entry is the lease on its record. It is 0 if the record is gone, or if
+    the queue tracks the record in a row of its own.
+    """
 
     offset: int
     ms: int
@@ -57,8 +75,8 @@ class Pending(NamedTuple):
 class Chunk:
     """Has a column for each field of Pending except `holds`, sorted by offset and therefore by id.
 
-    Bit i of a bitmap stands for the offset `base + i`. `bits` has the pending entries, and `held`
-    those of them that hold their records.
+    Three bitmaps contain each other: `_rows` has the offsets with a row, `bits` those of them that
+    are still pending, and `held` those of them that hold their records.
     """
 
     __slots__ = (
@@ -71,16 +89,18 @@ class Chunk:
         self.bits = self.held = self.last_id = 0
         self._planes: list[int] = []  # Bitmap n has the rows whose consumer's number has bit n.
         self.stamp_floor = 1 << 63  # No entry has a lower stamp, so searches can skip the chunk.
-        self._set_columns([array(code) for code in _TYPES[:-1]], 0)
+        self._set_columns([array(code) for code in _COLUMN_TYPES], 0)
 
     def _set_columns(self, columns: list[array[int]], rows: int) -> None:
-        self._columns, self._rows, self._is_frozen = columns, rows, False
+        self._columns, self._rows = columns, rows
+        self._is_frozen = False  # True while a checkpoint shares the columns
         self.offsets, self.ms, self.seq, self.consumers, self.stamps, _ = columns
 
     # --- reading ---------------------------------------------------------------------------------
 
     def entry(self, offset: int) -> Pending:
-        at, holds = bisect_left(self.offsets, offset), self.held >> offset - self.base & 1
+        at = bisect_left(self.offsets, offset)
+        holds = (self.held >> (offset - self.base)) & 1
         _, ms, seq, consumers, stamps, counts = self._columns
         return Pending(offset, ms[at], seq[at], consumers[at], stamps[at], counts[at], holds)
 
@@ -100,19 +120,20 @@ class Chunk:
     def between(self, first: int, end: int) -> int:
         """Returns the entries with first <= offset < end."""
         first, end = first - self.base, end - self.base
-        bits = self.bits if end >= CHUNK_OFFSETS else self.bits & (1 << max(0, end)) - 1
-        return bits >> first << first if first > 0 else bits
+        bits = self.bits if end >= CHUNK_OFFSETS else self.bits & ((1 << max(0, end)) - 1)
+        return (bits >> first) << first if first > 0 else bits
 
     def in_rows(self, first: int, end: int) -> int:
+        """Returns the entries with first <= row < end."""
         return self.between(self.offsets[first], self.offsets[end - 1] + 1) if first < end else 0
 
     def owned_by(self, consumer: int) -> int:
         """Returns the entries of a consumer, by matching each bit of its number with one plane."""
         bits = self.bits
         for plane in self._planes:
-            bits = bits & plane if consumer & 1 else bits ^ bits & plane
+            bits &= plane if consumer & 1 else ~plane
             consumer >>= 1
-        return 0 if consumer else bits
+        return 0 if consumer else bits  # No row has a number with more bits than planes.
 
     def owners(self, bits: int) -> Iterable[tuple[int, int]]:
         """Returns the consumers of these entries, each with its number of them."""
@@ -126,6 +147,7 @@ class Chunk:
         return _counted(self.consumers[:], self._rows, bits)
 
     def values(self, column: array[int], bits: int) -> Iterable[int]:
+        """Returns the values that these entries have in a column."""
         return column if bits == self._rows else compress(column, _marks(self._rows, bits))
 
     def lowest_stamp(self) -> int:
@@ -149,6 +171,7 @@ class Chunk:
         self._thaw()
         for column, values in zip(self._columns, columns, strict=True):
             column[first:end] = array(column.typecode, values) * (len(offsets) // len(values))
+        # The new rows have replaced any removed ones within their span.
         others = ~run_bits(offsets[0] - self.base, offsets[-1] + 1 - offsets[0])
         planes = self._planes + [0] * (consumers[0].bit_length() - len(self._planes))
         self._planes = [
@@ -156,7 +179,7 @@ class Chunk:
             for n, plane in enumerate(planes)
         ]
         self.stamp_floor = min(self.stamp_floor, stamps[0])
-        if bits > self.bits:
+        if bits > self.bits:  # The greater of two disjoint bitmaps has the highest offset.
             self.last_id = self.id_at(first + len(offsets) - 1)
         self._rows = self._rows & others | bits
         self.bits |= bits
@@ -164,20 +187,22 @@ class Chunk:
     def update(self, entry: Pending) -> int:
         """Changes the delivery of a pending entry. Returns its former consumer."""
         self._thaw()
-        at, bit = bisect_left(self.offsets, entry.offset), 1 << entry.offset - self.base
-        former, planes = self.consumers[at], self._planes
-        self.consumers[at], self.stamps[at], self._columns[-1][at] = entry[3:6]
-        planes += [0] * (entry.consumer.bit_length() - len(planes))
+        at = bisect_left(self.offsets, entry.offset)
+        former = self.consumers[at]
+        self.consumers[at] = entry.consumer
+        self.stamps[at] = entry.stamp
+        self._columns[-1][at] = entry.deliveries
+        self._planes += [0] * (entry.consumer.bit_length() - len(self._planes))
         for n in range((flipped := former ^ entry.consumer).bit_length()):
             if flipped >> n & 1:
-                planes[n] ^= bit
+                self._planes[n] ^= 1 << (entry.offset - self.base)
         self.stamp_floor = min(self.stamp_floor, entry.stamp)
         return former
 
     def remove(self, bits: int) -> None:
         self.bits ^= bits
         self.held &= self.bits
-        if bits > self.bits > 0:
+        if bits > self.bits > 0:  # The last entry is among the removed ones.
             last = self.base + self.bits.bit_length() - 1
             self.last_id = self.id_at(bisect_left(self.offsets, last))
 
@@ -204,13 +229,13 @@ class Chunk:
 
         def encode() -> bytes:
             kept = _selected(columns, rows, bits)
-            if self._columns is columns:
+            if self._columns is columns:  # Nothing was written since, so free the removed rows.
                 self._set_columns(kept, bits)
             parts = [VERSION_BYTE, _COUNT.pack(bits.bit_count())]
             for column in (*kept, array("B", _marks(bits, held))):
                 data = column.tobytes()
                 first = data[: column.itemsize]
-                parts += (b"\1", first) if data == first * len(column) else (b"\0", data)
+                parts += (_ONE_VALUE, first) if data == first * len(column) else (_ALL_VALUES, data)
             return b"".join(parts)
 
         return encode
@@ -219,24 +244,25 @@ class Chunk:
         reader, holds = SegmentReader(name, data), array("B")
         (count,) = reader.numbers(_COUNT)
         for column in (*self._columns, holds):
-            if reader.take(1) == b"\1":
+            if reader.take(1) == _ONE_VALUE:
                 column.frombytes(reader.take(column.itemsize) * count)
             else:
                 column.frombytes(reader.take(column.itemsize * count))
         if count < 64 or count == CHUNK_OFFSETS:
             self.bits = self._rows = bitmap(self.base, self.offsets)
-        else:
+        else:  # This has the same result without a loop over the offsets.
             self.bits = self._rows = int(self._spread(b"\1" * count).translate(_DIGITS[0]), 2)
-        self.held, self.last_id = sum(self._planes_of(holds)), self.id_at(-1)
-        self._planes, self.stamp_floor = self._planes_of(self.consumers), min(self.stamps)
+        self.held = sum(self._planes_of(holds))  # Only plane 0 has any bits.
+        self.last_id = self.id_at(-1)
+        self._planes = self._planes_of(self.consumers)
+        self.stamp_floor = min(self.stamps)
 
     def _planes_of(self, column: array[int]) -> list[int]:
-        """Returns a bitmap for each bit of the column's values, which has the rows with that
-        bit."""
+        """Returns the bit planes of a column. Byte operations replace a loop over the rows."""
         if column == column[:1] * len(column):
-            return [column[0] >> n & 1 and self.bits for n in range(column[0].bit_length())]
+            return [self.bits if column[0] >> n & 1 else 0 for n in range(column[0].bit_length())]
         data, size = column.tobytes(), column.itemsize
-        lanes = [data[n::size] for n in range(size)]
+        lanes = [data[n::size] for n in range(size)]  # Lane n has byte n of every value.
         while lanes[-1] == bytes(len(column)):
             lanes.pop()
         return [int(one.translate(bit), 2) for one in map(self._spread, lanes) for bit in _DIGITS]
@@ -292,6 +318,7 @@ def _counted(column: array[int], rows: int, bits: int) -> Iterator[tuple[int, in
 
 
 def _selected(columns: list[array[int]], rows: int, bits: int) -> list[array[int]]:
+    """Returns copies of the columns with only those of their `rows` that are among `bits`."""
     if rows == bits:
         return [column[:] for column in columns]
     marks = _marks(rows, bits)

@@ -3,6 +3,12 @@
 Other leases share a row per delivery, which costs hundreds of bytes. These may be a million single
 deliveries, must keep their ids after their records are gone, and are listed and claimed in id
 order, so they are stored in columns. Commands change a whole chunk with a few bit operations.
+`chunk.py` defines chunks, rows, bitmaps and stamps. A chunk's key is offset // CHUNK_OFFSETS.
+
+An entry is staged while an open transaction acknowledges it. It stays pending until the commit.
+
+The table also counts the entries of each consumer. That visits every entry, so a restore or a large
+removal only queues the counting, and the counts are exact again when that queue is empty.
 """
 
 from __future__ import annotations
@@ -46,11 +52,10 @@ class PendingTable:
     def __init__(self, settled: SettledOffsets) -> None:
         self.count = self.held = 0
         self._by_consumer: dict[int, int] = {}
-        # Counting by consumer visits each entry, so a restore or a large removal defers it.
-        self._deferred: deque[Callable[[], object]] = deque()
+        self._deferred: deque[Callable[[], object]] = deque()  # queued changes of the counts
         self.staged: dict[int, StagedAcks] = {}  # by transaction
         self._settled = settled
-        self._chunks: dict[int, Chunk] = {}  # by key, which is offset // CHUNK_OFFSETS
+        self._chunks: dict[int, Chunk] = {}  # by key
         self._keys: list[int] = []  # sorted
         self._changed: dict[int, None] = {}  # since the last checkpoint
         self._staged_bits: dict[int, dict[int, int]] = {}  # by key and transaction
@@ -66,7 +71,7 @@ class PendingTable:
 
     @property
     def by_consumer(self) -> dict[int, int]:
-        """A caller that can pause runs `update_counts` first."""
+        """Completes the deferred counting. A caller that can pause runs `update_counts` first."""
         self._run_deferred(len(self._deferred))
         return self._by_consumer
 
@@ -82,7 +87,7 @@ class PendingTable:
 
     def at_offset(self, offset: int) -> Pending | None:
         chunk = self._chunks.get(offset // CHUNK_OFFSETS)
-        return chunk.entry(offset) if chunk and chunk.bits >> offset - chunk.base & 1 else None
+        return chunk.entry(offset) if chunk and (chunk.bits >> (offset - chunk.base)) & 1 else None
 
     def scan(
         self,
@@ -119,7 +124,7 @@ class PendingTable:
     def bits(self, base: int, count: int) -> int:
         """Returns which of `count` offsets from `base` on are pending."""
         chunks, shift = self.chunks(base, base + count), base % CHUNK_OFFSETS
-        bits = sum(chunk.bits << chunk.base - base + shift for chunk in chunks)
+        bits = sum(chunk.bits << (chunk.base - base + shift) for chunk in chunks)
         return bits >> shift & run_bits(0, count)
 
     def runs(self, ms: Sequence[int], seq: Sequence[int]) -> Iterator[tuple[Chunk, int] | None]:
@@ -132,30 +137,34 @@ class PendingTable:
                 yield None
                 continue
             chunk, at = found
+            # Ids usually come in the order of the rows, so the longest run is tried first.
             count = min(len(all_ms) - done, len(chunk.offsets) - at)
             while count > 1 and (
                 chunk.seq[at : at + count] != all_seq[done : done + count]
                 or chunk.ms[at : at + count] != all_ms[done : done + count]
             ):
-                count //= 4 if count > 4 else count
+                count = count // 4 or 1
             done += count
             yield chunk, chunk.in_rows(at, at + count)
 
     def _key_place(self, entry_id: int) -> int:
+        """Returns the position in `_keys` of the first chunk that ends at or after the id."""
         return bisect_left(self._keys, entry_id, key=lambda key: self._chunks[key].last_id)
 
     def _searchable(self, place: int) -> Chunk:
+        """Returns the chunk at a position of `_keys`, prepared for a binary search by id."""
         chunk = self._chunks[self._keys[place]]
         if not self._has_rising_ids:
             chunk.drop_removed_rows()
         return chunk
 
     def _locate(self, entry_id: int) -> tuple[Chunk, int] | None:
+        """Returns the chunk and the row of an entry, if it is pending."""
         if (place := self._key_place(entry_id)) == len(self._keys):
             return None
         chunk = self._searchable(place)
         at = chunk.row_of(entry_id)
-        is_pending = chunk.bits >> chunk.offsets[at] - chunk.base & 1
+        is_pending = (chunk.bits >> (chunk.offsets[at] - chunk.base)) & 1
         return (chunk, at) if is_pending and chunk.id_at(at) == entry_id else None
 
     # --- changing --------------------------------------------------------------------------------
@@ -180,7 +189,7 @@ class PendingTable:
             chunk = self._chunk_for(offsets[first], ms[first] << 64 | seq[first])
             end = bisect_left(offsets, chunk.base + CHUNK_OFFSETS, first)
             bits = bitmap(chunk.base, offsets[first:end])
-            if chunk.between(offsets[first], offsets[end - 1]) & ~bits:
+            if chunk.between(offsets[first], offsets[end - 1]) & ~bits:  # Others lie in between.
                 for at in range(first, end):
                     self.put(Pending(offsets[at], ms[at], seq[at], consumer, stamp, 1, 1))
             else:
@@ -206,6 +215,7 @@ class PendingTable:
         return self._remove_all(removed)
 
     def remove_consumer(self, consumer: int) -> int:
+        """Removes the entries of a consumer, and returns their number."""
         chunks = self.chunks() if self._deferred or consumer in self._by_consumer else ()
         for counts in (self._by_consumer, *(acks.by_consumer for acks in self.staged.values())):
             self._deferred.append(partial(counts.pop, consumer, 0))  # Numbers are never reused.
@@ -219,11 +229,13 @@ class PendingTable:
                 self.set_held(chunk, chunk.held ^ bits)
 
     def set_held(self, chunk: Chunk, bits: int) -> None:
+        """Replaces the set of a chunk's entries that hold their records."""
         self.held += bits.bit_count() - chunk.held.bit_count()
         chunk.held = bits
         self._changed[chunk.base // CHUNK_OFFSETS] = None
 
     def limit_stamps(self, stamp_max: int) -> None:
+        """Lowers every later stamp to `stamp_max`."""
         for key, chunk in self._chunks.items():
             if max(chunk.stamps) > stamp_max:
                 chunk.limit_stamps(stamp_max)
@@ -243,17 +255,18 @@ class PendingTable:
         return chunk
 
     def _write(self, chunk: Chunk, bits: int, columns: list[list[int]], holds: int) -> None:
+        """Stores entries with `Chunk.write`, replacing any at their offsets, and counts them."""
         if replaced := chunk.bits & bits:
-            self._tally(chunk, replaced, -1)
+            self._count_owners(chunk, replaced, -1)
             self.held -= (chunk.held & bits).bit_count()
             chunk.remove(replaced)
         chunk.write(bits, columns)
         self.count += len(columns[0]) - replaced.bit_count()
-        self._tally(chunk, bits, 1)
+        self._count_owners(chunk, bits, 1)
         self.set_held(chunk, chunk.held | bits if holds else chunk.held)
 
     def _remove(self, chunk: Chunk, bits: int, *, defers: bool = False) -> int:
-        self._tally(chunk, bits, -1, defers=defers)
+        self._count_owners(chunk, bits, -1, defers=defers)
         return self._clear(chunk, bits)
 
     def _remove_all(self, removed: dict[Chunk, int]) -> int:
@@ -265,14 +278,15 @@ class PendingTable:
         if count := bits.bit_count():
             if held := chunk.held & bits:
                 self._settled.add(chunk.base, held)
-            self.count, self.held = self.count - count, self.held - held.bit_count()
+            self.count -= count
+            self.held -= held.bit_count()
             chunk.remove(bits)
             self._changed[key := chunk.base // CHUNK_OFFSETS] = None
             if not chunk.bits:
                 del self._chunks[key], self._keys[bisect_left(self._keys, key)]
         return count
 
-    def _tally(self, chunk: Chunk, bits: int, sign: int, *, defers: bool = False) -> None:
+    def _count_owners(self, chunk: Chunk, bits: int, sign: int, *, defers: bool = False) -> None:
         """Adds entries to the counts of their consumers, or subtracts them if `sign` is -1."""
         targets = [(self._by_consumer, bits)]
         for transaction, staged in self._staged_bits.get(chunk.base // CHUNK_OFFSETS, {}).items():
@@ -285,7 +299,8 @@ class PendingTable:
                 _add(counts, chunk.owners(own), sign)
 
     def _run_deferred(self, count: int = 2) -> None:
-        """Whatever leads to one deferred change runs two, so they do not accumulate."""
+        """Applies the oldest deferred changes. Every operation that can lead to one applies two,
+        so that the queue stays bounded."""
         for _ in range(min(count, len(self._deferred))):
             self._deferred.popleft()()
 
@@ -302,10 +317,12 @@ class PendingTable:
         return chunk.bits & ~others if chunk else 0
 
     def stage(self, transaction: int, key: int, bits: int) -> None:
+        """Notes that a transaction acknowledges these entries of a chunk."""
         acks = self.staged.setdefault(transaction, StagedAcks())
         staged = self._staged_bits.setdefault(key, {})
         bits &= ~staged.get(transaction, 0)
-        staged[transaction], acks.keys[key] = staged.get(transaction, 0) | bits, None
+        staged[transaction] = staged.get(transaction, 0) | bits
+        acks.keys[key] = None
         acks.stored.staged_offsets.extend(offsets_of(key * CHUNK_OFFSETS, bits))
         acks.stored.staged_transactions.extend([transaction] * bits.bit_count())
         if (chunk := self._chunks.get(key)) and chunk.bits & bits:
@@ -332,6 +349,7 @@ class PendingTable:
         self._changed.update(dict.fromkeys(self._keys))
 
     def freeze(self, prefix: bytes) -> list[FrozenSegment]:
+        """Returns a segment for each chunk that has changed or gone since the last call."""
         changed, self._changed = self._changed, {}
         chunks = ((key, self._chunks.get(key)) for key in changed)
         return [(prefix + b"%016x" % key, one.freeze() if one else None) for key, one in chunks]
@@ -343,7 +361,7 @@ class PendingTable:
         near = [self._chunks[one] for one in self._keys[max(0, place - 1) : place + 2]]
         is_in_order = all(one.last_id < later.id_at(0) for one, later in pairwise(near))
         self._has_rising_ids &= is_in_order and chunk.has_rising_ids
-        self._tally(chunk, chunk.bits, 1, defers=True)
+        self._count_owners(chunk, chunk.bits, 1, defers=True)
         self.count += chunk.bits.bit_count()
         self.held += chunk.held.bit_count()
 

@@ -1,4 +1,9 @@
-"""Stores and indexes the catalog rows for topics, subscriptions, producers and objects."""
+"""Stores and indexes the catalog rows for topics, subscriptions, producers and objects.
+
+A dedicated topic has Raft groups of its own, and its rows are in memory. A shared topic is an
+instance within a shared group, and its rows are pages on disk. A hidden topic is being restored.
+An object is a named value of some kind, such as a policy or a named queue.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +39,46 @@ from node.store.metadata.topics.model import (
 _SHARED_PARTS = Subscription, StoredObject, IdleMark
 
 
+class _TopicTable(Table[Topic]):
+    """Holds the dedicated topics and their indexes."""
+
+    def __init__(self) -> None:
+        super().__init__("topics", Topic, block_rows=16)
+        self.by_name = self.unique(lambda row: row.name)
+        self.by_id = self.unique(lambda row: row.topic_id)
+        self.by_namespace = self.grouped(lambda row: namespace_of(row.name))
+        self.by_growing = self.grouped(lambda row: row.pending_partitions > 0)
+        self.by_moving = self.grouped(lambda row: bool(row.founders))
+        self.sorted_names: list[str] | None = None  # caches `TopicTables.sorted_names`
+
+
+class _SubscriptionTable(Table[Subscription]):
+    """Holds the subscriptions of the dedicated topics, and their indexes."""
+
+    def __init__(self) -> None:
+        super().__init__("subscriptions", Subscription, block_rows=32)
+        self.by_id = self.unique(lambda row: row.subscription_id)
+        self.by_name = self.unique(lambda row: (row.topic, row.name))
+        self.by_topic = self.grouped(lambda row: row.topic)
+        self.by_kind = self.grouped(lambda row: row.kind)
+        self.by_topic_and_kind = self.grouped(lambda row: (row.topic, row.kind))
+        self.sorted: dict[int, list[Subscription]] = {}  # caches `TopicTables.subscriptions_of`
+
+
+class _ObjectTable(Table[StoredObject]):
+    """Holds and indexes all objects except the named queues of shared topics."""
+
+    def __init__(self) -> None:
+        super().__init__("objects", StoredObject, block_rows=16)
+        self.by_name = self.unique(lambda row: (row.kind, row.name))
+        self.by_kind = self.grouped(lambda row: row.kind)
+        self.by_topic = self.grouped(lambda row: row.topic_id)
+        self.by_subscription = self.grouped(lambda row: row.subscription_id)
+
+
 class _Objects(Mapping[tuple[str, str], StoredObject]):
-    """Finds any object by kind and name, but counts and lists only those in memory."""
+    """Finds any object by kind and name, even one of a hidden topic. It counts and lists only
+    those in memory."""
 
     def __init__(self, rows: Mapping[tuple[str, str], StoredObject], shared: SharedTopics) -> None:
         self._rows = rows
@@ -70,54 +113,30 @@ class TopicTables(Tables):
         self.object_changes += 1
         self._forget_policies()
         self._numbers = self._add(Table("numbers", TopicCounters, lambda _: 0, block_rows=1))
-        self._sorted_names: list[str] | None = None
-        self._topics = self._add(Table("topics", Topic, block_rows=16))
-        self._deleted_topics = self._add(
-            Table("deleted_topics", DeletedTopic, block_rows=256, rows_max=DELETED_TOPICS_MAX)
-        )
-        self._subscriptions = self._add(Table("subscriptions", Subscription, block_rows=32))
-        self._producers = self._add(
-            Table("producers", NamedProducer, lambda row: row.producer_id, block_rows=1024)
-        )
-        self._topic_by_name = self._topics.unique(lambda row: row.name)
-        self._topic_by_id = self._topics.unique(lambda row: row.topic_id)
-        self._topics_by_namespace = self._topics.grouped(lambda row: namespace_of(row.name))
-        self._topics_by_growing = self._topics.grouped(lambda row: row.pending_partitions > 0)
-        self._topics_by_moving = self._topics.grouped(lambda row: bool(row.founders))
-        self._topics.follow(self._topic_changed)
-        self._deleted_by_id = self._deleted_topics.unique(lambda row: row.topic_id)
-        self._subscription_by_id = self._subscriptions.unique(lambda row: row.subscription_id)
-        self._subscription_by_name = self._subscriptions.unique(lambda row: (row.topic, row.name))
-        self._subscriptions_by_topic = self._subscriptions.grouped(lambda row: row.topic)
-        self._subscriptions_by_kind = self._subscriptions.grouped(lambda row: row.kind)
-        self._subscriptions_by_topic_and_kind = self._subscriptions.grouped(
-            lambda row: (row.topic, row.kind)
-        )
-        self._sorted_subscriptions: dict[int, list[Subscription]] = {}  # by topic, on demand
-        self._subscriptions.follow(self._subscription_changed)
+        self._topics = _TopicTable()
+        self._add(self._topics).follow(self._topic_changed)
+        deleted = Table("deleted_topics", DeletedTopic, block_rows=256, rows_max=DELETED_TOPICS_MAX)
+        self._deleted_by_id = self._add(deleted).unique(lambda row: row.topic_id)
+        self._subscriptions = _SubscriptionTable()
+        self._add(self._subscriptions).follow(self._subscription_changed)
+        producers = Table("producers", NamedProducer, lambda row: row.producer_id, block_rows=1024)
+        self._producers = self._add(producers)
+        self._producer_by_name = producers.unique(lambda row: row.name)
         marks = Table("idle_marks", IdleMark, lambda row: row.subscription, block_rows=256)
         self.idle_marks: Mapping[int, IdleMark] = self._add(marks).rows  # by subscription number
-        self._producer_by_name = self._producers.unique(lambda row: row.name)
+
         counters = self._add(Table("shared_numbers", SharedCounters, lambda _: 0, block_rows=1))
         self.shared = SharedTopics(
             self.pages, counters, lambda data: self.decode_page(data), self._shared_released
         )
         self.changed_shared: Mapping[int, Topic] = {}
         self._noticed: tuple[int, int] = (-1, 0)  # the version and the topic of the last notice
-        self._add_objects()
 
-    def _add_objects(self) -> None:
         self._add(Table("object_numbers", ObjectCounters, lambda _: 0, block_rows=1))
-        objects = self._add(Table("objects", StoredObject, block_rows=16))
-        # By kind and name. This includes the objects of hidden topics.
-        self.objects: Mapping[tuple[str, str], StoredObject] = _Objects(
-            objects.unique(lambda row: (row.kind, row.name)), self.shared
-        )
-        self._objects_by_kind = objects.grouped(lambda row: row.kind)
-        self._objects_by_topic = objects.grouped(lambda row: row.topic_id)
-        self._objects_by_subscription = objects.grouped(lambda row: row.subscription_id)
+        self._objects = _ObjectTable()
+        self._add(self._objects).follow(self._object_changed)
+        self.objects = _Objects(self._objects.by_name, self.shared)
         self.object_bytes = 0
-        objects.follow(self._object_changed)
 
     def _forget_policies(self) -> None:
         """Readers keep the decoded policies here, and their results by topic or subscription id."""
@@ -127,18 +146,18 @@ class TopicTables(Tables):
 
     def _topic_changed(self, old: Topic | None, new: Topic | None) -> None:
         self.topic_changes += 1
-        self._sorted_names = None
+        self._topics.sorted_names = None
         if new is not None and new.name == SHARED_TOPIC:
             self.shared.set_factor(new.replication_factor)
         if old is not None:
             self.policy_results.pop(old.topic_id, None)
-            for row in self._subscriptions_by_topic.get(old.number, {}).values():
+            for row in self._subscriptions.by_topic.get(old.number, {}).values():
                 self.policy_results.pop(row.subscription_id, None)
 
     def _subscription_changed(self, old: Subscription | None, new: Subscription | None) -> None:
         self.subscription_changes += 1
         for row in filter(None, (old, new)):
-            self._sorted_subscriptions.pop(row.topic, None)
+            self._subscriptions.sorted.pop(row.topic, None)
             self.policy_results.pop(row.subscription_id, None)
 
     def _object_changed(self, old: StoredObject | None, new: StoredObject | None) -> None:
@@ -148,7 +167,7 @@ class TopicTables(Tables):
             if row.kind in POLICY_KINDS:
                 self._forget_policies()
             elif row.kind == QUEUE_KIND:
-                self._sorted_names = None
+                self._topics.sorted_names = None
                 self.policy_results.pop(row.topic_id, None)
                 self.policy_results.pop(row.subscription_id, None)
 
@@ -208,7 +227,7 @@ class TopicTables(Tables):
 
     def moving_topics(self) -> list[Topic]:
         """Returns the topics that have left a shared group, but whose data is still copied."""
-        return list(self._topics_by_moving.get(True, {}).values())
+        return list(self._topics.by_moving.get(True, {}).values())
 
     def is_pinned(self, group: CatalogGroup) -> bool:
         """The founders of a moving topic copy from the replicas of its shared group."""
@@ -242,14 +261,14 @@ class TopicTables(Tables):
 
     def shared_groups(self) -> Topic | None:
         """Returns the internal topic whose partitions are the shared groups."""
-        return self._topic_by_name.get(SHARED_TOPIC)
+        return self._topics.by_name.get(SHARED_TOPIC)
 
     def host_of(self, group_id: int) -> int:
         """Returns the id of the Raft group that replicates a partition. For an instance, that is
         its shared group, or 0 if this node has not learned of that yet."""
         if group_id < FIRST_INSTANCE_ID or group_id in self._groups.rows:
             return group_id
-        pool, slot = self._topic_by_name.get(SHARED_TOPIC), slot_of_instance(group_id)
+        pool, slot = self._topics.by_name.get(SHARED_TOPIC), slot_of_instance(group_id)
         return pool.group_ids[slot] if pool is not None and slot < pool.partitions else 0
 
     def host_group(self, group_id: int) -> CatalogGroup | None:
@@ -276,25 +295,27 @@ class TopicTables(Tables):
         return self._topics.rows.get(number) or _topic_of(self.shared.numbered(number))
 
     def topic_by_name(self, name: str) -> Topic | None:
-        topic = self._topic_by_name.get(name) or _topic_of(self.shared.named(name))
+        topic = self._topics.by_name.get(name) or _topic_of(self.shared.named(name))
         return None if topic is None or topic.is_hidden or name in INTERNAL_TOPICS else topic
 
     def dedicated_topic(self, name: str) -> Topic | None:
-        return self._topic_by_name.get(name)
+        return self._topics.by_name.get(name)
 
     def sorted_names(self) -> list[str]:
         """Returns the names of the visible topics and of their queues. The list is shared."""
-        if self._sorted_names is None:
+        if self._topics.sorted_names is None:
             names = {topic.name for topic in self.topics()}
-            self._sorted_names = sorted(names.union(o.name for o in self.objects_of(QUEUE_KIND)))
-        return self._sorted_names
+            self._topics.sorted_names = sorted(
+                names.union(o.name for o in self.objects_of(QUEUE_KIND))
+            )
+        return self._topics.sorted_names
 
     def internal_topic(self, name: str) -> Topic | None:
-        return self._topic_by_name.get(name) if name in INTERNAL_TOPICS else None
+        return self._topics.by_name.get(name) if name in INTERNAL_TOPICS else None
 
     def hidden_topic(self, name: str) -> Topic | None:
         """Returns the topic that is being restored under this name."""
-        topic = self._topic_by_name.get(name) or _topic_of(self.shared.named(name))
+        topic = self._topics.by_name.get(name) or _topic_of(self.shared.named(name))
         return topic if topic is not None and topic.is_hidden else None
 
     def is_hidden(self, number: int) -> bool:
@@ -303,11 +324,11 @@ class TopicTables(Tables):
         return topic is not None and topic.is_hidden
 
     def topic_by_id(self, topic_id: str) -> Topic | None:
-        topic = self._topic_by_id.get(topic_id) or self.topic(number_of(topic_id))
+        topic = self._topics.by_id.get(topic_id) or self.topic(number_of(topic_id))
         return topic if topic is not None and topic.topic_id == topic_id else None
 
     def transactions_topic(self) -> Topic | None:
-        return self._topic_by_name.get(TRANSACTIONS_TOPIC)
+        return self._topics.by_name.get(TRANSACTIONS_TOPIC)
 
     def topics(self, *, with_internal: bool = False) -> list[Topic]:
         """Returns the visible topics by number, which is their order of creation."""
@@ -317,14 +338,14 @@ class TopicTables(Tables):
 
     def topics_in(self, namespace: str) -> list[Topic]:
         """Returns the topics of a namespace, in no particular order."""
-        return list(self._topics_by_namespace.get(namespace, {}).values())
+        return list(self._topics.by_namespace.get(namespace, {}).values())
 
     def has_topics_in(self, namespace: str) -> bool:
-        return bool(self._topics_by_namespace.get(namespace) or self.shared.count_in(namespace))
+        return bool(self._topics.by_namespace.get(namespace) or self.shared.count_in(namespace))
 
     def growing_topics(self) -> list[Topic]:
         """Returns the topics whose growth has begun and not finished."""
-        return list(self._topics_by_growing.get(True, {}).values())
+        return list(self._topics.by_growing.get(True, {}).values())
 
     def was_deleted(self, topic_id: str) -> bool:
         """Returns whether the topic is among the last DELETED_TOPICS_MAX that were deleted."""
@@ -346,7 +367,7 @@ class TopicTables(Tables):
         return None if number in self._topics.rows else self.shared.numbered(number)
 
     def subscription_by_id(self, subscription_id: str) -> Subscription | None:
-        row = self._subscription_by_id.get(subscription_id)
+        row = self._subscriptions.by_id.get(subscription_id)
         row = row or self.subscription(number_of(subscription_id))
         return row if row is not None and row.subscription_id == subscription_id else None
 
@@ -357,7 +378,7 @@ class TopicTables(Tables):
     def subscription_by_name(self, topic: int, name: str) -> Subscription | None:
         if (shared := self._shared_topic(topic)) is not None:
             return shared.subscription_by_name.get(name)
-        return self._subscription_by_name.get((topic, name))
+        return self._subscriptions.by_name.get((topic, name))
 
     def subscriptions(self, *, with_hidden: bool = False) -> Iterable[Subscription]:
         """Returns the subscriptions of all visible topics, in no particular order."""
@@ -368,28 +389,28 @@ class TopicTables(Tables):
         """Returns the subscriptions of a topic, sorted by name."""
         if (shared := self._shared_topic(topic)) is not None:
             return shared.sorted_subscriptions()
-        rows = self._subscriptions_by_topic.get(topic)
+        rows = self._subscriptions.by_topic.get(topic)
         if rows is None:
             return []
-        if topic not in self._sorted_subscriptions:
-            self._sorted_subscriptions[topic] = sorted(rows.values(), key=lambda row: row.name)
-        return self._sorted_subscriptions[topic].copy()
+        if topic not in self._subscriptions.sorted:
+            self._subscriptions.sorted[topic] = sorted(rows.values(), key=lambda row: row.name)
+        return self._subscriptions.sorted[topic].copy()
 
     def queues_of(self, topic: int) -> list[Subscription]:
         """Returns the queue subscriptions of a topic by name, without visiting its streams."""
         if (shared := self._shared_topic(topic)) is not None:
             return shared.queues()
-        rows = self._subscriptions_by_topic_and_kind.get((topic, SubscriptionKind.QUEUE), {})
+        rows = self._subscriptions.by_topic_and_kind.get((topic, SubscriptionKind.QUEUE), {})
         return sorted(rows.values(), key=lambda row: row.name)
 
     def count_subscriptions(self, kind: SubscriptionKind, topic: int | None = None) -> int:
         """Counts the subscriptions of a kind in one topic, or in all."""
         if topic is None:
-            return len(self._subscriptions_by_kind.get(kind, ()))
+            return len(self._subscriptions.by_kind.get(kind, ()))
         if (shared := self._shared_topic(topic)) is not None:
             queues = shared.queue_count
             return queues if kind is SubscriptionKind.QUEUE else len(shared.subscriptions) - queues
-        return len(self._subscriptions_by_topic_and_kind.get((topic, kind), ()))
+        return len(self._subscriptions.by_topic_and_kind.get((topic, kind), ()))
 
     def is_deleted(self, subscription_id: str) -> bool:
         """Returns whether a subscription was deleted. False if this node has not seen it yet."""
@@ -413,14 +434,14 @@ class TopicTables(Tables):
 
     def objects_of(self, kind: str) -> list[StoredObject]:
         """Returns the objects of a kind in no particular order, except those of hidden topics."""
-        return list(filter(self._is_visible, self._objects_by_kind.get(kind, {}).values()))
+        return list(filter(self._is_visible, self._objects.by_kind.get(kind, {}).values()))
 
     def count_objects(self, kind: str) -> int:
-        return len(self._objects_by_kind.get(kind, ()))
+        return len(self._objects.by_kind.get(kind, ()))
 
     def objects_of_topic(self, topic_id: str) -> list[StoredObject]:
         """Returns the objects of a topic and of its subscriptions, by number."""
-        rows = self._objects_by_topic.get(topic_id, {})
+        rows = self._objects.by_topic.get(topic_id, {})
         shared = self._shared_topic(number_of(topic_id))
         if shared is not None and shared.topic.topic_id == topic_id:
             rows = rows | {row.number: row for row in shared.objects.values()}
@@ -428,10 +449,10 @@ class TopicTables(Tables):
 
     def queue_object_of(self, subscription_id: str) -> StoredObject | None:
         """Returns the oldest object that makes a subscription a named queue."""
-        if subscription_id not in self._subscription_by_id:
+        if subscription_id not in self._subscriptions.by_id:
             shared = self.shared.with_subscription(number_of(subscription_id))
             return None if shared is None else shared.queue_object_of(subscription_id)
-        rows = self._objects_by_subscription.get(subscription_id, {})
+        rows = self._objects.by_subscription.get(subscription_id, {})
         return next((rows[n] for n in sorted(rows) if rows[n].kind == QUEUE_KIND), None)
 
     def _is_visible(self, row: StoredObject) -> bool:
@@ -439,7 +460,9 @@ class TopicTables(Tables):
 
     @property
     def topic_count(self) -> int:
-        return len(self._topics.rows) - sum(name in self._topic_by_name for name in INTERNAL_TOPICS)
+        return len(self._topics.rows) - sum(
+            name in self._topics.by_name for name in INTERNAL_TOPICS
+        )
 
     @property
     def subscription_count(self) -> int:
