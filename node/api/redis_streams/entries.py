@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
 
@@ -197,22 +197,18 @@ def _retried_in_successor(method: _StreamCall[P, T]) -> _StreamCall[P, T]:
     return call
 
 
+@dataclass(eq=False, repr=False)
 class StreamEntriesApi:
     """Names a stream by its topic and partition. All methods raise RequestRefused."""
 
-    def __init__(
-        self,
-        service: RedisStreamService,
-        router: PartitionRouter,
-        admission: Admission,
-        usage: NamespaceUsage,
-    ) -> None:
-        self._service = service
-        self._router = router
-        self._admission = admission
-        self._usage = usage
-        self.watching = TopicArrivals(router).watching
-        self.await_removals = service.await_removals
+    _service: RedisStreamService
+    _router: PartitionRouter
+    _admission: Admission
+    _usage: NamespaceUsage
+
+    def __post_init__(self) -> None:
+        self.watching = TopicArrivals(self._router).watching
+        self.await_removals = self._service.await_removals
 
     async def open_writer(
         self,

@@ -103,23 +103,19 @@ class StreamRead:
         return self.outcome is not None and (is_history or bool(self.outcome.result.entries.ms))
 
 
+@dataclass(eq=False, repr=False)
 class StreamGroupApi:
     """Needs the right `consume` on the subscription, `describe` to inspect it, and `admin` to
     create, move or delete it. Methods raise RequestRefused."""
 
-    def __init__(
-        self,
-        service: RedisGroupService,
-        admission: Admission,
-        admin_api: AdminApi,
-        wall_ms: Callable[[], int],
-    ) -> None:
-        self._service = service
-        self._router = service.router
-        self._access = service.access
-        self._admission = admission
-        self._admin = admin_api
-        self._wall_ms = wall_ms
+    _service: RedisGroupService
+    _admission: Admission
+    _admin: AdminApi
+    _wall_ms: Callable[[], int]
+
+    def __post_init__(self) -> None:
+        self._router = self._service.router
+        self._access = self._service.access
 
     # --- groups ----------------------------------------------------------------------------------
 

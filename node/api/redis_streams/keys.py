@@ -7,6 +7,7 @@ the `TopologyBarrier` until the other nodes that serve Redis clients have seen i
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.renaming_rights import check_renaming
@@ -39,26 +40,24 @@ def key_of_stream(topic: Topic) -> bytes | None:
     return stored.redis_key if stored.HasField("redis_key") else None
 
 
+@dataclass(eq=False, repr=False)
 class StreamKeysApi:
     """Takes full topic names. The coroutines raise RequestRefused."""
 
-    def __init__(
-        self,
-        service: AdminService,
-        admission: Admission,
-        topology: TopologyApi,
-        barrier: TopologyBarrier,
-    ) -> None:
-        self._admission = admission
-        self._service = service
-        self._barrier = barrier
-        self._catalog = admission.catalog
-        self._topology = topology
-        self._definitions = service.definitions
-        self._create = admission.change(
+    _service: AdminService
+    _admission: Admission
+    _topology: TopologyApi
+    _barrier: TopologyBarrier
+
+    def __post_init__(self) -> None:
+        self._catalog = self._admission.catalog
+        self._definitions = self._service.definitions
+        self._create = self._admission.change(
             "CreateTopic", self._definitions.define_stream, CREATE_TOPIC
         )
-        self._delete = admission.change("DeleteTopic", service.topics.delete_topic, DELETE_TOPIC)
+        self._delete = self._admission.change(
+            "DeleteTopic", self._service.topics.delete_topic, DELETE_TOPIC
+        )
 
     async def ensure_version(self) -> None:
         """Precedes each use of a key. It also makes deletions wait for this node."""
@@ -135,16 +134,16 @@ class StreamKeysApi:
         return is_deleted
 
 
+@dataclass(eq=False, repr=False)
 class StreamRenamingApi:
     """Offers `await rename(request, context)` for full names. See `StreamRenaming.rename`."""
 
-    def __init__(
-        self, renaming: StreamRenaming, admission: Admission, barrier: TopologyBarrier
-    ) -> None:
-        self._renaming = renaming
-        self._barrier = barrier
-        self._admission = admission
-        self.rename = admission.change("RenameTopic", self._rename, _renaming_rights)
+    _renaming: StreamRenaming
+    _admission: Admission
+    _barrier: TopologyBarrier
+
+    def __post_init__(self) -> None:
+        self.rename = self._admission.change("RenameTopic", self._rename, _renaming_rights)
 
     async def _rename(self, request: RenameStreamRequest, context: RequestContext) -> bool:
         def check(topic: Topic) -> None:

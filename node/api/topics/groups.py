@@ -319,7 +319,7 @@ class GroupApi(GroupCalls):
                 with suppress(GroupRefused), term.open(key) as group:
                     if group.exists and may_use(Action.DESCRIBE, group, context):
                         found.append(replace(group.machine.describe(group.name), members=()))
-            if not all(term.is_current for term in {term for term, _ in own}):
+            if not all(term.store.is_current for term in {term for term, _ in own}):
                 raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
             return found
 

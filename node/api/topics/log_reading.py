@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
@@ -25,22 +26,19 @@ from quorumq.v1 import messaging_pb2 as pb
 _STEP_PARTITIONS = 500
 
 
+@dataclass(eq=False, repr=False)
 class LogReadingApi:
     """Offers a fetch in two steps, so that a caller reads only what fits into its response."""
 
-    def __init__(
-        self,
-        service: FetchService,
-        newest: NewestRecords,
-        router: PartitionRouter,
-        admission: Admission,
-    ) -> None:
-        self._service = service
-        self._router = router
-        self._admission = admission
-        self.replicas = service.replicas
-        self.newest_created = admission.query(
-            "ListOffsets", newest.newest_created, DESCRIBE_OFFSETS
+    _service: FetchService
+    _newest: NewestRecords
+    _router: PartitionRouter
+    _admission: Admission
+
+    def __post_init__(self) -> None:
+        self.replicas = self._service.replicas
+        self.newest_created = self._admission.query(
+            "ListOffsets", self._newest.newest_created, DESCRIBE_OFFSETS
         )
 
     async def wait(

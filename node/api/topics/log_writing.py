@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from cluster import features
@@ -57,6 +58,7 @@ class SelfFencedSequence(NamedTuple):
     transaction: TransactionRef | None = None
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class LogWritingApi:
     """Issues producer tokens, and queues batches in the order of the calls.
 
@@ -64,48 +66,38 @@ class LogWritingApi:
     other unnamed producers. Instead, the token carries a MAC of the id and the principal.
     """
 
-    def __init__(
-        self,
-        *,
-        service: ProduceService,
-        producer_ids: ProducerIds,
-        router: PartitionRouter,
-        admission: Admission,
-        usage: NamespaceUsage,
-        counters: NodeCounters,
-    ) -> None:
-        self._service = service
-        self._producer_ids = producer_ids
-        self._router = router
-        self._admission = admission
-        self._usage = usage
-        self._counters = counters
+    service: ProduceService
+    producer_ids: ProducerIds
+    router: PartitionRouter
+    admission: Admission
+    usage: NamespaceUsage
+    counters: NodeCounters
 
     async def open_producer(self, context: RequestContext) -> int:
         """Returns a token that works for every topic to which the caller may produce."""
-        with AS_REFUSALS, await self._admission.admit("OpenProducer", context):
+        with AS_REFUSALS, await self.admission.admit("OpenProducer", context):
             timeout_ms = max(1, int(Deadline.of(context).left_s() * 1000))
-            await self._router.ensure_cluster_version(features.SELF_FENCING)
-            producer_id = await self._producer_ids.next(timeout_ms=timeout_ms)
+            await self.router.ensure_cluster_version(features.SELF_FENCING)
+            producer_id = await self.producer_ids.next(timeout_ms=timeout_ms)
             if producer_id >> _ID_BITS:
                 raise RequestRefused("QUOTA", "the cluster has used up its producer ids")
-            self._counters.producers_opened += 1
-            return _token(self._admission.catalog.cluster_id, producer_id, context.principal.name)
+            self.counters.producers_opened += 1
+            return _token(self.admission.catalog.cluster_id, producer_id, context.principal.name)
 
     def count_received(self, size: int, context: RequestContext) -> None:
         """Charges the caller's quota for a batch, valid or not. Waiting is the adapter's job."""
         if context.authorizer is not None:
-            self._admission.quotas.charge(context.principal, Traffic.PRODUCE, size)
+            self.admission.quotas.charge(context.principal, Traffic.PRODUCE, size)
 
     async def target(self, topic: str, partition: int, context: RequestContext) -> AppendTarget:
         """Checks the caller's right and finds the limits, before a batch is decoded."""
-        with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+        with AS_REFUSALS, await self.admission.admit("Produce", context) as ticket:
             request = wire.ProduceRequest(topic=topic)
-            await self._admission.authorize(ticket, request, PRODUCE)
+            await self.admission.authorize(ticket, request, PRODUCE)
             deadline = Deadline.of(context)
-            found = await self._router.topic(request.topic, None, deadline)
-            found = await self._router.with_partition(found, partition, deadline)
-            local = self._router.local(self._router.group_id(found, partition))
+            found = await self.router.topic(request.topic, None, deadline)
+            found = await self.router.with_partition(found, partition, deadline)
+            local = self.router.local(self.router.group_id(found, partition))
             first_offset = -1 if local is None else local.store.machine.first_offset
             settings = settings_of(found)
             return AppendTarget(
@@ -125,29 +117,29 @@ class LogWritingApi:
         context: RequestContext,
     ) -> asyncio.Future[wire.ProduceResponse]:
         """Returns once the batch is queued. The future is done when it is durable or failed."""
-        with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+        with AS_REFUSALS, await self.admission.admit("Produce", context) as ticket:
             request = wire.ProduceRequest(
                 topic=target.topic, topic_id=target.topic_id, partition=target.partition
             )
             received = ReceivedProduce(request, batch)
             if context.authorizer is not None:
-                await self._admission.authorize(ticket, request, PRODUCE)
-                await self._admission.authorize_replies(ticket, target.topic, batch)
+                await self.admission.authorize(ticket, request, PRODUCE)
+                await self.admission.authorize_replies(ticket, target.topic, batch)
             transaction = None if sequence is None else sequence.transaction
             if sequence is not None:
                 if transaction is None:
-                    await self._admission.authorize(ticket, sequence, self._owner_rule)
+                    await self.admission.authorize(ticket, sequence, self._owner_rule)
                     await self._check_token(sequence, context)
                 _identify(request.producer, sequence)
-            self._usage.check(target.topic)
-            return await self._service.enqueue(
+            self.usage.check(target.topic)
+            return await self.service.enqueue(
                 received, Deadline.of(context), context.restricted_user, transaction=transaction
             )
 
     async def _check_token(self, sequence: SelfFencedSequence, context: RequestContext) -> None:
         if not self._is_owned(sequence.token, context):
             raise RequestRefused("PRODUCER_EXPIRED", "the producer id was not issued to the caller")
-        await self._router.ensure_cluster_version(features.SELF_FENCING)
+        await self.router.ensure_cluster_version(features.SELF_FENCING)
 
     def _owner_rule(self, sequence: SelfFencedSequence, context: RequestContext) -> tuple[()]:
         if not self._is_owned(sequence.token, context):
@@ -155,14 +147,14 @@ class LogWritingApi:
         return ()
 
     def _is_owned(self, token: int, context: RequestContext) -> bool:
-        catalog, producer_id = self._admission.catalog, token % (1 << _ID_BITS)
+        catalog, producer_id = self.admission.catalog, token % (1 << _ID_BITS)
         if catalog.producer_by_id(producer_id) is not None:
             return False  # Even a guessed MAC must not fence a named producer.
         issuer = _issuer(catalog, producer_id)
         if token == _token(issuer, producer_id, context.principal.name):
             return True
         # A producer that was opened before authentication was enabled continues until required.
-        accepts_unowned = self._admission.mode is not AuthMode.REQUIRED
+        accepts_unowned = self.admission.mode is not AuthMode.REQUIRED
         return accepts_unowned and token == _token(issuer, producer_id, ANONYMOUS.name)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
@@ -30,27 +31,22 @@ from quorumq.v1.records_pb2 import Record
 __all__ = ["PublishApi", "Published"]
 
 
+@dataclass(eq=False, repr=False)
 class PublishApi:
     """Opens producers and stores their records."""
 
-    def __init__(
-        self,
-        service: ProduceService,
-        unary: UnaryProduce,
-        publisher: BatchingPublisher,
-        producers: ProducerService,
-        admission: Admission,
-        usage: NamespaceUsage,
-    ) -> None:
-        self._service = service
-        self._unary = unary
-        self._publisher = publisher
-        self._admission = admission
-        self._quotas = admission.quotas
-        self._usage = usage
-        ownership = ProducerOwnership(producers, admission)
+    _service: ProduceService
+    _unary: UnaryProduce
+    _publisher: BatchingPublisher
+    _producers: ProducerService
+    _admission: Admission
+    _usage: NamespaceUsage
+
+    def __post_init__(self) -> None:
+        self._quotas = self._admission.quotas
+        ownership = ProducerOwnership(self._producers, self._admission)
         on_topics = AccessRule(Action.PRODUCE, "topics", is_for_sending=True)
-        self.open_producer = admission.query(
+        self.open_producer = self._admission.query(
             "OpenProducer", ownership.open, on_topics, AccessRule(None, "name"), ownership.name_rule
         )
         self._rules = PRODUCE, ownership.identity_rule

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from cluster import features
@@ -56,36 +57,35 @@ _Target = pb.DescribeTransactionRequest | pb.AbortTransactionRequest
 _CHECKED_AT_ONCE = 250  # A message with a reply address has to be parsed.
 
 
+@dataclass(eq=False, repr=False)
 class TransactionApi:
     """Offers each RPC of transactions.proto as `await api.transactions.rpc_name(request, context)`.
 
     An adapter that buffers a transaction uses `commit_buffered`, and Kafka's uses `fenced`.
     """
 
-    def __init__(
-        self,
-        service: TransactionService,
-        routing: RoutingApi,
-        consume: ConsumeService,
-        admission: Admission,
-        usage: NamespaceUsage,
-    ) -> None:
-        self._service = service
-        self._inspector = service.inspector
-        self._routing = routing
-        self._consume = consume
-        self._admission = admission
-        self._usage = usage
+    _service: TransactionService
+    _routing: RoutingApi
+    _consume: ConsumeService
+    _admission: Admission
+    _usage: NamespaceUsage
+
+    def __post_init__(self) -> None:
+        self._inspector = self._service.inspector
         # These are the idle sessions of buffered transactions, each with its last number.
         self._idle_sessions: list[tuple[str, int]] = []
-        self.fenced = FencedTransactionApi(service.router, service.coordinators, admission)
-        query = admission.query
+        self.fenced = FencedTransactionApi(
+            self._service.router, self._service.coordinators, self._admission
+        )
+        query = self._admission.query
         self.open_transactional_producer = query(
             "OpenTransactionalProducer", self._open, namespace_rule
         )
         self.list_transactions = query("ListTransactions", self._list, AUTHENTICATED)
         self.describe_transaction = query("DescribeTransaction", self._describe, AUTHENTICATED)
-        self.abort_transaction = admission.change("AbortTransaction", self._abort, AUTHENTICATED)
+        self.abort_transaction = self._admission.change(
+            "AbortTransaction", self._abort, AUTHENTICATED
+        )
 
     @property
     def is_available(self) -> bool:

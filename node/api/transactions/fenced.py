@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from cluster import features
@@ -31,6 +32,7 @@ class ProducerEpoch(NamedTuple):
     epoch: int
 
 
+@dataclass(eq=False, repr=False)
 class FencedTransactionApi:
     """Every call needs PRODUCE on the transactional id, and may be repeated.
 
@@ -39,12 +41,9 @@ class FencedTransactionApi:
     and TRANSACTION_NOT_OPEN if it does not fit the transaction's state.
     """
 
-    def __init__(
-        self, router: PartitionRouter, coordinators: Coordinators, admission: Admission
-    ) -> None:
-        self._router = router
-        self._coordinators = coordinators
-        self._admission = admission
+    _router: PartitionRouter
+    _coordinators: Coordinators
+    _admission: Admission
 
     async def open(
         self,

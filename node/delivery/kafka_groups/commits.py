@@ -87,7 +87,7 @@ class GroupCommits:
         common = GroupOffsetRequest(sequence=term.next_sequence(), is_reset=is_reset)
         with group.committing():
             await group.save(deadline)
-            await term.confirm(deadline)
+            await term.store.confirm(deadline)
             return await self._write_all(term, group, offsets, common, deadline)
 
     async def _stage(
@@ -104,7 +104,7 @@ class GroupCommits:
             failures = await self._write_all(term, group, offsets, common, deadline)
         # A later coordinator could have given a partition to another member, who found nothing
         # staged there. The client must then ask that coordinator, which refuses it.
-        await term.confirm(deadline)
+        await term.store.confirm(deadline)
         return failures
 
     async def _write_all(
@@ -175,7 +175,7 @@ class GroupCommits:
                 # Clients expect no error about a partition's leader here.
                 raise GroupRefused(GroupError.NOT_COORDINATOR, str(answer))
         # A deposed coordinator may not know a subscription, and would report no offsets.
-        await term.confirm(deadline)
+        await term.store.confirm(deadline)
         return offsets, conflicts
 
     def partitions_of(self, names: Iterable[str]) -> list[PartitionName]:
@@ -220,7 +220,7 @@ class GroupCommits:
                 raise GroupRefused(GroupError.UNKNOWN_MEMBER_ID, text)
             if answer.epoch <= request.epoch:
                 return answer
-            await term.confirm(deadline)
+            await term.store.confirm(deadline)
             # This node still leads, so the higher epoch is from before a forced recovery of the
             # controller, which can make terms repeat.
             if answer.epoch > term.epoch:

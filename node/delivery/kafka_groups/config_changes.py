@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 
 from cluster import features
 from cluster.controller.commands import CatalogCommand
@@ -22,17 +23,17 @@ from node.v1.groups_pb2 import STORED_GROUP_TYPE_SHARE
 ConfigEdit = Callable[[GroupConfigs], None]
 
 
+@dataclass(eq=False, repr=False)
 class GroupConfigChanges:
     """Works on any node, without the group's coordinator."""
 
-    def __init__(
-        self, router: PartitionRouter, objects: CatalogObjects, queues: ShareQueues
-    ) -> None:
-        self._router = router
-        self._objects = objects
-        self._catalog = objects.catalog
-        self._queues = queues
-        self.refresh = objects.refresh
+    _router: PartitionRouter
+    _objects: CatalogObjects
+    _queues: ShareQueues
+
+    def __post_init__(self) -> None:
+        self._catalog = self._objects.catalog
+        self.refresh = self._objects.refresh
 
     async def check(self, key: str, edit: ConfigEdit) -> GroupConfigs:
         """Returns what the configs would become."""

@@ -249,7 +249,7 @@ class GroupCoordinator:
             term = await self._terms.at(shard)
             if term.is_loaded:
                 if term.used_bytes:  # A remote store must find out that it was replaced.
-                    await term.confirm(Deadline(STEP_S))
+                    await term.store.confirm(Deadline(STEP_S))
                 return
             groups = group_summaries(self._objects.catalog)
             active = (key for key, summary in groups.items() if summary.has_members)

@@ -101,7 +101,7 @@ class HeartbeatHandler:
             text = "the member may not consume one of the topics that it names"
             raise GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED, text)
         if not is_same or known is None or known.checked_version is None:
-            await term.confirm(Deadline(STEP_S))  # The member may know of newer topics.
+            await term.store.confirm(Deadline(STEP_S))  # The member may know of newer topics.
         version = self.membership.catalog.version
         topics = await self._resolve(profile)
         if not is_same:
@@ -155,7 +155,7 @@ class HeartbeatHandler:
 
     async def _machine_to_update(self) -> EpochGroup:
         """Returns the group's machine. A join first converts a classic group with members."""
-        self.term.check()
+        self.term.store.check()
         if self.request.epoch != JOIN_EPOCH:
             return self._existing()
         async with self.group.converting:
@@ -165,7 +165,7 @@ class HeartbeatHandler:
                     text = "the classic members are changing"
                     raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS, text)
                 self.group.convert(upgraded)
-        self.term.check()
+        self.term.store.check()
         return self.group.machine_to_join(self.machine_type, self.term.now_ms)
 
     def _admit(self) -> EpochMember | None:

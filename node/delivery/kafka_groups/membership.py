@@ -122,7 +122,7 @@ class GroupMembership(TopicOpener):
                 # The client may give up, and the next rebalance must not wait for it.
                 group.machine.forget_promises(request.member_id)
                 raise
-            term.check()
+            term.store.check()
             machine = self._to_join(term, group)
             machine.join(request, new_id, _resolve(future), term.now_ms, term.room)
             group.use(request.topics)
@@ -205,7 +205,7 @@ class GroupMembership(TopicOpener):
             return
         async with group.converting:
             classic = await in_turns(downgrade_steps(machine, term.now_ms))
-        term.check()
+        term.store.check()
         if classic is not None:
             group.convert(classic)
             term.count(group)

@@ -68,7 +68,7 @@ class GroupRemoval:
             raise GroupRefused(GroupError.NON_EMPTY_GROUP, "its subscriptions have consumers")
         if any(map(is_staged, offsets)):
             raise GroupRefused(GroupError.NON_EMPTY_GROUP, "it has an open transaction")
-        await term.confirm(deadline)
+        await term.store.confirm(deadline)
         await ask_each(found, lambda one: self._offsets.delete(one[1], deadline))
         return [topic.name for topic, _ in found]
 
@@ -124,7 +124,7 @@ class GroupRemoval:
                 deadline = Deadline(STEP_S)
                 # A commit may have begun and ended during the first read.
                 if is_unused(await self._offsets.read_all(topic, row, deadline)):
-                    await term.confirm(deadline)
+                    await term.store.confirm(deadline)
                     await self._offsets.delete(row, deadline)
 
     def _subscriptions(

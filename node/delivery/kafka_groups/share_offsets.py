@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from node.base.rpc.call import Call, Deadline
@@ -25,15 +26,13 @@ class ShareOffset(NamedTuple):
     lag: int = -1
 
 
+@dataclass(eq=False, repr=False)
 class ShareOffsets:
     """Runs on the coordinator, which knows whether the group has members."""
 
-    def __init__(
-        self, queues: ShareQueues, subscriptions: QueueAdmin, commits: GroupCommits
-    ) -> None:
-        self._queues = queues
-        self._subscriptions = subscriptions
-        self._commits = commits
+    _queues: ShareQueues
+    _subscriptions: QueueAdmin
+    _commits: GroupCommits
 
     async def describe(
         self, group: HostedGroup, topics: Iterable[str], call: Call
@@ -84,7 +83,7 @@ class ShareOffsets:
         with exclusively(group), group.claim(list(by_topic), principal):
             group.use(by_topic)
             await group.save(Deadline(STEP_S))
-            await term.confirm(Deadline(STEP_S))
+            await term.store.confirm(Deadline(STEP_S))
             for failed in await ask_each(list(by_topic), alter_topic):
                 failures |= failed
         return failures

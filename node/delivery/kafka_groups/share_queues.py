@@ -6,6 +6,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
@@ -65,6 +66,7 @@ class QueueAdmin(Protocol):
     ) -> admin.DescribeSubscriptionResponse: ...
 
 
+@dataclass(eq=False, repr=False)
 class ShareQueues:
     """Creates and configures the queues. A queue that exists already keeps its own settings, until
     a group config changes them.
@@ -73,20 +75,17 @@ class ShareQueues:
     dead-letter topic may get records of that topic.
     """
 
-    def __init__(
-        self,
-        access: CatalogAccess,
-        subscriptions: QueueAdmin,
-        wall_ms: Callable[[], int],
-        admit_target: Callable[[str, str], None],
-    ) -> None:
-        self._access = access
-        self._catalog = access.catalog
-        self._subscriptions = subscriptions
-        self._wall_ms = wall_ms
-        self._admit_target = admit_target
+    _access: CatalogAccess
+    _subscriptions: QueueAdmin
+    _wall_ms: Callable[[], int]
+    _admit_target: Callable[[str, str], None]
+
+    def __post_init__(self) -> None:
+        self._catalog = self._access.catalog
         self._find = partial(find_subscription, self._catalog, kind=SubscriptionKind.QUEUE)
-        self.begin = subscriptions.begin  # This opens a queue in each partition that lacks it.
+        self.begin = (
+            self._subscriptions.begin
+        )  # This opens a queue in each partition that lacks it.
 
     def require_available(self) -> None:
         if self._catalog.counters.machine_version < features.SHARE_GROUPS:

@@ -11,6 +11,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection
 from contextlib import suppress
+from weakref import WeakValueDictionary
 
 from cluster import features
 from cluster.api import (
@@ -89,9 +90,8 @@ class ControllerStore(GroupStore):
 
     @property
     def is_current(self) -> bool:
-        self._has_ended |= self._catalog.internal_topic(GROUPS_TOPIC) is not None
-        self._has_ended |= not self._controller.is_leader or self._controller.term != self.epoch
-        return not self._has_ended
+        leads = self._controller.is_leader and self._controller.term == self.epoch
+        return leads and not self._has_ended and self._catalog.internal_topic(GROUPS_TOPIC) is None
 
     async def confirm(self, deadline: Deadline) -> None:
         try:
@@ -123,6 +123,7 @@ class GroupRowStore(GroupStore):
         self._rows: dict[str, dict[int, bytes]] = {}
         self._numbers: dict[str, dict[str, int]] = {}  # row numbers, by key and member id
         self._writer = FencedRowWriter(self._send, tasks, steps_max=_STEPS_PER_WRITE)
+        partitions.stores[shard] = self
 
     async def begin(self, deadline: Deadline) -> None:
         """Fences the earlier terms, and then reads what they have saved."""
@@ -140,11 +141,11 @@ class GroupRowStore(GroupStore):
 
     @property
     def is_current(self) -> bool:
+        if self._has_ended or self._writer.has_ended:
+            return False
         if self.is_remote:
-            self._has_ended |= self._router.leadership(self._shard) != self._leadership
-        else:
-            self._has_ended |= self._router.elected_term(self._shard) != self._raft_term
-        return not (self._has_ended or self._writer.has_ended)
+            return self._router.leadership(self._shard) == self._leadership
+        return self._router.elected_term(self._shard) == self._raft_term
 
     async def confirm(self, deadline: Deadline) -> None:
         await self._read(ReadGroupRows(), deadline)
@@ -222,6 +223,13 @@ class GroupPartitions:
         self.change = router.offer("group.change_rows", self._change_here, changes=True)
         self.read = router.offer("group.read_rows", self._read_here)
         self._locator = locator
+        self.stores = WeakValueDictionary[int, GroupRowStore]()  # the latest of each shard
+        router.watch_leaders(self._leader_changed)
+
+    def _leader_changed(self, shard: int) -> None:
+        """A node can forget a leader and then learn of it again, which must not resume a term."""
+        if (store := self.stores.get(shard)) is not None and not store.is_current:
+            store.end()
 
     async def _change_here(self, local: LocalReplica, change: GroupRowsChange) -> GroupRows:
         # Nodes may disagree about who is reachable, and must not take a partition from each other.

@@ -12,6 +12,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 
 from cluster.api import Cluster
@@ -95,19 +96,8 @@ class CoordinatorTerm:
         self._sequence = wall_ms << 16
 
     @property
-    def is_current(self) -> bool:
-        return self.store.is_current
-
-    @property
     def room(self) -> int:
         return self._room()
-
-    def check(self) -> None:
-        self.store.check()
-
-    async def confirm(self, deadline: Deadline) -> None:
-        """Returns when a majority has confirmed that no later coordinator existed at this call."""
-        await self.store.confirm(deadline)
 
     def next_sequence(self) -> int:
         self._sequence += 1
@@ -118,7 +108,11 @@ class CoordinatorTerm:
         if key in self._groups or key not in self.store.keys:
             return
         async with self._loads:
-            if self.is_current and key not in self._groups and (record := self.store.record(key)):
+            if (
+                self.store.is_current
+                and key not in self._groups
+                and (record := self.store.record(key))
+            ):
                 self._loading = key
                 try:
                     machine = await in_turns(loading_steps(record, self.now_ms))
@@ -129,7 +123,7 @@ class CoordinatorTerm:
     @contextmanager
     def open(self, key: str, name: str = "") -> Iterator[HostedGroup]:
         """Keeps a group in memory, even one that does not exist yet."""
-        self.check()
+        self.store.check()
         if key == self._loading:
             raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
         if (group := self._groups.get(key)) is None:
@@ -183,7 +177,7 @@ class CoordinatorTerm:
 
     def _hosts(self, group: HostedGroup) -> bool:
         """During a pause, the group may have been dropped, or the term may have ended."""
-        return self._groups.get(group.key) is group and self.is_current
+        return self._groups.get(group.key) is group and self.store.is_current
 
     async def _expire(self, group: HostedGroup, pace: WorkPace) -> None:
         """After a failover, the members of all groups may time out in the same tick."""
@@ -200,7 +194,7 @@ class CoordinatorTerm:
         if not group.users and group.machine.is_idle and (group.is_saved or not group.exists):
             self.used_bytes -= group.counted_bytes
             self._groups.pop(group.key, None)
-        elif self.is_current:
+        elif self.store.is_current:
             self.wake()
 
     async def _save(self, group: HostedGroup) -> None:
@@ -221,34 +215,27 @@ def loading_steps(record: GroupRecord, now_ms: int) -> Steps[Machine]:
     return machine(record, now_ms)
 
 
+@dataclass(eq=False, repr=False)
 class CoordinatorTerms:
     """Has at most one term for each shard. The terms share one timer and one memory budget."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        objects: CatalogObjects,
-        offsets: GroupOffsets,
-        locator: CoordinatorLocator,
-        tasks: TaskGroup,
-    ) -> None:
-        self._cluster = cluster
-        self._router = router
-        self._access = access
-        self._objects = objects
-        self._offsets = offsets
-        self._locator = locator
-        self._tasks = tasks
-        self._partitions = GroupPartitions(router, locator)
+    _cluster: Cluster
+    _router: PartitionRouter
+    _access: CatalogAccess
+    _objects: CatalogObjects
+    _offsets: GroupOffsets
+    _locator: CoordinatorLocator
+    _tasks: TaskGroup
+
+    def __post_init__(self) -> None:
+        self._partitions = GroupPartitions(self._router, self._locator)
         self._terms: dict[int, CoordinatorTerm] = {}
         self._beginning: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._is_ticking = False
 
     def current(self) -> dict[int, CoordinatorTerm]:
         """Returns the terms by shard, and drops those that have ended."""
-        for shard in [shard for shard, term in self._terms.items() if not term.is_current]:
+        for shard in [shard for shard, term in self._terms.items() if not term.store.is_current]:
             self.end(shard)
         return dict(self._terms)
 
@@ -258,7 +245,7 @@ class CoordinatorTerms:
 
     async def at(self, shard: int) -> CoordinatorTerm:
         """Raises GroupRefused unless this node coordinates the groups of the shard."""
-        if (term := self._terms.get(shard)) is not None and term.is_current:
+        if (term := self._terms.get(shard)) is not None and term.store.is_current:
             return term
         self.end(shard)
         if shard == CONTROLLER_GROUP_ID:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from dataclasses import dataclass
 from math import inf
 
 from google.protobuf.empty_pb2 import Empty
@@ -52,33 +53,28 @@ _REMOVED_POLL_S = 0.005
 _AWAIT_REMOVALS = peer_method("expiry.await", Empty, Empty)
 
 
+@dataclass(eq=False, repr=False)
 class StreamExpiry:
     """Has a timer for each stream with a deadline that this node leads. `change_entries` proposes
     the changes that clients request."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        change_entries: ChangeStream,
-        events: EventLog,
-        tasks: TaskGroup,
-    ) -> None:
-        self._calls = cluster.calls
-        self._router = router
-        self._access = access
-        self._change_entries = change_entries
-        self._events = events
-        self._tasks = tasks
+    _cluster: Cluster
+    _router: PartitionRouter
+    _access: CatalogAccess
+    _change_entries: ChangeStream
+    _events: EventLog
+    _tasks: TaskGroup
+
+    def __post_init__(self) -> None:
+        self._calls = self._cluster.calls
         self._timers: dict[int, asyncio.TimerHandle] = {}  # by group
         self._removing: set[int] = set()
         self._deletions = asyncio.Semaphore(_DELETIONS_AT_ONCE)
-        cluster.calls.serve(_AWAIT_REMOVALS, self._await_removals_here)
-        router.guard(("entries.", "pending."), self._refuse_if_due)
-        router.watch_led(self._review)
-        router.instances.rests.append(_time_to_deadline_ms)
-        router.watch_read_only(self._review_all)
+        self._cluster.calls.serve(_AWAIT_REMOVALS, self._await_removals_here)
+        self._router.guard(("entries.", "pending."), self._refuse_if_due)
+        self._router.watch_led(self._review)
+        self._router.instances.rests.append(_time_to_deadline_ms)
+        self._router.watch_read_only(self._review_all)
         self._review_all()
 
     def _review_all(self) -> None:

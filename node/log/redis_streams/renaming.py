@@ -11,6 +11,7 @@ and a leader that has a lower one catches up first. Other streams never need the
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -34,14 +35,14 @@ _APPLIED_POLL_S = 0.002
 _RENAMER = 0  # No node has this writer, whose changes are numbered by settings versions.
 
 
+@dataclass(eq=False, repr=False)
 class StreamRenaming:
-    def __init__(
-        self, router: PartitionRouter, access: CatalogAccess, random: RandomSource
-    ) -> None:
-        self._router = router
-        self._access = access
-        self._random = random
-        self._settle = router.offer("rename.settle", self._settle_here)
+    _router: PartitionRouter
+    _access: CatalogAccess
+    _random: RandomSource
+
+    def __post_init__(self) -> None:
+        self._settle = self._router.offer("rename.settle", self._settle_here)
 
     async def rename(
         self, request: own.RenameStreamRequest, check: Callable[[Topic], None], deadline: Deadline

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -64,6 +65,7 @@ class BrokerClient(Protocol):
     security: Security
 
 
+@dataclass(eq=False, repr=False)
 class TopologyImporter:
     """Applies a plan through a client, and records the outcome of each item in a report.
 
@@ -72,23 +74,21 @@ class TopologyImporter:
     Without `allow_data_loss`, a policy that would delete existing data is left out.
     """
 
-    def __init__(
-        self,
-        client: BrokerClient,
-        plan: ImportPlan,
-        report: ImportReport,
-        *,
-        is_dry_run: bool,
-        allow_data_loss: bool = False,
-    ) -> None:
-        self._client = client
-        self._routing = client.routing
-        self._plan = plan
-        self._report = report
-        self._is_dry_run = is_dry_run
-        self._allow_data_loss = allow_data_loss
+    client: BrokerClient
+    plan: ImportPlan
+    report: ImportReport
+    _: KW_ONLY
+    is_dry_run: bool
+    allow_data_loss: bool = False
+
+    def __post_init__(self) -> None:
+        self._routing = self.client.routing
         self._policies = PolicyImporter(
-            client.policies, plan, report, is_dry_run=is_dry_run, allow_data_loss=allow_data_loss
+            self.client.policies,
+            self.plan,
+            self.report,
+            is_dry_run=self.is_dry_run,
+            allow_data_loss=self.allow_data_loss,
         )
         self._usable: set[tuple[str, str, str]] = set()  # kind, namespace and name
 
@@ -98,32 +98,32 @@ class TopologyImporter:
         queues = await self._existing_queues()
         self._usable.update(("exchange", *key) for key in exchanges)
         self._usable.update(("queue", *key) for key in queues)
-        for namespace in self._report.namespaces.values():
+        for namespace in self.report.namespaces.values():
             self._usable.update(("exchange", namespace, name) for name in PREDECLARED)
         await self._policies.store()  # A policy may choose the replicas of a new queue.
-        await for_each(self._plan.exchanges, partial(self._exchange, exchanges), _CALLS_MAX)
-        await for_each(self._plan.queues, partial(self._queue, queues), _CALLS_MAX)
+        await for_each(self.plan.exchanges, partial(self._exchange, exchanges), _CALLS_MAX)
+        await for_each(self.plan.queues, partial(self._queue, queues), _CALLS_MAX)
         await self._bindings()
-        if self._plan.users or self._plan.grants:
+        if self.plan.users or self.plan.grants:
             await self._users()
 
     async def _change(self, item: ImportItem, outcome: ItemOutcome, change: _Change) -> bool:
         try:
-            if not self._is_dry_run:
+            if not self.is_dry_run:
                 await change()
         except _REFUSALS as error:
             self._refused(item, error)
             return False
-        self._report.count(item.kind, outcome)
+        self.report.count(item.kind, outcome)
         return True
 
     def _refused(self, item: ImportItem, error: errors.QuorumqError) -> None:
         advice = next(text for kind, text in _ADVICE.items() if isinstance(error, kind))
-        self._report.skip(item, f"{error}.", advice)
+        self.report.skip(item, f"{error}.", advice)
 
     def _conflict(self, item: ImportItem, namespace: str, field: str) -> None:
         self._usable.discard((item.kind, namespace, item.name))
-        self._report.skip(item, f"It exists with a different {field}.", _CONFLICT_ADVICE)
+        self.report.skip(item, f"It exists with a different {field}.", _CONFLICT_ADVICE)
 
     async def _exchange(self, existing: _ByName[ExchangeConfig], planned: PlannedExchange) -> None:
         item, namespace, config = await self._policies.with_folded_exchange(planned)
@@ -139,7 +139,7 @@ class TopologyImporter:
                 self._conflict(item, namespace, conflicts[0])
                 return
             if not differing or "default_alternate_exchange" not in wanted:
-                self._report.count("exchange", "unchanged")
+                self.report.count("exchange", "unchanged")
                 return
         declare = partial(self._routing.declare_exchange, item.name, namespace=namespace, **wanted)
         if await self._change(item, "created" if current is None else "updated", declare):
@@ -147,8 +147,8 @@ class TopologyImporter:
 
     async def _existing_queues(self) -> _ByName[QueueInfo]:
         """Returns the replicated queues that have a name which occurs in the file."""
-        names = {planned.item.name for planned in self._plan.queues}
-        names.update(one.binding.queue for one in self._plan.bindings if one.binding.queue)
+        names = {planned.item.name for planned in self.plan.queues}
+        names.update(one.binding.queue for one in self.plan.bindings if one.binding.queue)
         found = {}
         for some in slices(sorted(names), PAGE_SIZE_MAX):
             queues = await self._routing.list_queues(names=some)
@@ -167,7 +167,7 @@ class TopologyImporter:
                 )
                 return
             if policy is None or policy == current.policy:
-                self._report.count("queue", "unchanged")
+                self.report.count("queue", "unchanged")
                 return
             if not await self._may_replace_policy(item, current, policy):
                 return
@@ -196,8 +196,8 @@ class TopologyImporter:
         if not (held := queue.ready_messages + queue.delayed_messages):
             return True
         loss = f"gets lower limits, which may delete some of its {held:,} messages"
-        self._report.deletes(item, loss, self._allow_data_loss)
-        return self._allow_data_loss
+        self.report.deletes(item, loss, self.allow_data_loss)
+        return self.allow_data_loss
 
     async def _bindings(self) -> None:
         pace = WorkPace()  # A node imports definitions too, and must keep serving.
@@ -206,10 +206,10 @@ class TopologyImporter:
             await pace.spend(_BINDING_US)
             known.add(_identity(binding))
         new: dict[str, list[PlannedBinding]] = defaultdict(list)
-        for planned in self._plan.bindings:
+        for planned in self.plan.bindings:
             await pace.spend(_BINDING_US)
             if (identity := _identity(planned.binding)) in known:
-                self._report.count("binding", "unchanged")
+                self.report.count("binding", "unchanged")
             elif self._has_ends(planned):
                 known.add(identity)
                 new[planned.binding.namespace].append(planned)
@@ -222,7 +222,7 @@ class TopologyImporter:
         for kind, name in (("exchange", binding.source), (to, getattr(binding, to))):
             if (kind, binding.namespace, name) in self._usable:
                 continue
-            if ImportItem(kind, item.vhost, name) in self._plan.defined:
+            if ImportItem(kind, item.vhost, name) in self.plan.defined:
                 problem = f"The {kind} at one of its ends was not imported."
                 advice = f"Once that {kind} exists, import again."
             else:
@@ -230,14 +230,14 @@ class TopologyImporter:
                 advice = "Create it and import again."
                 if kind == "exchange":
                     advice += " rabbitmqctl omits internal exchanges; the management UI does not."
-            self._report.skip(item, problem, advice)
+            self.report.skip(item, problem, advice)
             return False
         return True
 
     async def _bind(self, planned: Sequence[PlannedBinding]) -> None:
         added = len(planned)
         try:
-            if not self._is_dry_run:
+            if not self.is_dry_run:
                 bindings = [one.binding for one in planned]
                 added = await self._routing.bind_many(bindings, namespace=bindings[0].namespace)
         except _REFUSALS as error:
@@ -247,36 +247,36 @@ class TopologyImporter:
                 await self._bind(planned[: len(planned) // 2])
                 await self._bind(planned[len(planned) // 2 :])
             return
-        self._report.count("binding", "created", added)
-        self._report.count("binding", "unchanged", len(planned) - added)
+        self.report.count("binding", "created", added)
+        self.report.count("binding", "unchanged", len(planned) - added)
 
     async def _users(self) -> None:
-        security = self._client.security
+        security = self.client.security
         has_password = {user.name: user.has_password for user in await security.list_users()}
         entries = {
             (entry.principal, AclAction.Name(entry.action), entry.topic)
             for entry in await security.list_acls()
             if not (entry.subscription or entry.deny)
         }
-        for planned in self._plan.users:
+        for planned in self.plan.users:
             item, is_new = planned.item, planned.item.name not in has_password
             if not is_new and (has_password[item.name] or not planned.password_hash):
-                self._report.count("user", "unchanged")
+                self.report.count("user", "unchanged")
                 continue
             change = partial(self._user, planned, is_new=is_new)
             if await self._change(item, "created" if is_new else "updated", change):
                 has_password[item.name] = bool(planned.password_hash)
-        for item, action, pattern in self._plan.grants:
+        for item, action, pattern in self.plan.grants:
             if item.name not in has_password:
-                self._report.skip(item, "The user was not imported.", "Create it and import again.")
+                self.report.skip(item, "The user was not imported.", "Create it and import again.")
             elif (item.name, f"ACL_ACTION_{action.upper()}", pattern) in entries:
-                self._report.count("permission", "unchanged")
+                self.report.count("permission", "unchanged")
             else:
                 grant = partial(security.grant, item.name, action, topic=pattern)
                 await self._change(item, "created", grant)
 
     async def _user(self, planned: PlannedUser, *, is_new: bool) -> None:
-        security, (item, password_hash) = self._client.security, planned
+        security, (item, password_hash) = self.client.security, planned
         if is_new:
             await security.create_user(item.name)
         if not password_hash:
@@ -286,7 +286,7 @@ class TopologyImporter:
             if (await security.alter_user(item.name, password_hash=password_hash)).has_password:
                 return
         problem = "The password is not imported, because a node runs an older version."
-        self._report.note(item, problem, "Upgrade all nodes and import again.")
+        self.report.note(item, problem, "Upgrade all nodes and import again.")
 
 
 def _settings(config: ExchangeConfig) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import Any
 
@@ -29,24 +30,19 @@ _TARGET_NAMES: dict[int, Any] = {number: name for name, number in POLICY_TARGETS
 _CANNOT_STORE = (errors.FeatureNotEnabled, errors.QuotaReached, errors.PermissionDenied)
 
 
+@dataclass(eq=False, repr=False)
 class PolicyImporter:
     """Once a policy is folded, so are all that follow it in its namespace. Stored ones of a lower
     priority would override the folded values."""
 
-    def __init__(
-        self,
-        policies: Policies,
-        plan: ImportPlan,
-        report: ImportReport,
-        *,
-        is_dry_run: bool,
-        allow_data_loss: bool,
-    ) -> None:
-        self._policies = policies
-        self._plan = plan
-        self._report = report
-        self._is_dry_run = is_dry_run
-        self._allow_data_loss = allow_data_loss
+    _policies: Policies
+    _plan: ImportPlan
+    _report: ImportReport
+    _: KW_ONLY
+    is_dry_run: bool
+    allow_data_loss: bool
+
+    def __post_init__(self) -> None:
         self._ranked: dict[str, list[PlannedPolicy]] = defaultdict(list)  # by namespace
         self._folded: set[ImportItem] = set()
         self._fold_reasons: dict[str, str] = {}  # Why the policies of a namespace are folded.
@@ -124,13 +120,13 @@ class PolicyImporter:
             ignored_keys_json=policy.ignored_keys_json,
             **{field.name: value for field, value in policy.settings.ListFields()},
         )
-        if self._is_dry_run or not self._allow_data_loss:
+        if self.is_dry_run or not self.allow_data_loss:
             impact = (await set_policy(validate_only=True)).impact
             if impact.may_delete_data:
-                self._report.deletes(item, described_loss(impact), self._allow_data_loss)
-                if not self._allow_data_loss:
+                self._report.deletes(item, described_loss(impact), self.allow_data_loss)
+                if not self.allow_data_loss:
                     return False
-        if not self._is_dry_run:
+        if not self.is_dry_run:
             await set_policy(allow_data_loss=True)
         self._report.count("policy", "created" if is_new else "updated")
         return True

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from enum import Enum
 from typing import Protocol
 
@@ -77,28 +78,23 @@ class Backlogs:
                     subscriber.evict("it is furthest behind, and other subscribers need the memory")
 
 
+@dataclass(eq=False, repr=False)
 class ChannelSubscriber:
     """Sends messages while the client reads them and its quota allows that.
 
     While `is_holding`, messages wait for the reply to the running command.
     """
 
-    def __init__(
-        self,
-        client: SubscribedClient,
-        session: SubscribedSession,
-        api: ChannelApi,
-        work: PacedWork,
-        backlogs: Backlogs,
-    ) -> None:
+    _client: SubscribedClient
+    _session: SubscribedSession
+    _api: ChannelApi
+    _work: PacedWork
+    _backlogs: Backlogs
+
+    def __post_init__(self) -> None:
         self.tables: dict[Form, dict[str, LiveSubscription]] = {form: {} for form in Form}
         self.is_holding = self.is_closed = False
         self.backlog_bytes = 0
-        self._client = client
-        self._session = session
-        self._api = api
-        self._work = work
-        self._backlogs = backlogs
         self._backlog: deque[tuple[LiveMessage, LiveSubscription]] = deque()
         self._before_command: int | None = None  # messages that the next command waits for
         self._quota_timer: asyncio.TimerHandle | None = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -19,19 +20,17 @@ COORDINATORS = 8
 TopicPlanner = Callable[[str, TopicConfig], CreateTopic]
 
 
+@dataclass(eq=False, repr=False)
 class CoordinatorPlacement:
     """Finds the Raft group that coordinates a key.
 
     The coordinators are the partitions of the internal topic `name`, which holds no records.
     """
 
-    def __init__(
-        self, router: PartitionRouter, access: CatalogAccess, plan: TopicPlanner, name: str
-    ) -> None:
-        self._name = name
-        self._router = router
-        self._access = access
-        self._plan = plan
+    _router: PartitionRouter
+    _access: CatalogAccess
+    _plan: TopicPlanner
+    _name: str
 
     @property
     def known(self) -> Topic | None:

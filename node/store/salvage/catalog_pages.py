@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, replace
 from math import inf
 
 from cluster.controller.model import identity
@@ -49,23 +49,20 @@ def raise_counter(catalog: TopicCatalog, counter: str, least: int, *, of: type) 
         catalog.take_number(counter, missing, of=of)
 
 
+@dataclass(eq=False, repr=False)
 class CatalogPages:
     """Mends the pages for the rows that `catalog` has in memory. Unless both belong to the
     `same_checkpoint`, the pages may be newer. `report` receives a topic's name and its loss."""
 
-    def __init__(
-        self,
-        catalog: TopicCatalog,
-        pages: StoredPages,
-        report: Callable[[str, str], None],
-        *,
-        same_checkpoint: bool,
-    ) -> None:
-        self._catalog = catalog
-        self._pages = pages
-        self._report = report
-        self._end = catalog.numbers.next_topic if same_checkpoint else inf
-        self._dedicated = {topic.number for topic in catalog.owners()}
+    _catalog: TopicCatalog
+    _pages: StoredPages
+    _report: Callable[[str, str], None]
+    _: KW_ONLY
+    same_checkpoint: bool
+
+    def __post_init__(self) -> None:
+        self._end = self._catalog.numbers.next_topic if self.same_checkpoint else inf
+        self._dedicated = {topic.number for topic in self._catalog.owners()}
         self._namespaces = Counter[bytes]()
         self._subscriptions = self._queue_keys = 0
         self._listed_copies: set[bytes] = set()

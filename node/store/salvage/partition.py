@@ -254,6 +254,7 @@ def _command(entry: Entry) -> c.Command | None:
     return codec.decode(entry.data) if entry.kind is EntryKind.COMMAND else None
 
 
+@dataclass(eq=False, repr=False)
 class _Replay:
     """Applies the surviving entries to a machine, and restores their missing index rows.
 
@@ -261,27 +262,26 @@ class _Replay:
     it once accepted, or the reverse, so the surviving rows decide which batches are stored.
     """
 
-    def __init__(
-        self,
-        stored: StoredPartition,
-        machine: PartitionMachine,
-        index: RecordIndex,
-        loss: PartitionLoss,
-    ) -> None:
-        self.machine = machine
-        self._stored = stored
-        self._index = index
-        self._loss = loss
+    _stored: StoredPartition
+    machine: PartitionMachine
+    _index: RecordIndex
+    _loss: PartitionLoss
+
+    def __post_init__(self) -> None:
         self._live_offset: Callable[[int], int] = lambda offset: offset
-        self._term = stored.checkpoint.term if stored.checkpoint and machine.applied_index else 0
+        self._term = (
+            self._stored.checkpoint.term
+            if self._stored.checkpoint and self.machine.applied_index
+            else 0
+        )
         self._has_gap = False
         self._knows_offset = True  # No lost entry lies between the last row and this point.
         self._restored_rows = self._rejected_batches = 0  # since the last surviving row
         self._restored_from = 0  # the offset of the first of these rows
-        self._remote = _remote(stored)
+        self._remote = _remote(self._stored)
         self._last_remote = last = self._remote.last_block() if self._remote else None
-        if last is not None and last.next_offset > machine.remote.end_offset:
-            machine.remote.move(last.next_offset, last.last_index)  # Its checkpoint is lost.
+        if last is not None and last.next_offset > self.machine.remote.end_offset:
+            self.machine.remote.move(last.next_offset, last.last_index)  # Its checkpoint is lost.
 
     def follow(self, checkpoint: PartitionMachine, live_index: int) -> None:
         """Begins at the first local record of a later state, and skips what that has removed."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Protocol
 
 from cluster.tasks import TaskGroup
@@ -60,34 +61,26 @@ class Disk(Protocol):
         """Reserves again the space that a node needs to start on a full disk."""
 
 
+@dataclass(eq=False, repr=False)
 class DiskWatch:
     """Polls the disk, and implements `DiskRoom` for the services."""
 
-    def __init__(
-        self,
-        disk: Disk,
-        *,
-        disk_free_bytes_min: int,
-        flush_slow_ms: int,
-        hand_over: Callable[[], Awaitable[None]],
-        set_avoids_leadership: Callable[[bool], None],
-        set_disk_full: Callable[[bool], None],
-        set_aside: SetAsideData | None = None,
-        encryption: Encryption | None = None,
-    ) -> None:
-        self.encryption = encryption
-        self.set_aside = set_aside or SetAsideData(None)
-        self._disk = disk
-        self._free_min = disk_free_bytes_min
-        self._flush_slow_ms = flush_slow_ms
-        self._hand_over = hand_over
-        self._set_avoids_leadership = set_avoids_leadership
-        self._set_disk_full = set_disk_full
+    _disk: Disk
+    _: KW_ONLY
+    disk_free_bytes_min: int
+    flush_slow_ms: int
+    hand_over: Callable[[], Awaitable[None]]
+    set_avoids_leadership: Callable[[bool], None]
+    set_disk_full: Callable[[bool], None]
+    set_aside: SetAsideData = field(default_factory=lambda: SetAsideData(None))
+    encryption: Encryption | None = None
+
+    def __post_init__(self) -> None:
         self._flushes_before_slow = 0  # the flush count before the current run of slow ones
         self._slow_until = 0.0
         self._is_stalled = False
         self.full = False
-        self.free_bytes = disk.disk_free_bytes()
+        self.free_bytes = self._disk.disk_free_bytes()
 
     @property
     def total_bytes(self) -> int:
@@ -101,19 +94,19 @@ class DiskWatch:
 
     async def check_space(self) -> None:
         self.free_bytes = self._disk.disk_free_bytes()
-        if not self.full and self.free_bytes < self._free_min:
+        if not self.full and self.free_bytes < self.disk_free_bytes_min:
             self.full = True
-            self._set_disk_full(True)
-            self._set_avoids_leadership(True)
+            self.set_disk_full(True)
+            self.set_avoids_leadership(True)
             logger.error(
                 "the disk has %d bytes free, less than %d: this node refuses records",
                 self.free_bytes,
-                self._free_min,
+                self.disk_free_bytes_min,
             )
-            await self._hand_over()
-        elif self.full and self.free_bytes >= self._free_min * _HYSTERESIS:
+            await self.hand_over()
+        elif self.full and self.free_bytes >= self.disk_free_bytes_min * _HYSTERESIS:
             self.full = False
-            self._set_disk_full(False)
+            self.set_disk_full(False)
             logger.warning(
                 "the disk has %d bytes free again: this node takes records", self.free_bytes
             )
@@ -123,18 +116,18 @@ class DiskWatch:
         self._log_stall()
         flushes, mean_ms = self._disk.flush_mean_ms()
         now = asyncio.get_running_loop().time()
-        has_slow_flush = mean_ms >= self._flush_slow_ms and flushes > self._flushes_before_slow
+        has_slow_flush = mean_ms >= self.flush_slow_ms and flushes > self._flushes_before_slow
         if self._is_slow() and has_slow_flush:
             self._slow_until = now + _SLOW_COOLDOWN_S
-        self._set_avoids_leadership(self.full or self._is_slow())
-        if mean_ms < self._flush_slow_ms or self._is_slow():
+        self.set_avoids_leadership(self.full or self._is_slow())
+        if mean_ms < self.flush_slow_ms or self._is_slow():
             self._flushes_before_slow = flushes
         if flushes - self._flushes_before_slow < _SLOW_FLUSHES_MIN:
             return
         self._slow_until = now + _SLOW_COOLDOWN_S
-        self._set_avoids_leadership(True)
+        self.set_avoids_leadership(True)
         logger.warning("the disk takes %.0f ms to flush: leaderships are handed over", mean_ms)
-        await self._hand_over()
+        await self.hand_over()
 
     def _log_stall(self) -> None:
         running_s = self._disk.flush_running_s()

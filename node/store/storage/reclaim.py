@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import Protocol
 
 from cluster.interfaces import Engine, StorageError
@@ -83,6 +83,7 @@ class _Paged:
         self.live_bytes, self.deleted_pages = live_bytes, count
 
 
+@dataclass(eq=False, repr=False)
 class Reclaimer:
     """Compacts one group at a time, starting with the one that deleted most.
 
@@ -90,16 +91,12 @@ class Reclaimer:
     much as it holds, or a quarter of that if space is low.
     """
 
-    def __init__(
-        self,
-        files: Engine,
-        *,
-        logs: Callable[[], Iterable[ReclaimableLog]],
-        options: ReclaimOptions,
-    ) -> None:
-        self._files = files
-        self._logs = logs
-        self._options = options
+    _files: Engine
+    _: KW_ONLY
+    logs: Callable[[], Iterable[ReclaimableLog]]
+    options: ReclaimOptions
+
+    def __post_init__(self) -> None:
         self._deleted: dict[int, int] = {}  # the bytes of each group removed from this node
         # For each incomplete compaction: the group's garbage, and the free space that was too
         # little.
@@ -134,14 +131,14 @@ class Reclaimer:
 
     async def run_once(self) -> bool:
         """Runs the most urgent compaction, and returns whether there was one."""
-        logs = {log.group_id: log for log in self._logs()}
+        logs = {log.group_id: log for log in self.logs()}
         # What a catch-up has staged may be most of the files, and is no garbage.
         live = {group_id: log.log_bytes + log.staged_bytes for group_id, log in logs.items()}
         for paged_id, paged in self._paged.items():
             live[paged_id] = live.get(paged_id, 0) + paged.live_bytes + paged.usage.staged_bytes
         live[_ALL_GROUPS] = live_bytes = sum(live.values())
         free = self._files.disk_free_bytes()
-        short = free < 2 * self._options.disk_free_bytes_min
+        short = free < 2 * self.options.disk_free_bytes_min
         is_due = self._is_garbage_due(live_bytes, short=short)
         # Garbage collection may rewrite a quarter of all live data.
         await self._set_garbage_collection(is_due and live_bytes // 4 <= self._rewrite_budget(free))
@@ -196,7 +193,7 @@ class Reclaimer:
         if short:
             return garbage > _GARBAGE_BYTES_MIN
         live_bytes = min(live_bytes, stored - known)
-        return garbage > live_bytes // 4 + self._options.garbage_bytes_max
+        return garbage > live_bytes // 4 + self.options.garbage_bytes_max
 
     async def _set_garbage_collection(self, is_due: bool) -> None:
         try:
@@ -206,7 +203,7 @@ class Reclaimer:
 
     def _rewrite_budget(self, free: int) -> int:
         """Returns the bytes that may be rewritten without making the node reject records."""
-        least = self._options.disk_free_bytes_min
+        least = self.options.disk_free_bytes_min
         return free - least if free > least else free // 2
 
     async def _compact(self, group_id: int, live_by_group: Mapping[int, int], free: int) -> bool:

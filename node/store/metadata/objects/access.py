@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 
 from cluster import features
 from cluster.api import RandomSource
@@ -21,19 +22,19 @@ class _NothingToDo(Exception):
     """Ends the retries of a catalog command that has become unnecessary."""
 
 
+@dataclass(eq=False, repr=False)
 class CatalogObjects:
     """Serves reads from this node's catalog, and writes through the controller.
 
     Every method raises RequestRefused FEATURE_NOT_ENABLED while the cluster has older nodes.
     """
 
-    def __init__(
-        self, router: PartitionRouter, access: CatalogAccess, random: RandomSource
-    ) -> None:
-        self.catalog = access.catalog
-        self._router = router
-        self._access = access
-        self._random = random
+    _router: PartitionRouter
+    _access: CatalogAccess
+    _random: RandomSource
+
+    def __post_init__(self) -> None:
+        self.catalog = self._access.catalog
 
     @property
     def is_enabled(self) -> bool:

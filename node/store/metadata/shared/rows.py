@@ -85,6 +85,7 @@ class SharedTopic:
         )
 
 
+@dataclass(eq=False, repr=False)
 class SharedTopics:
     """Finds, lists and changes the rows of shared topics. Reads raise CorruptRow.
 
@@ -92,18 +93,13 @@ class SharedTopics:
     which every row shows. `released` receives each topic that has changed or left the cache.
     """
 
-    def __init__(
-        self,
-        pages: Pages,
-        counters: Table[SharedCounters],
-        decode: Callable[[bytes], Any],
-        released: Callable[[SharedTopic], None],
-    ) -> None:
+    _pages: Pages
+    _counters: Table[SharedCounters]
+    _decode: Callable[[bytes], Any]
+    _released: Callable[[SharedTopic], None]
+
+    def __post_init__(self) -> None:
         self.changes = self.factor = 0
-        self._pages = pages
-        self._counters = counters
-        self._decode = decode
-        self._released = released
         self._cached: OrderedDict[int, SharedTopic] = OrderedDict()
         self._by_name: dict[str, SharedTopic] = {}
         self._by_subscription: dict[int, SharedTopic] = {}
