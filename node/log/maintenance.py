@@ -13,7 +13,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from itertools import filterfalse
 from math import ceil, inf
 
@@ -51,35 +51,32 @@ class _Findings:
     quiet_until: float = 0.0  # Before this loop time, nothing becomes due in that state.
 
 
+@dataclass(eq=False, repr=False)
 class LeaderMaintenance:
     """Proposes trims, expiries, settings, version upgrades and the opening of queues.
 
     `damaged` starts the repair of a replica whose index cannot be read.
     """
 
-    def __init__(
-        self,
-        replicas: LocalReplicas,
-        catalog: TopicCatalog,
-        *,
-        damaged: Callable[[LocalReplica, CorruptRow], None],
-        interval_ms: int,
-    ) -> None:
-        self._replicas = replicas
-        self._catalog = catalog
-        self._is_deleted = catalog.is_deleted
+    replicas: LocalReplicas
+    catalog: TopicCatalog
+    _: KW_ONLY
+    damaged: Callable[[LocalReplica, CorruptRow], None]
+    interval_ms: int
+
+    def __post_init__(self) -> None:
+        self._is_deleted = self.catalog.is_deleted
         self._findings = defaultdict[int, _Findings](_Findings)  # by group
-        self._damaged = damaged
-        self._interval_s = interval_ms / 1000
+        self._interval_s = self.interval_ms / 1000
 
     async def run(self) -> None:
         async for _ in every(self._interval_s):
-            led, now = self._replicas.led(), asyncio.get_running_loop().time()
+            led, now = self.replicas.led(), asyncio.get_running_loop().time()
             for group_id in self._findings.keys() - {local.group_id for local in led}:
                 del self._findings[group_id]
             for number, local in enumerate(led):
                 is_due = local.group.is_leader and not self._is_quiet(local, now)
-                if is_due and not self._catalog.is_passive(local.topic):
+                if is_due and not self.catalog.is_passive(local.topic):
                     self.check(local)
                     await self._finish_trim(local)
                     await self._evict_producers(local)
@@ -92,7 +89,7 @@ class LeaderMaintenance:
             if not local.store.is_trim_partial:
                 return
             await asyncio.sleep(_TRIM_PAUSE_S)
-            settings = maintained_settings(self._catalog, local.topic)
+            settings = maintained_settings(self.catalog, local.topic)
             if settings is None or not local.group.is_leader:
                 return
             self._trim(local, settings)
@@ -108,23 +105,23 @@ class LeaderMaintenance:
 
     def _is_nameless(self, producer_id: int) -> bool:
         """Named producers never expire, because the next process of one resumes from its state."""
-        return not self._catalog.producer_by_id(producer_id)
+        return not self.catalog.producer_by_id(producer_id)
 
     def check(self, local: LocalReplica) -> None:
         """Proposes the commands that are due in one partition that this node leads."""
-        settings = maintained_settings(self._catalog, local.topic)
+        settings = maintained_settings(self.catalog, local.topic)
         if settings is None:
             return
         store = local.store
-        if (promotion := due_promotion(self._catalog, local)) is not None:
+        if (promotion := due_promotion(self.catalog, local)) is not None:
             self._propose(local, promotion)
             return
         if local.group is local.raft:
-            self._propose(local, store.due_machine_version(self._catalog.counters.machine_version))
+            self._propose(local, store.due_machine_version(self.catalog.counters.machine_version))
         else:
             self.upgrade_instance(local.group_id)
         self._propose(local, store.due_configure(settings.machine))
-        if self._replicas.is_catalog_current and (opening := due_opening(self._catalog, local)):
+        if self.replicas.is_catalog_current and (opening := due_opening(self.catalog, local)):
             local.moves_back()
             self._propose(local, opening)
         has_retention = (
@@ -147,23 +144,23 @@ class LeaderMaintenance:
 
         Other versions are left to the features that need them, since each would cost an entry.
         """
-        local = self._replicas.instances.get(group_id)
-        if local is None or local.store.machine.machine_version >= accounts_version(self._catalog):
+        local = self.replicas.instances.get(group_id)
+        if local is None or local.store.machine.machine_version >= accounts_version(self.catalog):
             return
         machine = local.store.machine
-        is_served = local.group.is_leader and not self._catalog.is_passive(local.topic)
+        is_served = local.group.is_leader and not self.catalog.is_passive(local.topic)
         if is_served and (len(machine.queues) or machine.positions.count or machine.first_offset):
             self._propose(local, local.store.due_machine_version(features.ACCOUNTS))
 
     def time_to_work_ms(self, local: LocalReplica) -> float:
         """Proposes what is due in an instance, and returns for how long it may then be unloaded.
         Idle producers need no wake-up, since they expire at the next load. Raises CorruptRow."""
-        machine, replicas = local.store.machine, self._replicas
+        machine, replicas = local.store.machine, self.replicas
         if machine.transactions.open or local.group_id in replicas.attention.supervised:
             return 0
         if not replicas.is_catalog_current:
             return 0
-        if (settings := maintained_settings(self._catalog, local.topic)) is None:
+        if (settings := maintained_settings(self.catalog, local.topic)) is None:
             return inf
         self.check(local)
         found = self._findings[local.group_id]
@@ -186,9 +183,9 @@ class LeaderMaintenance:
         return found.quiet_state == self._state(local)
 
     def _state(self, local: LocalReplica) -> tuple[int, ...]:
-        catalog, store = self._catalog, local.store
+        catalog, store = self.catalog, local.store
         changes = catalog.edits if local.group is local.raft else catalog.alterations
-        is_current = self._replicas.is_catalog_current
+        is_current = self.replicas.is_catalog_current
         return store.leader_term, store.machine.applied_index, changes, is_current
 
     def _drop(self, local: LocalReplica) -> None:
@@ -196,7 +193,7 @@ class LeaderMaintenance:
         since the last full scan."""
         store, found = local.store, self._findings[local.group_id]
         sizes = store.machine.positions.count, store.machine.origins.count
-        deletions = self._catalog.deleted_subscription_count
+        deletions = self.catalog.deleted_subscription_count
         inputs = store.leader_term, deletions, len(store.machine.queues), *sizes
         if inputs != found.drop_inputs:
             found.drop_inputs, found.empty_drop_scans = inputs, 0
@@ -217,7 +214,7 @@ class LeaderMaintenance:
                 kept_for=list(filterfalse(self._is_deleted, (q.subscription_id for q in queues))),
             )
         except CorruptRow as error:
-            self._damaged(local, error)
+            self.damaged(local, error)
             return
         self._propose(local, trim)
 
@@ -232,7 +229,7 @@ class LeaderMaintenance:
         streams = list(filterfalse(self._is_deleted, machine.positions.ids()))
         found.slowest_stream = min(streams, key=machine.done_below, default="")
         queues = filterfalse(self._is_deleted, (queue.subscription_id for queue in machine.queues))
-        listed = (row.subscription_id for row in self._catalog.subscriptions_of(local.topic))
+        listed = (row.subscription_id for row in self.catalog.subscriptions_of(local.topic))
         return tuple(dict.fromkeys((*listed, *streams, *queues)))
 
     def _propose(self, local: LocalReplica, command: Command | None) -> None:

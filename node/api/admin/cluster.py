@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict
+from dataclasses import KW_ONLY, asdict, dataclass
 from itertools import islice
 
 from google.protobuf.empty_pb2 import Empty
@@ -52,34 +52,29 @@ _FINDINGS_MAX = 20
 _CHECK_TIMEOUT_S = 2.0
 
 
+@dataclass(eq=False, repr=False)
 class AdminCluster:
     """`limits` are the limits that GetCluster reports, by name."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        *,
-        disk: DiskRoom,
-        limits: Mapping[str, int],
-    ) -> None:
-        self._cluster = cluster
-        self._router = router
-        self._access = access
-        self._disk = disk
-        self._limits = limits
-        self.transfers = AdminTransfers(cluster, router, access)
-        cluster.calls.serve(_DELETE, self._delete_here)
-        cluster.calls.serve(_SEEN, lambda _: self._view())
-        cluster.calls.serve(_DISK, lambda _: self._own_report())
+    cluster: Cluster
+    router: PartitionRouter
+    access: CatalogAccess
+    _: KW_ONLY
+    disk: DiskRoom
+    limits: Mapping[str, int]
+
+    def __post_init__(self) -> None:
+        self.transfers = AdminTransfers(self.cluster, self.router, self.access)
+        self.cluster.calls.serve(_DELETE, self._delete_here)
+        self.cluster.calls.serve(_SEEN, lambda _: self._view())
+        self.cluster.calls.serve(_DISK, lambda _: self._own_report())
 
     async def get_cluster(self, request: pb.GetClusterRequest, call: Call) -> pb.GetClusterResponse:
         deadline = Deadline.of(call)
-        await self._access.fresh(deadline)
+        await self.access.fresh(deadline)
         response = await self.seen(deadline)
-        response.answering_node_id = self._access.catalog.machine_of(self._cluster.node_id)
-        names = [topic.name for topic in fragile_topics(self._access.catalog)]
+        response.answering_node_id = self.access.catalog.machine_of(self.cluster.node_id)
+        names = [topic.name for topic in fragile_topics(self.access.catalog)]
         response.fragile_topic_count = len(names)
         response.fragile_topics.extend(islice(filter(call.may_list, names), _FRAGILE_NAMES_MAX))
         for aside in (one for node in response.nodes for one in node.set_aside):
@@ -89,16 +84,16 @@ class AdminCluster:
 
     async def seen(self, deadline: Deadline) -> pb.GetClusterResponse:
         """Returns the leader's view, or else this node's view without `controller`."""
-        if (known := self._router.leadership(CONTROLLER_GROUP_ID)) is not None:
+        if (known := self.router.leadership(CONTROLLER_GROUP_ID)) is not None:
             timeout_s = min(_CLUSTER_TIMEOUT_S, deadline.left_s() / 2)
-            if view := await self._cluster.calls.try_ask(known[0], _SEEN, Empty(), timeout_s):
+            if view := await self.cluster.calls.try_ask(known[0], _SEEN, Empty(), timeout_s):
                 return view
         view = await self._view()
         view.ClearField("controller")
         return view
 
     async def _view(self) -> pb.GetClusterResponse:
-        catalog = self._access.catalog
+        catalog = self.access.catalog
         members = catalog.members()
         reports = list(zip(members, await ask_each(members, self._report_of), strict=True))
         reported = {
@@ -110,14 +105,14 @@ class AdminCluster:
         workers = [self._node(one, report, leaders[one.node_id]) for one, report in reports]
         return pb.GetClusterResponse(
             cluster_id=shown(catalog.cluster_id),
-            controller=self._router.leader(CONTROLLER_GROUP_ID),
+            controller=self.router.leader(CONTROLLER_GROUP_ID),
             nodes=[node_info(catalog, own) for own in by_node(catalog, workers).values()],
             counts=counts,
-            clock_jump_ms=self._cluster.time.jump_ms,
-            clock_jump_may_be_downtime=self._cluster.time.may_be_downtime,
+            clock_jump_ms=self.cluster.time.jump_ms,
+            clock_jump_may_be_downtime=self.cluster.time.may_be_downtime,
             features=_features(),
             codecs=[records_pb2.CODEC_ZSTD],
-            limits=[errors_pb2.Limit(name=n, value=v) for n, v in sorted(self._limits.items())],
+            limits=[errors_pb2.Limit(name=n, value=v) for n, v in sorted(self.limits.items())],
             machine_version=catalog.counters.machine_version,
         )
 
@@ -130,17 +125,17 @@ class AdminCluster:
             zone=member.zone,
             client_endpoint=member.advertised,
             peer_endpoint=member.peer_endpoint,
-            protocol_endpoints=endpoints_of(self._access.catalog, node_id),
+            protocol_endpoints=endpoints_of(self.access.catalog, node_id),
             version=member.software_version,
             machine_version=member.machine_version_max,
-            replica_count=self._access.catalog.replica_count_on(node_id),
+            replica_count=self.access.catalog.replica_count_on(node_id),
             leader_count=leader_count,
-            silent_ms=self._cluster.silence_ms(node_id),
-            clock_skew_ms=self._cluster.clock_skew_ms(node_id),
+            silent_ms=self.cluster.silence_ms(node_id),
+            clock_skew_ms=self.cluster.clock_skew_ms(node_id),
         )
-        if (trouble := self._cluster.trouble(node_id)) is not None:
+        if (trouble := self.cluster.trouble(node_id)) is not None:
             info.connection_trouble = name_workers(str(trouble))
-        if (occupant := self._cluster.occupant(node_id)) is not None:
+        if (occupant := self.cluster.occupant(node_id)) is not None:
             info.has_empty_successor = not occupant.has_cluster
             if occupant.has_cluster:
                 info.foreign_cluster_id = occupant.shown_cluster_id
@@ -150,11 +145,11 @@ class AdminCluster:
     def _state(self, member: Member) -> pb.NodeState:
         if member.state == MemberState.DRAINED:
             return pb.NODE_STATE_DRAINED  # also when it is stopped by now, as it should be
-        if not self._cluster.is_alive(member.node_id):
+        if not self.cluster.is_alive(member.node_id):
             return pb.NODE_STATE_DEAD
         if member.state == MemberState.DRAINING:
             return pb.NODE_STATE_DRAINING
-        controller = self._access.catalog.group(CONTROLLER_GROUP_ID)
+        controller = self.access.catalog.group(CONTROLLER_GROUP_ID)
         assert controller is not None, "a founded cluster has its controller group"
         if member.controller_replica_id not in controller.observed.members():
             return pb.NODE_STATE_JOINING
@@ -162,53 +157,53 @@ class AdminCluster:
 
     async def _report_of(self, member: Member) -> pb.NodeInfo:
         """Returns the fields that only the member knows, or none if it does not answer."""
-        if not self._cluster.is_alive(member.node_id):
+        if not self.cluster.is_alive(member.node_id):
             return pb.NodeInfo()
-        report = await self._cluster.calls.try_ask(member.node_id, _DISK, Empty(), _NODE_TIMEOUT_S)
+        report = await self.cluster.calls.try_ask(member.node_id, _DISK, Empty(), _NODE_TIMEOUT_S)
         return report or pb.NodeInfo()
 
     async def _own_report(self) -> pb.NodeInfo:
-        catalog = self._access.catalog
+        catalog = self.access.catalog
         short = 0
         missing = set[int]()
         salvaged = 0
-        async for group in PacedItems(self._cluster.groups(), _GROUPS_PER_TURN):
+        async for group in PacedItems(self.cluster.groups(), _GROUPS_PER_TURN):
             salvaged += group.is_salvaged
             row = catalog.group(group.group_id) if group.is_leader else None
             topic = catalog.topic(row.owner) if row is not None else None
-            if topic and self._cluster.replicas_at_work(group) < topic.replication_factor:
+            if topic and self.cluster.replicas_at_work(group) < topic.replication_factor:
                 short += 1
-                missing.update(map(catalog.machine_of, self._cluster.out_of_sync(group)))
-        encryption = self._disk.encryption
+                missing.update(map(catalog.machine_of, self.cluster.out_of_sync(group)))
+        encryption = self.disk.encryption
         report = pb.NodeInfo(
-            disk_free_bytes=self._disk.free_bytes,
-            disk_total_bytes=self._disk.total_bytes,
-            disk_full=self._disk.full,
+            disk_free_bytes=self.disk.free_bytes,
+            disk_total_bytes=self.disk.total_bytes,
+            disk_full=self.disk.full,
             under_replicated_partitions=short,
             out_of_sync_node_ids=sorted(missing),
-            lists_no_peers=self._cluster.lists_no_peers,
+            lists_no_peers=self.cluster.lists_no_peers,
             salvaged_replicas=salvaged,
-            has_current_catalog=self._cluster.controller.has_refreshed,
+            has_current_catalog=self.cluster.controller.has_refreshed,
             set_aside=self._set_aside_here(),
             transfers=await self.transfers.own_report(),
             encryption=pb.EncryptionInfo(**asdict(encryption.status())) if encryption else None,
         )
-        calls, node_id = self._cluster.calls, self._cluster.node_id
+        calls, node_id = self.cluster.calls, self.cluster.node_id
         report.MergeFrom(await calls.ask_member(node_id, REPORT, Empty(), _NODE_TIMEOUT_S))
         return report
 
     async def _count(self, reported: Mapping[int, int]) -> tuple[Counter[int], pb.ClusterCounts]:
         """Returns the number of leaders by node, and the totals. `reported` has each leader's own
         count of under-replicated partitions. For other leaders, only dead replicas are noticed."""
-        catalog = self._access.catalog
-        alive = {m.node_id: self._cluster.is_alive(m.node_id) for m in catalog.members()}
+        catalog = self.access.catalog
+        alive = {m.node_id: self.cluster.is_alive(m.node_id) for m in catalog.members()}
         leaders = Counter[int]()
         leaderless, under_replicated = 0, sum(reported.values())
         async for group in PacedItems(catalog.groups(), _GROUPS_PER_TURN):
             topic = catalog.topic(group.owner)
             if topic is None:
                 continue  # the controller's, or deleted meanwhile
-            known = self._router.leadership(group.group_id)
+            known = self.router.leadership(group.group_id)
             if known is None:
                 leaderless += 1
             else:
@@ -226,13 +221,13 @@ class AdminCluster:
         )
 
     def _set_aside_here(self) -> Iterator[pb.SetAsideDirectory]:
-        for aside in self._disk.set_aside:
+        for aside in self.disk.set_aside:
             findings = aside.findings or []
             if (more := len(findings) - _FINDINGS_MAX) > 0:
                 findings = [*findings[:_FINDINGS_MAX], f"and {more:,} more in salvage.txt"]
             yield pb.SetAsideDirectory(
                 path=str(aside.path),
-                member_id=self._cluster.node_id,
+                member_id=self.cluster.node_id,
                 size_bytes=aside.size_bytes,
                 reason=aside.reason,
                 is_salvaged=aside.findings is not None,
@@ -252,7 +247,7 @@ class AdminCluster:
             raise RequestRefused("OPERATION_CONFLICT", text)
         try:
             for aside in node.set_aside:
-                await self._cluster.calls.ask_member(
+                await self.cluster.calls.ask_member(
                     aside.member_id, _DELETE, aside, deadline.left_s()
                 )
                 aside.ClearField("findings")
@@ -263,10 +258,10 @@ class AdminCluster:
 
     async def _delete_here(self, wanted: pb.SetAsideDirectory) -> pb.SetAsideDirectory:
         """Raises PeerError."""
-        for aside in list(self._disk.set_aside):
+        for aside in list(self.disk.set_aside):
             if str(aside.path) == wanted.path:
                 try:
-                    await self._disk.set_aside.delete(aside.path)
+                    await self.disk.set_aside.delete(aside.path)
                 except OSError as error:
                     raise PeerError("FAILED", str(error)) from error
                 logger.warning("%s was deleted on request", aside.path)
@@ -275,17 +270,15 @@ class AdminCluster:
     async def own_remote_store(
         self, request: pb.OwnRemoteStoreRequest, call: Call
     ) -> pb.OwnRemoteStoreResponse:
-        await self._router.ensure_cluster_version(features.REMOTE_OWNERS)
-        calls = self._cluster.calls
+        await self.router.ensure_cluster_version(features.REMOTE_OWNERS)
+        calls = self.cluster.calls
         try:
-            response = await calls.ask_member(
-                self._cluster.node_id, TAKE_OWNERSHIP, request, HOLD_S
-            )
+            response = await calls.ask_member(self.cluster.node_id, TAKE_OWNERSHIP, request, HOLD_S)
         except PeerError as error:
             raise RequestRefused(error.code, error.message) from error
         # A health check right after the call must not show the former state.
         await ask_each(
-            self._cluster.catalog.members(),
+            self.cluster.catalog.members(),
             lambda member: calls.try_ask(
                 member.node_id, CHECK_OWNERSHIP, Empty(), _CHECK_TIMEOUT_S
             ),

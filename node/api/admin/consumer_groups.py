@@ -8,6 +8,7 @@ subscription, and the members that read those topics.
 from __future__ import annotations
 
 from bisect import bisect_right
+from dataclasses import dataclass
 
 from node.api.admin.statistics import AdminStatistics
 from node.base.rpc import paging
@@ -28,27 +29,21 @@ from quorumq.v1 import admin_pb2 as pb
 _GROUPS_PER_TURN = 100
 
 
+@dataclass(eq=False, repr=False)
 class AdminConsumerGroups:
     """Reports on Kafka consumer groups. A `key` is the escaped name of a group."""
 
-    def __init__(
-        self,
-        access: CatalogAccess,
-        subscriptions: AdminSubscriptions,
-        statistics: AdminStatistics,
-        groups: CoordinatorLocator,
-    ) -> None:
-        self._groups = groups
-        self._access = access
-        self._subscriptions = subscriptions
-        self._statistics = statistics
+    access: CatalogAccess
+    subscriptions: AdminSubscriptions
+    statistics: AdminStatistics
+    groups: CoordinatorLocator
 
     async def list_groups(
         self, request: pb.ListConsumerGroupsRequest, call: Call
     ) -> pb.ListConsumerGroupsResponse:
         size, after = paging.page_size(request.page_size), paging.after_of(request.page_token)
-        await self._access.fresh(Deadline(FRESH_S))
-        keys, wanted = stored_keys(self._access.catalog), request.name_contains.lower()
+        await self.access.fresh(Deadline(FRESH_S))
+        keys, wanted = stored_keys(self.access.catalog), request.name_contains.lower()
         response = pb.ListConsumerGroupsResponse()
         async for key in PacedItems(keys[bisect_right(keys, after or "") :], _GROUPS_PER_TURN):
             # Most names follow from their keys, which saves decoding the records that differ.
@@ -61,7 +56,7 @@ class AdminConsumerGroups:
                 break
             response.groups.append(found[1])
         listed = [group.subscription for group in response.groups]
-        records = await self._groups.records(listed, Deadline.of(call))
+        records = await self.groups.records(listed, Deadline.of(call))
         async for group in PacedItems(response.groups, _GROUPS_PER_TURN):
             if found := self._visible(group.subscription, call, records.get(group.subscription)):
                 group.CopyFrom(found[1])
@@ -73,8 +68,8 @@ class AdminConsumerGroups:
         self, request: pb.DescribeConsumerGroupRequest, call: Call
     ) -> pb.DescribeConsumerGroupResponse:
         key = escape(request.name)
-        await self._access.fresh(Deadline(FRESH_S))
-        records = await self._groups.records([key], Deadline.of(call))
+        await self.access.fresh(Deadline(FRESH_S))
+        records = await self.groups.records([key], Deadline.of(call))
         if (found := self._visible(key, call, records.get(key))) is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"no consumer group {request.name!r}")
         record, info = found
@@ -83,7 +78,7 @@ class AdminConsumerGroups:
 
         async def describe(topic: str) -> pb.DescribeSubscriptionResponse:
             wanted = pb.DescribeSubscriptionRequest(topic=topic, name=key)
-            return await self._subscriptions.describe_subscription(wanted, call)
+            return await self.subscriptions.describe_subscription(wanted, call)
 
         for topic, answer in zip(info.topics, await ask_all(info.topics, describe), strict=True):
             if isinstance(answer, RequestRefused):
@@ -98,7 +93,7 @@ class AdminConsumerGroups:
     def _visible(
         self, key: str, call: Call, record: GroupRecord | None = None
     ) -> tuple[GroupRecord, pb.ConsumerGroupInfo] | None:
-        if (record := record or stored_group(self._access.catalog, key)) is None:
+        if (record := record or stored_group(self.access.catalog, key)) is None:
             return None
         topics = [
             t for t in record.topics if self._is_kept(record, key, t) and call.may_list(t, key)
@@ -120,9 +115,9 @@ class AdminConsumerGroups:
         return record, info
 
     def _is_kept(self, record: GroupRecord, key: str, name: str) -> bool:
-        if (topic := self._access.catalog.topic_by_name(name)) is None:
+        if (topic := self.access.catalog.topic_by_name(name)) is None:
             return False
-        row = self._access.catalog.subscription_by_name(topic.number, key)
+        row = self.access.catalog.subscription_by_name(topic.number, key)
         is_shared = GroupType(record.type) is GroupType.SHARE
         return row is not None and (row.kind is SubscriptionKind.QUEUE) == is_shared
 
@@ -130,7 +125,7 @@ class AdminConsumerGroups:
         """Takes the lag from the shared sample, because a page can span thousands of partitions."""
         keys = {group.subscription for group in response.groups}
         try:
-            sampled = await self._statistics.subscriptions_named(keys, call)
+            sampled = await self.statistics.subscriptions_named(keys, call)
         except RequestRefused:
             return  # The groups are worth listing without their lag.
         lags = {(one.topic, one.name): _lag(one) for one in sampled if not one.is_partial}

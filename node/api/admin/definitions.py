@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, replace
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -22,34 +22,27 @@ from node.v1 import definitions_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
 
+@dataclass(eq=False, repr=False)
 class TopicDefinitions:
     """Adds to the commands of AdminTopics. While the cluster has older nodes, the settings take
     effect but the configs are not stored."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        topics: AdminTopics,
-        *,
-        placement: AdminPlacement,
-        partitions: AdminPartitions,
-    ) -> None:
-        self._partitions = partitions
-        self._router = router
-        self._access = access
-        self._topics = topics
-        self._placement = placement
+    router: PartitionRouter
+    access: CatalogAccess
+    topics: AdminTopics
+    _: KW_ONLY
+    placement: AdminPlacement
+    partitions: AdminPartitions
 
     async def define_topic(
         self, request: own.DefineTopicRequest, call: Call
     ) -> pb.CreateTopicResponse:
-        await self._access.current(Deadline.of(call))
+        await self.access.current(Deadline.of(call))
         configs = await self._storable(request.kafka_configs)
 
         def amend(command: t.CreateTopic) -> t.CreateTopic:
             if request.assignments:
-                placed = self._placement.completed(request.assignments, command.replication_factor)
+                placed = self.placement.completed(request.assignments, command.replication_factor)
                 assignment = tuple(n for nodes in placed for n in nodes)
                 command = replace(command, assignment=assignment, is_shared=False)
             return replace(command, settings=_settings(command.settings, configs))
@@ -59,27 +52,27 @@ class TopicDefinitions:
         )
         if request.assignments:
             create.config.placement = pb.PLACEMENT_DEDICATED
-        return await self._topics.create_topic(create, call, amend=amend)
+        return await self.topics.create_topic(create, call, amend=amend)
 
     async def define_stream(self, request: own.DefineStreamRequest, call: Call) -> Empty:
         """Raises RequestRefused ALREADY_EXISTS if another topic has the name."""
 
         def make() -> t.CreateTopic:
-            command = self._topics.create_command(name, pb.TopicConfig(), prefers_shared=True)
+            command = self.topics.create_command(name, pb.TopicConfig(), prefers_shared=True)
             return replace(command, settings=command.settings + mark)
 
         await self.ensure_streams()
         name = full_name(request.name)
         mark = own.StoredRedisKey(redis_key=request.redis_key).SerializeToString()
-        await self._access.create(make, t.TopicCreated, Deadline.of(call))
+        await self.access.create(make, t.TopicCreated, Deadline.of(call))
         return Empty()
 
     async def ensure_streams(self) -> None:
-        await self._router.ensure_cluster_version(features.REDIS_STREAMS)
+        await self.router.ensure_cluster_version(features.REDIS_STREAMS)
 
     async def configure_topic(self, request: own.ConfigureTopicRequest, call: Call) -> Empty:
         if request.config.compaction:
-            await self._router.ensure_cluster_version(features.COMPACTION)
+            await self.router.ensure_cluster_version(features.COMPACTION)
         configs = await self._storable(request.kafka_configs)
         alter = pb.AlterTopicRequest(
             config=request.config,
@@ -88,36 +81,36 @@ class TopicDefinitions:
         )
 
         def make() -> t.AlterTopic:
-            topic = self._access.topic_here(request.name, request.topic_id)
+            topic = self.access.topic_here(request.name, request.topic_id)
             if topic.settings_version != request.settings_version:
                 text = f"the settings of {topic.name} were changed at the same time"
                 raise RequestRefused("OPERATION_CONFLICT", text, retriable=True)
-            _, command = self._topics.alter_command(topic.name, topic.topic_id, alter)
+            _, command = self.topics.alter_command(topic.name, topic.topic_id, alter)
             return replace(command, settings=_settings(command.settings, configs))
 
         deadline = Deadline.of(call)
-        await self._topics.prepare_alteration(request.name, request.topic_id, alter, deadline)
+        await self.topics.prepare_alteration(request.name, request.topic_id, alter, deadline)
         if request.validate_only:
             make()
             return Empty()
-        await self._access.command(make, t.TopicAltered, deadline)
+        await self.access.command(make, t.TopicAltered, deadline)
         if request.deletes_remote:
-            await self._delete_remote(self._access.topic_here(request.name, request.topic_id), call)
+            await self._delete_remote(self.access.topic_here(request.name, request.topic_id), call)
         return Empty()
 
     async def _delete_remote(self, topic: Topic, call: Call) -> None:
-        if ends := await self._topics.tiering.ends(topic, Deadline.of(call)):
+        if ends := await self.topics.tiering.ends(topic, Deadline.of(call)):
             request = pb.DeleteRecordsRequest(
                 topic=topic.name, topic_id=topic.topic_id, before=ends
             )
-            await self._partitions.delete_records(request, call)
+            await self.partitions.delete_records(request, call)
 
     async def _storable(self, configs: Sequence[own.KafkaConfig]) -> Sequence[own.KafkaConfig]:
         if uses_append_time(configs):
-            await self._router.ensure_cluster_version(features.APPEND_TIMESTAMPS)
+            await self.router.ensure_cluster_version(features.APPEND_TIMESTAMPS)
         if configs:
             with ignoring("FEATURE_NOT_ENABLED"):
-                await self._router.ensure_cluster_version(features.KAFKA_CONFIGS)
+                await self.router.ensure_cluster_version(features.KAFKA_CONFIGS)
                 return configs
         return ()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import KW_ONLY, dataclass
 
 from cluster.api import Cluster, Leadership, PeerError
 from cluster.controller.model import CONTROLLER_GROUP_ID
@@ -18,19 +19,13 @@ TRANSFER_S = 5.0
 _ARRIVAL_S = 1.5  # Raft gives an attempt up after an election timeout
 
 
+@dataclass(eq=False, repr=False)
 class AdminLeaders:
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        *,
-        views: PartitionViews,
-    ) -> None:
-        self._cluster = cluster
-        self._router = router
-        self._access = access
-        self._views = views
+    cluster: Cluster
+    router: PartitionRouter
+    access: CatalogAccess
+    _: KW_ONLY
+    views: PartitionViews
 
     async def transfer_leader(
         self, request: pb.TransferLeaderRequest, call: Call
@@ -40,35 +35,35 @@ class AdminLeaders:
         deadline = Deadline.of(call)
         group_id = await self._group_id(request, deadline)
         to_node = request.to_node_id if request.HasField("to_node_id") else None
-        if to_node is not None and self._access.catalog.member(to_node) is None:
+        if to_node is not None and self.access.catalog.member(to_node) is None:
             raise RequestRefused("NODE_NOT_FOUND", f"the cluster has no node {to_node}")
         within = Deadline(min(TRANSFER_S, deadline.left_s()))
-        first = known = await self._router.hold(group_id, deadline)
-        machine_of = self._access.catalog.machine_of
+        first = known = await self.router.hold(group_id, deadline)
+        machine_of = self.access.catalog.machine_of
         problem = "nobody took over in time"
         while within.left_s() > 0:
             # The former leader may be elected again if its successor loses the election.
             there = machine_of(known[0])
             arrived = known[0] != first[0] if to_node is None else there == machine_of(to_node)
             if arrived:
-                return pb.TransferLeaderResponse(leader=self._router.leader(group_id))
+                return pb.TransferLeaderResponse(leader=self.router.leader(group_id))
             try:
                 await self._request_transfer(group_id, known, to_node, within)
                 arrival = Deadline(min(_ARRIVAL_S, within.left_s()))
-                known = await self._router.hold(group_id, arrival, not_this=known)
+                known = await self.router.hold(group_id, arrival, not_this=known)
             except (PeerError, RequestRefused) as error:
                 if isinstance(error, RequestRefused) and error.reason != "NO_LEADER":
                     raise
                 problem = str(error)
                 await asyncio.sleep(min(QUICK_RETRY_S, within.left_s()))
-                known = self._router.leadership(group_id) or known
+                known = self.router.leadership(group_id) or known
         raise RequestRefused("OPERATION_CONFLICT", f"the leadership stays where it is: {problem}")
 
     async def _group_id(self, request: pb.TransferLeaderRequest, deadline: Deadline) -> int:
         if request.topic:
-            topic = await self._access.replicated_topic(request.topic, None, deadline)
+            topic = await self.access.replicated_topic(request.topic, None, deadline)
             # A shared topic is led wherever its shared group is.
-            return self._access.catalog.host_of(self._router.group_id(topic, request.partition))
+            return self.access.catalog.host_of(self.router.group_id(topic, request.partition))
         if request.partition:
             raise RequestRefused("PARTITION_NOT_FOUND", "the controller has partition 0 only")
         return CONTROLLER_GROUP_ID
@@ -86,7 +81,7 @@ class AdminLeaders:
         problem: PeerError | None = None
         for target in targets:
             try:
-                await self._cluster.transfer_leadership(
+                await self.cluster.transfer_leadership(
                     group_id, from_node=known[0], to_node=self._voter_on(group_id, target)
                 )
                 return
@@ -99,7 +94,7 @@ class AdminLeaders:
 
     def _voter_on(self, group_id: int, node_id: int) -> int:
         """Returns the worker of a node that has a voter of the group, or else `node_id`."""
-        catalog = self._access.catalog
+        catalog = self.access.catalog
         group = catalog.group(group_id)
         voters = [] if group is None else [group.node_of(r) for r in group.observed.voters]
         return next((n for n in voters if catalog.machine_of(n) == node_id), node_id)
@@ -107,18 +102,18 @@ class AdminLeaders:
     async def _candidates(self, group_id: int, known: Leadership, within: Deadline) -> list[int]:
         """Returns the nodes that could take over, the most up-to-date first. The controller's
         progress is not queried, because its leader refuses a follower that is behind."""
-        group = self._access.catalog.group(group_id)
+        group = self.access.catalog.group(group_id)
         if group is None:
             raise RequestRefused("PARTITION_NOT_FOUND", "the topic was deleted")
         progress = {group.node_of(voter): 0 for voter in group.observed.voters}
         if group_id != CONTROLLER_GROUP_ID:
             nothing = pb.DescribeTopicRequest()
-            described = await self._router.ask(group_id, self._views.describe, nothing, within)
+            described = await self.router.ask(group_id, self.views.describe, nothing, within)
             progress = {
                 replica.node_id: replica.match_index
                 for replica in described.replicas
                 if replica.role == pb.REPLICA_ROLE_VOTER
             }
         progress = {self._voter_on(group_id, n): index for n, index in progress.items()}
-        able = [n for n in progress if n != known[0] and self._cluster.may_lead(n)]
+        able = [n for n in progress if n != known[0] and self.cluster.may_lead(n)]
         return sorted(able, key=lambda node_id: (-progress[node_id], node_id))

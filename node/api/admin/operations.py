@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import KW_ONLY, dataclass
 
 from cluster.api import Cluster, PeerError, RecoveryRefused
 from cluster.controller import commands as c
@@ -34,23 +35,16 @@ _HELLO_TIMEOUT_S = 2.0
 _CANCELLABLE = (*EMPTYING, OperationKind.REDRIVE)
 
 
+@dataclass(eq=False, repr=False)
 class AdminOperations:
     """`seen` returns the cluster as the controller's leader sees it."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        *,
-        seen: Callable[[Deadline], Awaitable[pb.GetClusterResponse]],
-        replication: PendingReplication,
-    ) -> None:
-        self._replication = replication
-        self._cluster = cluster
-        self._router = router
-        self._access = access
-        self._seen = seen
+    cluster: Cluster
+    router: PartitionRouter
+    access: CatalogAccess
+    _: KW_ONLY
+    seen: Callable[[Deadline], Awaitable[pb.GetClusterResponse]]
+    replication: PendingReplication
 
     # --- nodes -----------------------------------------------------------------------------------
 
@@ -58,16 +52,16 @@ class AdminOperations:
         """Asks the node for its identity, and registers it unless it has registered itself."""
         deadline = Deadline.of(call)
         check_within("node_id", request.node_id, 1, NODE_ID_MAX)
-        await self._access.current(deadline)
-        member = self._access.catalog.member(request.node_id)
+        await self.access.current(deadline)
+        member = self.access.catalog.member(request.node_id)
         announced = await self._hello(request, member, deadline)
         if announced is not None:
             if member is not None and member.incarnation != announced.incarnation:
                 self._refuse_another(member)
             register = c.RegisterMember(member=announced)
-            await self._access.command(lambda: register, c.MemberRegistered, deadline)
+            await self.access.command(lambda: register, c.MemberRegistered, deadline)
         # The operation waits only for the replicas that topics are known to lack.
-        await self._replication.raise_due(deadline)
+        await self.replication.raise_due(deadline)
         start = c.StartOperation(kind=OperationKind.ADD_NODE, node_id=request.node_id)
         return pb.AddNodeResponse(operation=await self.start(start, deadline))
 
@@ -81,7 +75,7 @@ class AdminOperations:
             raise bad_request("peer_endpoint", "is empty")
         timeout_s = min(_HELLO_TIMEOUT_S, deadline.left_s())
         try:
-            announced = await self._cluster.greet(endpoint, timeout_s=timeout_s)
+            announced = await self.cluster.greet(endpoint, timeout_s=timeout_s)
         except PeerError as error:
             if member is not None and member.peer_endpoint == endpoint:
                 return None  # the operation shows that it waits for the node
@@ -99,8 +93,8 @@ class AdminOperations:
     def _refuse_another(self, member: Member) -> None:
         """Raises ALREADY_EXISTS if the member is alive, because the new node then has a duplicate
         id. A silent member may be the same node with a new disk."""
-        workers = self._access.catalog.workers_of(member.node_id)
-        if any(self._cluster.is_alive(worker.node_id) for worker in workers):
+        workers = self.access.catalog.workers_of(member.node_id)
+        if any(self.cluster.is_alive(worker.node_id) for worker in workers):
             raise RequestRefused(
                 "ALREADY_EXISTS", f"node {member.node_id} is at {member.peer_endpoint} and alive"
             )
@@ -116,8 +110,8 @@ class AdminOperations:
     async def _cancel(self, node_id: int, deadline: Deadline) -> pb.Operation:
         """Returns a node to service. If it was removed already, only the operation ends. Raises
         RequestRefused NODE_NOT_FOUND or OPERATION_CONFLICT."""
-        await self._access.current(deadline)
-        await self._access.command(lambda: self._cancel_command(node_id), c.Done, deadline)
+        await self.access.current(deadline)
+        await self.access.command(lambda: self._cancel_command(node_id), c.Done, deadline)
         last = self._last_emptying(node_id)
         if last is not None:
             return operation_message(last)
@@ -136,7 +130,7 @@ class AdminOperations:
 
     def _last_emptying(self, node_id: int) -> Operation | None:
         """Returns the latest drain or removal of the node."""
-        rows = reversed(self._access.catalog.operations())
+        rows = reversed(self.access.catalog.operations())
         return next((row for row in rows if row.kind in EMPTYING and row.node_id == node_id), None)
 
     async def remove_node(self, request: pb.RemoveNodeRequest, call: Call) -> pb.RemoveNodeResponse:
@@ -148,8 +142,8 @@ class AdminOperations:
         deadline = Deadline.of(call)
         node_id, force = request.node_id, request.force
         check_within("node_id", node_id, 1, NODE_ID_MAX)
-        await self._access.current(deadline)
-        member = self._access.catalog.member(node_id)
+        await self.access.current(deadline)
+        member = self.access.catalog.member(node_id)
         if not force and member is not None and member.parent_id:
             raise RequestRefused(
                 "OPERATION_CONFLICT",
@@ -169,23 +163,23 @@ class AdminOperations:
 
     async def _check_removable(self, member: Member, deadline: Deadline) -> None:
         """Raises NO_LEADER or OPERATION_CONFLICT unless an undrained node can be removed safely."""
-        seen = await self._seen(deadline)
+        seen = await self.seen(deadline)
         if not seen.HasField("controller"):
             raise RequestRefused("NO_LEADER", "the controller's leader does not answer")
         node_id = member.node_id
         silent_ms = {node.node_id: node.silent_ms for node in seen.nodes}
-        for worker in self._access.catalog.workers_of(node_id)[1:]:
-            silence = self._cluster.silence_ms(worker.node_id)
+        for worker in self.access.catalog.workers_of(node_id)[1:]:
+            silence = self.cluster.silence_ms(worker.node_id)
             silent_ms[node_id] = min(silence, silent_ms.get(node_id, 0))
-        alive = [n for n, silence in silent_ms.items() if silence < self._cluster.silence_ms_max]
-        lost, loss = self._cluster.lost_with(node_id, alive)
+        alive = [n for n, silence in silent_ms.items() if silence < self.cluster.silence_ms_max]
+        lost, loss = self.cluster.lost_with(node_id, alive)
         if node_id in alive:
             why = f"node {node_id} is alive and {member.state.name.lower()}: drain it first"
-        elif silent_ms.get(node_id, 0) < self._cluster.dead_after_ms:
+        elif silent_ms.get(node_id, 0) < self.cluster.dead_after_ms:
             why = (
                 f"node {node_id} is silent for {silent_ms.get(node_id, 0) / 1000:.1f} s and may"
                 f" come back: remove it when it was silent for"
-                f" {self._cluster.dead_after_ms / 1000:g} s"
+                f" {self.cluster.dead_after_ms / 1000:g} s"
             )
         elif lost:
             why = f"{lost} partitions have no majority without node {node_id}: start it again"
@@ -199,16 +193,16 @@ class AdminOperations:
         deadline = Deadline.of(call)
         check_within("from_node_id", request.from_node_id, 1, NODE_ID_MAX)
         check_within("to_node_id", request.to_node_id, 1, NODE_ID_MAX)
-        topic = await self._access.replicated_topic(request.topic, None, deadline)
-        self._router.group_id(topic, request.partition)
+        topic = await self.access.replicated_topic(request.topic, None, deadline)
+        self.router.group_id(topic, request.partition)
         for node_id in (request.from_node_id, request.to_node_id):
             self._member(node_id)
         if topic.is_shared:
             # A mistaken request must not take the topic out of its shared group for good.
             nodes = request.from_node_id, request.to_node_id
-            if refused := refuse_replica_change(self._access.catalog, topic, *nodes):
+            if refused := refuse_replica_change(self.access.catalog, topic, *nodes):
                 raise RequestRefused(public_reason(refused.reason), refused.message)
-            await dedicate(self._access, topic, deadline)
+            await dedicate(self.access, topic, deadline)
         start = c.StartOperation(
             kind=OperationKind.MOVE_REPLICA,
             node_id=request.from_node_id,
@@ -229,37 +223,37 @@ class AdminOperations:
         if request.topic:
             if lost_nodes:
                 raise bad_request("lost_node_ids", "are for the controller: remove these nodes")
-            if not await self._access.fresh(deadline):
+            if not await self.access.fresh(deadline):
                 text = "the controller has no leader, and knows who was removed: recover it first"
                 raise RequestRefused("OPERATION_CONFLICT", text)
-            topic = await self._access.replicated_topic(request.topic, None, deadline)
+            topic = await self.access.replicated_topic(request.topic, None, deadline)
             # A shared topic has lost its majority together with the rest of its shared group.
-            group_id = self._access.catalog.host_of(self._router.group_id(topic, request.partition))
+            group_id = self.access.catalog.host_of(self.router.group_id(topic, request.partition))
         elif request.partition:
             raise RequestRefused("PARTITION_NOT_FOUND", "the controller has partition 0 only")
         note = c.NoteRecovery(group_id=group_id)
-        recovery = self._cluster.recovery
+        recovery = self.cluster.recovery
         try:
             node_id = await recovery.choose(group_id, lost_nodes=lost_nodes)
             if request.topic:
-                await self._access.command(lambda: note, c.Done, deadline)
+                await self.access.command(lambda: note, c.Done, deadline)
             await recovery.go_on(group_id, node_id)
         except RecoveryRefused as error:
             raise RequestRefused("OPERATION_CONFLICT", str(error)) from error
-        await self._router.hold(group_id, deadline)
+        await self.router.hold(group_id, deadline)
         if not request.topic:
-            await self._access.command(lambda: note, c.Done, deadline)
-        return pb.RecoverPartitionResponse(leader=self._router.leader(group_id))
+            await self.access.command(lambda: note, c.Done, deadline)
+        return pb.RecoverPartitionResponse(leader=self.router.leader(group_id))
 
     def _member(self, node_id: int) -> Member:
         """Raises RequestRefused NODE_NOT_FOUND."""
-        member = self._access.catalog.member(node_id)
+        member = self.access.catalog.member(node_id)
         if member is None or member.parent_id:
             raise RequestRefused("NODE_NOT_FOUND", f"the cluster has no node {node_id}")
         return member
 
     async def start(self, start: c.StartOperation, deadline: Deadline) -> pb.Operation:
-        reply = await self._access.command(lambda: start, c.OperationStarted, deadline)
+        reply = await self.access.command(lambda: start, c.OperationStarted, deadline)
         return operation_message(self._operation(reply.operation_id))
 
     # --- watching --------------------------------------------------------------------------------
@@ -269,14 +263,14 @@ class AdminOperations:
     ) -> pb.GetOperationResponse:
         check_within("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)
         deadline = Deadline.of(call, wait_ms=request.wait_ms)
-        is_fresh = await self._access.fresh(deadline)
+        is_fresh = await self.access.fresh(deadline)
         row = found(lambda: self._operation(request.operation_id), is_fresh=is_fresh)
         if request.HasField("known_version"):
             wait_s = min(request.wait_ms / 1000, deadline.left_s())
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     while row.version <= request.known_version:
-                        await self._access.controller.shows(self._access.catalog.version + 1)
+                        await self.access.controller.shows(self.access.catalog.version + 1)
                         row = self._operation(row.operation_id)
         operation = operation_message(row)
         if not is_fresh and row.state == OperationState.RUNNING:
@@ -288,7 +282,7 @@ class AdminOperations:
     ) -> pb.CancelOperationResponse:
         """Raises RequestRefused OPERATION_NOT_FOUND, OPERATION_CONFLICT."""
         deadline = Deadline.of(call)
-        await self._access.current(deadline)
+        await self.access.current(deadline)
         row = self._operation(request.operation_id)
         if row.state == OperationState.RUNNING:
             if row.kind not in _CANCELLABLE:
@@ -298,7 +292,7 @@ class AdminOperations:
                 operation_id=row.operation_id, state=OperationState.CANCELLED
             )
             try:
-                await self._access.command(lambda: finish, c.Done, deadline)
+                await self.access.command(lambda: finish, c.Done, deadline)
             except RequestRefused:
                 if self._operation(row.operation_id).state == OperationState.RUNNING:
                     raise  # else it has just ended by itself
@@ -308,7 +302,7 @@ class AdminOperations:
 
     def _operation(self, operation_id: str) -> Operation:
         """Raises RequestRefused OPERATION_NOT_FOUND."""
-        row = self._access.catalog.operation(operation_id)
+        row = self.access.catalog.operation(operation_id)
         if row is None:
             raise RequestRefused(
                 "OPERATION_NOT_FOUND", f"there is no operation {operation_id[:100]!r}"
@@ -323,8 +317,8 @@ class AdminOperations:
             raise bad_request(
                 "page_token", f"{request.page_token!r} is no page token of ListOperations"
             )
-        await self._access.fresh(Deadline.of(call))
-        catalog = self._access.catalog
+        await self.access.fresh(Deadline.of(call))
+        catalog = self.access.catalog
         rows = catalog.running_operations() if request.running_only else catalog.operations()
         rows = [row for row in rows if call.may_list(row.owner_name or None)]
         if request.topic:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import KW_ONLY, dataclass
 
 from cluster.api import Cluster
 from cluster.controller.model import CatalogGroup
@@ -26,21 +27,14 @@ OFFSET_QUERIES_MAX = 10_000
 DESCRIBE_S = 2.0
 
 
+@dataclass(eq=False, repr=False)
 class AdminPartitions:
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        *,
-        offsets: Offsets,
-        views: PartitionViews,
-    ) -> None:
-        self._cluster = cluster
-        self._router = router
-        self._access = access
-        self._offsets = offsets
-        self._views = views
+    cluster: Cluster
+    router: PartitionRouter
+    access: CatalogAccess
+    _: KW_ONLY
+    offsets: Offsets
+    views: PartitionViews
 
     # --- describe --------------------------------------------------------------------------------
 
@@ -49,15 +43,15 @@ class AdminPartitions:
     ) -> pb.DescribeTopicResponse:
         deadline = Deadline.of(call)
         topic_id = request.topic_id if request.HasField("topic_id") else None
-        topic = await self._access.replicated_topic(request.name, topic_id, deadline)
+        topic = await self.access.replicated_topic(request.name, topic_id, deadline)
         within = Deadline(min(DESCRIBE_S, deadline.left_s()))
         nothing = pb.DescribeTopicRequest()
         chosen = chosen_partitions(topic, request.partitions)
         group_ids = [topic.group_ids[partition] for partition in chosen]
-        answers = await self._router.ask_all(group_ids, self._views.describe, nothing, within)
+        answers = await self.router.ask_all(group_ids, self.views.describe, nothing, within)
         partitions = []
         for partition, answer in zip(chosen, answers, strict=True):
-            group = self._access.catalog.host_group(topic.group_ids[partition])
+            group = self.access.catalog.host_group(topic.group_ids[partition])
             if isinstance(answer, RequestRefused):
                 replicas = self._replicas_of(group) if group else ()
                 answer = pb.PartitionDescription(
@@ -67,14 +61,14 @@ class AdminPartitions:
                 answer.recovered_at_ms = group.recovered_at_ms
             partitions.append(answer)
         return pb.DescribeTopicResponse(
-            topic=topic_info(topic, self._access.catalog.why_read_only(topic)),
+            topic=topic_info(topic, self.access.catalog.why_read_only(topic)),
             partitions=partitions,
-            subscriptions=[row.name for row in self._access.catalog.subscriptions_of(topic.number)],
+            subscriptions=[row.name for row in self.access.catalog.subscriptions_of(topic.number)],
         )
 
     def _replicas_of(self, group: CatalogGroup) -> Iterator[pb.ReplicaInfo]:
         """Describes the replicas from the catalog, for a partition whose leader does not answer."""
-        catalog = self._access.catalog
+        catalog = self.access.catalog
         for replica in sorted(group.replicas, key=lambda one: catalog.machine_of(one.node_id)):
             is_voter = replica.replica_id in group.observed.voters
             if not is_voter and catalog.member(replica.node_id) is None:
@@ -84,7 +78,7 @@ class AdminPartitions:
                 worker=worker_of(catalog, replica.node_id),
                 replica_id=replica.replica_id,
                 role=pb.REPLICA_ROLE_VOTER if is_voter else pb.REPLICA_ROLE_LEARNER,
-                alive=self._cluster.is_alive(replica.node_id),
+                alive=self.cluster.is_alive(replica.node_id),
             )
 
     # --- offsets, records ------------------------------------------------------------------------
@@ -100,8 +94,8 @@ class AdminPartitions:
             )
         check_queries(queries, request.by)
         topic_id = request.topic_id if request.HasField("topic_id") else None
-        topic = await self._router.topic(request.topic, topic_id, deadline)
-        results = await self._offsets.of_topic(topic, queries, request.by, deadline)
+        topic = await self.router.topic(request.topic, topic_id, deadline)
+        results = await self.offsets.of_topic(topic, queries, request.by, deadline)
         return pb.ListOffsetsResponse(results=results)
 
     async def get_record(self, request: pb.GetRecordRequest, call: Call) -> pb.GetRecordResponse:
@@ -109,9 +103,9 @@ class AdminPartitions:
         bytes_max = check_message_bytes(request.max_message_bytes)
         deadline = Deadline.of(call)
         topic_id = request.topic_id if request.HasField("topic_id") else None
-        topic = await self._router.topic(request.topic, topic_id, deadline)
-        group_id = self._router.group_id(topic, request.partition)
-        response = await self._router.ask(group_id, self._views.record, request, deadline)
+        topic = await self.router.topic(request.topic, topic_id, deadline)
+        group_id = self.router.group_id(topic, request.partition)
+        response = await self.router.ask(group_id, self.views.record, request, deadline)
         response.topic_id = topic.topic_id
         size = response.ByteSize()
         if size > bytes_max:
@@ -136,15 +130,15 @@ class AdminPartitions:
             for at in request.before
         ]
         topic_id = request.topic_id if request.HasField("topic_id") else None
-        topic = await self._router.topic(request.topic, topic_id, deadline)
-        await self._offsets.resolve(topic, queries, deadline)
+        topic = await self.router.topic(request.topic, topic_id, deadline)
+        await self.offsets.resolve(topic, queries, deadline)
         last = max(at.partition for at in request.before)
-        topic = await self._router.with_partition(topic, last, deadline)
+        topic = await self.router.with_partition(topic, last, deadline)
 
         async def ask(at: pb.PartitionOffset) -> pb.DeleteRecordsResponse:
             asked = pb.DeleteRecordsRequest(before=[at])
             group_id = topic.group_ids[at.partition]
-            return await self._router.ask(group_id, self._views.delete, asked, deadline)
+            return await self.router.ask(group_id, self.views.delete, asked, deadline)
 
         response = pb.DeleteRecordsResponse()
         answers = await ask_all(list(request.before), ask)
@@ -168,11 +162,11 @@ class AdminPartitions:
     ) -> pb.ListProducersResponse:
         deadline = Deadline.of(call)
         size = page_size(request.page_size)
-        topic = await self._access.topic(request.topic, None, deadline)
+        topic = await self.access.topic(request.topic, None, deadline)
 
         async def ask(group_id: int, token: str) -> tuple[list[pb.ProducerInfo], str]:
             wanted = pb.ListProducersRequest(page_size=size, page_token=token)
-            answer = await self._router.ask(group_id, self._views.producers, wanted, deadline)
+            answer = await self.router.ask(group_id, self.views.producers, wanted, deadline)
             return list(answer.producers), answer.next_page_token
 
         found, token = await partition_page(topic, request, ask, lambda one: one.producer_id)

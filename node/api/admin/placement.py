@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -25,23 +26,16 @@ from node.v1 import definitions_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
 
+@dataclass(eq=False, repr=False)
 class AdminPlacement:
     """Sets the desired replicas of partitions. Their leaders then carry out the moves."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        *,
-        topics: AdminTopics,
-        disk: DiskRoom,
-    ) -> None:
-        self.disk = disk
-        self._cluster = cluster
-        self._router = router
-        self._access = access
-        self._topics = topics
+    cluster: Cluster
+    router: PartitionRouter
+    access: CatalogAccess
+    _: KW_ONLY
+    topics: AdminTopics
+    disk: DiskRoom
 
     async def reassign_replicas(self, request: own.ReassignReplicasRequest, call: Call) -> Empty:
         """Starts the moves. They are not operations, of which only 100 can run at a time."""
@@ -49,7 +43,7 @@ class AdminPlacement:
         if request.validate_only:
             self.completed(request.assignments, factor)
             return Empty()
-        topic = self._access.topic_here(request.topic, request.topic_id)
+        topic = self.access.topic_here(request.topic, request.topic_id)
         placed = self.completed(request.assignments, factor, topic)
         if factor != topic.replication_factor:
             if len(placed) < topic.partitions:
@@ -59,12 +53,12 @@ class AdminPlacement:
             # node fails after the alteration, the controller chooses the remaining nodes.
             config = pb.TopicConfig(replication_factor=factor)
             alter = pb.AlterTopicRequest(name=topic.name, topic_id=topic.topic_id, config=config)
-            await self._topics.alter_topic(alter, call)
+            await self.topics.alter_topic(alter, call)
         elif topic.is_shared:
-            host = self._access.catalog.host_group(topic.group_ids[0])
+            host = self.access.catalog.host_group(topic.group_ids[0])
             if host is None or all(nodes == host.desired_nodes() for nodes in placed):
                 return Empty()
-            await dedicate(self._access, topic, deadline)
+            await dedicate(self.access, topic, deadline)
 
         async def move(pair: tuple[own.ReplicaAssignment, tuple[int, ...]]) -> None:
             partition, node_ids = pair[0].partition, pair[1]
@@ -74,7 +68,7 @@ class AdminPlacement:
                 group_id = topic.group_ids[partition]
                 return c.SetDesiredReplicas(group_id=group_id, generation=0, node_ids=node_ids)
 
-            await self._access.command(make, c.DesiredReplicas, deadline)
+            await self.access.command(make, c.DesiredReplicas, deadline)
 
         await ask_each(list(zip(request.assignments, placed, strict=True)), move)
         return Empty()
@@ -94,10 +88,10 @@ class AdminPlacement:
             self._check(one.partition, node_ids, topic)
         if all(len(node_ids) >= factor for node_ids in placed):
             return placed
-        catalog = self._access.catalog
+        catalog = self.access.catalog
         zones = {member.node_id: member.zone for member in catalog.members()}
         rotation = catalog.numbers.next_topic
-        proposed = assign_replicas(self._cluster, len(placed), factor, rotation)
+        proposed = assign_replicas(self.cluster, len(placed), factor, rotation)
         return [
             _filled(node_ids, proposed[at * factor : (at + 1) * factor], catalog, zones)
             for at, node_ids in enumerate(placed)
@@ -105,15 +99,15 @@ class AdminPlacement:
 
     def local_bytes(self, topic: Topic) -> dict[int, int]:
         """Returns the bytes on disk of each partition that has a replica on this node."""
-        host = self._router.instances.host(topic.group_ids[0])
+        host = self.router.instances.host(topic.group_ids[0])
         if host and isinstance(host.store, SharedStore) and topic.number not in host.store.awake:
             return {0: host.store.sizes.of(topic.number)[1]}  # A listing must not load it.
-        replicas = enumerate(map(self._router.local, topic.group_ids))
+        replicas = enumerate(map(self.router.local, topic.group_ids))
         return {number: local.store.local_bytes() for number, local in replicas if local}
 
     def _check(self, partition: int, node_ids: tuple[int, ...], topic: Topic | None) -> None:
-        catalog = self._access.catalog
-        group = catalog.host_group(self._router.group_id(topic, partition)) if topic else None
+        catalog = self.access.catalog
+        group = catalog.host_group(self.router.group_id(topic, partition)) if topic else None
         if not node_ids or len(set(node_ids)) < len(node_ids):
             raise _bad_assignment(partition, "name at least one node, and none twice")
         for node_id in node_ids:

@@ -6,6 +6,8 @@ records. A *selection* names the records by position or by their exact reason.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from google.protobuf.empty_pb2 import Empty
 
 from cluster import features
@@ -43,23 +45,18 @@ SOURCES_BYTES_MAX = 12_000  # The operation stores their names.
 _SEARCH_S = 5.0
 
 
+@dataclass(eq=False, repr=False)
 class AdminRedrives:
     """Serves Redrive for a caller that is authorized already."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        views: SubscriptionViews,
-        operations: AdminOperations,
-    ) -> None:
-        self._cluster = cluster
-        self._router = router
-        self._access = access
-        self._views = views
-        self._operations = operations
-        cluster.calls.serve(_KNOWS_SELECTIONS, _confirm)
+    cluster: Cluster
+    router: PartitionRouter
+    access: CatalogAccess
+    views: SubscriptionViews
+    operations: AdminOperations
+
+    def __post_init__(self) -> None:
+        self.cluster.calls.serve(_KNOWS_SELECTIONS, _confirm)
 
     async def start(
         self, request: pb.RedriveRequest, call: Call, authorship: bytes
@@ -71,8 +68,8 @@ class AdminRedrives:
         if request.HasField("selection"):
             topic = await self._selected_topic(request, deadline)
         else:
-            topic = await self._access.topic(request.dead_letter_topic, None, deadline)
-        require_writable(self._access.catalog, topic.number)
+            topic = await self.access.topic(request.dead_letter_topic, None, deadline)
+        require_writable(self.access.catalog, topic.number)
         wanted = pb.RedriveRequest()
         wanted.CopyFrom(request)
         wanted.dead_letter_topic = topic.name
@@ -86,11 +83,11 @@ class AdminRedrives:
         is_checked = not (request.discard or is_hidden)
         if request.source_subscription and is_checked:
             wanted_id = request.source_subscription_id or None
-            await self._access.subscription(
+            await self.access.subscription(
                 request.source_topic, request.source_subscription, wanted_id, deadline
             )
         elif request.source_topic and is_checked:
-            await self._access.topic(request.source_topic, None, deadline)
+            await self.access.topic(request.source_topic, None, deadline)
         steps_total = await self._prepare_move(topic, wanted, deadline)
         if wanted.ByteSize() > REDRIVE_BYTES_MAX:
             text = (
@@ -103,7 +100,7 @@ class AdminRedrives:
             arguments=encode_arguments(wanted) + authorship,
             steps_total=steps_total,
         )
-        return pb.RedriveResponse(operation=await self._operations.start(start, deadline))
+        return pb.RedriveResponse(operation=await self.operations.start(start, deadline))
 
     async def _selected_topic(self, request: pb.RedriveRequest, deadline: Deadline) -> Topic:
         """Validates a selection and returns its dead-letter topic."""
@@ -114,20 +111,20 @@ class AdminRedrives:
         if not selection.records and not selection.HasField("reason"):
             raise bad_request("selection", "needs records or a reason")
         check_within("selection.records", len(selection.records), 0, SELECTED_RECORDS_MAX)
-        topic = await self._access.topic(selection.dead_letter_topic, None, deadline)
+        topic = await self.access.topic(selection.dead_letter_topic, None, deadline)
         for record in selection.records:
-            self._router.group_id(topic, record.partition)
+            self.router.group_id(topic, record.partition)
             check_within("selection.records.offset", record.offset, 0, OFFSET_MAX)
-        await ask_each(self._access.catalog.members(), self._check_knows_selections)
+        await ask_each(self.access.catalog.members(), self._check_knows_selections)
         return topic
 
     async def _check_knows_selections(self, member: Member) -> None:
         """Rejects a selection during an upgrade. For nodes that are down, see selection.py."""
         node_id = member.node_id
-        if node_id == self._cluster.node_id or not self._cluster.is_alive(node_id):
+        if node_id == self.cluster.node_id or not self.cluster.is_alive(node_id):
             return
         try:
-            await self._cluster.calls.ask(
+            await self.cluster.calls.ask(
                 node_id, _KNOWS_SELECTIONS, Empty(), timeout_s=_PROBE_TIMEOUT_S
             )
         except PeerError as error:
@@ -148,7 +145,7 @@ class AdminRedrives:
             raise bad_request("destination_topic", "and destination_subscription go together")
         if not is_move(wanted):
             return 0
-        await self._router.ensure_cluster_version(features.LEASE_OPTIONS)
+        await self.router.ensure_cluster_version(features.LEASE_OPTIONS)
         wanted.allowed_topics[:] = map(full_name, list(wanted.allowed_topics))
         if wanted.destination_topic:
             wanted.destination_topic = full_name(wanted.destination_topic)
@@ -160,21 +157,19 @@ class AdminRedrives:
         if not wanted.subscription:
             return 0
         row = await self._queue(topic.name, wanted.subscription, deadline)
-        for running in self._access.catalog.running_operations():
+        for running in self.access.catalog.running_operations():
             if running.kind == OperationKind.REDRIVE and running.owner == topic.number:
                 text = f"{running.operation_id} is moving records of {topic.name}"
                 raise RequestRefused("OPERATION_CONFLICT", f"{text}: wait for it, or cancel it")
         describe = pb.DescribeSubscriptionRequest(name=row.subscription_id)
         within = Deadline(min(_COUNT_S, deadline.left_s() / 2))
-        answers = await self._router.ask_all(
-            topic.group_ids, self._views.describe, describe, within
-        )
+        answers = await self.router.ask_all(topic.group_ids, self.views.describe, describe, within)
         found = (one for one in answers if not isinstance(one, RequestRefused))
         count = sum(one.backlog_records + one.leased_records for one in found)
         return min(count, wanted.max_records or count)
 
     async def _queue(self, topic: str, name: str, deadline: Deadline) -> Subscription:
-        _, row = await self._access.subscription(topic, name, None, deadline)
+        _, row = await self.access.subscription(topic, name, None, deadline)
         if row.kind is not SubscriptionKind.QUEUE:
             raise bad_request("subscription", f"{name} of {topic} is of kind STREAM, not QUEUE")
         return row

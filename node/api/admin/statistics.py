@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Container, Sequence
-from dataclasses import fields
+from dataclasses import KW_ONLY, dataclass, fields
 from typing import NamedTuple, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
@@ -79,35 +79,30 @@ class TimedSample(NamedTuple):
         return now - self.taken_at < max(SAMPLE_S_MIN, lifetime_s)
 
 
+@dataclass(eq=False, repr=False)
 class AdminStatistics:
     """Serves GetStatistics. It does no work unless a caller or the history asks."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        *,
-        counters: NodeCounters,
-        disk: DiskRoom,
-        tasks: TaskGroup,
-    ) -> None:
-        self._cluster = cluster
-        self._router = router
-        self.counters = counters
-        self._disk = disk
-        self._tasks = tasks
-        self._clock = cluster.platform.clock
+    cluster: Cluster
+    router: PartitionRouter
+    _: KW_ONLY
+    counters: NodeCounters
+    disk: DiskRoom
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
+        self._clock = self.cluster.platform.clock
         self._started_at_ms = self._clock.wall_ms()
         self._started_monotonic_ms = self._clock.monotonic_ms()
         self._counted_changes = 0
         self._cached: TimedSample | None = None
         self._renewal: asyncio.Task[None] | None = None
-        self.instances = InstanceReader(router)
+        self.instances = InstanceReader(self.router)
         self._largest = {figure: LargestInstances(figure) for figure in Figure}
-        cluster.calls.serve(_LARGEST, self._sample_largest_here)
-        cluster.calls.serve(_COUNTERS, lambda _: self.own_counters())
-        cluster.calls.serve(_SAMPLE, lambda _: self._sampler().take())
-        cluster.calls.serve(_SAMPLE_OF, self._sample_here)
+        self.cluster.calls.serve(_LARGEST, self._sample_largest_here)
+        self.cluster.calls.serve(_COUNTERS, lambda _: self.own_counters())
+        self.cluster.calls.serve(_SAMPLE, lambda _: self._sampler().take())
+        self.cluster.calls.serve(_SAMPLE_OF, self._sample_here)
 
     async def get_statistics(
         self, request: pb.GetStatisticsRequest, call: Call
@@ -117,13 +112,13 @@ class AdminStatistics:
         check_within("topics", len(request.topics), 0, ITEMS_MAX)
         names = {full_name(name) for name in request.topics}
         deadline = Deadline.of(call)
-        node_ids = sorted(member.node_id for member in self._router.catalog.members())
+        node_ids = sorted(member.node_id for member in self.router.catalog.members())
         answers = await ask_each(node_ids, self._counters_of)
         answered = [one.node_id for one in answers if isinstance(one, pb.NodeStatistics)]
         cached = await self.sample(answered, deadline)
         sample = cached.sample
         topics, subscriptions, totals = sample.topics, sample.subscriptions, sample.totals
-        if names and not is_surveyed(self._router.catalog):
+        if names and not is_surveyed(self.router.catalog):
             more = await self._sample_omitted(names, sample, answered, call)
             topics, subscriptions = topics + more.topics, subscriptions + more.subscriptions
         if names or not (call.may_list(None) and call.may_list(ALL_TOPICS, ALL_SUBSCRIPTIONS)):
@@ -161,13 +156,13 @@ class AdminStatistics:
         node_ids = self._live_node_ids()
         by_rate = order == queues_pb2.LIST_ORDER_RATE
         sample = await self._recent_sample(node_ids, deadline, needs_rates=by_rate)
-        if is_surveyed(self._router.catalog):
+        if is_surveyed(self.router.catalog):
             return sample
         parts = [sample, await self._sample_omitted(names, sample, node_ids, call)]
         if not by_rate:
             request = own.LargestTopics(by_backlog=order == queues_pb2.LIST_ORDER_BACKLOG)
             answers = await self._gather(node_ids, _LARGEST, request, deadline.left_s())
-            parts.append(await merge_samples(self._router, answers, only=()))
+            parts.append(await merge_samples(self.router, answers, only=()))
         return ClusterSample(
             topics=[one for part in parts for one in part.topics],
             subscriptions=[one for part in parts for one in part.subscriptions],
@@ -196,31 +191,31 @@ class AdminStatistics:
         figures = (Figure.BACKLOG, Figure.SIZE) if request.by_backlog else (Figure.SIZE,)
         numbers: list[int] = []
         for figure in figures:
-            numbers += await self._largest[figure].numbers(self._router.led())
+            numbers += await self._largest[figure].numbers(self.router.led())
         return await self._sample_here(own.SampledTopics(numbers=dict.fromkeys(numbers)))
 
     def _live_node_ids(self) -> list[int]:
-        node_ids = sorted(member.node_id for member in self._router.catalog.members())
-        return list(filter(self._cluster.is_alive, node_ids))
+        node_ids = sorted(member.node_id for member in self.router.catalog.members())
+        return list(filter(self.cluster.is_alive, node_ids))
 
     async def _sample_omitted(
         self, names: set[str], sample: ClusterSample, node_ids: Sequence[int], call: Call
     ) -> ClusterSample:
         """Samples those of the named topics that the common sample lacks."""
         omitted = sorted(filter(call.may_list, names - {one.name for one in sample.topics}))
-        find = self._router.catalog.topic_by_name
+        find = self.router.catalog.topic_by_name
         found = [find(name) async for name in PacedItems(omitted, ITEMS_PER_TURN)]
         if not (topics := [topic for topic in found if topic is not None]):
             return ClusterSample()
         request = own.SampledTopics(numbers=[topic.number for topic in topics])
         samples = await self._gather(node_ids, _SAMPLE_OF, request)
-        return await merge_samples(self._router, samples, topics)
+        return await merge_samples(self.router, samples, topics)
 
     def _sampler(self) -> LeaderSampler:
-        return LeaderSampler(self._cluster, self.instances)
+        return LeaderSampler(self.cluster, self.instances)
 
     async def _sample_here(self, request: own.SampledTopics) -> own.LeaderSample:
-        topics = map(self._router.catalog.topic, request.numbers)
+        topics = map(self.router.catalog.topic, request.numbers)
         return await self._sampler().take_of(list(filter(None, topics)))
 
     def _add_nodes(
@@ -229,7 +224,7 @@ class AdminStatistics:
         answers: Sequence[pb.NodeStatistics | pb.UnreachableNode],
     ) -> None:
         """A node is unreachable only if none of its workers has answered."""
-        catalog = self._router.catalog
+        catalog = self.router.catalog
         for workers in by_node(catalog, answers).values():
             if counted := [one for one in workers if isinstance(one, pb.NodeStatistics)]:
                 response.nodes.append(node_statistics(catalog, counted))
@@ -245,11 +240,11 @@ class AdminStatistics:
         return await _kept(cached.sample.subscriptions, lambda one: one.name in names)
 
     async def _counters_of(self, node_id: int) -> pb.NodeStatistics | pb.UnreachableNode:
-        if not self._cluster.is_alive(node_id):
-            message = f"silent for {self._cluster.silence_ms(node_id) / 1000:.0f} s"
+        if not self.cluster.is_alive(node_id):
+            message = f"silent for {self.cluster.silence_ms(node_id) / 1000:.0f} s"
             return pb.UnreachableNode(node_id=node_id, message=message)
         try:
-            return await self._cluster.calls.ask_member(node_id, _COUNTERS, Empty(), NODE_TIMEOUT_S)
+            return await self.cluster.calls.ask_member(node_id, _COUNTERS, Empty(), NODE_TIMEOUT_S)
         except PeerError as error:
             is_older = error.code == "UNIMPLEMENTED"
             message = "runs an older version without statistics" if is_older else str(error)
@@ -258,13 +253,13 @@ class AdminStatistics:
     async def own_counters(self) -> pb.NodeStatistics:
         counters = self.counters
         if (changes := counters.partition_changes) != self._counted_changes:
-            for number, local in enumerate(self._router.consumed(), start=1):
+            for number, local in enumerate(self.router.consumed(), start=1):
                 local.store.count_deliveries()
                 if number % _QUEUES_PER_TURN == 0:
                     await asyncio.sleep(0)
             self._counted_changes = changes
         return pb.NodeStatistics(
-            node_id=self._cluster.node_id,
+            node_id=self.cluster.node_id,
             started_at_ms=self._started_at_ms,
             uptime_ms=self._clock.monotonic_ms() - self._started_monotonic_ms,
             counters={name: getattr(counters, name) for name in _COUNTER_NAMES},
@@ -272,9 +267,9 @@ class AdminStatistics:
             produce_latency=_histogram(counters.produce_seconds),
             delivery_latency=_histogram(counters.delivery_seconds),
             loop_delay=_histogram(counters.loop_gap_seconds),
-            disk_free_bytes=self._disk.free_bytes,
-            disk_total_bytes=self._disk.total_bytes,
-            disk_full=self._disk.full,
+            disk_free_bytes=self.disk.free_bytes,
+            disk_total_bytes=self.disk.total_bytes,
+            disk_full=self.disk.full,
             protocols=[
                 pb.ProtocolStatistics(
                     protocol=name,
@@ -303,7 +298,7 @@ class AdminStatistics:
 
     def _shape(self, node_ids: Sequence[int]) -> tuple[int, ...]:
         """Returns a value that changes when topics, subscriptions or live nodes come or go."""
-        catalog = self._router.catalog
+        catalog = self.router.catalog
         return (
             *(catalog.numbers.next_topic, catalog.numbers.next_subscription),
             *(catalog.topic_count, catalog.subscription_count, *node_ids),
@@ -312,7 +307,7 @@ class AdminStatistics:
 
     def _start_renewal(self, node_ids: Sequence[int]) -> asyncio.Task[None]:
         if self._renewal is None or self._renewal.done():
-            self._renewal = self._tasks.start(self._renew(node_ids), name="statistics")
+            self._renewal = self.tasks.start(self._renew(node_ids), name="statistics")
         return self._renewal
 
     async def _renew(self, node_ids: Sequence[int]) -> None:
@@ -321,7 +316,7 @@ class AdminStatistics:
         taken_at = asyncio.get_running_loop().time()
         try:
             samples = await self._gather(node_ids, _SAMPLE, Empty())
-            sample = await merge_samples(self._router, samples)
+            sample = await merge_samples(self.router, samples)
             if previous is not None and 0 < taken_at - previous.taken_at <= _RATE_SPAN_S_MAX:
                 await add_rates(sample, previous.sample, taken_at - previous.taken_at)
                 sample.has_rates = previous.shape == shape and not previous.sample.has_unread
@@ -337,7 +332,7 @@ class AdminStatistics:
         timeout_s: float = _SAMPLE_TIMEOUT_S,
     ) -> list[own.LeaderSample]:
         """The partitions of a node that does not answer are missing from `reported_partitions`."""
-        calls = self._cluster.calls
+        calls = self.cluster.calls
         answers = await ask_each(
             node_ids, lambda one: calls.try_ask(one, method, request, timeout_s)
         )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 
 from cluster import features
 from cluster.controller.commands import CatalogCommand, Done
@@ -29,21 +30,17 @@ DESCRIPTION_BYTES_MAX = 200
 TOKEN_TTL_MS_MAX = 100 * 365 * 86_400_000
 
 
+@dataclass(eq=False, repr=False)
 class SecurityAdmin:
     """Validates requests and turns them into catalog commands. Callers are authorized already."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        usage: NamespaceUsage,
-        sessions: UserSessions,
-    ) -> None:
-        self._router = router
-        self._access = access
-        self._catalog = access.catalog
-        self._usage = usage
-        self._sessions = sessions
+    router: PartitionRouter
+    access: CatalogAccess
+    usage: NamespaceUsage
+    sessions: UserSessions
+
+    def __post_init__(self) -> None:
+        self._catalog = self.access.catalog
 
     async def create_user(self, request: pb.CreateUserRequest, call: Call) -> pb.CreateUserResponse:
         messages.check_user_name(request.name)
@@ -80,24 +77,24 @@ class SecurityAdmin:
         self, name: str, credentials: Mapping[str, scram.SaltedPassword | None], call: Call
     ) -> None:
         deadline = Deadline.of(call)
-        await self._access.current(deadline)
+        await self.access.current(deadline)
         command = verifier_change(name, self._catalog.users.get(name), credentials)
         await self._change_catalog(command, deadline, features.KAFKA_SECURITY)
 
     async def catch_up(self, call: Call) -> None:
         """Returns when this node's catalog has every earlier change."""
-        await self._access.current(Deadline.of(call))
+        await self.access.current(Deadline.of(call))
 
     async def delete_user(self, request: pb.DeleteUserRequest, call: Call) -> pb.DeleteUserResponse:
         """The user is removed last, so that a repeat completes an interrupted deletion."""
         deadline = Deadline.of(call)
-        await self._access.current(deadline)
+        await self.access.current(deadline)
         user = self._user(request.name)
         await self._change_catalog(
             s.ChangeUser(name=user.name, sets_disabled=True, is_disabled=True), deadline
         )
         try:
-            deleted = await self._sessions.delete_all(user.name)
+            deleted = await self.sessions.delete_all(user.name)
         except RequestRefused as refused:
             text = f"{user.name} is disabled, but may still have MQTT sessions; delete it again"
             raise RequestRefused("OUTCOME_UNKNOWN", f"{text}: {refused.error.message}") from refused
@@ -105,7 +102,7 @@ class SecurityAdmin:
         return pb.DeleteUserResponse(deleted_mqtt_sessions=deleted)
 
     async def list_users(self, request: pb.ListUsersRequest, call: Call) -> pb.ListUsersResponse:
-        await self._access.fresh(Deadline.of(call))
+        await self.access.fresh(Deadline.of(call))
         users = self._catalog.users
         names, token = page(sorted(users), str, size=request.page_size, token=request.page_token)
         return pb.ListUsersResponse(
@@ -141,14 +138,14 @@ class SecurityAdmin:
         self, request: pb.RevokeTokenRequest, call: Call
     ) -> pb.RevokeTokenResponse:
         deadline = Deadline.of(call)
-        await self._access.current(deadline)
+        await self.access.current(deadline)
         if request.token_id not in self._catalog.tokens:
             raise RequestRefused("TOKEN_NOT_FOUND", "there is no token with this id")
         await self._change_catalog(s.RemoveToken(token_id=request.token_id), deadline)
         return pb.RevokeTokenResponse()
 
     async def list_tokens(self, request: pb.ListTokensRequest, call: Call) -> pb.ListTokensResponse:
-        await self._access.fresh(Deadline.of(call))
+        await self.access.fresh(Deadline.of(call))
         tokens = self._catalog.tokens
         user = request.user and self._user(request.user).name
         ids = [token.token_id for token in self._catalog.tokens_of(user)] if user else tokens
@@ -161,7 +158,7 @@ class SecurityAdmin:
         self, request: pb.GrantAccessRequest, call: Call
     ) -> pb.GrantAccessResponse:
         deadline, rules = Deadline.of(call), messages.acl_rules(request.entries)
-        await self._access.current(deadline)
+        await self.access.current(deadline)
         added = sum(rule not in self._catalog.acls for rule in rules)
         await self._change_catalog(s.AddAcls(rules=rules), deadline, _version_of(rules))
         return pb.GrantAccessResponse(added=added)
@@ -170,13 +167,13 @@ class SecurityAdmin:
         self, request: pb.RevokeAccessRequest, call: Call
     ) -> pb.RevokeAccessResponse:
         deadline, rules = Deadline.of(call), messages.acl_rules(request.entries)
-        await self._access.current(deadline)
+        await self.access.current(deadline)
         removed = sum(rule in self._catalog.acls for rule in rules)
         await self._change_catalog(s.RemoveAcls(rules=rules), deadline, _version_of(rules))
         return pb.RevokeAccessResponse(removed=removed)
 
     async def list_acls(self, request: pb.ListAclsRequest, call: Call) -> pb.ListAclsResponse:
-        await self._access.fresh(Deadline.of(call))
+        await self.access.fresh(Deadline.of(call))
         catalog = self._catalog
         rows = catalog.acls_of(request.principal) if request.principal else catalog.acls.values()
         rules = {f"{row.rule.principal}\0{row.number:016x}": row.rule for row in rows}
@@ -199,7 +196,7 @@ class SecurityAdmin:
         return pb.SetQuotaResponse(quota=messages.quota_message(quota))
 
     async def list_quotas(self, request: pb.ListQuotasRequest, call: Call) -> pb.ListQuotasResponse:
-        await self._access.fresh(Deadline.of(call))
+        await self.access.fresh(Deadline.of(call))
         quotas = {"\0".join(key): quota for key, quota in self._catalog.quotas.items()}
         keys, token = page(sorted(quotas), str, size=request.page_size, token=request.page_token)
         return pb.ListQuotasResponse(
@@ -211,7 +208,7 @@ class SecurityAdmin:
         if quota.namespace:
             status.partitions = self._catalog.partitions_in(quota.namespace)
         if quota.stored_bytes_max:
-            status.stored_bytes = self._usage.stored_bytes(quota.namespace)
+            status.stored_bytes = self.usage.stored_bytes(quota.namespace)
         return status
 
     def _user(self, name: str) -> StoredUser:
@@ -223,9 +220,9 @@ class SecurityAdmin:
     async def _change_catalog(
         self, command: CatalogCommand, deadline: Deadline, version: int = features.SECURITY
     ) -> None:
-        await self._access.current(deadline)
-        await self._router.ensure_cluster_version(version)
-        await self._access.command(lambda: command, Done, deadline)
+        await self.access.current(deadline)
+        await self.router.ensure_cluster_version(version)
+        await self.access.command(lambda: command, Done, deadline)
 
 
 async def _verifiers(password: str) -> tuple[str, str]:

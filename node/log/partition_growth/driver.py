@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from dataclasses import dataclass
 
 from cluster import features
 from cluster.api import Cluster
@@ -36,30 +37,26 @@ from node.v1 import growth_pb2 as own
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class GrowthDriver:
     """Begins growths for requests to this node, and finishes all while it leads the controller."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        subscriptions: AddedSubscriptions,
-        tasks: TaskGroup,
-    ) -> None:
-        self._cluster = cluster
-        self._router = router
-        self._access = access
-        self._subscriptions = subscriptions
+    cluster: Cluster
+    router: PartitionRouter
+    access: CatalogAccess
+    subscriptions: AddedSubscriptions
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
         self._woken = asyncio.Event()
-        self._fence = router.offer("partition.fence", self._fence_here, relays=True)
-        router.watch_catalog(self._wake)
-        tasks.start(while_leading(cluster.machine, self._finish_all), name="growth")
+        self._fence = self.router.offer("partition.fence", self._fence_here, relays=True)
+        self.router.watch_catalog(self._wake)
+        self.tasks.start(while_leading(self.cluster.machine, self._finish_all), name="growth")
 
     async def check(self, topic: Topic, partitions: int) -> None:
         """Raises RequestRefused unless the topic could grow to this many partitions now."""
-        await self._router.ensure_cluster_version(features.GROWTH)
-        catalog, command = self._access.catalog, self._begin_command(topic, partitions)
+        await self.router.ensure_cluster_version(features.GROWTH)
+        catalog, command = self.access.catalog, self._begin_command(topic, partitions)
         if (refused := refuse_growth(catalog, topic, partitions, command.assignment)) is not None:
             limit = full_limit(catalog, command)
             raise RequestRefused(public_reason(refused.reason), refused.message, limit=limit)
@@ -70,23 +67,23 @@ class GrowthDriver:
             if not topic.pending_partitions:
                 await self._begin(topic, partitions, deadline)
             try:
-                await self._router.next_epoch(topic, deadline)
+                await self.router.next_epoch(topic, deadline)
             except RequestRefused as refused:
                 if not refused.error.retriable:
                     raise
                 text = f"partitions are being added to {topic.name}, which will finish by itself"
                 raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from refused
-        await self._subscriptions.open_all(topic, Deadline(min(HOLD_S, deadline.left_s())))
+        await self.subscriptions.open_all(topic, Deadline(min(HOLD_S, deadline.left_s())))
 
     async def _begin(self, topic: Topic, partitions: int, deadline: Deadline) -> None:
         # A partition that cannot be fenced would keep the producers of all others waiting.
         await self._fence_all(topic, 0, deadline)
-        await self._access.command(
+        await self.access.command(
             lambda: self._begin_command(self._current(topic), partitions), c.Done, deadline
         )
 
     def _current(self, topic: Topic) -> Topic:
-        if (current := self._access.catalog.topic(topic.number)) is None:
+        if (current := self.access.catalog.topic(topic.number)) is None:
             raise topic_deleted()
         return current
 
@@ -98,12 +95,12 @@ class GrowthDriver:
         """Chooses nodes for the added partitions. The catalog refuses too few of them."""
         added, rotation = max(0, partitions - topic.partitions), topic.number + topic.partitions
         try:
-            return assign_replicas(self._cluster, added, topic.replication_factor, rotation)
+            return assign_replicas(self.cluster, added, topic.replication_factor, rotation)
         except RequestRefused:
             return ()
 
     def _wake(self) -> None:
-        if self._access.catalog.growing_topics():
+        if self.access.catalog.growing_topics():
             self._woken.set()
 
     async def _finish_all(self) -> None:
@@ -111,8 +108,8 @@ class GrowthDriver:
             growths = KeyedTasks(tasks, "grow")
             while True:
                 self._woken.clear()
-                for topic in self._access.catalog.growing_topics():
-                    if not self._access.catalog.is_passive(topic.number):
+                for topic in self.access.catalog.growing_topics():
+                    if not self.access.catalog.is_passive(topic.number):
                         growths.start(topic.number, self._finish, topic)
                 await self._woken.wait()
 
@@ -128,7 +125,7 @@ class GrowthDriver:
     async def _fence_and_publish(self, topic: Topic) -> None:
         epoch = topic.partition_epoch + 1
         boundaries = await self._fence_all(topic, epoch, Deadline(HOLD_S))
-        await self._access.command(
+        await self.access.command(
             lambda: t.FinishGrowth(
                 topic_id=topic.topic_id,
                 partition_epoch=epoch,
@@ -145,7 +142,7 @@ class GrowthDriver:
         """Returns the boundary offset of each partition. Raises RequestRefused."""
         request = own.FenceRequest(partition_epoch=epoch)
         boundaries: list[int] = []
-        for answer in await self._router.ask_all(topic.group_ids, self._fence, request, deadline):
+        for answer in await self.router.ask_all(topic.group_ids, self._fence, request, deadline):
             if isinstance(answer, RequestRefused):
                 text = f"partition {len(boundaries)} of {topic.name}: {answer.error.message}"
                 raise RequestRefused(answer.reason, text) from answer
@@ -155,7 +152,7 @@ class GrowthDriver:
     async def _fence_here(
         self, local: LocalReplica, request: own.FenceRequest
     ) -> own.FenceResponse:
-        await self._router.ensure_machine_version(local, features.GROWTH)
+        await self.router.ensure_machine_version(local, features.GROWTH)
         reply = await propose(local, FenceSlotMap(local.store.stamp(), request.partition_epoch))
         assert isinstance(reply, SlotMapFenced), f"{reply!r} to a FenceSlotMap"
         return own.FenceResponse(boundary_offset=reply.boundary_offset)

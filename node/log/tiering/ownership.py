@@ -17,6 +17,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from dataclasses import KW_ONLY, dataclass
 from math import inf
 
 from google.protobuf.empty_pb2 import Empty
@@ -59,6 +60,7 @@ class NotOwner(Exception):
     """This cluster must leave the store as it is. The message gives the reason."""
 
 
+@dataclass(eq=False, repr=False)
 class StoreOwnership:
     """Checks, renews and takes the ownership of the store.
 
@@ -68,32 +70,26 @@ class StoreOwnership:
     `resumptions` counts how often the cluster has become the owner again.
     """
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        catalog: TopicCatalog,
-        store: RemoteStore,
-        agreement: StoreAgreement,
-        *,
-        fingerprint: str,
-        grace_ms: int | None,
-    ) -> None:
+    cluster: Cluster
+    catalog: TopicCatalog
+    store: RemoteStore
+    agreement: StoreAgreement
+    _: KW_ONLY
+    fingerprint: str
+    grace_ms: int | None
+
+    def __post_init__(self) -> None:
         self.refusal = ""
         self.resumptions = 0
-        self._cluster = cluster
-        self._catalog = catalog
-        self._store = store
-        self._agreement = agreement
-        self._fingerprint = fingerprint
         # An idle owner must notice a running snapshot before that can delete anything.
-        self._idle_s = min(RENEW_IDLE_S, grace_ms / 3000) if grace_ms else RENEW_IDLE_S
+        self._idle_s = min(RENEW_IDLE_S, self.grace_ms / 3000) if self.grace_ms else RENEW_IDLE_S
         self._checking = asyncio.Lock()
         self._checked_at = -inf
         self._checked_facts: tuple[object, ...] = ()
         self._owned_epoch: int | None = None  # in which this process has been the owner
         self._changed_revision: int | None = None  # of the note, at this node's last write
         self._renew_at = inf
-        cluster.calls.serve(_DIRECTORY, self._own_directory)
+        self.cluster.calls.serve(_DIRECTORY, self._own_directory)
 
     @property
     def epoch(self) -> int:
@@ -105,7 +101,7 @@ class StoreOwnership:
     async def require(self) -> None:
         """Precedes deletions. It asks the controller and the store."""
         async with self._checking:
-            await self._cluster.controller.refresh()
+            await self.cluster.controller.refresh()
             await self._check()
 
     async def require_recent(self) -> None:
@@ -133,8 +129,8 @@ class StoreOwnership:
         await self._update(change)
 
     async def _check(self) -> None:
-        if not self._cluster.controller.has_refreshed:
-            await self._cluster.controller.refresh()
+        if not self.cluster.controller.has_refreshed:
+            await self.cluster.controller.refresh()
         facts = self._facts()
         refusal = await self._find_refusal()
         if refusal and refusal != self.refusal:
@@ -146,14 +142,14 @@ class StoreOwnership:
         self._checked_facts = facts
         if refusal:
             raise NotOwner(refusal)
-        if self._agreement.is_in_use:
+        if self.agreement.is_in_use:
             self._owned_epoch = self.epoch
 
     async def _find_refusal(self) -> str:
         if later := self._state().later_object:
             return f"the object {later} is from a later state of this cluster"
         refusal = RECOVERED if self._is_recovered() else await self._check_directories()
-        if refusal and (self._agreement.is_in_use or await self._has_partition_folders()):
+        if refusal and (self.agreement.is_in_use or await self._has_partition_folders()):
             return refusal
         return await self._check_claims()
 
@@ -163,8 +159,8 @@ class StoreOwnership:
     def _facts(self) -> tuple[object, ...]:
         """Returns what a check depends on in the catalog, apart from the claims."""
         state = self._state()
-        own = state.directories.get(self._cluster.node_id)
-        is_in_use = self._agreement.is_in_use
+        own = state.directories.get(self.cluster.node_id)
+        is_in_use = self.agreement.is_in_use
         return (
             is_in_use,
             self._is_enabled,
@@ -181,12 +177,12 @@ class StoreOwnership:
         return self._recovered_at_ms() > accepted_ms
 
     def _recovered_at_ms(self) -> int:
-        group = self._catalog.group(CONTROLLER_GROUP_ID)
+        group = self.catalog.group(CONTROLLER_GROUP_ID)
         return group.recovered_at_ms if group else 0
 
     async def _has_partition_folders(self) -> bool:
         """A salvage may have lost the catalog's note of the first upload."""
-        folders = await self._store.folders(names.cluster_folder(self._catalog.cluster_id))
+        folders = await self.store.folders(names.cluster_folder(self.catalog.cluster_id))
         return any(map(names.group_of, folders))
 
     # --- directories -----------------------------------------------------------------------------
@@ -195,8 +191,8 @@ class StoreOwnership:
         """One listed directory among the members vouches for all, so nodes can be replaced."""
         listed = self._state().directories
         own = await self._own_directory(Empty())
-        may_list = self._is_enabled and self._agreement.is_in_use
-        if listed.get(self._cluster.node_id) == own or not (may_list or own.is_salvaged):
+        may_list = self._is_enabled and self.agreement.is_in_use
+        if listed.get(self.cluster.node_id) == own or not (may_list or own.is_salvaged):
             return ""
         found = await self._ask_directories()
         if listed:
@@ -208,26 +204,26 @@ class StoreOwnership:
         return "" if is_original else COPIED
 
     async def _own_directory(self, _request: Empty) -> DataDirectory:
-        is_salvaged = self._cluster.host.salvage_marks.below > 0
-        return DataDirectory(fingerprint=self._fingerprint, is_salvaged=is_salvaged)
+        is_salvaged = self.cluster.host.salvage_marks.below > 0
+        return DataDirectory(fingerprint=self.fingerprint, is_salvaged=is_salvaged)
 
     async def _ask_directories(self) -> dict[int, DataDirectory]:
         async def ask(node_id: int) -> tuple[int, DataDirectory | None]:
-            calls = self._cluster.calls
+            calls = self.cluster.calls
             return node_id, await calls.try_ask(node_id, _DIRECTORY, Empty(), _PEER_TIMEOUT_S)
 
-        answers = await ask_each([member.node_id for member in self._catalog.members()], ask)
+        answers = await ask_each([member.node_id for member in self.catalog.members()], ask)
         return {node_id: one for node_id, one in answers if one is not None}
 
     def _list_directories(self, state: RemoteOwner, found: dict[int, DataDirectory]) -> None:
-        for node_id in [one for one in state.directories if self._catalog.member(one) is None]:
+        for node_id in [one for one in state.directories if self.catalog.member(one) is None]:
             del state.directories[node_id]
         for node_id, directory in found.items():
             state.directories[node_id].CopyFrom(directory)
 
     async def note_use(self) -> None:
         """Precedes every Offload. The first one makes this cluster the owner."""
-        if self._agreement.is_in_use:
+        if self.agreement.is_in_use:
             await self.require_recent()
             return
         found = await self._ask_directories() if self._is_enabled else {}
@@ -239,18 +235,18 @@ class StoreOwnership:
         files = await self._list_claims()
         if not self._refusal_in(files):
             return ""
-        await self._cluster.controller.refresh()  # Another node may just have added a claim.
+        await self.cluster.controller.refresh()  # Another node may just have added a claim.
         refusal = self._refusal_in(files)
         is_taken = any(claim.epoch > self.epoch for claim in names.claims_in(files).values())
         if refusal == SUPERSEDED and self._owned_epoch == self.epoch and not is_taken:
             # Nothing tells which of the two is the original, so the other one must stop too.
-            await self._store.put(names.dispute_name(self._catalog.cluster_id, self.epoch), _CLAIM)
+            await self.store.put(names.dispute_name(self.catalog.cluster_id, self.epoch), _CLAIM)
             return DISPUTED
         return refusal
 
     def _refusal_in(self, files: Collection[str]) -> str:
         state = self._state()
-        if names.dispute_name(self._catalog.cluster_id, state.epoch) in files:
+        if names.dispute_name(self.catalog.cluster_id, state.epoch) in files:
             return DISPUTED
         forgotten = state.epoch, state.serial - len(state.tokens)
         for claim in names.claims_in(files).values():
@@ -259,7 +255,7 @@ class StoreOwnership:
         return ""
 
     async def _list_claims(self) -> dict[str, StoredFile]:
-        return await self._store.files(names.claims_folder(self._catalog.cluster_id))
+        return await self.store.files(names.claims_folder(self.catalog.cluster_id))
 
     def note_change(self) -> None:
         """Follows a write to the store. The next claim outdates all snapshots from before it."""
@@ -284,16 +280,14 @@ class StoreOwnership:
         note = self._note()
         if self.refusal or note is None or not self._is_enabled:
             return False
-        age_s = abs(self._cluster.time.now_ms() - note.modified_at_ms) / 1000
+        age_s = abs(self.cluster.time.now_ms() - note.modified_at_ms) / 1000
         if self._changed_revision == note.revision and age_s >= RENEW_BUSY_S:
             return True
-        leader = self._cluster.leader_of(CONTROLLER_GROUP_ID)
-        return (
-            leader is not None and leader[0] == self._cluster.node_id and _now() >= self._renew_at
-        )
+        leader = self.cluster.leader_of(CONTROLLER_GROUP_ID)
+        return leader is not None and leader[0] == self.cluster.node_id and _now() >= self._renew_at
 
     async def _renew(self) -> None:
-        await self._agreement.check_own()
+        await self.agreement.check_own()
         token = self._new_token()
 
         def change(state: RemoteOwner) -> None:
@@ -311,7 +305,7 @@ class StoreOwnership:
         for name, claim in names.claims_in(await self._list_claims()).items():
             is_old = (claim.epoch, claim.serial) < (state.epoch, state.serial - 1)
             if is_old and not self._refusal_in([name]):
-                await self._store.delete(name)
+                await self.store.delete(name)
 
     async def take(self) -> bool:
         """Makes this cluster the owner, and returns False if it already was. The claim comes
@@ -319,12 +313,12 @@ class StoreOwnership:
         with suppress(NotOwner):
             await self.require()
             return False
-        await self._agreement.require_marker()
+        await self.agreement.require_marker()
         epochs = [claim.epoch for claim in names.claims_in(await self._list_claims()).values()]
         claim = Claim(max([self.epoch, *epochs]) + 1, 1, self._new_token())
         name = await self._put_claim(claim)
         if (stored := (await self._list_claims()).get(name)) is None:
-            raise StoreFailed(f"{self._store.location} does not list {name} after storing it")
+            raise StoreFailed(f"{self.store.location} does not list {name} after storing it")
         owner = RemoteOwner(
             epoch=claim.epoch,
             serial=claim.serial,
@@ -338,21 +332,21 @@ class StoreOwnership:
         return True
 
     async def _put_claim(self, claim: Claim) -> str:
-        name = names.claim_name(self._catalog.cluster_id, claim)
-        await self._store.put(name, _CLAIM)
+        name = names.claim_name(self.catalog.cluster_id, claim)
+        await self.store.put(name, _CLAIM)
         return name
 
     def _new_token(self) -> int:
-        return self._cluster.platform.random.randrange(2, 1 << 63)
+        return self.cluster.platform.random.randrange(2, 1 << 63)
 
     # --- the catalog's note ----------------------------------------------------------------------
 
     @property
     def _is_enabled(self) -> bool:
-        return self._catalog.counters.machine_version >= features.REMOTE_OWNERS
+        return self.catalog.counters.machine_version >= features.REMOTE_OWNERS
 
     def _note(self) -> StoredObject | None:
-        return self._catalog.object_by_name(NODE_KIND, REMOTE_STORE_NOTE)
+        return self.catalog.object_by_name(NODE_KIND, REMOTE_STORE_NOTE)
 
     def _state(self) -> RemoteOwner:
         note = self._note()
@@ -368,7 +362,7 @@ class StoreOwnership:
                 return state
             value = state.SerializeToString(deterministic=True)
             put = PutObject.over(note, NODE_KIND, REMOTE_STORE_NOTE, value, self._new_token())
-            reply = await self._cluster.controller.propose(put)
+            reply = await self.cluster.controller.propose(put)
             if not isinstance(reply, CatalogRefused):
                 return state
             if reply.reason != CatalogReason.STALE:

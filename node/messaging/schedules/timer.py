@@ -14,6 +14,7 @@ from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Collection
 from contextlib import suppress
+from dataclasses import dataclass
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -52,24 +53,19 @@ class _Retry(NamedTuple):
     failures: int
 
 
+@dataclass(eq=False, repr=False)
 class ScheduleTimer:
     """Exists on every node, and has no timer while the cluster has no schedules."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        service: ScheduleService,
-        rounds: RoundRunner,
-        counters: NodeCounters,
-        tasks: TaskGroup,
-    ) -> None:
-        self._cluster = cluster
-        self._catalog = router.catalog
-        self._service = service
-        self._rounds = rounds
-        self._counters = counters
-        self._tasks = tasks
+    cluster: Cluster
+    router: PartitionRouter
+    service: ScheduleService
+    rounds: RoundRunner
+    counters: NodeCounters
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
+        self._catalog = self.router.catalog
         self._now = asyncio.get_running_loop().time
         self._rate = TokenBucket(ROUNDS_PER_S, ROUNDS_PER_S)
         self._changed = asyncio.Event()
@@ -78,8 +74,8 @@ class ScheduleTimer:
         self._workers = Counter[str]()  # by topic id
         self._retries: dict[int, _Retry] = {}
         self._is_stopped = False
-        router.watch_edits(self._changed.set)
-        tasks.start(while_leading(cluster.machine, self._run), name="schedules")
+        self.router.watch_edits(self._changed.set)
+        self.tasks.start(while_leading(self.cluster.machine, self._run), name="schedules")
 
     def stop(self) -> None:
         """Starts no more rounds. The next leader repeats those that are interrupted."""
@@ -90,7 +86,7 @@ class ScheduleTimer:
         try:
             while not self._is_stopped:
                 self._changed.clear()
-                wake = Deadline(self._search(self._service.directory.writable()))
+                wake = Deadline(self._search(self.service.directory.writable()))
                 if count := self._catalog.count_objects(SCHEDULE_KIND):
                     await asyncio.sleep(_PAUSE_S + count * _PAUSE_S_PER_SCHEDULE)
                 await wait_at_most(wake.left_s() if count else None, self._changed.wait())
@@ -99,7 +95,7 @@ class ScheduleTimer:
 
     def _search(self, schedules: Collection[Schedule]) -> float:
         """Queues the due schedules, and returns the seconds until the next search."""
-        now_ms = self._cluster.time.now_ms()
+        now_ms = self.cluster.time.now_ms()
         pending = [
             one
             for one in schedules
@@ -108,7 +104,7 @@ class ScheduleTimer:
         schedules = [one for one in schedules if not one.is_pending]
         unfinished = [one for one in schedules if one.next_at_ms]
         due = sorted((one for one in unfinished if one.next_at_ms <= now_ms), key=_NEXT_AT)
-        self._counters.schedules = ScheduleGauges(
+        self.counters.schedules = ScheduleGauges(
             count=len(unfinished),
             blocked=sum(1 for one in due if one.blocked_at_ms),
             overdue_ms=now_ms - due[0].next_at_ms if due else 0,
@@ -138,7 +134,7 @@ class ScheduleTimer:
             room -= count
             for _ in range(count):
                 self._workers[topic_id] += 1
-                self._tasks.start(self._work(topic_id), name="schedule rounds")
+                self.tasks.start(self._work(topic_id), name="schedule rounds")
 
     async def _work(self, topic_id: str) -> None:
         """It ends after a few rounds, so that the topics take turns if workers are scarce."""
@@ -163,9 +159,9 @@ class ScheduleTimer:
             await asyncio.sleep(self._rate.wait_s())
             with suppress(RequestRefused):  # The controller or a coordinator is unavailable.
                 if schedule.next_at_ms:
-                    has_succeeded = await self._rounds.run(schedule)
+                    has_succeeded = await self.rounds.run(schedule)
                 else:
-                    await self._service.remove(schedule, Deadline(HOLD_S))
+                    await self.service.remove(schedule, Deadline(HOLD_S))
                     has_succeeded = True
         finally:
             self._running.remove(number)

@@ -10,6 +10,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from typing import TypeVar
 
 from google.protobuf.wrappers_pb2 import BoolValue, UInt64Value
@@ -78,32 +79,26 @@ class RunningAttempts:
         return BoolValue(value=request.value in self._attempts)
 
 
+@dataclass(eq=False, repr=False)
 class CoordinatorDriver:
     """Serves one node. Each key belongs to one coordinator, so keys identify its work."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        participants: Participants,
-        attempts: RunningAttempts,
-        counters: NodeCounters,
-        tasks: TaskGroup,
-    ) -> None:
-        self._router = router
-        self._access = access
-        self._participants = participants
-        self._attempts = attempts
-        self._probes = KeyedTasks(tasks, "transaction probe")
-        self._counters = counters
-        self._tasks = tasks
+    router: PartitionRouter
+    access: CatalogAccess
+    participants: Participants
+    attempts: RunningAttempts
+    counters: NodeCounters
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
+        self._probes = KeyedTasks(self.tasks, "transaction probe")
         self._proposing: Counter[str] = Counter()
         # By key and number. A future tells whether all participants know the decision.
         self._endings: dict[tuple[str, int], asyncio.Future[bool]] = {}
         self._exists = asyncio.Event()
-        router.watch_catalog(self._catalog_changed)
+        self.router.watch_catalog(self._catalog_changed)
         self._catalog_changed()
-        tasks.start(self._run(), name="transaction coordinators")
+        self.tasks.start(self._run(), name="transaction coordinators")
 
     def is_changing(self, key: str) -> bool:
         """Returns whether a command for this row has been proposed but not applied."""
@@ -129,7 +124,7 @@ class CoordinatorDriver:
 
     def _count(self, local: LocalReplica) -> None:
         """Only the leader counts, so that sums over the nodes are right."""
-        counts, counters = local.store.machine.coordinator.take_counts(), self._counters
+        counts, counters = local.store.machine.coordinator.take_counts(), self.counters
         if local.store.leader_term:
             counters.transactions_begun += counts.pop("begun", 0)
             counters.transactions_committed += counts.pop("committed", 0)
@@ -145,7 +140,7 @@ class CoordinatorDriver:
         transaction = table.row(key).transaction
         if (ended := self._endings.get((key, transaction.number))) is None:
             ended = asyncio.get_running_loop().create_future()
-            self._tasks.start(self._end(local, key, transaction, ended), name="end transaction")
+            self.tasks.start(self._end(local, key, transaction, ended), name="end transaction")
             self._endings[key, transaction.number] = ended
         return ended
 
@@ -178,24 +173,20 @@ class CoordinatorDriver:
         """Returns whether any has committed, or None if another node has to continue."""
         ref = ref_of(key, transaction)
         commit = transaction.state == rows.COMMITTING
-        group_ids, catalog = list(transaction.participants), self._router.catalog
+        group_ids, catalog = list(transaction.participants), self.router.catalog
         places: tuple[LogPlace, ...] = ()
 
         async def note(group_id: int) -> int:
-            return await self._participants.note_decision(
-                group_id, ref, places, Deadline(_MARKER_S)
-            )
+            return await self.participants.note_decision(group_id, ref, places, Deadline(_MARKER_S))
 
         async def tell(group_id: int) -> bool:
             deadline = Deadline(_MARKER_S)
-            return await self._participants.end(
-                group_id, ref, deadline, commit=commit, after=places
-            )
+            return await self.participants.end(group_id, ref, deadline, commit=commit, after=places)
 
         # A standby commits nowhere until it has the decision everywhere.
         if commit and len(group_ids) > 1 and catalog.is_mirrored:
             if not all(map(catalog.place_of, group_ids)):
-                await self._access.fresh(Deadline(_MARKER_S))
+                await self.access.fresh(Deadline(_MARKER_S))
             places = log_places(catalog, ((group_id, 0) for group_id in group_ids))
             if (indexes := await self._ask_until_done(local, group_ids, note)) is None:
                 return None
@@ -208,8 +199,8 @@ class CoordinatorDriver:
     ) -> dict[int, R] | None:
         """Returns the answer of each partition, or None if another node has to continue."""
         answered: dict[int, R] = {}
-        while self._router.led_here(local.group_id) is local:
-            answers = await ask_all(group_ids, ask, comes_last=self._router.is_leaderless)
+        while self.router.led_here(local.group_id) is local:
+            answers = await ask_all(group_ids, ask, comes_last=self.router.is_leaderless)
             for group_id, answer in zip(group_ids, answers, strict=True):
                 if not isinstance(answer, RequestRefused):
                     answered[group_id] = answer
@@ -219,18 +210,18 @@ class CoordinatorDriver:
         return None
 
     def _catalog_changed(self) -> None:
-        if self._router.catalog.transactions_topic() is not None:
+        if self.router.catalog.transactions_topic() is not None:
             self._exists.set()
 
     async def _run(self) -> None:
         await self._exists.wait()
         bucket = 0
         async for _ in every(TICK_S):
-            topic, bucket = self._router.catalog.transactions_topic(), (bucket + 1) % BUCKETS
+            topic, bucket = self.router.catalog.transactions_topic(), (bucket + 1) % BUCKETS
             for group_id in topic.group_ids if topic else ():
-                if (local := self._router.local(group_id)) is not None:
+                if (local := self.router.local(group_id)) is not None:
                     self._count(local)
-                if (local := self._router.led_here(group_id)) is not None:
+                if (local := self.router.led_here(group_id)) is not None:
                     self._resume(local)
                     self._expire(local, bucket)
 
@@ -243,7 +234,7 @@ class CoordinatorDriver:
             elif due_ms <= now_ms and not self.is_changing(key):
                 # Every command for a row first aborts its transaction if that is late.
                 check = own.CoordinatorCommand(key=key, await_outcome=own.AwaitOutcome())
-                self._tasks.start(self._attempt(local, check), name="transaction timeout")
+                self.tasks.start(self._attempt(local, check), name="transaction timeout")
         for key, since_ms in table.running_ms.items():
             if now_ms - since_ms >= _PROBE_MS:
                 self._probes.start(key, self._probe, local, key)
@@ -251,7 +242,7 @@ class CoordinatorDriver:
     async def _probe(self, local: LocalReplica, key: str) -> None:
         transaction = local.store.machine.coordinator.row(key).transaction
         attempt = transaction.running_attempt
-        if not attempt or await self._attempts.is_running(transaction.running_node_id, attempt):
+        if not attempt or await self.attempts.is_running(transaction.running_node_id, attempt):
             await asyncio.sleep(_PROBE_MS / 1000)
             return
         abort = own.AbortOpenTransaction(
@@ -269,14 +260,14 @@ class CoordinatorDriver:
         stamp = local.store.stamp()
         now = table.circumstances("", stamp.log_time_ms, stamp.wall_time_ms)
         idle = (row.key for row in found if rows.is_idle(row, now))
-        if keys := [key for key in idle if not serves_schedule(self._router.catalog, key)]:
-            self._tasks.start(self._forget(local, keys), name="transaction expiry")
+        if keys := [key for key in idle if not serves_schedule(self.router.catalog, key)]:
+            self.tasks.start(self._forget(local, keys), name="transaction expiry")
 
     async def _forget(self, local: LocalReplica, keys: list[str]) -> None:
         """Spares the sessions that pending schedules name, which a stale catalog may not show."""
         if spared := {key for key in keys if may_be_awaited(key)}:
-            if await self._access.fresh(Deadline(_MARKER_S)):
-                spared &= awaited_sessions(self._router.catalog)
+            if await self.access.fresh(Deadline(_MARKER_S)):
+                spared &= awaited_sessions(self.router.catalog)
             keys = [key for key in keys if key not in spared]
         if keys:
             await self._attempt(local, own.CoordinatorCommand(expire=own.ExpireRows(keys=keys)))

@@ -35,6 +35,7 @@ class _SentCopies:
     unsent: list[RoutedMessage] = field(default_factory=list)
 
 
+@dataclass(eq=False, repr=False)
 class TransientCopies:
     """Prepares the copies on the nodes of their queues, and reports the outcome to those nodes.
 
@@ -42,22 +43,17 @@ class TransientCopies:
     the coordinator. The methods name a transaction by any command of one of its steps.
     """
 
-    def __init__(
-        self,
-        catalog: TopicTables,
-        coordinators: Coordinators,
-        copies: CopySender,
-        prepared: PreparedCopies,
-        tasks: TaskGroup,
-    ) -> None:
-        self._catalog = catalog
-        self._coordinators = coordinators
-        self._copies = copies
-        self._prepared = prepared
+    catalog: TopicTables
+    coordinators: Coordinators
+    copies: CopySender
+    prepared: PreparedCopies
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
         self._sent: dict[bytes, _SentCopies] = {}
-        self._watches = KeyedTasks(tasks, "transient copies")
+        self._watches = KeyedTasks(self.tasks, "transient copies")
         self._held_bytes = 0
-        tasks.start(self._watch_overdue(), name="overdue copies")
+        self.tasks.start(self._watch_overdue(), name="overdue copies")
 
     def check_room(self, messages: Sequence[RoutedMessage]) -> None:
         if messages and self._held_bytes and self._held_bytes + _size(messages) > HELD_BYTES_MAX:
@@ -74,12 +70,12 @@ class TransientCopies:
         sent = self._sent.setdefault(name, _SentCopies())
         sent.size += size
         self._held_bytes += size
-        if self._catalog.counters.machine_version < features.PREPARED_COPIES:
+        if self.catalog.counters.machine_version < features.PREPARED_COPIES:
             sent.unsent += messages
             return
         for route in {message.route: None for message in messages}:
             sent.targets.update(dict.fromkeys(route.targets))
-        for refused in filter(None, await self._copies.store(messages, deadline, name)):
+        for refused in filter(None, await self.copies.store(messages, deadline, name)):
             raise refused
 
     def watch(self, step: own.CoordinatorCommand) -> None:
@@ -98,21 +94,21 @@ class TransientCopies:
         unsent, sent.unsent = sent.unsent, []
         if unsent and is_committed:
             with suppress(RequestRefused):
-                await self._copies.store(unsent, Deadline(HOLD_S))
-        await self._prepared.report(name, sent.targets, is_committed=is_committed)
+                await self.copies.store(unsent, Deadline(HOLD_S))
+        await self.prepared.report(name, sent.targets, is_committed=is_committed)
         if self._sent.get(name) is sent:
             self._held_bytes -= self._sent.pop(name).size
 
     async def _watch_overdue(self) -> None:
         while True:
-            name = await self._prepared.overdue.get()
+            name = await self.prepared.overdue.get()
             self._watches.start(name, self._watch, name)
 
     async def _watch(self, name: bytes) -> None:
         ask = own.CoordinatorCommand.FromString(name)
-        while name in self._sent or name in self._prepared:
+        while name in self._sent or name in self.prepared:
             try:
-                reply = await self._coordinators.ask(ask, Deadline(HOLD_S))
+                reply = await self.coordinators.ask(ask, Deadline(HOLD_S))
             except RequestRefused as refused:
                 if refused.error.retriable:
                     await asyncio.sleep(RETRY_S)
@@ -120,7 +116,7 @@ class TransientCopies:
                 reply = own.CoordinatorReply()
             is_committed = reply.transaction.state in rows.COMMITS
             await self._release(name, is_committed=is_committed)
-            await self._prepared.end(name, is_committed=is_committed)
+            await self.prepared.end(name, is_committed=is_committed)
 
 
 def _name(step: own.CoordinatorCommand) -> bytes:

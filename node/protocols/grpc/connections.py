@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 from node.api.admin.connections.calls import ClientActivity, LiveConnection, client_text
@@ -48,39 +49,35 @@ class GrpcConnection(LiveConnection):
         self.close(why)
 
 
+@dataclass(eq=False, repr=False)
 class GrpcConnections:
     """Removes closed connections before each listing, and periodically to bound their memory."""
 
-    def __init__(
-        self,
-        registry: ConnectionRegistry,
-        sockets: ClientSockets,
-        origin_of: OriginOf,
-        wall_ms: Callable[[], int],
-        connections_max: int,
-    ) -> None:
-        self._slots = Slots("connections_max", connections_max)
+    registry: ConnectionRegistry
+    sockets: ClientSockets
+    origin_of: OriginOf
+    wall_ms: Callable[[], int]
+    connections_max: int
+
+    def __post_init__(self) -> None:
+        self._slots = Slots("connections_max", self.connections_max)
         self._users: dict[str, str] = {}  # of the peers that hold a slot
-        self._registry = registry
-        self._sockets = sockets
-        self._origin_of = origin_of
-        self._wall_ms = wall_ms
         self._known: dict[str, tuple[int, ClientActivity]] = {}  # by gRPC's name of the peer
         self._sweeping = asyncio.Lock()
         self._sweeps_begun = self._last_sweep = 0
-        registry.sweeps.append(self._sweep)
+        self.registry.sweeps.append(self._sweep)
 
     def client_of(self, call: GrpcCall) -> ClientActivity:
         peer = call.peer()
         if (known := self._known.get(peer)) is None:
-            connection = GrpcConnection(self._sockets, peer, self._wall_ms())
+            connection = GrpcConnection(self.sockets, peer, self.wall_ms())
             with suppress(RequestRefused):  # The connection has closed already.
-                connection.peer = self._origin_of(call).host, connection.peer[1]
+                connection.peer = self.origin_of(call).host, connection.peer[1]
             for name, value in call.invocation_metadata() or ():
                 if name == "user-agent":
                     connection.activity.library = client_text(str(value))
             connection.activity.claim_slot = partial(self._claim_slot, peer)
-            known = self._known[peer] = self._registry.add(connection), connection.activity
+            known = self._known[peer] = self.registry.add(connection), connection.activity
         return known[1]
 
     async def _claim_slot(self, peer: str, user: str) -> None:
@@ -90,7 +87,7 @@ class GrpcConnections:
         if peer in self._users or peer not in self._known:
             return
         if not self._slots.fits(user):
-            asyncio.get_running_loop().call_later(_REFUSAL_S, self._sockets.disconnect, peer)
+            asyncio.get_running_loop().call_later(_REFUSAL_S, self.sockets.disconnect, peer)
         self._slots.take(user)
         self._users[peer], self._known[peer][1].claim_slot = user, None
 
@@ -105,11 +102,11 @@ class GrpcConnections:
                 return
             self._sweeps_begun += 1
             try:
-                closed = await self._sockets.closed_among(list(self._known))
+                closed = await self.sockets.closed_among(list(self._known))
             except OSError:  # The process has no descriptor left; the next sweep catches up.
                 return
             for peer in closed:
-                self._registry.remove(self._known.pop(peer)[0])
+                self.registry.remove(self._known.pop(peer)[0])
                 if user := self._users.pop(peer, ""):
                     self._slots.give(user)
             self._last_sweep = self._sweeps_begun

@@ -12,6 +12,7 @@ import logging
 import secrets
 import socket
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 from typing import cast
 
 from cluster.tasks import FailureReader, TaskGroup
@@ -36,21 +37,18 @@ _UNREAD_TIMEOUT_MS = 30_000
 _BACKLOG = 4_096
 
 
+@dataclass(eq=False, repr=False)
 class ClientRelay:
     """Accepts up to `connections_max` clients, including those that are still in the handshake."""
 
-    def __init__(
-        self,
-        tls: TlsTerminator | None,
-        proxy: ProxyPolicy | None,
-        *,
-        connections_max: int,
-        on_failure: FailureReader,
-    ) -> None:
-        self._tls = tls
-        self._proxy = proxy
-        self._connections_max = connections_max
-        self._tasks = TaskGroup("relay", on_failure=on_failure)
+    tls: TlsTerminator | None
+    proxy: ProxyPolicy | None
+    _: KW_ONLY
+    connections_max: int
+    on_failure: FailureReader
+
+    def __post_init__(self) -> None:
+        self._tasks = TaskGroup("relay", on_failure=self.on_failure)
         self._servers: list[asyncio.Server] = []
         self._origins: dict[str, Origin] = {}  # by gRPC's name of the peer
         self._transports: dict[str, asyncio.Transport] = {}  # by the same name
@@ -92,15 +90,15 @@ class ClientRelay:
     def _accept(self) -> asyncio.Protocol:
         client = _RelayEnd()
         layers: list[TlsStream | ProxyStream] = []  # from the client's data down to the socket
-        if self._tls is not None:
-            layers.append(self._tls.accept_client(client))
-        if self._proxy is not None:
-            layers.append(ProxyStream(layers[0] if layers else client, self._proxy))
+        if self.tls is not None:
+            layers.append(self.tls.accept_client(client))
+        if self.proxy is not None:
+            layers.append(ProxyStream(layers[0] if layers else client, self.proxy))
         client.on_connected = lambda: self._admit(client, layers[0])
         return layers[-1]
 
     def _admit(self, client: _RelayEnd, stream: TlsStream | ProxyStream) -> None:
-        if self._is_closing or len(self._tasks) >= self._connections_max:
+        if self._is_closing or len(self._tasks) >= self.connections_max:
             stream.abort()
             return
         stream.on_ready = client.changed.set

@@ -420,7 +420,7 @@ async def test_a_schedule_repeats_no_occurrence_whose_round_the_hand_over_interr
     await source.client.schedules.create_schedule(b"x", topic="ticks", period_ms=1_000, repeat=9)
     await standby.mirror()
     await standby.caught_up()
-    rounds = source.cluster.nodes[1].services._timer._rounds
+    rounds = source.cluster.nodes[1].services._timer.rounds
     is_committed = asyncio.Event()
 
     async def never_record(*_):

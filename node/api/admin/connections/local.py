@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator
-from dataclasses import fields
+from dataclasses import KW_ONLY, dataclass, fields
 from functools import cache
 from heapq import nsmallest
 from itertools import islice
@@ -44,45 +44,39 @@ SortKey = tuple[int, ...]
 _Listed = tuple[SortKey, int, LiveConnection, ConsumerState | None]
 
 
+@dataclass(eq=False, repr=False)
 class LocalConnections:
     """Lists in steps, so that thousands of connections do not stall the node."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        table: ConnectionTable,
-        holdings: Holdings,
-        *,
-        quotas: PrincipalQuotas,
-        queue_name: QueueNamer,
-        started_at_ms: int,
-        tasks: TaskGroup,
-    ) -> None:
-        self._router = router
-        self._table = table
-        self._holdings = holdings
-        self._queue_name = queue_name
-        self._quotas = quotas
-        self._tasks = tasks
+    router: PartitionRouter
+    table: ConnectionTable
+    holdings: Holdings
+    _: KW_ONLY
+    quotas: PrincipalQuotas
+    queue_name: QueueNamer
+    started_at_ms: int
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
         # The start time keeps an id from naming another connection after a restart.
-        self._prefix = f"{router.node_id}-{started_at_ms % (1 << 24):06x}-"
+        self._prefix = f"{self.router.node_id}-{self.started_at_ms % (1 << 24):06x}-"
 
     def find(self, connection_id: str) -> tuple[int, LiveConnection] | None:
         number = connection_id.removeprefix(self._prefix)
         if number == connection_id or not number.isdecimal():
             return None
-        connection = self._table.snapshot().get(int(number))
+        connection = self.table.snapshot().get(int(number))
         return None if connection is None else (int(number), connection)
 
     async def page(self, query: own.ConnectionQuery) -> own.ConnectionPage:
-        selection, names = Selection(query.filter, self._router.catalog), cache(self._queue_name)
-        await self._table.refresh()
+        selection, names = Selection(query.filter, self.router.catalog), cache(self.queue_name)
+        await self.table.refresh()
         admitted = [
             (number, one)
-            for number, one in self._table.snapshot().items()
+            for number, one in self.table.snapshot().items()
             if selection.admits(f"{self._prefix}{number}", one)
         ]
-        await self._holdings.count(one.activity for _, one in admitted)
+        await self.holdings.count(one.activity for _, one in admitted)
         found = [item async for item in self._matches(query, selection, admitted, names)]
         after = tuple(query.after)
         later = (item for item in found if item[0] > after)
@@ -102,12 +96,12 @@ class LocalConnections:
         self, request: pb.DescribeConnectionRequest
     ) -> pb.DescribeConnectionResponse:
         """Returns an empty response if the connection is not open."""
-        await self._table.refresh()
+        await self.table.refresh()
         if (found := self.find(request.connection_id)) is None:
             return pb.DescribeConnectionResponse()
         number, one = found
-        names = cache(self._queue_name)
-        await self._holdings.count([one.activity])
+        names = cache(self.queue_name)
+        await self.holdings.count([one.activity])
         consumers = islice(_consumers_of(one, names), DESCRIBED_CONSUMERS_MAX)
         return pb.DescribeConnectionResponse(
             connection=self._info(number, one, names),
@@ -118,18 +112,18 @@ class LocalConnections:
     async def close(self, request: own.ConnectionEviction) -> own.ConnectionEvicted:
         """Completes even if the operator stops waiting."""
         try:
-            return await asyncio.shield(self._tasks.start(self._close(request), name="eviction"))
+            return await asyncio.shield(self.tasks.start(self._close(request), name="eviction"))
         except TaskGroupClosing:  # The node is closing all connections.
             return own.ConnectionEvicted()
 
     async def _close(self, request: own.ConnectionEviction) -> own.ConnectionEvicted:
-        await self._table.refresh()
+        await self.table.refresh()
         if (found := self.find(request.connection_id)) is None:
             return own.ConnectionEvicted()
         number, one = found
-        holdings, deadline = self._holdings, Deadline(CLOSE_S)
+        holdings, deadline = self.holdings, Deadline(CLOSE_S)
         await holdings.count([one.activity])
-        info = self._info(number, one, self._queue_name)
+        info = self._info(number, one, self.queue_name)
         what = f"{one.protocol} connection {info.connection_id} from {address_text(*one.peer)}"
         logger.info("%r closes the %s of user %r: %r", request.by, what, info.user, request.why)
         # A session ends first, because its stream carries the reason. Pulled messages return
@@ -147,7 +141,7 @@ class LocalConnections:
         admitted: list[tuple[int, LiveConnection]],
         names: QueueNamer,
     ) -> AsyncIterator[_Listed]:
-        node_id, work = self._router.node_id, 0
+        node_id, work = self.router.node_id, 0
         lists_consumers, most_held_first = query.lists_consumers, query.most_held_first
         for number, one in admitted:
             connection_id, consumers = f"{self._prefix}{number}", _consumers_of(one, names)
@@ -169,8 +163,8 @@ class LocalConnections:
         totals = {name: int(count) for name, count in one.traffic()._asdict().items()}
         info = pb.ConnectionInfo(
             connection_id=f"{self._prefix}{number}",
-            node_id=self._router.catalog.machine_of(self._router.node_id),
-            worker=worker_of(self._router.catalog, self._router.node_id),
+            node_id=self.router.catalog.machine_of(self.router.node_id),
+            worker=worker_of(self.router.catalog, self.router.node_id),
             protocol=one.protocol,
             host=one.peer[0],
             port=one.peer[1],
@@ -184,7 +178,7 @@ class LocalConnections:
             sources=islice(dict.fromkeys(map(_source_name, consumers)), _SOURCES_MAX),
             held_messages=one.held_messages(),
             totals=pb.ConnectionTraffic(**totals),
-            rates=pb.ConnectionRates(**self._table.rates(number)._asdict()),
+            rates=pb.ConnectionRates(**self.table.rates(number)._asdict()),
         )
         one.add_details(info)
         if consumers and not info.wait_reason:
@@ -193,7 +187,7 @@ class LocalConnections:
 
     def _wait_reason(self, connection: LiveConnection, consumers: list[ConsumerState]) -> str:
         """Returns a cause that all protocols share. It names no source, which a right may hide."""
-        if self._quotas.is_delaying(connection.user, Traffic.CONSUME):
+        if self.quotas.is_delaying(connection.user, Traffic.CONSUME):
             return "its user has exceeded the quota of consumed bytes"
         for one in consumers:
             if one.prefetch and (one.held_messages or 0) >= one.prefetch:

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from itertools import zip_longest
 from typing import NoReturn
 
@@ -40,36 +41,33 @@ _HISTOGRAMS = ("produce_latency", "delivery_latency", "loop_delay")
 _QUANTILES = {"p50_ms": 0.5, "p99_ms": 0.99}
 
 
+@dataclass(eq=False, repr=False)
 class HistoryRecorder:
     """The lowest node records each slot when it ends, and the others do so if no point arrives.
 
     This needs no leader, so the history continues while the cluster has lost its majority.
     """
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        statistics: AdminStatistics,
-        store: HistoryStore,
-    ) -> None:
-        self._cluster = cluster
-        self._catalog = router.catalog
-        self._statistics = statistics
-        self._store = store
+    cluster: Cluster
+    router: PartitionRouter
+    statistics: AdminStatistics
+    store: HistoryStore
+
+    def __post_init__(self) -> None:
+        self._catalog = self.router.catalog
         self._backlogs: BacklogMeter | None = None
         self._recorded_slot = 0
-        cluster.calls.serve(_ACTIVITY, ActivityMeter(statistics).read)
+        self.cluster.calls.serve(_ACTIVITY, ActivityMeter(self.statistics).read)
 
     async def run(self) -> NoReturn:
         while True:
-            slot, elapsed_ms = divmod(self._cluster.time.now_ms(), FINE.step_ms)
+            slot, elapsed_ms = divmod(self.cluster.time.now_ms(), FINE.step_ms)
             await asyncio.sleep((FINE.step_ms - elapsed_ms + 1) / 1000)
-            if self._cluster.node_id not in (storing_members := self._store.storing_members()):
+            if self.cluster.node_id not in (storing_members := self.store.storing_members()):
                 continue
-            rank = min(storing_members.index(self._cluster.node_id), _STANDBY_RANK_MAX)
+            rank = min(storing_members.index(self.cluster.node_id), _STANDBY_RANK_MAX)
             await asyncio.sleep(rank * _STANDBY_S)
-            if slot == self._recorded_slot or self._store.get(FINE, slot) is not None:
+            if slot == self._recorded_slot or self.store.get(FINE, slot) is not None:
                 self._backlogs = None  # Its figures would be outdated at the next takeover.
                 continue
             try:
@@ -81,13 +79,13 @@ class HistoryRecorder:
         request = own.HistorySlots(step_ms=FINE.step_ms, slots=[slot])
 
         async def ask(member: Member) -> own.MemberActivity | None:
-            if not self._cluster.is_alive(member.node_id):
+            if not self.cluster.is_alive(member.node_id):
                 return None
-            return await self._cluster.calls.try_ask(member.node_id, _ACTIVITY, request, _ANSWER_S)
+            return await self.cluster.calls.try_ask(member.node_id, _ACTIVITY, request, _ANSWER_S)
 
         answers = await ask_each(self._catalog.members(), ask)
         members = [one for one in answers if one is not None]
-        self._backlogs = self._backlogs or BacklogMeter(self._catalog, self._statistics)
+        self._backlogs = self._backlogs or BacklogMeter(self._catalog, self.statistics)
         point = await self._backlogs.read(members)
         point.step_ms, point.slot = FINE.step_ms, slot
         point.scopes[CLUSTER].values.update(figures_of(members))
@@ -95,7 +93,7 @@ class HistoryRecorder:
             point.scopes[f"{NODE}{node_id}"].values.update(figures_of(workers))
         coarse = self._finished_minute(slot)
         self._recorded_slot = slot
-        await self._store.publish([point, *coarse])
+        await self.store.publish([point, *coarse])
 
     def _finished_minute(self, slot: int) -> list[own.HistoryPoint]:
         """Rolls up the latest minute that has points, even if the whole cluster stopped in it."""
@@ -103,11 +101,11 @@ class HistoryRecorder:
         earlier = range(first - 1, first - FINE.length, -1)
         if self._recorded_slot >= first:
             return []
-        last = next((one for one in earlier if self._store.get(FINE, one) is not None), None)
-        if last is None or self._store.get(COARSE, minute := last // _FINE_PER_COARSE) is not None:
+        last = next((one for one in earlier if self.store.get(FINE, one) is not None), None)
+        if last is None or self.store.get(COARSE, minute := last // _FINE_PER_COARSE) is not None:
             return []
         slots = range(minute * _FINE_PER_COARSE, last + 1)
-        found = (self._store.get(FINE, one) for one in slots)
+        found = (self.store.get(FINE, one) for one in slots)
         return [rolled_up([point for point in found if point is not None], minute)]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from operator import attrgetter
 
 from node.api.access.queue_rights import queue_right, require_on_queue
@@ -34,34 +35,30 @@ _SESSION_US, _SUBSCRIPTION_US = 50, 3
 _SessionRequest = pb.DescribeMqttSessionRequest | pb.DeleteMqttSessionRequest
 
 
+@dataclass(eq=False, repr=False)
 class SessionAdmin:
     """Its methods raise RequestRefused. None of them counts as a use of a session."""
 
-    def __init__(
-        self,
-        catalog: TopicCatalog,
-        queues: NamedQueues,
-        sessions: PersistentSessions,
-        now_ms: Callable[[], int],
-    ) -> None:
-        self._catalog = catalog
-        self._queues = queues
-        self._declarations = queues.declarations
-        self._sessions = sessions
-        self._now_ms = now_ms
+    catalog: TopicCatalog
+    queues: NamedQueues
+    sessions: PersistentSessions
+    now_ms: Callable[[], int]
+
+    def __post_init__(self) -> None:
+        self._declarations = self.queues.declarations
 
     def rule(
         self, action: Action, request: _SessionRequest, context: RequestContext
     ) -> Iterator[Permission]:
         key = _key(request, context)
-        yield queue_right(action, key, self._queues.known(key), context)
+        yield queue_right(action, key, self.queues.known(key), context)
 
     async def page(
         self, request: pb.ListMqttSessionsRequest, context: RequestContext
     ) -> pb.ListMqttSessionsResponse:
         namespace = context.resolve_namespace(request.namespace)
         size = min(page_size(request.page_size), _PAGE_SESSIONS_MAX)
-        page = Page[NamedQueue](self._catalog, size, request.page_token)
+        page = Page[NamedQueue](self.catalog, size, request.page_token)
 
         def select(key: str) -> Iterator[tuple[str, NamedQueue]]:
             page.count_row()
@@ -73,7 +70,7 @@ class SessionAdmin:
 
         await self._declarations.refresh(context)
         prefixes = key_prefixes(namespace, SESSION_PREFIX + request.prefix)
-        await page.fill(scan_queue_keys(self._catalog, prefixes, page.start), select)
+        await page.fill(scan_queue_keys(self.catalog, prefixes, page.start), select)
         queues, token = page.result()
         sessions = await self._described(queues, context, LISTED_SUBSCRIPTIONS_MAX)
         return pb.ListMqttSessionsResponse(sessions=sessions, next_page_token=token)
@@ -93,7 +90,7 @@ class SessionAdmin:
         """The node of a connected client sees the deletion, and closes the connection."""
         if (queue := await self._find(request, context)) is None:
             return pb.DeleteMqttSessionResponse(existed=False)
-        count = await self._queues.delete(
+        count = await self.queues.delete(
             queue.key,
             DeleteQueueRequest(name=queue.name),
             context,
@@ -108,7 +105,7 @@ class SessionAdmin:
 
     def _may_describe(self, key: str, context: RequestContext) -> bool:
         return context.authorizer is None or context.has(
-            queue_right(Action.DESCRIBE, key, self._queues.known(key), context)
+            queue_right(Action.DESCRIBE, key, self.queues.known(key), context)
         )
 
     async def _described(
@@ -116,10 +113,10 @@ class SessionAdmin:
     ) -> list[pb.MqttSession]:
         """Leaves out the sessions that have been deleted meanwhile."""
         deadline = Deadline(min(_COUNTS_S, Deadline.of(context).left_s()))
-        views = await ask_all(queues, lambda queue: self._sessions.describe(queue, deadline))
+        views = await ask_all(queues, lambda queue: self.sessions.describe(queue, deadline))
         described, pace = [], WorkPace()
         for queue, view in zip(queues, views, strict=True):
-            if not self._catalog.is_deleted(queue.subscription_id):
+            if not self.catalog.is_deleted(queue.subscription_id):
                 described.append(session := _session(queue, subscriptions_max))
                 if isinstance(view, RequestRefused):
                     session.error.CopyFrom(view.error)
@@ -132,9 +129,9 @@ class SessionAdmin:
         left_ms = view.expires_in_ms
         return pb.MqttSession(
             user=view.user,
-            node_id=view.node_id and self._catalog.machine_of(view.node_id),
+            node_id=view.node_id and self.catalog.machine_of(view.node_id),
             expiry_ms=None if view.expiry_s == NEVER_EXPIRES else view.expiry_s * 1000,
-            expires_at_ms=None if left_ms is None else self._now_ms() + left_ms,
+            expires_at_ms=None if left_ms is None else self.now_ms() + left_ms,
             ready_messages=view.ready,
             unacknowledged_messages=view.in_flight,
             dropped_messages=view.dropped,

@@ -66,43 +66,38 @@ class _Stored:
     addressee: str
 
 
+@dataclass(eq=False, repr=False)
 class Inspection:
     """Examines one offset. `find_leader` returns None on a follower, which knows no consumers."""
 
-    def __init__(
-        self,
-        local: LocalReplica,
-        router: PartitionRouter,
-        offset: int,
-        now_ms: int,
-        find_leader: Callable[[str], QueueLeader | None],
-    ) -> None:
-        self._local = local
-        self._router = router
-        self._catalog = catalog = router.catalog
-        self._offset = offset
-        self._now_ms = now_ms
-        self._find_leader = find_leader
-        topic = catalog.topic(local.topic)
-        self._is_added = topic is not None and topic.growth_of(local.partition) is not None
+    local: LocalReplica
+    router: PartitionRouter
+    offset: int
+    now_ms: int
+    find_leader: Callable[[str], QueueLeader | None]
+
+    def __post_init__(self) -> None:
+        self._catalog = catalog = self.router.catalog
+        topic = catalog.topic(self.local.topic)
+        self._is_added = topic is not None and topic.growth_of(self.local.partition) is not None
 
     async def run(self, subscription_ids: list[str]) -> own.InspectResponse:
         """Raises CorruptRow or CorruptEntry."""
-        response, machine = own.InspectResponse(), self._local.store.machine
-        if self._offset >= machine.visible_end:
+        response, machine = own.InspectResponse(), self.local.store.machine
+        if self.offset >= machine.visible_end:
             response.presence = pb.RECORD_PRESENCE_NOT_WRITTEN
             response.notes.append(f"The partition's next offset is {machine.visible_end}.")
             return response
-        is_aborted = bool(machine.compacted.bits(self._offset, 1)) and not machine.compaction_serial
+        is_aborted = bool(machine.compacted.bits(self.offset, 1)) and not machine.compaction_serial
         stored = None if is_aborted else self._read(response)
         if is_aborted:
             response.presence = pb.RECORD_PRESENCE_ABORTED
             response.notes.append("Its transaction was aborted, so no consumer has received it.")
         elif stored is not None:
-            response.waits.extend(transaction_waits(machine, self._offset))
+            response.waits.extend(transaction_waits(machine, self.offset))
         for subscription_id in subscription_ids:
             inspected = response.subscriptions.add()
-            inspected.delivery.offset = self._offset
+            inspected.delivery.offset = self.offset
             inspected.delivery.append_time_ms = response.append_time_ms
             row = self._catalog.subscription_by_id(subscription_id)
             if row is None:
@@ -115,11 +110,11 @@ class Inspection:
         return response
 
     def _read(self, response: own.InspectResponse) -> _Stored | None:
-        store, offset = self._local.store, self._offset
+        store, offset = self.local.store, self.offset
         row = store.find(offset) if store.machine.live_offset(offset) == offset else None
         if row is None:
             response.presence = pb.RECORD_PRESENCE_DELETED
-            topic = self._catalog.topic(self._local.topic)
+            topic = self._catalog.topic(self.local.topic)
             is_consumed = topic is not None and settings_of(topic).retention_consumed
             start = f"The partition now begins at offset {store.machine.first_offset}."
             if is_consumed and store.machine.accounts.deletions.find(offset) is None:
@@ -131,7 +126,7 @@ class Inspection:
             return None
         place = offset - row.base_offset
         body = records_of(store.batch(row))[place]
-        record, append = records_pb2.Record.FromString(body), append_of(self._local, row)
+        record, append = records_pb2.Record.FromString(body), append_of(self.local, row)
         response.append_time_ms = row.append_time_ms
         response.entry_id = shown_id(store, row, offset)
         if store.machine.redrives.present(offset, 1):
@@ -160,10 +155,10 @@ class Inspection:
     def _add_redrive(
         self, response: own.InspectResponse, addressee: str, notes: own.RedriveNotes, place: int
     ) -> None:
-        origin, topic = response.origin, self._catalog.topic(self._local.topic)
-        origin.kind, origin.partition = pb.ORIGIN_KIND_REDRIVE, self._local.partition
+        origin, topic = response.origin, self._catalog.topic(self.local.topic)
+        origin.kind, origin.partition = pb.ORIGIN_KIND_REDRIVE, self.local.partition
         origin.topic = topic.name if topic else ""
-        machine, rows = self._local.store.machine, self._catalog.queues_of(self._local.topic)
+        machine, rows = self.local.store.machine, self._catalog.queues_of(self.local.topic)
         origin.subscription = next((r.name for r in rows if id_in(machine, r) == addressee), "")
         if notes.source_offsets and topic is not None:
             details = notes.details[notes.details_indexes[place]]
@@ -187,15 +182,15 @@ class Inspection:
         self, inspected: own.Inspected, row: Subscription, stored: _Stored | None
     ) -> None:
         delivery = inspected.delivery
-        if self._is_added and (leader := self._find_leader(row.subscription_id)) is not None:
+        if self._is_added and (leader := self.find_leader(row.subscription_id)) is not None:
             await leader.planner.refresh_hold()
         member_id = await self._member_with_partition(row)
-        known_id = id_in(self._local.store.machine, row)
-        queue = self._local.store.machine.queues.get(known_id)
+        known_id = id_in(self.local.store.machine, row)
+        queue = self.local.store.machine.queues.get(known_id)
         # A trim while the event loop ran makes the record look settled.
-        if stored is None or self._local.store.machine.live_offset(self._offset) != self._offset:
+        if stored is None or self.local.store.machine.live_offset(self.offset) != self.offset:
             delivery.state = pb.TRACE_STATE_DELETED
-            account = self._local.store.machine.account_of(known_id)
+            account = self.local.store.machine.account_of(known_id)
             self._explain_end(inspected, account, queue, may_be_filtered=True)
         elif stored.addressee not in ("", known_id):
             delivery.state = pb.TRACE_STATE_NOT_ADDRESSED
@@ -203,49 +198,49 @@ class Inspection:
             self._inspect_stream(delivery, known_id, member_id)
         elif queue is None:
             delivery.notes.append("The subscription has not started in this partition yet.")
-        elif self._offset in queue.cancelled:
+        elif self.offset in queue.cancelled:
             delivery.state = pb.TRACE_STATE_SETTLED
             if explain_removal(delivery, queue.account) is None:
                 delivery.removal_cause = REMOVAL_CAUSE_CANCELLATION
                 delivery.notes.append("It was cancelled before it was ever delivered.")
-        elif queue.settled.holds_all(self._offset, 1):
+        elif queue.settled.holds_all(self.offset, 1):
             self._inspect_settled(inspected, row, queue, stored)
-        elif self._local.store.machine.mqtt.holds(queue, self._offset):
+        elif self.local.store.machine.mqtt.holds(queue, self.offset):
             self._inspect_sent(delivery, queue)
-        elif not _inspect_pending(delivery, queue, self._offset, self._now_ms):
+        elif not _inspect_pending(delivery, queue, self.offset, self.now_ms):
             await self._inspect_unsettled(delivery, row, queue, stored)
 
     def _inspect_sent(self, delivery: pb.DeliveryTrace, queue: Queue) -> None:
         delivery.state = pb.TRACE_STATE_LEASED
         delivery.delivery_count = 1
         delivery.holder.session_id = "mqtt"
-        if sessionless_consumers_of(self._local, queue):
+        if sessionless_consumers_of(self.local, queue):
             delivery.notes.append("The MQTT client is connected, and has not acknowledged it.")
         else:
             delivery.notes.append("The MQTT client is offline, and gets it again when it returns.")
 
     async def _member_with_partition(self, row: Subscription) -> str:
-        topic, partition = self._catalog.topic(row.topic), self._local.partition
-        members = await subscription_members(self._router, topic, row) if topic else []
+        topic, partition = self._catalog.topic(row.topic), self.local.partition
+        members = await subscription_members(self.router, topic, row) if topic else []
         return next((one.member_id for one, assigned in members if partition in assigned), "")
 
     def _inspect_stream(
         self, delivery: pb.DeliveryTrace, subscription_id: str, member_id: str
     ) -> None:
-        machine = self._local.store.machine
+        machine = self.local.store.machine
         known = machine.positions.get(subscription_id)
         delivery.position = machine.first_offset if known is None else known.position
         if (owner := machine.positions.owners.get(subscription_id)) is not None:
             delivery.holder.session_id = owner.session_id
         elif member_id:
             delivery.holder.session_id = member_id
-        if delivery.position > self._offset:
+        if delivery.position > self.offset:
             delivery.state = pb.TRACE_STATE_PASSED
             explain_removal(delivery, machine.account_of(subscription_id))
             return
         delivery.state = pb.TRACE_STATE_WAITING
-        if self._offset >= machine.stable_offset:
-            delivery.waits.extend(transaction_waits(machine, self._offset))
+        if self.offset >= machine.stable_offset:
+            delivery.waits.extend(transaction_waits(machine, self.offset))
             return
         staging = machine.positions.staged_by(subscription_id)
         delivery.waits.extend(prepared_waits(machine, staging, "A new position"))
@@ -258,7 +253,7 @@ class Inspection:
                 )
             delivery.waits.add(reason=pb.WAIT_REASON_NO_CONSUMER, message=text)
         else:
-            ahead = machine.count_records(delivery.position, self._offset)
+            ahead = machine.count_records(delivery.position, self.offset)
             text = f"The owner has not committed it. Uncommitted records before it: {ahead}."
             delivery.waits.add(reason=pb.WAIT_REASON_IN_LINE, message=text)
 
@@ -267,10 +262,10 @@ class Inspection:
     ) -> None:
         delivery, settings = inspected.delivery, settings_with_policies(self._catalog, row)
         # A restore renumbers log entries and does not keep when a subscription was made or altered.
-        topic = self._catalog.topic(self._local.topic)
+        topic = self._catalog.topic(self.local.topic)
         is_restored = topic is not None and bool(former_id(topic))
         is_comparable = not (queue.seeks or stored.addressee or is_restored)
-        if is_comparable and precedes_start(row, queue, stored.row, self._offset):
+        if is_comparable and precedes_start(row, queue, stored.row, self.offset):
             delivery.state = pb.TRACE_STATE_BEFORE_START
             return
         was_altered = row.settings_version > 1 or is_restored
@@ -300,9 +295,9 @@ class Inspection:
         may_be_filtered: bool,
     ) -> bool:
         """Adds how the record has left the subscription. Returns False if that is unknown."""
-        delivery, machine = inspected.delivery, self._local.store.machine
+        delivery, machine = inspected.delivery, self.local.store.machine
         run = explain_removal(delivery, account)
-        is_known = run is not None or is_covered(account, self._offset)
+        is_known = run is not None or is_covered(account, self.offset)
         if queue is not None and queue.dead_letters.given_up_records:
             is_letter = run is not None and run.is_dead_letter
             inspected.may_be_given_up = is_letter or not is_known or queue.seeks > 0
@@ -320,8 +315,8 @@ class Inspection:
     ) -> None:
         settings = settings_with_policies(self._catalog, subscription)
         sessions = dict(queue.sessions)
-        row_id, row = await _find_row(queue, self._offset)
-        machine = self._local.store.machine
+        row_id, row = await _find_row(queue, self.offset)
+        machine = self.local.store.machine
         if not row_id and not stored.addressee and is_excluded(settings, stored.record):
             delivery.state = pb.TRACE_STATE_FILTERED_OUT
             return
@@ -331,8 +326,8 @@ class Inspection:
             holder.lease_id = row_id
             holder.session_id = sessions[row.session].session_id
             holder.consumer_name = sessions[row.session].consumer_name
-            if self._local.store.leader_term and (ends_ms := deadline_of(row, self._offset)):
-                holder.remaining_ms = max(0, ends_ms - self._local.store.stamp().log_time_ms)
+            if self.local.store.leader_term and (ends_ms := deadline_of(row, self.offset)):
+                holder.remaining_ms = max(0, ends_ms - self.local.store.stamp().log_time_ms)
         elif isinstance(row, Prepared):
             delivery.state = pb.TRACE_STATE_PREPARED
             what = "Its acknowledgement" if row.letter is None else "Its rejection"
@@ -340,16 +335,16 @@ class Inspection:
         elif isinstance(row, DeadLetters):
             delivery.state = pb.TRACE_STATE_DEAD_LETTERING
             delivery.dead_letter.reason, delivery.dead_letter.at_ms = row.reason, row.given_up_at_ms
-        elif self._offset >= machine.stable_offset:
+        elif self.offset >= machine.stable_offset:
             delivery.state = pb.TRACE_STATE_WAITING
-            delivery.waits.extend(transaction_waits(machine, self._offset))
+            delivery.waits.extend(transaction_waits(machine, self.offset))
         else:
             delivery.state = pb.TRACE_STATE_WAITING
             subject = Subject(
-                self._offset, stored.record, stored.row.append_time_ms, row_id, row, self._now_ms
+                self.offset, stored.record, stored.row.append_time_ms, row_id, row, self.now_ms
             )
-            leader = self._find_leader(subscription.subscription_id)
-            others = sessionless_consumers_of(self._local, queue)
+            leader = self.find_leader(subscription.subscription_id)
+            others = sessionless_consumers_of(self.local, queue)
             waits = queue_waits(subject, queue, settings, leader, sessionless_consumers=others)
             delivery.waits.extend(waits)
             if leader is None:

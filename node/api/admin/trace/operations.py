@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 
 from cluster.api import NotLeader
@@ -29,26 +30,23 @@ _LINK_SEARCHES_MAX = 4
 _FindLink = Callable[[LocalReplica, own.LinkRequest, Deadline], Awaitable[own.LinkResponse]]
 
 
+@dataclass(eq=False, repr=False)
 class TraceOperations:
     """Holds the operations that a trace asks of leaders. None of them changes anything."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        *,
-        find_queue: FindQueue,
-        consumers: ConsumerViews,
-        wall_ms: Callable[[], int],
-    ) -> None:
-        self.router = router
-        self.sessions = consumers.sessions
-        self.search = router.offer("trace.search", search)
-        self.letter = router.offer("trace.letter", partial(self._link, find_letter))
-        self.copy = router.offer("trace.copy", partial(self._link, find_copy))
-        self._find_queue = find_queue
-        self._wall_ms = wall_ms
+    router: PartitionRouter
+    _: KW_ONLY
+    find_queue: FindQueue
+    consumers: ConsumerViews
+    wall_ms: Callable[[], int]
+
+    def __post_init__(self) -> None:
+        self.sessions = self.consumers.sessions
+        self.search = self.router.offer("trace.search", search)
+        self.letter = self.router.offer("trace.letter", partial(self._link, find_letter))
+        self.copy = self.router.offer("trace.copy", partial(self._link, find_copy))
         self._link_searches = asyncio.Semaphore(_LINK_SEARCHES_MAX)
-        self._inspect = router.offer("trace.inspect", self._inspect_as_leader)
+        self._inspect = self.router.offer("trace.inspect", self._inspect_as_leader)
 
     async def inspect(
         self, group_id: int, request: own.InspectRequest, deadline: Deadline
@@ -63,7 +61,7 @@ class TraceOperations:
         response = own.InspectResponse()
         if (local := self.router.local(group_id)) is not None:
             inspection = Inspection(
-                local, self.router, request.offset, self._wall_ms(), lambda _: None
+                local, self.router, request.offset, self.wall_ms(), lambda _: None
             )
             with suppress(CorruptEntry, CorruptRow):
                 response = await inspection.run(list(request.subscription_ids))
@@ -92,7 +90,7 @@ class TraceOperations:
 
         def find_leader(subscription_id: str) -> QueueLeader | None:
             try:
-                return self._find_queue(local.group_id, subscription_id)[1]
+                return self.find_queue(local.group_id, subscription_id)[1]
             except (RequestRefused, NotLeader):
                 return None
 

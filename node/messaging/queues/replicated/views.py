@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 from cluster import features
@@ -58,43 +59,39 @@ class BrokerCall:
         return True
 
 
+@dataclass(eq=False, repr=False)
 class QueueViews:
     """Counts and purges queues, and deletes abandoned ones.
 
     The `name` in a purge request is the id of the queue's subscription.
     """
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        dispatchers: DispatcherRegistry,
-        declarations: QueueDeclarations,
-        events: EventLog,
-        tasks: TaskGroup,
-    ) -> None:
-        self._router = router
-        self._dispatchers = dispatchers
-        self._declarations = declarations
-        self._events = events
-        self._deletions = KeyedTasks(tasks, "delete queue")
-        self.count = router.offer("queue.count", self._count)
-        self.claim = router.offer("queue.claim", self._claim)
-        self.release = router.offer("queue.unclaim", self._release)
-        self.finish = router.offer("queue.finish", self._finish)
-        self.purge = router.offer("queue.purge", self._purge, changes=True)
+    router: PartitionRouter
+    dispatchers: DispatcherRegistry
+    declarations: QueueDeclarations
+    events: EventLog
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
+        self._deletions = KeyedTasks(self.tasks, "delete queue")
+        self.count = self.router.offer("queue.count", self._count)
+        self.claim = self.router.offer("queue.claim", self._claim)
+        self.release = self.router.offer("queue.unclaim", self._release)
+        self.finish = self.router.offer("queue.finish", self._finish)
+        self.purge = self.router.offer("queue.purge", self._purge, changes=True)
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
         """Returns the queue's leader once its counts are current. Raises RequestRefused."""
-        require_writable(self._router.catalog, local.topic)
-        if (opening := due_opening(self._router.catalog, local)) is None:
+        require_writable(self.router.catalog, local.topic)
+        if (opening := due_opening(self.router.catalog, local)) is None:
             await local.group.read_index()
             if local.store.machine.machine_version < features.ACCOUNTS:
-                await await_accounts(self._router, local)
+                await await_accounts(self.router, local)
         else:
             local.moves_back()
             await propose(local, opening)
         try:
-            _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
+            _, leader = self.dispatchers.queue_leader(local.group_id, subscription_id)
         except RequestRefused as refused:
             if refused.reason != "NO_LEADER":
                 raise
@@ -103,22 +100,22 @@ class QueueViews:
         await wait_at_most(_CATCH_UP_S, leader.catch_up())
         if not leader.lifetime.abandon_if_due() and leader.lifetime.usage == Usage.UNUSED:
             await _route_dead_letters(leader)
-        _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
+        _, leader = self.dispatchers.queue_leader(local.group_id, subscription_id)
         if leader.lifetime.abandon_if_due():
             # The caller may want to declare the queue again, so it must be gone first.
             await self._delete(local, leader)
-            if self._router.catalog.subscription_by_id(subscription_id) is not None:
+            if self.router.catalog.subscription_by_id(subscription_id) is not None:
                 raise NotLeader("leadership was lost before the queue was deleted")
             raise abandoned()
         return leader
 
     def _is_read_only(self, local: LocalReplica) -> bool:
-        return read_only_refusal(self._router.catalog, local.topic) is not None
+        return read_only_refusal(self.router.catalog, local.topic) is not None
 
     async def _count(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
         if self._is_read_only(local) and not (request.is_poll or request.session_id):
             await local.group.read_index()
-            catalog, find = self._router.catalog, self._dispatchers.queue_leader
+            catalog, find = self.router.catalog, self.dispatchers.queue_leader
             queue, _ = view_queue(catalog, find, local, request.subscription_id)
             return _stored_counts(local, queue)
         leader = await self._leader(local, request.subscription_id)
@@ -152,7 +149,7 @@ class QueueViews:
     async def _purge(
         self, local: LocalReplica, request: pb.PurgeQueueRequest
     ) -> pb.PurgeQueueResponse:
-        await self._router.ensure_machine_version(local, features.DECLARED_QUEUES)
+        await self.router.ensure_machine_version(local, features.DECLARED_QUEUES)
         end = await await_purge_end(local.store)
         leader = await self._leader(local, request.name)
         purge = commands.PurgeQueue(local.store.stamp(), request.name, end, spares_leases=True)
@@ -169,8 +166,8 @@ class QueueViews:
     async def _delete(self, local: LocalReplica, leader: QueueLeader) -> None:
         await _route_dead_letters(leader)
         await local.group.read_index()  # The queue may be in use under a newer leader.
-        queue = self._declarations.directory.of_subscription(leader.queue.subscription_id)
-        target = Target.of_subscription(self._router.catalog, leader.queue.subscription_id)
+        queue = self.declarations.directory.of_subscription(leader.queue.subscription_id)
+        target = Target.of_subscription(self.router.catalog, leader.queue.subscription_id)
         if queue is None or target is None or leader.has_ended:
             return
         expiry = target.limits().values.get("idle_expiry_ms")
@@ -179,8 +176,8 @@ class QueueViews:
             event = target.event("AutoDelete", LAST_CONSUMER_LEFT)
         else:
             event = target.idle_expiry(expiry.value)
-        async with self._events.deleting(target, event):
-            await self._declarations.delete(queue, BrokerCall())
+        async with self.events.deleting(target, event):
+            await self.declarations.delete(queue, BrokerCall())
 
 
 async def _counts(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import KW_ONLY, dataclass
+
 from node.base.counters import NodeCounters
 from node.base.work.budget import WorkBudget
 
@@ -13,6 +15,7 @@ MESSAGE_OVERHEAD_BYTES = 256
 _SMALL_QUEUE_BYTES = 64 << 10
 
 
+@dataclass(eq=False, repr=False)
 class TransientBudget:
     """Limits the bytes of all transient queues of a node, unacknowledged messages included.
 
@@ -20,22 +23,18 @@ class TransientBudget:
     make all others spill.
     """
 
-    def __init__(
-        self,
-        counters: NodeCounters,
-        *,
-        node_bytes_max: int = NODE_BYTES_MAX,
-        queue_bytes_max: int = QUEUE_BYTES_MAX,
-    ) -> None:
+    counters: NodeCounters
+    _: KW_ONLY
+    node_bytes_max: int = NODE_BYTES_MAX
+    queue_bytes_max: int = QUEUE_BYTES_MAX
+
+    def __post_init__(self) -> None:
         self.work = WorkBudget()  # for the searches of selectors and message groups
-        self._counters = counters
-        self._node_bytes_max = node_bytes_max
-        self._queue_bytes_max = queue_bytes_max
 
     def fits(self, size: int, queue_bytes: int) -> bool:
         """Returns whether a queue that holds `queue_bytes` may take `size` more."""
-        reserve = 0 if queue_bytes < _SMALL_QUEUE_BYTES else self._node_bytes_max // 4
+        reserve = 0 if queue_bytes < _SMALL_QUEUE_BYTES else self.node_bytes_max // 4
         return (
-            queue_bytes + size <= self._queue_bytes_max
-            and self._counters.transient_bytes_now + size + reserve <= self._node_bytes_max
+            queue_bytes + size <= self.queue_bytes_max
+            and self.counters.transient_bytes_now + size + reserve <= self.node_bytes_max
         )
