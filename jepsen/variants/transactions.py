@@ -42,7 +42,7 @@ TRANSACTIONS = (
                 "        async def tell(group_id: int) -> bool:\n",
                 "        if commit and self._terms.get(key) != local.store.leader_term:\n"
                 "            return True\n"
-                "        remaining = list(filter(self._router.reaches_leader, remaining))\n\n"
+                "        remaining = list(filter(self.router.reaches_leader, remaining))\n\n"
                 "        async def tell(group_id: int) -> bool:\n",
             ),
         ),

@@ -41,6 +41,56 @@ T = TypeVar("T")
 _REMEMBERED_MAX = 10_000
 
 
+class _SharedRefresh:
+    """Brings the catalog up to date, with one numbered request at a time."""
+
+    def __init__(self, access: CatalogAccess) -> None:
+        self._access = access
+        self._lock = asyncio.Lock()
+        self._last_begun = self._last_finished = 0
+        self._is_fresh = False
+
+    async def run(self) -> bool:
+        """Returns whether the catalog includes what other nodes have committed until now.
+
+        Anyone can cause this, so concurrent callers share one request to the controller.
+        """
+        begun_before = self._last_begun
+        async with self._lock:
+            # Only a refresh that began after this call shows all earlier changes.
+            if self._last_finished <= begun_before:
+                self._last_begun += 1
+                self._is_fresh = await self._access.fresh(Deadline(FRESH_S))
+                self._last_finished = self._last_begun
+            return self._is_fresh
+
+
+class _CredentialCache:
+    """Holds the results of slow checks under fingerprints, which are keyed hashes of secrets."""
+
+    def __init__(self) -> None:
+        self._key = secrets.token_bytes(32)
+        self.verified: dict[bytes, Principal] = {}
+        self.last_passwords: dict[bytes, bytes] = {}  # fingerprints, by connection and user
+        # For each host and wrong password, this holds the user's row at the time and the reason.
+        self.refused: dict[bytes, tuple[StoredUser | None, str]] = {}
+
+    def connection_key(self, credentials: Password, origin: Origin) -> bytes:
+        return self.digest(origin.connection_id, origin.host, credentials.user)
+
+    def remember(self, credentials: Password | BearerToken, principal: Principal) -> Principal:
+        _store(self.verified, self.fingerprint(credentials), principal)
+        return principal
+
+    def fingerprint(self, credentials: Password | BearerToken) -> bytes:
+        if isinstance(credentials, Password):
+            return self.digest(credentials.user, credentials.password)
+        return self.digest(credentials.secret)
+
+    def digest(self, *parts: str) -> bytes:
+        return hmac.digest(self._key, ascii(parts).encode(), "sha256")
+
+
 class Authenticator:
     """Checks credentials against the catalog, the root token and the OIDC issuer.
 
@@ -68,15 +118,9 @@ class Authenticator:
         self.root_token = RootToken(options.root_token_file)
         # One slow check runs at a time, so that a burst of guesses sees the failures before it.
         self._hashing = asyncio.Lock()
-        self._verified: dict[bytes, Principal] = {}
-        self._last_passwords: dict[bytes, bytes] = {}  # fingerprints, by connection and user
-        # For each host and wrong password, this holds the user's row at the time and the reason.
-        self._refused: dict[bytes, tuple[StoredUser | None, str]] = {}
-        self._upgrading: set[str] = set()
-        self._refreshing = asyncio.Lock()
-        self._refreshes_begun = self._last_refresh = 0
-        self._is_fresh = False
-        self._cache_key = secrets.token_bytes(32)
+        self._cache = _CredentialCache()
+        self._upgrading: set[str] = set()  # the users whose imported hashes are being replaced
+        self._refresh = _SharedRefresh(access).run
         self._signing_keys = SigningKeys()
         self._oidc: OidcVerifier | None = None
         if options.oidc is not None:
@@ -124,35 +168,19 @@ class Authenticator:
             text = "this node has not reached the controller since it started"
             raise RequestRefused("NO_LEADER", f"{text}, so it may have missed a revocation")
 
-    async def _refresh(self) -> bool:
-        """Returns whether the catalog includes what other nodes have committed until now.
-
-        Anyone can cause this, so concurrent callers share one request to the controller.
-        """
-        begun_before = self._refreshes_begun
-        async with self._refreshing:
-            # Only a refresh that began after this call shows all earlier changes.
-            if self._last_refresh <= begun_before:
-                self._refreshes_begun += 1
-                self._is_fresh = await self._access.fresh(Deadline(FRESH_S))
-                self._last_refresh = self._refreshes_begun
-            return self._is_fresh
-
     def _repeated(self, credentials: Password, origin: Origin) -> Principal | None:
         """Returns the principal if the password was the connection's last, and was right.
 
         Only such a password bypasses the limit on failures. Otherwise a throttled host could test
         guesses against the cache, also on a connection that a proxy shares among its clients.
         """
-        key, fingerprint = self._connection_key(credentials, origin), self._fingerprint(credentials)
-        if self._last_passwords.get(key) != fingerprint:
-            self._last_passwords.pop(key, None)
+        key = self._cache.connection_key(credentials, origin)
+        fingerprint = self._cache.fingerprint(credentials)
+        if self._cache.last_passwords.get(key) != fingerprint:
+            self._cache.last_passwords.pop(key, None)
             return None
-        known = self._verified.get(fingerprint)
+        known = self._cache.verified.get(fingerprint)
         return None if known is None or self.why_invalid(known) else known
-
-    def _connection_key(self, credentials: Password, origin: Origin) -> bytes:
-        return self._digest(origin.connection_id, origin.host, credentials.user)
 
     async def _log_in(self, credentials: Password, origin: Origin) -> Principal:
         self._failed_passwords.check(origin.host, credentials.user)
@@ -162,22 +190,22 @@ class Authenticator:
                 principal = await self._attempt_password(credentials, origin.host)
         if is_fresh and credentials.user not in self._upgrading:
             await self._upgrade(credentials, principal)
-        key = self._connection_key(credentials, origin)
-        _store(self._last_passwords, key, self._fingerprint(credentials))
+        key = self._cache.connection_key(credentials, origin)
+        _store(self._cache.last_passwords, key, self._cache.fingerprint(credentials))
         return principal
 
     async def _attempt_password(self, credentials: Password, host: str) -> Principal:
         """A repeated wrong password is no new guess, so it is neither hashed nor counted."""
         self._failed_passwords.check(host, credentials.user)
         user = self._catalog.users.get(credentials.user)
-        fingerprint = self._digest(host, credentials.user, credentials.password)
-        if (earlier := self._refused.get(fingerprint)) is not None and earlier[0] == user:
+        fingerprint = self._cache.digest(host, credentials.user, credentials.password)
+        if (earlier := self._cache.refused.get(fingerprint)) is not None and earlier[0] == user:
             raise _rejected(earlier[1])
         with self._failed_passwords.attempt(host, credentials.user):
             try:
                 return self._valid(await self._verify_password(credentials, user))
             except RequestRefused as refused:
-                _store(self._refused, fingerprint, (user, refused.error.message))
+                _store(self._cache.refused, fingerprint, (user, refused.error.message))
                 raise
 
     async def _upgrade(self, credentials: Password, principal: Principal) -> None:
@@ -253,7 +281,7 @@ class Authenticator:
             token = self._catalog.tokens.get(token_id_of(presented.secret))
             if token is not None and hmac.compare_digest(digest, token.secret_sha256):
                 return self._user(token.user, AuthMethod.TOKEN, token.token_id, token.expires_at_ms)
-        return self._verified.get(self._fingerprint(presented))
+        return self._cache.verified.get(self._cache.fingerprint(presented))
 
     def _user(
         self, name: str, method: AuthMethod, proof: str = "", expires_at_ms: int = 0
@@ -293,7 +321,7 @@ class Authenticator:
         if user is None or not matches:
             raise _rejected("the user name or password is wrong")
         principal = Principal(user.name, AuthMethod.PASSWORD, (), 0, user.number, user.password_id)
-        return self._remember(credentials, principal)
+        return self._cache.remember(credentials, principal)
 
     def _verify_proof(self, proof: ScramProof) -> Principal:
         user = self._catalog.users.get(proof.user)
@@ -304,19 +332,7 @@ class Authenticator:
     async def _verify_jwt(self, token: BearerToken) -> Principal:
         if self._oidc is None:
             raise _rejected("the token looks like a JWT, but OIDC is not configured on this node")
-        return self._remember(token, await self._oidc.verify(token.secret))
-
-    def _remember(self, credentials: Password | BearerToken, principal: Principal) -> Principal:
-        _store(self._verified, self._fingerprint(credentials), principal)
-        return principal
-
-    def _fingerprint(self, credentials: Password | BearerToken) -> bytes:
-        if isinstance(credentials, Password):
-            return self._digest(credentials.user, credentials.password)
-        return self._digest(credentials.secret)
-
-    def _digest(self, *parts: str) -> bytes:
-        return hmac.digest(self._cache_key, ascii(parts).encode(), "sha256")
+        return self._cache.remember(token, await self._oidc.verify(token.secret))
 
 
 def _store(cache: dict[bytes, T], fingerprint: bytes, value: T) -> None:

@@ -41,7 +41,8 @@ from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 
-HEARTBEAT_S, _REVIEW_S = 15.0, 1.0
+HEARTBEAT_S = 15.0
+_REVIEW_S = 1.0
 # While a start may be beyond the end, nothing is sent for this long, so the call can still fail.
 _REFUSE_S = 1.0
 # A replica with nothing new for this long is abandoned if it has no leader, lacks records that are
@@ -104,6 +105,36 @@ class HeldCursors:
         return True
 
 
+class _Cursors:
+    """Holds the cursors of a Read, each of which is its position in one partition."""
+
+    def __init__(self) -> None:
+        self.all: dict[int, Cursor] = {}  # by partition
+        self.unplaced: list[Cursor] = []  # These need a source.
+        self.local: dict[int, LocalSource] = {}  # the sources on this node, by partition
+
+
+class _StartChecks:
+    """Tracks the partitions whose start may be beyond the end, until their leaders answer."""
+
+    def __init__(self) -> None:
+        self.unchecked: dict[int, None] = {}
+        self.query_slots = asyncio.Semaphore(_OFFSET_QUERIES_MAX)
+        self.may_refuse = True  # No response has been sent, so the whole call can still fail.
+
+
+class _RemoteFetches:
+    """Limits how many cursors read from the remote store at a time."""
+
+    def __init__(self) -> None:
+        self.slots = asyncio.Semaphore(_FETCHING_MAX)
+        self.holders: dict[Cursor, asyncio.Event] = {}
+
+    def free(self, cursor: Cursor) -> None:
+        if (freed := self.holders.pop(cursor, None)) is not None:
+            freed.set()
+
+
 @dataclass(slots=True)
 class _Allowance:
     """Tracks what remains of a Read's `max_records` and `max_bytes`. None means no limit."""
@@ -134,7 +165,6 @@ class ReadSession:
         drop: Callable[[], object],
     ) -> None:
         self._node = node
-        self._router = node.router
         self._topic = topic
         self._request = request
         self._limits = limits
@@ -142,21 +172,15 @@ class ReadSession:
         self._woken = asyncio.Event()
         self._share = BudgetShare(budget, wake=self._woken.set, drop=drop, user=user)
         self._turn_bytes = 0  # of batches
-        self._cursors: dict[int, Cursor] = {}  # by partition
-        self._unplaced: list[Cursor] = []
-        self._held = None if request.partitions else HeldCursors(self._cursors)
+        self._cursors = _Cursors()
+        self._held = None if request.partitions else HeldCursors(self._cursors.all)
         self._announcement: wire.ReadResponse | None = None  # of added partitions
-        self._local: dict[int, LocalSource] = {}  # by partition
         self._ready: dict[Source, None] = {}
         self._notices: dict[int, wire.ReadResponse] = {}  # by partition; these are sent first
         self._allowance = _Allowance(request.max_records or None, request.max_bytes or None)
-        # Partitions whose start may be beyond the end, until their leaders have answered.
-        self._unchecked: dict[int, None] = {}
-        self._has_begun = False
+        self._starts = _StartChecks()
         self._failure: BaseException | None = None
-        self._query_slots = asyncio.Semaphore(_OFFSET_QUERIES_MAX)
-        self._fetch_slots = asyncio.Semaphore(_FETCHING_MAX)
-        self._fetching: dict[Cursor, asyncio.Event] = {}  # Setting one frees the cursor's slot.
+        self._fetches = _RemoteFetches()
         self._tasks = TaskGroup("read", on_failure=self._failed)
 
     async def responses(
@@ -166,7 +190,7 @@ class ReadSession:
         if self._held is not None and not self._request.follow:
             wanted = await self._with_added(wanted)
         self._tasks.start(self._follow_draining(), name="draining")
-        router, topic = self._router, self._topic
+        router, topic = self._node.router, self._topic
         for partition in sorted(wanted, key=lambda at: router.lacks_leader(topic, at.partition)):
             self._begin(partition)
         if self._request.follow and (self._held is not None or self._request.partition_epoch):
@@ -174,9 +198,9 @@ class ReadSession:
         heartbeat_at, review_at = loop.time() + HEARTBEAT_S, loop.time() + _REVIEW_S
         refuse_until = loop.time() + _REFUSE_S
         try:
-            while self._unchecked and self._failure is None and loop.time() < refuse_until:
+            while self._starts.unchecked and self._failure is None and loop.time() < refuse_until:
                 await self._wait(refuse_until)
-            self._has_begun = True
+            self._starts.may_refuse = False
             while not self._allowance.is_spent:
                 if self._failure is not None:
                     raise self._failure
@@ -194,7 +218,7 @@ class ReadSession:
                         self._share.note_progress()
                     self._share.release()
                     await asyncio.sleep(0)
-                elif all(cursor.has_ended for cursor in self._cursors.values()):
+                elif all(cursor.has_ended for cursor in self._cursors.all.values()):
                     return
                 elif loop.time() < heartbeat_at:
                     await self._wait(min(heartbeat_at, review_at))
@@ -204,7 +228,7 @@ class ReadSession:
                     yield wire.ReadResponse(heartbeat=heartbeat)
         finally:
             self._share.close()
-            for local in self._local.values():
+            for local in self._cursors.local.values():
                 local.close()
             await self._tasks.cancel_and_wait()
 
@@ -214,29 +238,31 @@ class ReadSession:
         """Creates a cursor. Bounds that only the leader knows are resolved in the background."""
         cursor = Cursor(wanted.partition, self._topic.group_ids[wanted.partition])
         cursor.includes_uncommitted = self._request.include_uncommitted
-        self._cursors[cursor.partition] = cursor
+        self._cursors.all[cursor.partition] = cursor
         if wanted.HasField("until_offset"):
             cursor.until = wanted.until_offset
         start = wanted.start.WhichOneof("at")
         if start == "offset":
             cursor.next_offset = cursor.known_end = wanted.start.offset
             if not self._is_forwarded and not self._is_start_applied(cursor):
-                self._unchecked[cursor.partition] = None
-        is_start_known = not (start in ("latest", "time_ms") or cursor.partition in self._unchecked)
+                self._starts.unchecked[cursor.partition] = None
+        is_start_known = not (
+            start in ("latest", "time_ms") or cursor.partition in self._starts.unchecked
+        )
         if self._is_forwarded or (is_start_known and self._request.follow):
-            self._unplaced.append(cursor)
+            self._cursors.unplaced.append(cursor)
         else:
             self._tasks.start(self._resolve(cursor, wanted), name=f"begin {cursor.partition}")
 
     async def _with_added(self, wanted: Sequence[pb.ReadPartition]) -> list[pb.ReadPartition]:
         """A node with an old catalog would end the Read without the added partitions."""
-        self._topic = await self._router.latest(self._topic)
+        self._topic = await self._node.router.latest(self._topic)
         added = range(len(wanted), self._topic.partitions)
         return [*wanted, *(pb.ReadPartition(partition=n, start=wanted[0].start) for n in added)]
 
     async def _follow_growth(self) -> None:
         self._announce_growth()
-        async for topic, added in self._router.growths(self._topic):
+        async for topic, added in self._node.router.growths(self._topic):
             self._topic = topic
             self._announce_growth()
             for partition in added if self._held is not None else ():
@@ -254,7 +280,7 @@ class ReadSession:
         """Returns whether the start is 0 or applied here, and so not beyond the partition's end."""
         if not cursor.next_offset:
             return True
-        local = self._router.local(cursor.group_id)
+        local = self._node.router.local(cursor.group_id)
         return local is not None and local.store.machine.visible_end >= cursor.next_offset
 
     async def _resolve(self, cursor: Cursor, wanted: pb.ReadPartition) -> None:
@@ -267,7 +293,7 @@ class ReadSession:
             for start in (wanted.start, None)
         ]
         results = await self._query_offsets(cursor, queries)
-        self._unchecked.pop(cursor.partition, None)
+        self._starts.unchecked.pop(cursor.partition, None)
         self._woken.set()
         if results is None:
             return
@@ -280,11 +306,11 @@ class ReadSession:
             end = latest.offset
             cursor.until = end if cursor.until is None else min(cursor.until, end)
             cursor.known_end = max(cursor.known_end, cursor.until)
-        self._unplaced.append(cursor)
+        self._cursors.unplaced.append(cursor)
 
     def _reject_start(self, cursor: Cursor, refused: RequestRefused) -> None:
         """Refuses the call, or ends only the partition if responses have been sent."""
-        if self._has_begun:
+        if not self._starts.may_refuse:
             self._end(cursor, refused)
             return
         field = "start.offset"
@@ -300,7 +326,7 @@ class ReadSession:
         """Retries until a leader answers. Returns None if the partition ends first."""
         while not cursor.has_ended:
             try:
-                async with self._query_slots:
+                async with self._starts.query_slots:
                     results = await self._node.offsets.of_partition(
                         cursor.group_id, queries, self._request.by, Deadline(HOLD_S)
                     )
@@ -320,10 +346,10 @@ class ReadSession:
     def _place(self) -> None:
         """Assigns a source to every cursor that has none."""
         if self._held is not None:
-            self._unplaced += self._held.release()
-        if not self._unplaced:
+            self._cursors.unplaced += self._held.release()
+        if not self._cursors.unplaced:
             return
-        cursors, self._unplaced = self._unplaced, []
+        cursors, self._cursors.unplaced = self._cursors.unplaced, []
         by_node: dict[int, list[Cursor]] = {}
         for cursor in cursors:
             if cursor.has_ended or (self._held and self._held.hold(self._topic, cursor)):
@@ -331,10 +357,10 @@ class ReadSession:
             if (local := self._serving_replica(cursor)) is not None:
                 self._read_locally(cursor, local)
             elif self._is_forwarded:
-                text = f"no replica on node {self._router.node_id}"
+                text = f"no replica on node {self._node.router.node_id}"
                 self._end(cursor, RequestRefused("NOT_LEADER", text))
             else:
-                node_id = self._router.other_node(cursor.group_id, cursor.failures)
+                node_id = self._node.router.other_node(cursor.group_id, cursor.failures)
                 by_node.setdefault(node_id, []).append(cursor)
         for node_id, of_node in by_node.items():
             if node_id:
@@ -344,12 +370,12 @@ class ReadSession:
 
     def _serving_replica(self, cursor: Cursor) -> LocalReplica | None:
         """Returns this node's replica if it is a voter and appears to keep up."""
-        if (local := local_voter(self._router, cursor.group_id)) is None:
+        if (local := local_voter(self._node.router, cursor.group_id)) is None:
             return None
         machine = local.store.machine
         readable = machine.visible_end if cursor.includes_uncommitted else machine.stable_offset
         if readable > cursor.next_offset or (
-            machine.visible_end >= cursor.known_end and self._router.keeps_up(local)
+            machine.visible_end >= cursor.known_end and self._node.router.keeps_up(local)
         ):
             cursor.behind_since = None
             return local
@@ -361,7 +387,7 @@ class ReadSession:
     def _read_locally(self, cursor: Cursor, local: LocalReplica) -> None:
         source = LocalSource(cursor, local, self._topic.topic_id, self._limits)
         source.listen(self._mark_ready)
-        self._local[cursor.partition] = source
+        self._cursors.local[cursor.partition] = source
         self._mark_ready(source)
         self._note_success(cursor)
 
@@ -390,7 +416,7 @@ class ReadSession:
 
     def _review(self) -> None:
         """Checks that the topic still exists, and that the local replicas can still serve."""
-        router = self._router
+        router = self._node.router
         topic = router.catalog.topic(self._topic.number)
         if topic is None or topic.name != self._topic.name:  # Rights belong to the name.
             gone = RequestRefused("TOPIC_NOT_FOUND", f"topic {self._topic.name} was deleted")
@@ -398,18 +424,18 @@ class ReadSession:
                 gone = RequestRefused(
                     "TOPIC_REPLACED", f"topic {self._topic.name} was deleted and created again"
                 )
-            for cursor in self._cursors.values():
+            for cursor in self._cursors.all.values():
                 if not cursor.has_ended:
                     self._end(cursor, gone)
             return
-        for source in list(self._local.values()):
+        for source in list(self._cursors.local.values()):
             if self._serving_replica(source.cursor) is not source.local:
                 self._close(source)
-                self._unplaced.append(source.cursor)
+                self._cursors.unplaced.append(source.cursor)
 
     def _close(self, source: LocalSource) -> None:
-        self._free_fetch_slot(source.cursor)
-        del self._local[source.cursor.partition]
+        self._fetches.free(source.cursor)
+        del self._cursors.local[source.cursor.partition]
         self._ready.pop(source, None)
         source.close()
 
@@ -451,8 +477,8 @@ class ReadSession:
             self._close(source)
             self._tasks.start(self._repair(source, error), name=f"repair {source.cursor.partition}")
             return []
-        if self._fetching and isinstance(source, LocalSource) and not source.is_offloaded:
-            self._free_fetch_slot(source.cursor)
+        if self._fetches.holders and isinstance(source, LocalSource) and not source.is_offloaded:
+            self._fetches.free(source.cursor)
         if source.has_more:
             self._ready[source] = None  # It moves behind the others.
         return [sent for response in responses for sent in self._send(response)]
@@ -466,7 +492,7 @@ class ReadSession:
         at = cursor.next_offset
         if at == before or (responses and responses[-1].delivery.next_offset in (0, at)):
             return responses
-        if self._router.catalog.counters.machine_version < features.GROWTH:
+        if self._node.router.catalog.counters.machine_version < features.GROWTH:
             return responses
         gap = wire.Delivery(partition=cursor.partition, base_offset=at, next_offset=at)
         return [*responses, wire.ReadResponse(delivery=gap)]
@@ -480,7 +506,7 @@ class ReadSession:
             return self._send_delivery(response)
         assert event is not None, "a source gave nothing"
         notice = getattr(response, event)
-        cursor = self._cursors[notice.partition]
+        cursor = self._cursors.all[notice.partition]
         if cursor.has_ended:
             return []
         if event == "end_of_partition":
@@ -491,7 +517,7 @@ class ReadSession:
 
     def _send_delivery(self, response: wire.ReadResponse) -> list[wire.ReadResponse]:
         delivery = response.delivery
-        cursor = self._cursors[delivery.partition]
+        cursor = self._cursors.all[delivery.partition]
         if cursor.has_ended:
             return []
         if delivery.base_offset == delivery.next_offset:  # see _take_for_relay
@@ -532,7 +558,7 @@ class ReadSession:
 
     def _mark_ended(self, cursor: Cursor) -> None:
         cursor.has_ended = True
-        if (source := self._local.get(cursor.partition)) is not None:
+        if (source := self._cursors.local.get(cursor.partition)) is not None:
             self._close(source)
 
     async def _repair(self, source: LocalSource, error: StorageError) -> None:
@@ -542,7 +568,7 @@ class ReadSession:
                 return await self._fetch(source)
             except (CorruptEntry, CorruptRow) as failure:
                 error = failure
-        is_readable = not isinstance(error, NotCached) and await self._router.repair(
+        is_readable = not isinstance(error, NotCached) and await self._node.router.repair(
             source.local, error
         )
         if is_readable or group.failure is not None:
@@ -553,18 +579,14 @@ class ReadSession:
     async def _fetch(self, source: LocalSource) -> None:
         """Keeps the next batch readable until the cursor misses again, or its time is up."""
         cursor, fetcher = source.cursor, Fetcher()
-        async with self._fetch_slots:
+        async with self._fetches.slots:
             await fetcher.read(check_cached, source.local, cursor.next_offset)
-            freed = self._fetching[cursor] = asyncio.Event()
+            freed = self._fetches.holders[cursor] = asyncio.Event()
             self._resume(cursor)
             await wait_at_most(_FETCHING_S, freed.wait())
 
-    def _free_fetch_slot(self, cursor: Cursor) -> None:
-        if (freed := self._fetching.pop(cursor, None)) is not None:
-            freed.set()
-
     def _resume(self, cursor: Cursor) -> None:
-        self._unplaced.append(cursor)
+        self._cursors.unplaced.append(cursor)
         self._woken.set()
 
     def _note_failure(self, cursor: Cursor) -> None:

@@ -12,7 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
 from math import inf
@@ -129,13 +129,14 @@ class _Limits(NamedTuple):
     length_max: float
     bytes_max: float
     rejects_overflow: bool
+    retry_delays_ms: tuple[int, int]  # the first and the longest
 
 
-def _limits_of(config: pb.QueueConfig) -> _Limits:
+def _limits_of(config: pb.QueueConfig, retry_delays_ms: tuple[int, int] = (0, 0)) -> _Limits:
     rules = rules_of(config)
     limits = rules.message_ttl_ms, rules.length_max, rules.length_bytes_max
     ttl_ms, length_max, bytes_max = (inf if limit is None else limit for limit in limits)
-    return _Limits(ttl_ms, length_max, bytes_max, rules.rejects_overflow)
+    return _Limits(ttl_ms, length_max, bytes_max, rules.rejects_overflow, retry_delays_ms)
 
 
 @dataclass(slots=True)
@@ -148,6 +149,24 @@ class _Counts:
     filtered: int = 0
     letters_in_transit: int = 0
     totals: Totals | None = None
+
+
+@dataclass(slots=True)
+class _Timers:
+    """Holds what a queue has scheduled on the event loop."""
+
+    idle: asyncio.TimerHandle | None = None  # This deletes the unused queue.
+    expiry: asyncio.TimerHandle | None = None  # This expires the head, at `expiry_at`.
+    expiry_at: float = inf
+    retrying: dict[HeldMessage, asyncio.TimerHandle] = field(default_factory=dict)
+    is_resume_due: bool = False
+
+    def cancel(self) -> None:
+        """Leaves a resumption scheduled, because a closed queue still sends its dead letters."""
+        for timer in (self.idle, self.expiry, *self.retrying.values()):
+            if timer is not None:
+                timer.cancel()
+        self.retrying.clear()
 
 
 class InMemoryQueue:
@@ -177,35 +196,30 @@ class InMemoryQueue:
         self._spilled = SpillAccount(target.name)
         self._dead_letters: deque[tuple[HeldMessage, pb.DeathReason]] = deque()
         self._resumed = asyncio.Event()
-        self._is_resume_due = False
         self._consumers = ReceiverRotation(is_single_active=config.single_active_consumer)
         # Once there is one, it serves all consumers, and `_consumers` wakes none.
         self._targeted: TargetedConsumers | None = None
         self._is_wanted = record_predicate("", config.selector)
         self._has_exclusive_consumer = False
         self._limits = _limits_of(config)
-        self._retry_delays_ms = 0, 0  # the first and the longest
-        self._retrying: dict[HeldMessage, asyncio.TimerHandle] = {}  # for the retry delay
         self._reserved = Reservation(0, 0, 0)
-        self._expiry: asyncio.TimerHandle | None = None
-        self._expiry_at = inf
-        self._idle: asyncio.TimerHandle | None = None
+        self._timers = _Timers()
 
     def configure(self, config: pb.QueueConfig, retry_delays_ms: tuple[int, int]) -> None:
         """Takes the settings that policies give to the queue.
 
         Messages do not keep their time of arrival, so a lower TTL counts from now for them.
         """
-        if self.is_closed or (config, retry_delays_ms) == (self.config, self._retry_delays_ms):
+        is_same = config == self.config and retry_delays_ms == self._limits.retry_delays_ms
+        if self.is_closed or is_same:
             return
         now = self._loop.time()
-        limits = _limits_of(config)
+        limits = _limits_of(config, retry_delays_ms)
         if limits.ttl_ms != self._limits.ttl_ms:
             self._ready.limit_expiry(now + limits.ttl_ms / 1000)
         has_new_expiry = config.idle_expiry_ms != self.config.idle_expiry_ms
         self.config = config
         self._limits = limits
-        self._retry_delays_ms = retry_delays_ms
         if has_new_expiry:
             self.touch()
         self._advance(now)
@@ -216,7 +230,7 @@ class InMemoryQueue:
 
     @property
     def delayed_count(self) -> int:
-        return len(self._delayed) + len(self._retrying)
+        return len(self._delayed) + len(self._timers.retrying)
 
     @property
     def consumer_count(self) -> int:
@@ -342,11 +356,12 @@ class InMemoryQueue:
 
     def touch(self) -> None:
         """Restarts the time after which the queue is deleted if it has no consumer."""
-        if self._idle is not None:
-            self._idle.cancel()
-            self._idle = None
+        if self._timers.idle is not None:
+            self._timers.idle.cancel()
+            self._timers.idle = None
         if self.config.idle_expiry_ms and not self._consumers and not self.is_closed:
-            self._idle = self._loop.call_later(self.config.idle_expiry_ms / 1000, self._end_idle)
+            idle_s = self.config.idle_expiry_ms / 1000
+            self._timers.idle = self._loop.call_later(idle_s, self._end_idle)
 
     def _end_idle(self) -> None:
         """A delayed message keeps the queue, and restarts the idle time when it is due."""
@@ -362,10 +377,7 @@ class InMemoryQueue:
             lost = self.message_count + self.delayed_count + self.unsettled_count
             self._host.report_end(self, ending, lost)
         self.is_closed = True
-        for timer in (self._idle, self._expiry, *self._retrying.values()):
-            if timer is not None:
-                timer.cancel()
-        self._retrying.clear()
+        self._timers.cancel()
         self._ready.clear()
         self._targeted = self._ready.on_push = None
         self._delayed.clear()
@@ -472,7 +484,7 @@ class InMemoryQueue:
         """Keeps no reason, and never loses a settlement."""
         if self.is_closed:
             return
-        config, (first_ms, longest_ms) = self.config, self._retry_delays_ms
+        config, (first_ms, longest_ms) = self.config, self._limits.retry_delays_ms
         for message in receipts:
             if not message.is_unsettled:
                 continue
@@ -497,14 +509,14 @@ class InMemoryQueue:
             elif first_ms:
                 delay_ms = backoff_ms(message.deliveries - 1, first_ms, longest_ms)
                 timer = self._loop.call_later(delay_ms / 1000, self._retry, message)
-                self._retrying[message] = timer
+                self._timers.retrying[message] = timer
             else:
                 self._ready.push(message)
         if disposition in (Disposition.REQUEUE, Disposition.RETURN) or self._targeted is not None:
             self._advance(self._loop.time())
 
     def _retry(self, message: HeldMessage) -> None:
-        del self._retrying[message]
+        del self._timers.retrying[message]
         self.touch()
         self._ready.push(message)
         self._advance(self._loop.time())
@@ -583,7 +595,7 @@ class InMemoryQueue:
             elif not self._limits.rejects_overflow and self._is_over(0, 0):
                 reason = pb.DEATH_REASON_MAXLEN
             else:
-                if head.expires_at < self._expiry_at:
+                if head.expires_at < self._timers.expiry_at:
                     self._schedule_expiry(head.expires_at)
                 return
             if (drops := drops + 1) > _DROPS_PER_TURN:
@@ -648,11 +660,11 @@ class InMemoryQueue:
 
     def _resume_after(self, delay_s: float) -> None:
         def resume() -> None:
-            self._is_resume_due = False
+            self._timers.is_resume_due = False
             self._resume()
 
-        if not self._is_resume_due:
-            self._is_resume_due = True
+        if not self._timers.is_resume_due:
+            self._timers.is_resume_due = True
             self._loop.call_later(delay_s, resume)
 
     def _resume(self) -> None:
@@ -666,14 +678,15 @@ class InMemoryQueue:
         self._resumed.set()
 
     def _schedule_expiry(self, at: float) -> None:
-        if self._expiry is not None:
-            self._expiry.cancel()
-        self._expiry, self._expiry_at = self._loop.call_at(at, self._expire), at
+        if self._timers.expiry is not None:
+            self._timers.expiry.cancel()
+        self._timers.expiry = self._loop.call_at(at, self._expire)
+        self._timers.expiry_at = at
 
     def _expire(self) -> None:
         # A timer may run slightly before its time.
-        now = max(self._loop.time(), self._expiry_at)
-        self._expiry, self._expiry_at = None, inf
+        now = max(self._loop.time(), self._timers.expiry_at)
+        self._timers.expiry, self._timers.expiry_at = None, inf
         self._advance(now)
 
     def _is_over(self, count: int, body_bytes: int) -> bool:

@@ -61,6 +61,44 @@ _REMOVAL_WAIT_S = 2.0
 _MAILBOX = QueueConfig(auto_delete=True, idle_expiry_ms=30_000)
 
 
+class _Declarations:
+    """Tracks this node's exclusive queues in the catalog."""
+
+    def __init__(self) -> None:
+        self.queues: dict[InMemoryQueue, None] = {}  # These were seen in the catalog.
+        self.pending = 0  # So many are being proposed.
+        self.checked_edits = 0  # At this count of edits, `queues` was compared with the catalog.
+
+
+class _PolicyUpdates:
+    """Reconfigures the held queues whenever a policy changes."""
+
+    def __init__(
+        self, router: PartitionRouter, held: dict[bytes, InMemoryQueue], tasks: TaskGroup
+    ) -> None:
+        self._catalog = router.catalog
+        self._held = held
+        self._applied_changes = router.catalog.policy_changes
+        self._tasks = KeyedTasks(tasks, "transient policies")
+        router.watch_catalog(self._catalog_changed)
+
+    def apply(self, queue: InMemoryQueue) -> None:
+        matched = policies_of(self._catalog).matching(
+            queue.target.subject(self._catalog, queue.declared)
+        )
+        queue.configure(*exclusive_config(queue.declared, matched))
+
+    def _catalog_changed(self) -> None:
+        if self._held and self._applied_changes != self._catalog.policy_changes:
+            self._tasks.start("", self._follow_policies)
+
+    async def _follow_policies(self) -> None:
+        while self._applied_changes != self._catalog.policy_changes:
+            self._applied_changes = self._catalog.policy_changes
+            async for queue in PacedItems(list(self._held.values()), MATCHED_PER_TURN):
+                self.apply(queue)
+
+
 class TransientQueues:
     """Holds this node's queues by their tokens, and implements `InMemoryQueueHost`.
 
@@ -98,12 +136,8 @@ class TransientQueues:
         self._spread = spread
         self._held: dict[bytes, InMemoryQueue] = {}
         self._owners: dict[InMemoryQueue, QueueOwner] = {}
-        self._declared: dict[InMemoryQueue, None] = {}  # These were seen in the catalog.
-        self._declaring = 0
-        self._checked_version = 0
-        self._policy_changes = objects.catalog.policy_changes
-        self._policy_updates = KeyedTasks(tasks, "transient policies")
-        router.watch_catalog(self._catalog_changed)
+        self._declared = _Declarations()
+        self._policies = _PolicyUpdates(router, self._held, tasks)
         self._links: dict[int, TransientLink] = {}
         self._reaper = TransientReaper(
             cluster, self.directory, self._held, self._close_lost, reports.lost
@@ -232,8 +266,8 @@ class TransientQueues:
     def queue_closed(self, queue: InMemoryQueue) -> None:
         del self._held[queue.target.token]
         del self._owners.pop(queue).queues[queue]
-        self._declared.pop(queue, None)
-        self.counters.transient_queues_now = len(self._declared)
+        self._declared.queues.pop(queue, None)
+        self.counters.transient_queues_now = len(self._declared.queues)
         if self.directory.has(queue.target):
             self._reaper.discard(queue.key)
 
@@ -246,7 +280,7 @@ class TransientQueues:
     ) -> InMemoryQueue | None:
         """Returns None if another transient queue has taken the name."""
         await self._router.ensure_cluster_version(features.TRANSIENT_QUEUES)
-        if len(self._declared) + self._declaring >= NODE_QUEUES_MAX:
+        if len(self._declared.queues) + self._declared.pending >= NODE_QUEUES_MAX:
             text = f"this node has {NODE_QUEUES_MAX} exclusive queues, the maximum"
             raise RequestRefused("QUOTA", text, limit=("transient_queues", NODE_QUEUES_MAX))
         node_id, token = self._cluster.node_id, directory.new_token()
@@ -259,22 +293,22 @@ class TransientQueues:
             dead_letters_refused=config.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH_DLX,
         )
         queue = self._hold(target, config, owner)
-        self._declaring += 1
+        self._declared.pending += 1
         try:
             stored = await self._objects.write(partial(self._declaration, target, config), deadline)
         except BaseException:  # If the command commits later, a scan deletes its object.
             queue.close()
             raise
         finally:
-            self._declaring -= 1
+            self._declared.pending -= 1
         if stored is None:
             queue.close()
             return None
         if queue.is_closed:
             raise _owner_closed()
-        self._declared[queue] = None
-        self.counters.transient_queues_now = len(self._declared)
-        self._checked_version = 0
+        self._declared.queues[queue] = None
+        self.counters.transient_queues_now = len(self._declared.queues)
+        self._declared.checked_edits = 0
         return queue
 
     def _declaration(
@@ -311,33 +345,18 @@ class TransientQueues:
             raise _owner_closed()
         queue = self._held[target.token] = InMemoryQueue(target, config, self)
         if policies_of(self._objects.catalog):
-            self._apply_policies(queue)
+            self._policies.apply(queue)
         self._owners[queue] = owner
         owner.queues[queue] = None
         return queue
 
-    def _apply_policies(self, queue: InMemoryQueue) -> None:
-        matched = policies_of(self._objects.catalog).matching(
-            queue.target.subject(self._objects.catalog, queue.declared)
-        )
-        queue.configure(*exclusive_config(queue.declared, matched))
-
-    def _catalog_changed(self) -> None:
-        if self._held and self._policy_changes != self._objects.catalog.policy_changes:
-            self._policy_updates.start("", self._follow_policies)
-
-    async def _follow_policies(self) -> None:
-        while self._policy_changes != self._objects.catalog.policy_changes:
-            self._policy_changes = self._objects.catalog.policy_changes
-            async for queue in PacedItems(self.queues, MATCHED_PER_TURN):
-                self._apply_policies(queue)
-
     def _close_lost(self) -> None:
         """Ends the queues whose objects were deleted while this node could not be heard."""
-        if self._checked_version == self._objects.catalog.edits:
+        if self._declared.checked_edits == self._objects.catalog.edits:
             return
-        self._checked_version = self._objects.catalog.edits
-        lost = [(q, self._owners[q]) for q in self._declared if not self.directory.has(q.target)]
+        self._declared.checked_edits = self._objects.catalog.edits
+        declared = self._declared.queues
+        lost = [(q, self._owners[q]) for q in declared if not self.directory.has(q.target)]
         self.counters.transient_lost_queues += len(lost)
         for queue, owner in lost:
             if not owner.is_closed:
