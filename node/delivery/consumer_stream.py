@@ -1,16 +1,23 @@
-"""Sends the responses of a Consume stream in order, with flow control, for queues and streams."""
+"""Implements what the Consume streams of queue and stream subscriptions have in common.
+
+ConsumerStream sends the responses in order, with flow control. ConsumerSession runs its tasks, and
+handles the requests that do not depend on the kind of subscription.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol
 
+from cluster.tasks import TaskGroup
 from node.base.rpc.call import Call, Send
 from node.base.rpc.errors import RequestRefused, bad_request, check_within, reason_of
 from node.delivery.deferred_answers import DeferredAnswers
-from node.store.metadata.partition_router import no_partition
+from node.store.metadata.partition_router import PartitionRouter, no_partition
 from node.store.metadata.topics.model import Subscription, Topic
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
@@ -35,6 +42,7 @@ class SessionRequest(NamedTuple):
     partitions: list[int]
 
 
+@dataclass(eq=False)
 class ConsumerStream:
     """Buffers responses, and adds heartbeats and notices about the node and its `partitions`.
 
@@ -43,34 +51,23 @@ class ConsumerStream:
     fit into `attach_within_bytes`. With `merges_settled`, consecutive small ones share a message.
     """
 
-    def __init__(
-        self,
-        call: Call | None,
-        write: Send[wire.ConsumeResponse],
-        *,
-        draining: asyncio.Event,
-        wall_ms: Callable[[], int],
-        count_error: Callable[[str], None],
-        hold_ms: int,
-        partitions: Sequence[int],
-        lacks_leader: Callable[[int], bool],
-        attach_within_bytes: int = 0,
-        merges_settled: bool = False,
-    ) -> None:
-        self._merges_settled = merges_settled
-        self._attach_within_bytes = attach_within_bytes
-        self._call = call
-        self._write = write
-        self._draining = draining
-        self._wall_ms = wall_ms
-        self._count_error = count_error
+    caller: Call | None
+    write: Send[wire.ConsumeResponse]
+    draining: asyncio.Event
+    wall_ms: Callable[[], int]
+    count_error: Callable[[str], None]
+    hold_ms: int
+    partitions: Sequence[int]
+    lacks_leader: Callable[[int], bool]
+    attach_within_bytes: int = 0
+    merges_settled: bool = False
+
+    def __post_init__(self) -> None:
         # Half of a lease may be over when this node is lost, and the consumer notices that after
         # two intervals. The last sixth is for going to another node.
         self._interval_ms = min(
-            max(hold_ms, SESSION_TIMEOUT_MS_MIN) // 6, HEARTBEAT_INTERVAL_MS_MAX
+            max(self.hold_ms, SESSION_TIMEOUT_MS_MIN) // 6, HEARTBEAT_INTERVAL_MS_MAX
         )
-        self._partitions = partitions
-        self._lacks_leader = lacks_leader
         self._failing: dict[int, bool] = {}  # partitions with an error; True for a warning
         self._out: deque[tuple[wire.ConsumeResponse, int]] = deque()  # with the bytes of its batch
         self._out_bytes = self._out_messages = 0
@@ -83,12 +80,12 @@ class ConsumerStream:
 
     @property
     def call(self) -> Call:
-        assert self._call is not None, "a shared session has no caller"
-        return self._call
+        assert self.caller is not None, "a shared session has no caller"
+        return self.caller
 
     @property
     def attaches_settled(self) -> bool:
-        return self._attach_within_bytes > 0
+        return self.attach_within_bytes > 0
 
     def send(self, **event: Any) -> None:
         response = wire.ConsumeResponse(**event)
@@ -115,7 +112,7 @@ class ConsumerStream:
         response.attached_settled.CopyFrom(answers[0])
         for settled in answers[1:]:
             response.more_settled.add().CopyFrom(settled)
-        if not (fits := response.ByteSize() <= self._attach_within_bytes):
+        if not (fits := response.ByteSize() <= self.attach_within_bytes):
             response.ClearField("attached_settled")
             response.ClearField("more_settled")
         return fits
@@ -127,7 +124,7 @@ class ConsumerStream:
         self._woken.set()
 
     def _send_settled(self, settled: pb.Settled) -> None:
-        last = self._out[-1][0] if self._merges_settled and self._out else None
+        last = self._out[-1][0] if self.merges_settled and self._out else None
         if (
             last is not None
             and last.HasField("settled")
@@ -138,7 +135,7 @@ class ConsumerStream:
         else:
             self.send(settled=settled)
 
-    def send_opened(self, consumer: own.OpenConsumer, *, topic_id: str, node_id: int) -> None:
+    def send_opened(self, consumer: own.OpenConsumer, topic_id: str, node_id: int) -> None:
         self.send(
             opened=pb.Opened(
                 session_id=consumer.session_id,
@@ -147,7 +144,7 @@ class ConsumerStream:
                 session_timeout_ms=consumer.session_timeout_ms,
                 node_id=node_id,
                 heartbeat_interval_ms=self._interval_ms,
-                sent_at_ms=self._wall_ms(),
+                sent_at_ms=self.wall_ms(),
             )
         )
 
@@ -156,7 +153,7 @@ class ConsumerStream:
         if error is None:
             self._failing.pop(partition, None)
         else:
-            self._count_error(reason_of(error))
+            self.count_error(reason_of(error))
             self._failing[partition] = False
         self.send(status=wire.PartitionStatus(partition=partition, error=error))
 
@@ -193,7 +190,7 @@ class ConsumerStream:
         self._woken.set()
 
     async def follow_draining(self) -> None:
-        await self._draining.wait()
+        await self.draining.wait()
         self.send(go_away=wire.GoAway(grace_ms=0))
         text = "the node is shutting down: consume through another one"
         self.refuse(RequestRefused("NODE_DRAINING", text))
@@ -204,21 +201,21 @@ class ConsumerStream:
         while True:
             self._is_silent = True
             await asyncio.sleep(self._interval_ms / 2000)
-            is_leaderless = all(map(self._lacks_leader, self._partitions))
+            is_leaderless = all(map(self.lacks_leader, self.partitions))
             # Two checks in a row rule out an ordinary election.
             if was_leaderless and is_leaderless:
                 self._warn_leaderless()
             was_leaderless = is_leaderless
             self._withdraw_warnings()
             if self._is_silent and not self._out:
-                self.send(heartbeat=wire.Heartbeat(sent_at_ms=self._wall_ms()))
+                self.send(heartbeat=wire.Heartbeat(sent_at_ms=self.wall_ms()))
 
     def _warn_leaderless(self) -> None:
         """Warns that this node may be cut off while leaders time the consumer out. Requests that
         wait for a leader would fail too late for it to move to another node."""
         text = "this node knows no leader of the partition, and may be cut off: try another node"
         error = RequestRefused("NO_LEADER", text).error
-        for partition in self._partitions:
+        for partition in self.partitions:
             if partition not in self._failing:
                 self.send_status(partition, error)
                 self._failing[partition] = True
@@ -226,7 +223,7 @@ class ConsumerStream:
     def _withdraw_warnings(self) -> None:
         """Withdraws those warnings. The session withdraws the errors that it has sent itself."""
         for partition, is_warning in list(self._failing.items()):
-            if is_warning and not self._lacks_leader(partition):
+            if is_warning and not self.lacks_leader(partition):
                 self.send_status(partition)
 
     async def write_all(self) -> None:
@@ -238,7 +235,7 @@ class ConsumerStream:
                 self._out_messages -= not size
                 self._written.set()
                 self._is_silent = False
-                await self._write(response)
+                await self.write(response)
             if self._refused is not None:
                 raise self._refused
             if self._has_ended:
@@ -247,11 +244,64 @@ class ConsumerStream:
             await self._woken.wait()
 
 
-def unexpected(command: str | None) -> RequestRefused:
-    """Returns the error for a command that is not allowed on an open stream."""
-    if command == "open":
-        return bad_request("open", "comes first, and only once")
-    return bad_request("command", "is missing, or of a newer version than this node's")
+class ConsumerSession(ABC):
+    """Serves one Consume stream on the node that holds its connection."""
+
+    def __init__(
+        self, request: SessionRequest, stream: ConsumerStream, router: PartitionRouter
+    ) -> None:
+        self._opened = request.opened
+        self._topic = request.topic
+        self._consumer = request.consumer
+        self._stream = stream
+        self._router = router
+        self._is_all_paused = False  # This includes partitions that are added later.
+        self._tasks = TaskGroup("consume")
+
+    async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
+        """Returns when the consumer ends its side. Raises RequestRefused if the session is lost."""
+        self._stream.send_opened(self._consumer, self._topic.topic_id, self._router.node_id)
+        async with self._tasks as tasks:
+            self._start(tasks, requests)
+            tasks.start(self._stream.follow_draining(), name="draining")
+            tasks.start(self._stream.send_heartbeats(), name="heartbeat")
+            try:
+                await self._stream.write_all()
+            finally:
+                self._stop()
+
+    @abstractmethod
+    def _start(self, tasks: TaskGroup, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
+        """Starts the tasks that read the requests and deliver records."""
+
+    def _stop(self) -> None:
+        self._tasks.cancel()
+
+    def _control_flow(self, request: pb.ConsumeRequest, flow: FlowControl) -> None:
+        """Handles any request but a settlement, a commit or a close. Raises RequestRefused."""
+        match request.WhichOneof("command"):
+            case "set_window":
+                window = request.set_window
+                flow.set_window(checked_window(window.window_records), window.window_bytes)
+            case "pause" | "resume" as command:
+                named, known = getattr(request, command).partitions, range(self._topic.partitions)
+                if not named:
+                    self._is_all_paused = command == "pause"
+                flow.pause([one for one in named or known if one in known], command == "pause")
+            case "open":
+                raise bad_request("open", "comes first, and only once")
+            case command if command != "heartbeat":
+                raise bad_request("command", "is missing, or of a newer version than this node's")
+
+
+class FlowControl(Protocol):
+    """Limits what a consumer receives."""
+
+    def set_window(self, records: int, size: int, /) -> None:
+        """Changes the window. A size of 0 keeps the present number of bytes."""
+
+    def pause(self, partitions: Iterable[int], is_paused: bool) -> None:
+        """Stops or resumes the delivery from these partitions."""
 
 
 def checked_window(records: int, field: str = "window_records") -> int:

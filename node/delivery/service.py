@@ -17,6 +17,7 @@ from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.methods import FORWARDED_CONSUME
 from node.base.rpc.peer_channel import NodeChannels
 from node.delivery.consumer_stream import (
+    ConsumerSession,
     ConsumerStream,
     SessionRequest,
     check_session_timeout,
@@ -32,7 +33,6 @@ from node.delivery.queue.leader.presence import TAKEOVER_PREFIX
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.receipts import subscription_of
 from node.delivery.queue.session.fetcher import LEASING_MAX, FetchServices, QueueFetcher
-from node.delivery.queue.session.heartbeats import HeartbeatRelay
 from node.delivery.queue.session.node_link import LinkStream
 from node.delivery.queue.session.pull import PullService
 from node.delivery.queue.session.session import ConsumeSession, SessionServices
@@ -104,12 +104,9 @@ class ConsumeService:
         )
         redriver = Redriver(router, access, tasks, disk, counters)
         RedriveCoordinator(router, access, redriver, events, admit_redrive, tasks)
-        self._settling = SettlementForwarder(router, self.dispatchers)
+        self._settling = SettlementForwarder(router, self.dispatchers, tasks)
         self._pools = DemandPools(router, self._open_link, tasks)
-        heartbeats = HeartbeatRelay(router, self.dispatchers, tasks)
-        self._sessions = SessionServices(
-            router, self._settling, heartbeats, self._open_link, draining
-        )
+        self._sessions = SessionServices(router, self._settling, self._open_link, draining)
         self._pulling = PullService(router, self.dispatchers, self._pools, tasks)
         leasing = asyncio.Semaphore(LEASING_MAX)
         self._fetching = FetchServices(
@@ -199,7 +196,7 @@ class ConsumeService:
             yield ConsumeSession(request, stream, self._sessions, pool, presence)
 
     async def _run(
-        self, session: ConsumeSession | StreamSession, requests: AsyncIterator[pb.ConsumeRequest]
+        self, session: ConsumerSession, requests: AsyncIterator[pb.ConsumeRequest]
     ) -> None:
         self._counters.consume_streams_now += 1
         try:

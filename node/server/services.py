@@ -77,7 +77,6 @@ from node.base.shares import UserShares
 from node.base.work.steps import completed
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter
 from node.delivery.dead_letters.mover import DeadLetterMover
-from node.delivery.dead_letters.overflow_gate import OverflowGate
 from node.delivery.dead_letters.storing import LetterStore
 from node.delivery.kafka_groups.config_changes import GroupConfigChanges
 from node.delivery.kafka_groups.coordinator import GroupCoordinator
@@ -295,7 +294,7 @@ class Services:
             admit_redrive=partial(admit_redrive, self._admission),
         )
         dispatchers = self._consuming.dispatchers
-        self._gate: AppendGate = OverflowGate(dispatchers, self._dead_letters).admit
+        self._gate: AppendGate = partial(self._dead_letters.admit, dispatchers)
         self._stream_groups = RedisGroupService(
             router, self._access, dispatchers.queue_leader, self._random, self._tasks
         )

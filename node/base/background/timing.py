@@ -88,3 +88,34 @@ async def wait_at_most(timeout_s: float | None, work: Awaitable[object]) -> None
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await work
+
+
+async def wait_until(
+    condition: Callable[[], object], changed: asyncio.Event, timeout_s: float | None = None
+) -> None:
+    """Returns when the condition holds or the timeout expires. `changed` announces its changes."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            while not condition():
+                changed.clear()
+                await changed.wait()
+
+
+class Timer:
+    """Holds at most one delayed call. `pending` is None once it has begun or was cancelled."""
+
+    pending: asyncio.Handle | None = None
+
+    def start(self, delay_s: float, callback: Callable[[], None]) -> None:
+        """Schedules the call, unless one is pending."""
+        if self.pending is None:
+            self.pending = asyncio.get_running_loop().call_later(delay_s, self._fire, callback)
+
+    def cancel(self) -> None:
+        if self.pending is not None:
+            self.pending.cancel()
+            self.pending = None
+
+    def _fire(self, callback: Callable[[], None]) -> None:
+        self.pending = None
+        callback()

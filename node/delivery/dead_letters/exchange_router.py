@@ -42,18 +42,21 @@ from node.delivery.dead_letters.routes import (
     LetterCopy,
     RoutedLetter,
     RoutePlan,
-    RoutePlanner,
     split_by_partition,
 )
 from node.delivery.dead_letters.storing import LetterStore, TargetPartition
+from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.log.events.unroutable import UnroutableMessages
 from node.log.produce.fan_out_window import FanOutWindow, is_wide
-from node.partition.commands import DeadLetterOrigin
+from node.log.produce.overflow import records_in
+from node.partition.commands import Append, DeadLetterOrigin
 from node.partition.offset_bits import offsets_of, run_bits
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind, StoredExchange
 from node.store.metadata.topics.model import Topic, namespace_of
+from node.store.replica.local import LocalReplica
+from quorumq.v1 import queues_pb2
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, Death, DeathOrigin, DeathReason
 from quorumq.v1.records_pb2 import Record
 
@@ -142,18 +145,13 @@ class DeadLetterRouter:
         async with self._turn:
             await self.exchanges().pace(cost_us)
 
-    async def route(
-        self, plan: RoutePlan, origin: DeadLetterOrigin, *, uses_publisher: bool, is_upgraded: bool
-    ) -> None:
+    async def route(self, plan: RoutePlan, origin: DeadLetterOrigin) -> None:
         """Resolves a new plan and stores its letters, whose numbers begin at the origin's.
 
         A letter is dropped if it has no route or a queue is full. Raises RequestRefused if the call
-        should be repeated. For the last two arguments, see RoutePlanner.
+        should be repeated.
         """
-        planner = RoutePlanner(
-            self.router.catalog, plan, uses_publisher=uses_publisher, is_upgraded=is_upgraded
-        )
-        await planner.resolve(self.exchanges())
+        await plan.resolve(self.exchanges())
         letters = plan.letters
         records = [letter.record.SerializeToString() for letter in letters]
         lost = await self._store_all(plan, origin, records)
@@ -181,10 +179,38 @@ class DeadLetterRouter:
         """Stores the letters in one topic. Raises RequestRefused if the call should be repeated,
         which includes a full queue."""
         shares = {(topic.topic_id, ""): run_bits(0, len(letters))}
-        plan = RoutePlan(namespace_of(topic.name), DEFAULT_EXCHANGE, letters, shares, shares)
+        plan = RoutePlan(
+            self.router.catalog, namespace_of(topic.name), DEFAULT_EXCHANGE, letters, shares, shares
+        )
         records = [letter.record.SerializeToString() for letter in letters]
         if await self._store_all(plan, origin, records):
             raise RequestRefused("QUOTA", f"a queue of topic {topic.name} is full")
+
+    def admit(self, dispatchers: DispatcherRegistry, local: LocalReplica, append: Append) -> bool:
+        """Implements AppendGate. Refuses a batch that would overfill a queue, and dead-letters its
+        records if the queue says so."""
+        verdict = dispatchers.admit(local, append)
+        if isinstance(verdict, bool):
+            return verdict
+        leader, overflow = verdict
+        rules = leader.settings().rules
+        assert rules is not None
+        is_kept = (
+            rules.overflow == queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX and overflow.refused
+        )
+        # The refusal aborts a transaction, none of whose records may appear anywhere.
+        is_kept = is_kept and append.transaction is None
+        is_kept = is_kept and not self.is_forwarded(append.origin)
+        names = self.names_of(leader.queue.subscription_id) if is_kept else None
+        if names is not None and rules.dead_letter_exchange is not None:
+            self.submit(
+                *names,
+                records_in(append)[: overflow.refused],
+                queues_pb2.DEATH_REASON_MAXLEN,
+                exchange=rules.dead_letter_exchange,
+                routing_key=rules.dead_letter_routing_key,
+            )
+        raise overflow.refusal()
 
     def is_forwarded(self, origin: DeadLetterOrigin | None) -> bool:
         """Returns whether a batch comes from a holding queue, which repeats it after a refusal."""
@@ -358,11 +384,10 @@ class DeadLetterRouter:
         self._next_number += len(letters)
         is_upgraded = self.router.catalog.counters.machine_version >= features.ROUTED_LETTERS
         for attempt in range(1, _MEMORY_ATTEMPTS_MAX + 1):
-            plan = RoutePlan(namespace, exchange, letters)
+            plan = RoutePlan(self.router.catalog, namespace, exchange, letters)
+            plan.is_upgraded, plan.uses_publisher = is_upgraded, not is_upgraded
             try:
-                await self.route(
-                    plan, origin, uses_publisher=not is_upgraded, is_upgraded=is_upgraded
-                )
+                await self.route(plan, origin)
                 break
             except RequestRefused:
                 # Without an origin, a repeat would be stored again.

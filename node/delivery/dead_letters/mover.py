@@ -161,18 +161,19 @@ class DeadLetterMover:
         if (served := held_for(self.router.catalog, source.name)) is not None:
             return _Moved(await self._to_served_topic(served, origin, batch))
         if target is None:
-            return await self._through_exchange(local, leader, source, origin, batch)
+            return await self._through_exchange(leader, source, origin, batch)
         if subscription := self.router.catalog.subscription_by_id(queue.subscription_id):
             self.admit(subscription.name, source.name, target.name)
         # A repeat is recognized only by the same partition, so added ones are not used.
         partition = TargetPartition(target.group_ids[local.partition % target.initial_partitions])
-        records = self._with_headers(leader, source, local, batch)
+        name = subscription.name if subscription else ""
+        records = _with_headers(source.name, local.partition, name, batch)
         below = (await self.store.store(partition, origin, batch_of(records))).next_number
         self.counters.plain_dead_letters += max(0, below - origin.number)
         return _Moved(below)
 
     async def _to_served_topic(
-        self, name: str, origin: DeadLetterOrigin, batch: Sequence[_GivenUp]
+        self, name: str, origin: DeadLetterOrigin, batch: list[_GivenUp]
     ) -> int:
         """Moves the due records of a holding queue, which arrive as ordinary messages."""
         topic, letters = await self.router.topic(name, None, Deadline(_ASK_S)), []
@@ -189,21 +190,15 @@ class DeadLetterMover:
         return origin.number + len(letters)
 
     async def _through_exchange(
-        self,
-        local: LocalReplica,
-        leader: QueueLeader,
-        source: Topic,
-        origin: DeadLetterOrigin,
-        batch: Sequence[_GivenUp],
+        self, leader: QueueLeader, source: Topic, origin: DeadLetterOrigin, batch: list[_GivenUp]
     ) -> _Moved:
         """Adds a death to each record, and routes it through the queue's dead-letter exchange."""
-        settings, machine = leader.dead_letters.settings_for_next(), local.store.machine
+        settings, machine = leader.dead_letters.settings_for_next(), leader.reader.store.machine
         rules, names = settings.rules, self.exchanges.names_of(origin.subscription_id)
         subscription = self.router.catalog.subscription_by_id(origin.subscription_id)
         if names is None or subscription is None or not rules or rules.dead_letter_exchange is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
         self._check_restored(names[0], source)
-        is_upgraded = machine.machine_version >= features.ROUTED_LETTERS
         unnumbered = machine.origins.unnumbered(machine.machine_version, leader.queue)
         letters = []
         for number, (row, offset, data) in enumerate(batch[: unnumbered or None], origin.number):
@@ -212,7 +207,7 @@ class DeadLetterMover:
             place = queues_pb2.DeathOrigin(
                 topic=source.name,
                 subscription=subscription.name,
-                partition=local.partition,
+                partition=origin.partition,
                 offset=offset,
                 failed_attempts=row.history.failed_attempts,
                 at_ms=row.given_up_at_ms,
@@ -226,10 +221,10 @@ class DeadLetterMover:
                 )
             if len(letters) % _DEATHS_PER_STEP == 0:
                 await self.exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
-        plan = RoutePlan(names[0], rules.dead_letter_exchange, letters)
-        await self.exchanges.route(
-            plan, origin, uses_publisher=unnumbered > 0, is_upgraded=is_upgraded
-        )
+        plan = RoutePlan(self.router.catalog, names[0], rules.dead_letter_exchange, letters)
+        plan.is_upgraded = machine.machine_version >= features.ROUTED_LETTERS
+        plan.uses_publisher = unnumbered > 0
+        await self.exchanges.route(plan, origin)
         discarded = ranges_of(origin.number, run_bits(0, len(letters)) & ~plan.stored)
         return _Moved(origin.number + len(letters), tuple(chain.from_iterable(discarded)))
 
@@ -249,39 +244,36 @@ class DeadLetterMover:
             if other.is_hidden and restore_of(other) == restore_of(source):
                 raise RequestRefused("OPERATION_CONFLICT", f"{other.name} is not restored yet")
 
-    def _with_headers(
-        self, leader: QueueLeader, source: Topic, local: LocalReplica, batch: Sequence[_GivenUp]
-    ) -> list[bytes]:
-        """Returns as many records as one command holds, as the dead-letter topic stores them."""
-        found: list[bytes] = []
-        size, last_row, common = 0, None, b""
-        for row, offset, data in batch:
-            if row is not last_row:
-                last_row, common = row, self._headers(leader, source, local, row) + row.headers
-            record = without_oldest_deaths(data) + common + encoded([("offset", offset)])
-            size += len(record)
-            if found and size > BATCH_BYTES:
-                break
-            found.append(record)
-        return found
 
-    def _headers(
-        self, leader: QueueLeader, source: Topic, local: LocalReplica, row: DeadLetters
-    ) -> bytes:
-        """Returns the headers that all records of the row share."""
-        subscription = self.router.catalog.subscription_by_id(leader.queue.subscription_id)
-        return encoded(
-            [
-                ("reason", row.reason),
-                ("topic", source.name),
-                ("partition", local.partition),
-                ("subscription", "" if subscription is None else subscription.name),
-                ("attempts", row.history.failed_attempts),
-                ("first-at-ms", row.history.failed_at_ms or row.given_up_at_ms),
-                ("last-at-ms", row.given_up_at_ms),
-                *(("history", _attempt_text(attempt)) for attempt in row.history.attempts),
-            ]
-        )
+def _with_headers(topic: str, partition: int, queue: str, batch: list[_GivenUp]) -> list[bytes]:
+    """Returns as many records as one command holds, as the dead-letter topic stores them."""
+    found: list[bytes] = []
+    size, last_row, common = 0, None, b""
+    for row, offset, data in batch:
+        if row is not last_row:
+            last_row, common = row, _headers(topic, partition, queue, row) + row.headers
+        record = without_oldest_deaths(data) + common + encoded([("offset", offset)])
+        size += len(record)
+        if found and size > BATCH_BYTES:
+            break
+        found.append(record)
+    return found
+
+
+def _headers(topic: str, partition: int, queue: str, row: DeadLetters) -> bytes:
+    """Returns the headers that all records of the row share."""
+    return encoded(
+        [
+            ("reason", row.reason),
+            ("topic", topic),
+            ("partition", partition),
+            ("subscription", queue),
+            ("attempts", row.history.failed_attempts),
+            ("first-at-ms", row.history.failed_at_ms or row.given_up_at_ms),
+            ("last-at-ms", row.given_up_at_ms),
+            *(("history", _attempt_text(attempt)) for attempt in row.history.attempts),
+        ]
+    )
 
 
 def _death_reason(row: DeadLetters, settings: QueueSettings) -> queues_pb2.DeathReason:

@@ -76,8 +76,12 @@ class RoutePlan:
     served by the publisher. `routed` has the letters that go anywhere, and `retried` those that go
     only to delay queues. `prompt` has, by the keys of `topics`, those that reach the topic without
     passing a delayed exchange. Afterwards, `stored` has those that a destination has accepted.
+
+    During an upgrade, `uses_publisher` sends letters to replicated queues as earlier releases did,
+    so that their dedup ids match. `is_upgraded` exempts those that the publisher cannot store.
     """
 
+    catalog: TopicCatalog
     namespace: str
     exchange: str
     letters: Sequence[RoutedLetter]
@@ -87,29 +91,16 @@ class RoutePlan:
     routed: int = 0
     retried: int = 0
     stored: int = 0
-
-
-@dataclass(eq=False)
-class RoutePlanner:
-    """Fills in the destinations of one plan.
-
-    During an upgrade, `uses_publisher` sends letters to replicated queues as earlier releases did,
-    so that their dedup ids match. `is_upgraded` exempts those that the publisher cannot store.
-    """
-
-    catalog: TopicCatalog
-    plan: RoutePlan
-    uses_publisher: bool
-    is_upgraded: bool
+    uses_publisher: bool = False
+    is_upgraded: bool = True
 
     async def resolve(self, exchanges: Exchanges) -> None:
-        """Raises RequestRefused."""
-        plan = self.plan
+        """Fills in the destinations. Raises RequestRefused."""
         # Most letters share a cached route, which is therefore examined only once.
         routes: dict[int, Sequence[ReceivingQueue]] = {}
         shares: dict[tuple[int, frozenset[str], bool], int] = {}
-        for place, (record, skipped, _) in enumerate(plan.letters):
-            queues = await exchanges.route_letter(plan.namespace, plan.exchange, record)
+        for place, (record, skipped, _) in enumerate(self.letters):
+            queues = await exchanges.route_letter(self.namespace, self.exchange, record)
             routes[id(queues)] = queues
             share = id(queues), skipped, record.HasField("key")
             shares[share] = shares.get(share, 0) | 1 << place
@@ -121,9 +112,9 @@ class RoutePlanner:
         self, queues: Sequence[ReceivingQueue], skipped: frozenset[str], has_key: bool, bits: int
     ) -> None:
         """Adds the queues of one route as destinations of these letters."""
-        plan, catalog, copied = self.plan, self.catalog, []
+        catalog, copied = self.catalog, []
         # A copy in the topic of a skipped queue would reach that queue too.
-        shared = {address_of(catalog, plan.namespace, name).topic for name in skipped}
+        shared = {address_of(catalog, self.namespace, name).topic for name in skipped}
         for queue in queues:
             topic = catalog.topic_by_id(queue.topic_id) if queue.topic_id else None
             if queue.name in skipped or (queue.topic_id and topic is None):
@@ -137,10 +128,10 @@ class RoutePlanner:
             else:
                 self._add_topic(topic, "", bits, queue)
         if copied:
-            plan.routed |= bits
-            plan.copied.update(dict.fromkeys(offsets_of(0, bits), copied))
+            self.routed |= bits
+            self.copied.update(dict.fromkeys(offsets_of(0, bits), copied))
         if queues and all(map(self._is_delay_queue, queues)):
-            plan.retried |= bits
+            self.retried |= bits
 
     def _is_delay_queue(self, queue: ReceivingQueue) -> bool:
         topic = self.catalog.topic_by_id(queue.topic_id)
@@ -151,10 +142,10 @@ class RoutePlanner:
 
     def _add_topic(self, topic: Topic, addressee: str, bits: int, queue: ReceivingQueue) -> None:
         key = topic.topic_id, addressee
-        self.plan.topics[key] = self.plan.topics.get(key, 0) | bits
+        self.topics[key] = self.topics.get(key, 0) | bits
         if not queue.is_delayed:
-            self.plan.prompt[key] = self.plan.prompt.get(key, 0) | bits
-        self.plan.routed |= bits
+            self.prompt[key] = self.prompt.get(key, 0) | bits
+        self.routed |= bits
 
     def _is_published(self, topic: Topic, has_key: bool) -> bool:
         """Returns whether the letters go to this topic as earlier releases sent them."""

@@ -62,6 +62,7 @@ class _Polls:
     prompt_streak: int = 0  # calls in a row that came within PROMPT_S of that
 
 
+@dataclass(eq=False)
 class ReplicatedSource:
     """Implements `MessageSource` on a shared session, which its owner opens and replaces.
 
@@ -70,26 +71,18 @@ class ReplicatedSource:
     A source that `is_private` has one consumer at a time.
     """
 
-    def __init__(
-        self,
-        names: AckRequest,
-        settings: Callable[[], QueueSettings | None],
-        count_ready: Callable[[], Awaitable[int]],
-        wall_ms: Callable[[], int],
-        *,
-        priority: int,
-        is_private: bool = False,
-    ) -> None:
+    names: AckRequest
+    settings: Callable[[], QueueSettings | None]
+    count_queue: Callable[[], Awaitable[int]]
+    wall_ms: Callable[[], int]
+    priority: int
+    is_private: bool = False
+
+    def __post_init__(self) -> None:
         self.on_groups: Callable[[], None] | None = None  # for each turn once the queue has some
-        self._is_private = is_private
         self.roster = ConsumerRoster()
         self.failure: RequestRefused | None = None
         self.uses = 0  # The owner compares this to find out whether the source is idle.
-        self.settings = settings
-        self._names = names
-        self._wall_ms = wall_ms
-        self._count_ready = count_ready
-        self._priority = priority
         self._rotation = self.roster.rotation
         self._shared: SharedSession | None = None
         self._ahead = LeaseAhead()
@@ -140,7 +133,7 @@ class ReplicatedSource:
             self._polls.calls -= 1
 
     async def count_ready(self) -> int:
-        return await self._count_ready()
+        return await self.count_queue()
 
     @property
     def leased(self) -> tuple[str, int]:
@@ -179,7 +172,7 @@ class ReplicatedSource:
             shared.settle(receipts, disposition, reason)
         if disposition in (Disposition.REQUEUE, Disposition.RETURN):
             self._give_back(shared)  # These messages come before the buffered ones.
-            if self._rotation.is_single_active or self._is_private:
+            if self._rotation.is_single_active or self.is_private:
                 shared.return_arrivals()
         elif self._rotation:
             self._ahead.acks += len(receipts)
@@ -201,7 +194,7 @@ class ReplicatedSource:
             text = "a message has returned to its queue, because this node lost its session there"
             raise RequestRefused("LEASE_LOST", text)
         request = AckRequest()
-        request.CopyFrom(self._names)
+        request.CopyFrom(self.names)
         for holdings, entries in by_partition.items():
             holdings.add_settlements(request, disposition, entries)
         shared.enlisted += len(receipts)
@@ -381,7 +374,7 @@ class ReplicatedSource:
 
     def _give_back_overdue(self, shared: SharedSession) -> bool:
         """Gives the buffer back if a record may have expired there, and returns whether it did."""
-        is_overdue = shared.waits_until_ms < math.inf and shared.waits_until_ms <= self._wall_ms()
+        is_overdue = shared.waits_until_ms < math.inf and shared.waits_until_ms <= self.wall_ms()
         if is_overdue:
             self._give_back(shared)
         return is_overdue
@@ -395,7 +388,7 @@ class ReplicatedSource:
         if (settings := self.settings()) is None:
             return False
         self._rotation.is_single_active = settings.single_active_consumer
-        return not self._priority and may_lease_ahead(settings)
+        return not self.priority and may_lease_ahead(settings)
 
     # --- polling ---------------------------------------------------------------------------------
 
@@ -443,7 +436,7 @@ class ReplicatedSource:
 
     async def _recount(self) -> int:
         self._polls.recount_at = self._loop.time() + _RECOUNT_S
-        ready = await self._count_ready()
+        ready = await self.count_queue()
         self._polls.ready = ready + (len(self._shared.buffer) if self._shared is not None else 0)
         return self._polls.ready
 
@@ -470,10 +463,10 @@ class ReplicatedSource:
                     await self._until(is_over, _TAKE_S)
                 if is_last or is_over():
                     break
-                if self._shared and self._shared.session.is_standby:
+                if self._shared and self._shared.session.credit.is_standby:
                     break
                 # The last record may be on its way here, so one more wait follows.
-                is_last = not await self._count_ready()
+                is_last = not await self.count_queue()
         except BaseException:
             if taker.done():
                 self.settle([taker.result().receipt], Disposition.REQUEUE)

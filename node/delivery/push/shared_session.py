@@ -186,7 +186,7 @@ class SharedSession:
         if window != self._window:
             self._may_have_surplus |= window < self._window
             self._window = window
-            self.session.set_window(window)
+            self.session.credit.set_window(window)
         if self.buffered_bytes <= BUFFER_BYTES_MAX:
             self._has_room.set()
 
@@ -207,7 +207,7 @@ class SharedSession:
             ):
                 del self.paused[partition]
                 holdings.paused_ticks, holdings.is_returning = None, False
-                self.session.pause(partition, False)
+                self.session.credit.pause([partition], is_paused=False)
 
     def tick(self) -> bool:
         """Returns whether records have waited for two ticks, or for one in which none was taken."""
@@ -284,7 +284,7 @@ class SharedSession:
         if holdings.paused_ticks is None:
             holdings.paused_ticks = 0
             self.paused[holdings.partition] = holdings
-            self.session.pause(holdings.partition, True)
+            self.session.credit.pause([holdings.partition], is_paused=True)
 
     def _count(self, size: int) -> None:
         self.buffered_bytes += size

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
@@ -28,6 +29,7 @@ _MOVES_AT_ONCE = 32
 _RETRY_S = 0.25
 
 
+@dataclass(eq=False)
 class UngroupedConsumers:
     """Moves the consumers of `shared` to sources of their own, once a leader reports a group.
 
@@ -35,22 +37,18 @@ class UngroupedConsumers:
     `attach` must be called at once.
     """
 
-    def __init__(
-        self,
-        shared: ReplicatedSource,
-        open_private: Callable[[], ReplicatedSource],
-        on_groups: Callable[[], None],
-        tasks: TaskGroup,
-    ) -> None:
-        self.shared = shared
-        self.open_private = open_private
+    shared: ReplicatedSource
+    open_private: Callable[[], ReplicatedSource]
+    on_groups: Callable[[], None]
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
         self.members: dict[MovableSource, None] = {}
-        self._on_groups = on_groups
-        self._moving = KeyedTasks(tasks, "move consumers")
-        shared.on_groups = self._groups_appeared
+        self._moving = KeyedTasks(self.tasks, "move consumers")
+        self.shared.on_groups = self._groups_appeared
 
     def _groups_appeared(self) -> None:
-        self._on_groups()
+        self.on_groups()
         if self.members:
             self._moving.start(self, self._move_all)
 

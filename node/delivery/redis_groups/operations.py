@@ -25,7 +25,7 @@ from node.delivery.queue.coverage import PacedFilter, precedes_start
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.lifetime import abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
-from node.delivery.queue.leader.viewing import view_queue
+from node.delivery.queue.leader.registry import view_queue
 from node.delivery.redis_groups.early_read import EarlyRead
 from node.delivery.redis_groups.proposer import StepProposer
 from node.delivery.redis_groups.reports import describe_group, pending_page

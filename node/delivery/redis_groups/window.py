@@ -103,7 +103,7 @@ def _before_groups(
     """Returns the offsets up to the first record of a message group, which no Redis consumer can
     own. A subscription that JMS clients cannot address has only the promises of Redis."""
     groups = leader.scheduler.groups
-    if catalog is None or not offsets or not groups.are_in(row):
+    if catalog is None or not offsets or not groups.detect_in(row):
         return offsets
     own = catalog.subscription_by_id(leader.queue.subscription_id)
     topic = None if own is None else catalog.topic(own.topic)

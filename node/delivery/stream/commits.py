@@ -29,9 +29,8 @@ class StreamCommits:
     commit_one: Callable[[pb.CommitPosition], Awaitable[pb.CommitResult]]
 
     def __post_init__(self) -> None:
-        self._waiting = Coalescer(
-            self.tasks, "commit", self._commit_next
-        )  # by partition, unanswered
+        # This has the unanswered commits by partition.
+        self._waiting = Coalescer(self.tasks, "commit", self._commit_next)
         # By partition: the last one that was refused as retriable, unless a later one is stored.
         self._refused: dict[int, pb.CommitPosition] = {}
         self._unanswered = 0

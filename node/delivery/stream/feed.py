@@ -12,18 +12,20 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from cluster.tasks import TaskGroup
 from node.base.records.sparse import delivered_offsets
 from node.base.rpc.errors import RequestRefused
-from node.delivery.consumer_stream import ConsumerStream
+from node.delivery.consumer_stream import WINDOW_BYTES, ConsumerStream, SessionRequest
 from node.log.read.local import cut_delivery
 from node.log.read.request import ReceiveLimits
+from node.log.read.service import ReadService
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import errors_pb2
+from quorumq.v1 import messaging_pb2 as pb
 
 _RETRY_S = 0.5
 # A batch that does not fit is then cut, as a consumer may need more before it commits.
@@ -83,16 +85,17 @@ def _take_below(position: int, batches: _Batches) -> tuple[int, int]:
 
 @dataclass(eq=False)
 class StreamFeed:
-    """Delivers records. `read` opens a following Read at an offset for each partition."""
+    """Delivers the records of the `owned` partitions."""
 
+    request: SessionRequest
     stream: ConsumerStream
-    read: Callable[[dict[int, int]], AsyncGenerator[wire.ReadResponse, None]]
-    count_sent: Callable[[wire.Delivery], object]
-    limits: ReceiveLimits
-    window_records: int
-    window_bytes: int
+    reading: ReadService
 
     def __post_init__(self) -> None:
+        opened, consumer = self.request.opened, self.request.consumer
+        self.limits = ReceiveLimits(consumer.message_bytes_max, consumer.accepts_zstd)
+        self.window_records = opened.window_records
+        self.window_bytes = opened.window_bytes or WINDOW_BYTES
         self.owned: dict[int, OwnedPartition] = {}  # by partition
         self._paused: set[int] = set()
         self._held_records = self._held_bytes = 0
@@ -117,7 +120,7 @@ class StreamFeed:
             self._free(*owned.commit(owned.next_offset))
             self._changed.set()
 
-    def pause(self, partitions: Iterable[int], *, is_paused: bool) -> None:
+    def pause(self, partitions: Iterable[int], is_paused: bool) -> None:
         if is_paused:
             self._paused.update(partitions)
         else:
@@ -143,12 +146,8 @@ class StreamFeed:
             await self._freed.wait()
 
     def set_window(self, window_records: int, window_bytes: int) -> None:
-        self.window_records, self.window_bytes = window_records, window_bytes
+        self.window_records, self.window_bytes = window_records, window_bytes or self.window_bytes
         self._free(0, 0)
-
-    def restart_read(self) -> None:
-        """Restarts the Read, to free the memory of records that do not fit into the window yet."""
-        self._changed.set()
 
     def _free(self, records: int, size: int) -> None:
         self._held_records -= records
@@ -174,16 +173,28 @@ class StreamFeed:
                 reading.cancel()
                 await asyncio.wait([reading])
 
+    def _read(self, owned: Iterable[OwnedPartition]) -> AsyncGenerator[wire.ReadResponse, None]:
+        read = pb.ReadRequest(
+            topic=self.request.topic.name,
+            topic_id=self.request.topic.topic_id,
+            max_message_bytes=self.limits.message_bytes_max,
+            follow=True,
+            accept_codecs=self.request.opened.accept_codecs,
+        )
+        for one in owned:
+            read.partitions.add(partition=one.partition).start.offset = one.next_offset
+        # A restart frees the memory of records that do not fit into the window yet.
+        return self.reading.read(read, self.stream.call, drop=self._changed.set)
+
     async def _read_all(self, partitions: dict[int, OwnedPartition]) -> None:
         """Delivers the responses of one Read, and schedules a restart if a partition fails."""
         if not partitions:
             return
         while self._fitting(1, 0) <= 0:  # Records read now would only wait in memory.
             await self._freed.wait()
-        starts = {partition: owned.next_offset for partition, owned in partitions.items()}
         loop = asyncio.get_running_loop()
         try:
-            async with aclosing(self.read(starts)) as responses:
+            async with aclosing(self._read(partitions.values())) as responses:
                 async for response in responses:
                     event = response.WhichOneof("event")
                     if event == "delivery":
@@ -246,7 +257,7 @@ class StreamFeed:
         owned.next_offset = delivery.next_offset
         self._held_records += len(offsets)
         self._held_bytes += size
-        self.count_sent(delivery)
+        self.reading.count_sent(delivery)
         self.stream.send(delivery=delivery)
 
     def _skip(self, owned: OwnedPartition, skipped: wire.RecordSkipped) -> None:

@@ -12,7 +12,7 @@ committed position, so an orderly handover repeats no record.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -21,23 +21,15 @@ from node.base.background.timing import RETRY_S, every, retry
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_all
-from node.delivery.consumer_stream import (
-    WINDOW_BYTES,
-    ConsumerStream,
-    SessionRequest,
-    checked_window,
-    unexpected,
-)
+from node.delivery.consumer_stream import ConsumerSession, ConsumerStream, SessionRequest
 from node.delivery.stream.commits import StreamCommits
 from node.delivery.stream.feed import OwnedPartition, StreamFeed
 from node.delivery.stream.owners import PartitionOwners
 from node.log.read.positions import PositionService
-from node.log.read.request import ReceiveLimits
 from node.log.read.service import ReadService
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.subscription_settings import revoke_timeout_ms
 from node.v1 import share_pb2 as own
-from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
 _HEARTBEAT_S = 1.0
@@ -47,7 +39,7 @@ _PROBE_S = 0.6  # This is long enough to try two relays.
 _FAILOVER_S = 3.0  # An ordinary election should not move the assignment to another partition.
 
 
-class StreamSession:
+class StreamSession(ConsumerSession):
     """Acquires and releases partitions as the assignment changes, and handles the requests."""
 
     def __init__(
@@ -59,26 +51,13 @@ class StreamSession:
         reading: ReadService,
         positions: PositionService,
     ) -> None:
-        opened, consumer = request.opened, request.consumer
-        self._router = router
+        super().__init__(request, stream, router)
         self._owners = owners
-        self._reading = reading
         self._positions = positions
-        self._topic = request.topic
         self._subscription = request.subscription
-        self._consumer = consumer
-        self._opened = opened
-        self._stream = stream
-        self._feed = StreamFeed(
-            self._stream,
-            self._read,
-            count_sent=reading.count_sent,
-            limits=ReceiveLimits(consumer.message_bytes_max, consumer.accepts_zstd),
-            window_records=opened.window_records,
-            window_bytes=opened.window_bytes or WINDOW_BYTES,
-        )
+        self._feed = StreamFeed(request, stream, reading)
         self._assigned: Sequence[int] = ()  # the assigned partitions
-        self._previous = {last.partition: last for last in opened.last_offsets}
+        self._previous = {last.partition: last for last in request.opened.last_offsets}
         # It may still have these from an older stream: their leaders have not answered yet.
         self._returning: dict[int, None] = {}
         self._reclaiming: asyncio.Task[None] | None = None  # asks for those without a leader
@@ -88,45 +67,18 @@ class StreamSession:
         self._acquisitions_done = asyncio.Event()  # No acquisition is in flight.
         self._acquisitions_done.set()
         self._failing: dict[int, None] = {}  # partitions whose error has been reported
-        self._is_all_paused = False  # which includes partitions that are added later
         self._heartbeat_at = asyncio.get_running_loop().time()
-        self._tasks = TaskGroup("consume stream")
         self._commits = StreamCommits(stream, self._feed, self._tasks, self._commit_one)
         self._relayed: set[int] = set()  # partitions whose leaders answer through another node
 
-    async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
-        """Returns when the consumer ends its side. Raises RequestRefused if the session is lost."""
-        self._stream.send_opened(
-            self._consumer, topic_id=self._topic.topic_id, node_id=self._router.node_id
-        )
-        async with self._tasks as tasks:
-            polling = tasks.start(self._poll_assignment(), name="share")
-            tasks.start(self._handle_all(requests, polling), name="requests")
-            tasks.start(self._acquire_assigned(), name="take")
-            tasks.start(self._follow_growth(), name="growth")
-            tasks.start(self._feed.run(tasks), name="feed")
-            tasks.start(self._forward_heartbeats(), name="alive")
-            tasks.start(self._relay_heartbeats(), name="relay")
-            tasks.start(self._stream.follow_draining(), name="draining")
-            tasks.start(self._stream.send_heartbeats(), name="heartbeat")
-            try:
-                await self._stream.write_all()
-            finally:
-                tasks.cancel()
-
-    def _read(self, starts: dict[int, int]) -> AsyncGenerator[wire.ReadResponse, None]:
-        request = pb.ReadRequest(
-            topic=self._topic.name,
-            topic_id=self._topic.topic_id,
-            partitions=[
-                pb.ReadPartition(partition=partition, start=pb.StartPosition(offset=offset))
-                for partition, offset in starts.items()
-            ],
-            max_message_bytes=self._consumer.message_bytes_max,
-            follow=True,
-            accept_codecs=self._opened.accept_codecs,
-        )
-        return self._reading.read(request, self._stream.call, drop=self._feed.restart_read)
+    def _start(self, tasks: TaskGroup, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
+        polling = tasks.start(self._poll_assignment(), name="share")
+        tasks.start(self._handle_all(requests, polling), name="requests")
+        tasks.start(self._acquire_assigned(), name="take")
+        tasks.start(self._follow_growth(), name="growth")
+        tasks.start(self._feed.run(tasks), name="feed")
+        tasks.start(self._forward_heartbeats(), name="alive")
+        tasks.start(self._relay_heartbeats(), name="relay")
 
     # --- requests --------------------------------------------------------------------------------
 
@@ -136,39 +88,22 @@ class StreamSession:
         try:
             async for request in requests:
                 self._heartbeat_at = asyncio.get_running_loop().time()
-                if request.WhichOneof("command") == "close":
-                    polling.cancel()
-                    await self._close()
-                    break
-                await self._handle(request)
+                match request.WhichOneof("command"):
+                    case "commit":
+                        await self._commits.add(request.commit)
+                    case "close":
+                        polling.cancel()
+                        await self._close()
+                        break
+                    case "settle":
+                        text = "a subscription of kind STREAM has no leases: commit a position"
+                        raise bad_request("settle", text)
+                    case _:
+                        self._control_flow(request, self._feed)
         except RequestRefused as refused:
             self._stream.refuse(refused)
         await self._commits.all_answered()
         self._stream.end()
-
-    async def _handle(self, request: pb.ConsumeRequest) -> None:
-        feed = self._feed
-        match request.WhichOneof("command"):
-            case "commit":
-                await self._commits.add(request.commit)
-            case "set_window":
-                window = request.set_window
-                feed.set_window(
-                    checked_window(window.window_records), window.window_bytes or feed.window_bytes
-                )
-            case "pause" | "resume" as command:
-                known = range(self._topic.partitions)
-                if not getattr(request, command).partitions:
-                    self._is_all_paused = command == "pause"
-                partitions = getattr(request, command).partitions or known
-                feed.pause((p for p in partitions if p in known), is_paused=command == "pause")
-            case "heartbeat":
-                pass
-            case "settle":
-                text = "a subscription of kind STREAM has no leases: commit a position"
-                raise bad_request("settle", text)
-            case command:
-                raise unexpected(command)
 
     async def _commit_one(self, commit: pb.CommitPosition) -> pb.CommitResult:
         request = pb.CommitRequest(
@@ -236,6 +171,7 @@ class StreamSession:
     async def _follow_growth(self) -> None:
         async for topic, added in self._router.growths(self._topic):
             self._topic = topic
+            self._feed.request = self._feed.request._replace(topic=topic)
             if self._is_all_paused:
                 self._feed.pause(added, is_paused=True)
 

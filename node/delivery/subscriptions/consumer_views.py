@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from heapq import nsmallest
 from itertools import chain
 
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import in_turns
 from node.delivery.queue.leader.leader_link import FindQueue
+from node.delivery.queue.leader.registry import view_queue
 from node.delivery.queue.leader.settle_calls import release_request
-from node.delivery.queue.leader.viewing import view_queue
 from node.delivery.queue.session.fetcher import fetching_node
 from node.delivery.queue.session.pull import sessions_of
 from node.delivery.redis_groups import views as named
@@ -37,36 +38,31 @@ from quorumq.v1 import messaging_pb2 as messaging
 RANGES_MAX = 20_000
 
 
+@dataclass(eq=False)
 class ConsumerViews:
     """Serves requests whose `subscription` and page tokens hold ids, not names."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        find: FindQueue,
-        owners: PartitionOwners,
-        groups: RedisGroupService,
-    ) -> None:
-        self._catalog = router.catalog
-        self._reaches = router.reaches
-        self._groups = groups
-        self._find = find
-        self._owners = owners
-        self.leases = router.offer("queue.leases", self._leases)
-        self.release = router.offer(
+    router: PartitionRouter
+    find: FindQueue
+    owners: PartitionOwners
+    groups: RedisGroupService
+
+    def __post_init__(self) -> None:
+        self.leases = self.router.offer("queue.leases", self._leases)
+        self.release = self.router.offer(
             "queue.release",
             self._release,
             changes=True,
         )
-        self.sessions = router.offer("queue.sessions", self._sessions)
-        self.kick = router.offer("queue.kick", self._kick, changes=True)
+        self.sessions = self.router.offer("queue.sessions", self._sessions)
+        self.kick = self.router.offer("queue.kick", self._kick, changes=True)
 
     async def _leases(
         self, local: LocalReplica, request: pb.ListLeasesRequest
     ) -> pb.ListLeasesResponse:
         """Returns a page of the leases whose ids are above `page_token`."""
         await local.group.read_index()
-        queue, _ = view_queue(self._catalog, self._find, local, request.subscription)
+        queue, _ = view_queue(self.router.catalog, self.find, local, request.subscription)
         range_count, response = 0, pb.ListLeasesResponse()
         for lease in _leases(local, queue, request.session_id, int(request.page_token)):
             range_count += len(lease.ranges)
@@ -81,15 +77,15 @@ class ConsumerViews:
         self, local: LocalReplica, request: pb.ReleaseLeasesRequest
     ) -> pb.ReleaseLeasesResponse:
         """Releases the leases on behalf of their consumers."""
-        leader = self._find(local.group_id, request.subscription)[1]
+        leader = self.find(local.group_id, request.subscription)[1]
         queue = leader.queue
         wanted = dict.fromkeys(lease.lease_id for lease in request.leases)
         group, pending = Group(local.group_id, request.subscription), 0
         if (consumer := named.consumer_of(queue, request.session_id)) is not None:
-            pending += await named.release(self._groups, group, GroupStep(consumer=consumer.name))
+            pending += await named.release(self.groups, group, GroupStep(consumer=consumer.name))
         for lease_id in wanted:
             if (entries := named.entries_of(queue, lease_id)).ms:
-                pending += await named.release(self._groups, group, GroupStep(entries=entries))
+                pending += await named.release(self.groups, group, GroupStep(entries=entries))
         for number in _sessions_by_id(queue, request.session_id).values():
             wanted.update(queue.leases_of[number])
         counts = {i: queue.leases[i].bits.bit_count() for i in wanted if i in queue.leases}
@@ -103,19 +99,19 @@ class ConsumerViews:
     ) -> pb.ListSessionsResponse:
         """Returns a page of the sessions whose ids are above `page_token`, in order."""
         await local.group.read_index()
-        if read_only_refusal(self._catalog, local.topic) is not None:
+        if read_only_refusal(self.router.catalog, local.topic) is not None:
             return pb.ListSessionsResponse()  # No consumer is connected to this cluster.
         if (known := local.store.machine.queues.get(request.subscription)) is None:
             return self._stream_sessions(local, request)
         if known.group is not None:
             await in_turns(known.group.pending.update_counts())
-        leader = self._find(local.group_id, request.subscription)[1]
+        leader = self.find(local.group_id, request.subscription)[1]
         queue, response = leader.queue, pb.ListSessionsResponse()
         session_ids = (i for i in queue.session_numbers if i > request.page_token)
         for session_id in nsmallest(request.page_size, session_ids):
             number = queue.session_numbers[session_id]
             session, (node_id, silent_ms) = queue.sessions[number], leader.sessions.activity(number)
-            if (fetcher := fetching_node(session_id)) and self._reaches(fetcher):
+            if (fetcher := fetching_node(session_id)) and self.router.reaches(fetcher):
                 node_id = fetcher
             consumer, groups = leader.consumers.get(session_id), leader.scheduler.backlog.groups
             response.sessions.add(
@@ -138,7 +134,7 @@ class ConsumerViews:
         self, local: LocalReplica, request: pb.ListSessionsRequest
     ) -> pb.ListSessionsResponse:
         found: dict[str, pb.SessionInfo] = {}
-        for session in self._owners.sessions(local, request.subscription):
+        for session in self.owners.sessions(local, request.subscription):
             if session.session_id > request.page_token:
                 merge_session(found.setdefault(session.session_id, session), session)
         chosen = nsmallest(request.page_size, found)
@@ -147,14 +143,14 @@ class ConsumerViews:
     async def _kick(self, local: LocalReplica, request: own.KickRequest) -> pb.KickSessionResponse:
         """Ends a session, or only finds it if the request has no message. Raises RequestRefused
         SESSION_NOT_FOUND."""
-        require_writable(self._catalog, local.topic)
+        require_writable(self.router.catalog, local.topic)
         if not request.message:
             await local.group.read_index()
         if local.store.machine.queues.get(request.subscription_id) is None:
-            if not await self._owners.kick(local, request):
+            if not await self.owners.kick(local, request):
                 raise _no_session(request.session_id)
             return pb.KickSessionResponse()
-        leader = self._find(local.group_id, request.subscription_id)[1]
+        leader = self.find(local.group_id, request.subscription_id)[1]
         if (consumer := named.consumer_of(leader.queue, request.session_id)) is not None:
             return await self._kick_redis_consumer(local, leader.queue, request, consumer)
         sessions = _sessions_by_id(leader.queue, request.session_id)
@@ -179,7 +175,7 @@ class ConsumerViews:
         held = queue.group.pending.by_consumer.get(consumer.number, 0)
         if request.message:
             group = Group(local.group_id, request.subscription_id)
-            await named.release(self._groups, group, GroupStep(consumer=consumer.name, force=True))
+            await named.release(self.groups, group, GroupStep(consumer=consumer.name, force=True))
         return pb.KickSessionResponse(released_records=held)
 
 

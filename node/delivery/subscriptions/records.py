@@ -9,7 +9,7 @@ from node.base.rpc.fan_out import ask_each
 from node.base.rpc.paging import page_size
 from node.delivery.queue.coverage import PacedFilter
 from node.delivery.queue.leader.leader_link import FindQueue
-from node.delivery.queue.leader.viewing import view_queue
+from node.delivery.queue.leader.registry import view_queue
 from node.delivery.selectors import check_selector
 from node.delivery.subscriptions.browsing import BYTES_MAX, browse
 from node.delivery.subscriptions.consumers import queue_subscription

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.delivery.queue.leader import isolation
+from node.delivery.queue.scheduling import isolation
 from tests.conformance.queue_work import DEAD, RUNS
 from tests.conformance.test_delivery_batches import lose_session
 

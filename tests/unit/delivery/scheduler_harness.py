@@ -12,10 +12,10 @@ from cluster import features
 from node.base.records.ingest import BatchLimits, ingest
 from node.base.work.budget import WorkBudget
 from node.delivery.queue.leader.consumer_table import ConsumerTable
-from node.delivery.queue.leader.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.attached import SERVED, AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
+from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.partition.commands import Appended, Deliver, OpenQueue, Stamp
 from node.partition.machine import PartitionMachine

@@ -9,9 +9,9 @@ import pytest
 
 from node.base.work import budget
 from node.delivery.queue.leader.consumer_table import ConsumerTable
-from node.delivery.queue.leader.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
+from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.delivery.queue.targeting import available, groups, scan, targeting
 from node.partition.offset_bits import offsets_of

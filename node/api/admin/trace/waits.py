@@ -91,7 +91,7 @@ def _time_waits(subject: Subject, settings: QueueSettings) -> Iterator[pb.TraceW
 def _policy_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait]:
     backlog, row_id, row = leader.scheduler.backlog, subject.row_id, subject.row
     is_held = leader.planner.update_hold()
-    if is_held or (leader.scheduler.holds_groups and subject.record.HasField("key")):
+    if is_held or (leader.scheduler.groups.are_held and subject.record.HasField("key")):
         text = (
             "The partition was added to the topic, and delivers once the older partitions are"
             " settled up to their boundary offsets."
@@ -116,7 +116,7 @@ def _policy_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWai
 def _group_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait]:
     groups, record = leader.scheduler.backlog.groups, subject.record
     group = groups.find(crc32(record.key)) if groups and record.HasField("key") else None
-    if group is None or leader.scheduler.holds_groups:
+    if group is None or leader.scheduler.groups.are_held:
         return
     session = leader.queue.sessions.get(group.session)
     owner = None if session is None else leader.consumers.get(session.session_id)

@@ -162,9 +162,9 @@ class ConsumerTable:
                 one.number, one.phase = 0, phase if one.detached is None else one.phase
                 self.selector.update(one)
 
-    def choose_active(self, *, single_active: bool) -> None:
+    def choose_active(self, *, single_active: bool) -> str:
         """Puts the other sessions on standby if one is exclusive, takes over or is the single
-        active one."""
+        active one. Returns `active_session_id`."""
         session_id = self.presence.exclusive_session_id
         if not session_id and (self.presence.has_takeovers or self._takeover_id):
             session_id = self._takeover_id = self._takeover_session_id()
@@ -176,6 +176,7 @@ class ConsumerTable:
             for other, consumer in self._by_id.items():
                 consumer.set_standby(session_id not in ("", other))
                 self._credit_changed(consumer)
+        return session_id
 
     def is_owner(self, number: int) -> bool:
         """Returns whether a session keeps its message groups while it holds no record of them."""
@@ -280,7 +281,7 @@ class ConsumerTable:
                 group = self._groups[consumer.limits, consumer.is_pooled]
                 has_suspect = has_suspects and consumer.isolation.awaits_suspect
                 has_backlog = group.has_backlog or has_suspect
-                has_backlog = consumer.has_offer or (has_backlog and not consumer.selector)
+                has_backlog = consumer.rotation.has_offer or (has_backlog and not consumer.selector)
                 has_backlog |= consumer.has_inherited_leases
                 consumer.set_backlog(has_backlog and consumer.phase is not STANDBY)
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from node.delivery.queue.leader.consumer_table import ConsumerTable
-from node.delivery.queue.leader.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.partition.queues.queue import Queue
 from node.store.metadata.topics.subscription_settings import QueueSettings

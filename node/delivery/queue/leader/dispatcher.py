@@ -20,6 +20,7 @@ from math import inf
 
 from cluster.api import NotLeader, ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import StorageError
+from node.base.background.timing import Timer
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import TURN_US
 from node.delivery.queue.leader.leader_table import TIMER_S_MAX, LeaderTable
@@ -59,8 +60,8 @@ class Dispatcher:
         self._is_run_scheduled = self._has_store_changed = False
         # By queue, with their times, because uvloop's handle of an imminent timer has no `when`.
         self._timers: dict[int, tuple[float, asyncio.Handle]] = {}
-        self._linger_timer: asyncio.TimerHandle | None = None
-        self._backoff_timer: asyncio.TimerHandle | None = None  # blocks turns after a refusal
+        self._linger_timer = Timer()
+        self._backoff_timer = Timer()  # blocks turns after a refusal
         self._loop = asyncio.get_running_loop()
         local.store.listeners.append(self._store_changed)
         local.store.granters.append(self.grant_appended)
@@ -94,9 +95,8 @@ class Dispatcher:
         self._run_soon()
 
     def _stop_lingering(self) -> None:
-        if self._linger_timer is not None:
+        if self._lingering:
             self._linger_timer.cancel()
-            self._linger_timer = None
             self._pending.update(self._lingering)
             self._lingering.clear()
             self._run_soon()
@@ -116,11 +116,7 @@ class Dispatcher:
             yield from leader.grant_appended(append, index=index)
 
     def _propose_lingering(self) -> None:
-        if (
-            self._linger_timer is not None
-            and self._in_flight is None
-            and not self._end_if_deposed()
-        ):
+        if self._lingering and self._in_flight is None and not self._end_if_deposed():
             self._propose()
 
     def admit(self, append: Append) -> tuple[QueueLeader, Overflow] | bool:
@@ -186,10 +182,10 @@ class Dispatcher:
         self._leaders.ticks.end()
         self.local.store.listeners.remove(self._store_changed)
         self.local.store.granters.remove(self.grant_appended)
-        timers = [timer for _, timer in self._timers.values()]
-        for timer in (*timers, self._linger_timer, self._backoff_timer):
-            if timer is not None:
-                timer.cancel()
+        self._linger_timer.cancel()
+        self._backoff_timer.cancel()
+        for _, timer in self._timers.values():
+            timer.cancel()
         for leader in self._leaders.by_number.values():
             leader.end(refusal or NotLeader("leadership was lost"), refusal or _not_leader())
 
@@ -207,8 +203,8 @@ class Dispatcher:
         self.end()
         self._leaders.clear()
         self._timers.clear()
+        self._lingering.clear()
         self._resting = ()
-        self._linger_timer = self._backoff_timer = None
 
     def _request_turn(self, number: int, *, later: bool = False) -> None:
         """Marks a queue as busy and requests its turn. With `later`, the turn may linger."""
@@ -221,8 +217,8 @@ class Dispatcher:
             self._run_soon()
         elif not self.has_ended:
             self._lingering[number] = None
-            if self._linger_timer is None:
-                self._linger_timer = self._loop.call_later(_LINGER_S, self._stop_lingering)
+            if self._linger_timer.pending is None:
+                self._linger_timer.start(_LINGER_S, self._stop_lingering)
 
     def _end_if_deposed(self) -> bool:
         """Ends the dispatcher and returns True if its term is over or its group has failed."""
@@ -272,16 +268,12 @@ class Dispatcher:
             leader.sync_from_state()
             if leader.scheduler.is_caught_up or leader.planner.awaits_credit:
                 self._set_timer(leader, now)
-            elif not leader.settlements.acks.is_lingering:
+            elif not leader.settlements.acks.linger.pending:
                 self._pending[leader.queue.number] = None
-
-    def _end_backoff(self) -> None:
-        self._backoff_timer = None
-        self._run_soon()
 
     def _propose(self) -> None:
         """Collects the turns of the pending queues, and proposes them as one command."""
-        if self._backoff_timer is not None:
+        if self._backoff_timer.pending:
             return  # Consumers react at once even to a refused turn, so retrying now would spin.
         if self.local.store.is_correcting:
             return  # The turn would mix two times. A new dispatcher follows.
@@ -321,7 +313,7 @@ class Dispatcher:
             for leader in leaders:
                 leader.turn_failed(index)
                 self._pending[leader.queue.number] = None
-            self._backoff_timer = self._loop.call_later(_BACKOFF_S, self._end_backoff)
+            self._backoff_timer.start(_BACKOFF_S, self._run_soon)
             return
         self._in_flight = leaders
         future.add_done_callback(self._turn_ended)

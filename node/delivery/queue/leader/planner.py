@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.base.background.keyed_tasks import KeyedTasks
-from node.base.background.timing import SLOW_RETRY_S
+from node.base.background.timing import SLOW_RETRY_S, Timer
 from node.base.background.weak import weakly
 from node.base.records.groups import GROUPED
 from node.base.records.ingest import FEATURES
@@ -94,14 +94,14 @@ class LeasePlanner(LeaderPart):
             return False
         settings = self._settings()
         has_groups = settings.message_groups or self._scheduler.groups.are_seen
-        self._scheduler.holds_groups = has_groups and self._hold.poll()
+        self._scheduler.groups.are_held = has_groups and self._hold.poll()
         is_ordered = settings.ordered_by_key or settings.single_active_consumer
         self._scheduler.is_held = is_held = is_ordered and self._hold.poll()
         return is_held
 
     async def refresh_hold(self) -> None:
         """Ends a hold that is no longer due, for a caller that does not wait for records."""
-        if self._hold is not None and (self.update_hold() or self._scheduler.holds_groups):
+        if self._hold is not None and (self.update_hold() or self._scheduler.groups.are_held):
             await self._hold.refresh()
 
     def advance(self, elapsed_ms: int) -> None:
@@ -306,14 +306,13 @@ class StoreWait:
         self._wake = wake
         self._on_failure = on_failure
         self._fetcher: Fetcher | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = Timer()
 
     def start(self, miss: NotCached) -> None:
         self._tasks.start(self, self._fetch, miss)
 
     async def _fetch(self, miss: NotCached) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.cancel()
         fetcher = self._fetcher = self._fetcher or Fetcher()
         try:
             await fetcher.fetch(miss)
@@ -323,5 +322,5 @@ class StoreWait:
             if self._on_failure is not None:
                 self._on_failure(failure)
             await asyncio.sleep(SLOW_RETRY_S)
-        self._timer = asyncio.get_running_loop().call_later(_KEPT_S, fetcher.release)
+        self._timer.start(_KEPT_S, fetcher.release)
         self._wake()

@@ -25,7 +25,6 @@ from node.delivery.queue.leader.consumer_table import ConsumerTable
 from node.delivery.queue.leader.context import QueueContext
 from node.delivery.queue.leader.dead_letter_progress import DeadLetterProgress
 from node.delivery.queue.leader.interruptions import Interruptions
-from node.delivery.queue.leader.isolation import SuspectIsolation
 from node.delivery.queue.leader.lease_expiry import LeaseExpiry
 from node.delivery.queue.leader.lifetime import QueueIdleMark, QueueLifetime
 from node.delivery.queue.leader.planner import LeasePlanner
@@ -37,6 +36,7 @@ from node.delivery.queue.leader.settlements import QueueSettlements
 from node.delivery.queue.leader.supply import SupplyReporter
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.log.partition_growth.order import GrowthOrder, QueueHold
 from node.log.produce.overflow import Overflow
@@ -337,7 +337,7 @@ class QueueLeader:
     def end(self, error: Exception, refusal: RequestRefused) -> None:
         """Fails pending and future calls with `error`, and detaches consumers with `refusal`."""
         if not self.has_ended:
-            self.scheduler.close()
+            self.scheduler.backlog.classifier.close()
         self.has_ended = True
         self.settlements.end(error)
         self.sessions.closings.end(error)

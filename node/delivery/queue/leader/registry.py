@@ -26,16 +26,18 @@ from node.base.work.budget import WorkBudget
 from node.base.work.runners import PacedItems
 from node.delivery.queue.leader.dispatcher import Dispatcher
 from node.delivery.queue.leader.interruptions import Interruptions
-from node.delivery.queue.leader.leader_link import LeaderLink
+from node.delivery.queue.leader.leader_link import FindQueue, LeaderLink
 from node.delivery.queue.leader.queue_leader import DispatcherContext, QueueLeader, SettingsOf
 from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.log.partition_growth.order import GrowthOrder
 from node.log.produce.overflow import Overflow
 from node.log.queue_opening import due_opening
 from node.partition.commands import Append
+from node.partition.queues.queue import Queue
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.store.metadata.policies.matching import MATCHED_PER_TURN
-from node.store.metadata.read_only import read_only_refusal, require_writable
+from node.store.metadata.read_only import read_only_refusal, require_writable, stored_id
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as pb
 
@@ -228,3 +230,17 @@ class DispatcherRegistry:
             await asyncio.sleep(SLOW_RETRY_S)
         if (known := self._dispatchers.get(local.group_id)) is not None:
             known.wake()
+
+
+def view_queue(
+    catalog: TopicCatalog, find: FindQueue, local: LocalReplica, subscription_id: str
+) -> tuple[Queue, QueueLeader | None]:
+    """Returns the queue, and its leader unless the topic is read-only. Raises what `find` does."""
+    if read_only_refusal(catalog, local.topic) is None:
+        leader = find(local.group_id, subscription_id)[1]
+        return leader.queue, leader
+    machine = local.store.machine
+    if (queue := machine.queues.get(stored_id(catalog, local, subscription_id))) is None:
+        # Its opening has not been copied yet, so it is shown as empty.
+        queue = Queue(0, subscription_id, machine.stable_offset, machine.queues.context)
+    return queue, None

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 
 from cluster import features
+from node.base.background.timing import Timer
 from node.base.background.weak import weakly
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.lifetime import is_only_partition
@@ -48,7 +49,7 @@ class LeaseReserves(LeaderPart):
         self._inherited_below = self._queue.next_id  # a lease id
         self._loop = asyncio.get_running_loop()
         self._timer = TickTimer(weakly(self._tick))
-        self._linger_timer: asyncio.TimerHandle | None = None
+        self._linger_timer = Timer()
 
     @property
     def records(self) -> int:
@@ -103,12 +104,11 @@ class LeaseReserves(LeaderPart):
             and self._scheduler.supply.records
         ):
             return False
-        if self._linger_timer is None:
-            self._linger_timer = self._loop.call_later(ACK_LINGER_S, self._lingered)
+        if self._linger_timer.pending is None:
+            self._linger_timer.start(ACK_LINGER_S, self._lingered)
         return True
 
     def _lingered(self) -> None:
-        self._linger_timer = None
         for reserve in self._reserves.values():
             if reserve.replaced:
                 reserve.pipeline.lingered(len(reserve.replaced), self._loop.time())
@@ -242,7 +242,7 @@ class LeaseReserves(LeaderPart):
 
     def begin_turn(self, closing: Iterable[int]) -> pb.SettleRequest | None:
         """Returns the releases for this turn, which also ends the `closing` sessions."""
-        self._stop_lingering()
+        self._linger_timer.cancel()
         if not self._reserves:
             return None
         if self._is_contested():
@@ -314,12 +314,7 @@ class LeaseReserves(LeaderPart):
 
     def end(self) -> None:
         self._timer.cancel()
-        self._stop_lingering()
-
-    def _stop_lingering(self) -> None:
-        if self._linger_timer is not None:
-            self._linger_timer.cancel()
-            self._linger_timer = None
+        self._linger_timer.cancel()
 
 
 def _may_be_reserved(lease: Lease) -> bool:

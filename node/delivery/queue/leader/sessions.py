@@ -120,10 +120,9 @@ class QueueSessions(LeaderPart):
         else:
             confirm()
 
-    def is_reserved(self) -> bool:
-        """Returns whether one session receives all records, so that a new pull would get none."""
-        self._consumers.choose_active(single_active=self._settings().single_active_consumer)
-        return bool(self._consumers.active_session_id)
+    def choose_active(self) -> str:
+        """Updates which session receives all records. Returns its id, or "" if they are shared."""
+        return self._consumers.choose_active(single_active=self._settings().single_active_consumer)
 
     def may_hold_records(self, session_id: str) -> bool:
         """Returns whether the session is open, or the turn in flight opens it."""
@@ -150,7 +149,7 @@ class QueueSessions(LeaderPart):
     def detach(self, consumer: AttachedConsumer) -> None:
         """Removes the consumer. Its session stays open and keeps its leases."""
         self._remove(consumer)
-        if consumer.has_spare_credit:
+        if consumer.rotation.has_spare_credit:
             self._wake()  # Consumers of a lower priority may have waited for it.
 
     def _remove(self, consumer: AttachedConsumer) -> None:
@@ -291,13 +290,13 @@ class SessionEnd(IntEnum):
     LOST = 1
 
 
-class SessionClosings:
+class SessionClosings(LeaderPart):
     """Keeps a session `pending`, and so in every turn, until the state machine has removed it."""
 
     def __init__(self, context: QueueContext) -> None:
+        super().__init__(context)
         self.pending: dict[int, SessionEnd] = {}  # by session number
         self.timeouts = SessionTimeouts(context.queue)
-        self._queue, self._wake = context.queue, context.wake
         self._callers: list[tuple[int, asyncio.Future[bool]]] = []
         self._error: Exception | None = None  # set once the leader has ended
 

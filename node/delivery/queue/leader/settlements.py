@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 
 from cluster import features
 from cluster.api import RandomSource
+from node.base.background.timing import Timer
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.late_settlements import LateSettlements, LeaseReclaims
 from node.delivery.queue.leader.sessions import QueueSessions
@@ -91,7 +92,7 @@ class QueueSettlements(LeaderPart):
         if settings.accept_late_acks:
             batch.late_acks = self._late.redirect(batch)
         can_reclaim = self._store.machine.machine_version >= features.RECLAIM
-        if batch.reclaims and can_reclaim and not self._sessions.is_reserved():
+        if batch.reclaims and can_reclaim and not self._sessions.choose_active():
             batch.reclaimed = self.reclaims.find(batch)
         return batch
 
@@ -207,11 +208,7 @@ class AckBatcher:
         self._wake = wake
         self._acked_at: OrderedDict[int, float] = OrderedDict()  # by session, oldest first
         self._waiting = 0
-        self._timer: asyncio.TimerHandle | None = None
-
-    @property
-    def is_lingering(self) -> bool:
-        return self._timer is not None
+        self.linger = Timer()
 
     def add(self, session: int) -> None:
         loop, acked_at = asyncio.get_running_loop(), self._acked_at
@@ -221,20 +218,12 @@ class AckBatcher:
             acked_at.popitem(last=False)
         self._waiting += 1
         if 2 * self._waiting >= len(acked_at):
-            self._flush()
+            self.linger.cancel()
+            self._wake()
         elif self._waiting == 1:
-            self._timer = loop.call_later(LINGER_S, self._flush)
+            self.linger.start(LINGER_S, self._wake)
 
     def reset(self) -> None:
         """Starts a new batch, because a turn has taken the waiting acknowledgements."""
         self._waiting = 0
-        self._cancel_timer()
-
-    def _flush(self) -> None:
-        self._cancel_timer()
-        self._wake()
-
-    def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self.linger.cancel()

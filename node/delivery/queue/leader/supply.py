@@ -12,7 +12,7 @@ from collections.abc import Callable
 from math import inf
 from typing import NamedTuple
 
-from node.base.background.timing import wait_at_most
+from node.base.background.timing import Timer, wait_at_most
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.scheduling.attached import AttachedConsumer
@@ -56,7 +56,7 @@ class SupplyReporter(LeaderPart):
         self._waits: list[_Wait] = []  # sorted by `since_ms`
         # Woken callers are expected to raise the queue's `delivered_records` to this, by then.
         self._claimed_up_to, self._claimed_until = 0, 0.0
-        self._timer: asyncio.Handle | None = None
+        self._timer = Timer()
         self._is_review_due = self._has_ended = False
 
     @property
@@ -121,8 +121,7 @@ class SupplyReporter(LeaderPart):
                 self.watchers.pop(self.review_soon, None)
 
     def review_soon(self, _report: object = None) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.cancel()
         if not self._is_review_due:
             self._is_review_due = True
             asyncio.get_running_loop().call_soon(self._review)
@@ -145,7 +144,7 @@ class SupplyReporter(LeaderPart):
                 again_s = min(again_s, change_s, self._claimed_until - now if claimed else inf)
         self._claimed_up_to = delivered + claimed
         if again_s < inf:
-            self._timer = loop.call_later(max(0.001, again_s), self.review_soon)
+            self._timer.start(max(0.001, again_s), self.review_soon)
 
     def update(self, supply: Supply, suspects: int, *, awaits_store: bool = False) -> None:
         """Takes the supply and the ready suspects that are left after the grants of a turn."""

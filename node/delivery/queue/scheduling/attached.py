@@ -72,6 +72,8 @@ class _Rotation:
     weight = 1  # the consumers that share its session
     turn_shares = 0  # granted since it last yielded to another consumer
     served_at = 0  # the queue's count of granted records after its latest grant
+    has_spare_credit = False  # in any partition
+    has_offer = False  # Records wait that only it, or others with its selector, may get.
 
 
 class _Pace:
@@ -87,7 +89,22 @@ def limits_of(session: pb.OpenConsumer) -> ReceiveLimits:
     return ReceiveLimits(session.message_bytes_max, session.accepts_zstd, receipt_bytes)
 
 
-class AttachedConsumer:
+class ConsumerProfile:
+    """Holds what never changes about a consumer. Copies are faster to read than its messages."""
+
+    def __init__(self, session: pb.OpenConsumer, request: pb.AttachPartition) -> None:
+        self.session = session
+        self.request = request
+        self.partition = request.partition
+        self.is_shared = request.HasField("presence")  # by several consumers of a protocol adapter
+        self.is_pooled = session.is_pooled  # Its node sends credit according to supply reports.
+        self.limits = limits_of(session)
+        self.priority = session.priority
+        self.selector = session.selector
+        self.batch_records_max = session.batch_records_max
+
+
+class AttachedConsumer(ConsumerProfile):
     """Represents a consumer on the leader of one partition.
 
     The serving node counts `held + allowed - given` against the window, so only an Allow may raise
@@ -105,17 +122,7 @@ class AttachedConsumer:
         changed: Callable[[AttachedConsumer], None],
         wake: Callable[[], None],
     ) -> None:
-        # These describe the consumer, and never change. Copies are faster to read than messages.
-        self.session = session
-        self.request = request
-        self.partition = request.partition
-        self.is_shared = request.HasField("presence")  # by several consumers of a protocol adapter
-        self.is_pooled = session.is_pooled  # Its node sends credit according to supply reports.
-        self.limits = limits_of(session)
-        self.priority = session.priority
-        self.selector = session.selector
-        self.batch_records_max = session.batch_records_max
-
+        super().__init__(session, request)
         self.phase = NEW
         self.number = 0  # of its session in this partition; 0 until that is open
         self.detached: RequestRefused | None = None
@@ -134,10 +141,8 @@ class AttachedConsumer:
         self.proposed_records = 0  # the sum of those records
         self._renewal = _Renewal()
 
-        # ConsumerSelector and Targeting choose the next consumer by these.
+        # ConsumerSelector and Targeting choose the next consumer by this.
         self.rotation = _Rotation()
-        self.has_spare_credit = False  # in any partition
-        self.has_offer = False  # Records wait that only it, or others with its selector, may get.
 
         # LeaseReserves leases ahead for a consumer that acknowledges promptly.
         self.pace = _Pace()
@@ -227,7 +232,7 @@ class AttachedConsumer:
         self._wake()
 
     def set_spare_credit(self, has_spare_credit: bool) -> None:
-        self.has_spare_credit = has_spare_credit
+        self.rotation.has_spare_credit = has_spare_credit
         self.credit_changed(self)
         self._wake()
 

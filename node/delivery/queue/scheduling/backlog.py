@@ -2,7 +2,7 @@
 
 A waiting row holds records that share their priority, due time and expiry. Bit n of its `bits`
 stands for the offset `base_offset + n`. A new or changed row is first *tracked*, which shows it to
-each policy (policy.py). It is then *stale* until `_refresh` has intersected the answers of the
+each EligibilityPolicy. It is then *stale* until `_refresh` has intersected the answers of the
 policies, and stored the result in `ready`. A policy makes a row stale again when its answer
 changes.
 """
@@ -20,8 +20,7 @@ from node.delivery.queue.scheduling.delay import DelayPolicy
 from node.delivery.queue.scheduling.expiry import ExpiryPolicy
 from node.delivery.queue.scheduling.key_order import KeyOrderPolicy
 from node.delivery.queue.scheduling.oversized import OversizedRecords
-from node.delivery.queue.scheduling.policy import EligibilityPolicy
-from node.delivery.queue.scheduling.ready_rows import ReadyRows
+from node.delivery.queue.scheduling.ready_rows import EligibilityPolicy, ReadyRows
 from node.delivery.queue.scheduling.ttl_review import TtlReview
 from node.delivery.queue.targeting.available import AvailableRows
 from node.delivery.queue.targeting.group_keys import GroupKeys

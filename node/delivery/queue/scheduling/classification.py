@@ -218,8 +218,8 @@ class Classifier:
         """Has all records below the offset classified, even plain ones."""
         self._scheduled_end = max(self._scheduled_end, end)
 
-    def is_plain_ahead(self) -> bool:
-        """Returns whether every offset from the cursor on is known to hold a ready record."""
+    def confirm_plain_ahead(self) -> bool:
+        """Scans ahead. Returns True if every offset from the cursor on holds a ready record."""
         queue, end = self._queue, self._reader.store.machine.stable_offset
         if queue.backlog_records(end) - queue.waiting_records < end - queue.cursor:
             return False  # Some were cancelled or compacted.
@@ -245,14 +245,14 @@ class Classifier:
         or a TTL. Only a row can expire."""
         return examines_records(self._settings) or self._has_own_attributes
 
-    def is_needed_for(self, stored: RecordRow) -> bool:
+    def detect_need_for(self, stored: RecordRow) -> bool:
         """Returns whether the batch must be classified. If it has message groups, the rest of
         the backlog is marked for classification too."""
         if row_features(stored) & ADDRESSED or self.is_needed_at(stored.base_offset):
             return True
         if self._shared_priority(stored) != self.plain_priority:
             return True
-        if is_grouped := self._groups.are_in(stored):
+        if is_grouped := self._groups.detect_in(stored):
             # Batches with and without keys may alternate, and each change would end a turn.
             self.require(self._reader.store.machine.stable_offset)
         return is_grouped
@@ -311,7 +311,7 @@ class Classifier:
         settings = self._settings
         is_filtered = settings.subject_filter or settings.filter or settings.selector
         for stored in self._reader.scan(offset):
-            if not self.is_needed_for(stored):
+            if not self.detect_need_for(stored):
                 return
             if is_filtered or settings.tenant_header:
                 self._reader.load(stored)

@@ -132,7 +132,7 @@ class ConsumerSelector:
                 self._weighted.add(consumer)
         else:
             self.remove(consumer)
-            if consumer.has_spare_credit and not consumer.is_congested:
+            if consumer.rotation.has_spare_credit and not consumer.is_congested:
                 self._expected.setdefault(priority, set()).add(consumer)
 
     def remove(self, consumer: AttachedConsumer) -> None:

@@ -19,7 +19,7 @@ from heapq import heapify, heappop, heappush
 from cluster import features
 from node.base.work.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.policy import Invalidate
+from node.delivery.queue.scheduling.ready_rows import Invalidate
 from node.partition.offset_bits import bits_at, offsets_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting

@@ -14,7 +14,7 @@ from heapq import heapify, heappop, heappush
 from node.base.records.delay_header import DELAYED_TTL_MS_MIN
 from node.base.work.budget import ROW_US, WorkBudget
 from node.delivery.queue.scheduling.delay import wall_times_ms
-from node.delivery.queue.scheduling.policy import Invalidate
+from node.delivery.queue.scheduling.ready_rows import Invalidate
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
 from node.v1.command_pb2 import Columns

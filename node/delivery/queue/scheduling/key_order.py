@@ -24,7 +24,7 @@ from heapq import heapify, heappop, heappush, heapreplace
 
 from node.base.work.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.policy import EligibilityPolicy, Invalidate
+from node.delivery.queue.scheduling.ready_rows import EligibilityPolicy, Invalidate
 from node.partition.offset_bits import first_bit, offsets_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting, within

@@ -28,6 +28,7 @@ from node.store.storage.record_index import RecordRow
 LEASES_MAX = 256  # for one queue in one entry
 
 
+@dataclass(eq=False)
 class LeaseBuilder:
     """Collects the `granted` and `selected` columns of a QueueTurn for the entry at `index`.
 
@@ -36,34 +37,27 @@ class LeaseBuilder:
     batches. `capacity` is how many more the queue may lease.
     """
 
-    def __init__(
-        self,
-        consumers: ConsumerSelector,
-        sizes: BatchSizes,
-        settings: QueueSettings,
-        *,
-        index: int,
-        capacity: int,
-        available: int,
-    ) -> None:
-        self.consumers = consumers
-        self.capacity = capacity
+    consumers: ConsumerSelector
+    sizes: BatchSizes
+    settings: QueueSettings
+    index: int
+    capacity: int
+    available: int
+
+    def __post_init__(self) -> None:
         self.count = 0
         self.granted: list[int] = []
         self.grant_terms: list[int] = []
         self.selected: list[Selection] = []
         self.priority_min = sys.maxsize  # of the leased records
         self.taken: list[Eviction] = []  # all that was leased from waiting rows
-        self._sizes = sizes
-        self._index = index
-        self._lease_ms = settings.lease_ms
-        self._lease_ms_max = settings.ack_timeout_ms
-        self._share = max(1, -(-available // max(1, consumers.weight)))
+        self.leased_rows: dict[int, None] = {}  # the ids of those rows, and of reserved ones
+        self._share = max(1, -(-self.available // max(1, self.consumers.weight)))
 
     @property
     def is_full(self) -> bool:
         """Whether further leases have to wait for the next entry."""
-        return self.count >= LEASES_MAX or self._sizes.read_bytes > READ_BYTES_MAX
+        return self.count >= LEASES_MAX or self.sizes.read_bytes > READ_BYTES_MAX
 
     @property
     def is_open(self) -> bool:
@@ -116,6 +110,7 @@ class LeaseBuilder:
         if not bits:
             return 0
         session, lease_ms = self._charge(consumer, bits.bit_count(), size_bytes)
+        self.leased_rows[row_id] = None
         self.taken.append(Eviction(row_id, bits))
         self.priority_min = min(self.priority_min, row.history.priority)
         count = row.base_offset + bits.bit_length() - first
@@ -143,8 +138,8 @@ class LeaseBuilder:
         while rest and reserves and self.capacity > AHEAD_RECORDS_MAX and self.count < LEASES_MAX:
             reserve, consumer = reserves[0]
             if reserve not in sizes:
-                self._sizes.load(stored)
-                batch_bytes = self._sizes.whole(stored, consumer.limits)
+                self.sizes.load(stored)
+                batch_bytes = self.sizes.whole(stored, consumer.limits)
                 if not fits_whole(batch_bytes, stored.record_count, consumer.limits):
                     reserves.popleft()
                     continue
@@ -154,6 +149,7 @@ class LeaseBuilder:
             reserve.proposed[offset] = sizes[reserve]
             self.granted += (reserve.session, 0, source, offset, 1)
             if source:
+                self.leased_rows[source] = None
                 self.priority_min = min(self.priority_min, priority)
             else:
                 self._add_terms(offset, LeaseTerms(priority))
@@ -175,28 +171,28 @@ class LeaseBuilder:
     ) -> tuple[int, int]:
         """Returns the lowest bits that the consumer can receive, and their size."""
         limits = consumer.limits
-        self._sizes.load(stored)
-        batch_bytes = self._sizes.whole(stored, limits)
+        self.sizes.load(stored)
+        batch_bytes = self.sizes.whole(stored, limits)
         count = self.records_max(consumer, batch_bytes, stored.record_count)
         if fits_whole(batch_bytes, stored.record_count, limits):
             bits = lowest(bits, count)
         else:
             first, last = next(runs(base_offset, bits))
-            count = self._sizes.fitting(stored, first, min(count, last - first + 1), limits)
+            count = self.sizes.fitting(stored, first, min(count, last - first + 1), limits)
             bits = run_bits(first - base_offset, count)
         return bits, bits.bit_count() * batch_bytes // stored.record_count
 
     def _charge(self, consumer: AttachedConsumer, records: int, size_bytes: int) -> tuple[int, int]:
         """Returns the session number and the lease time of the consumer that was charged."""
         shares = -(-records // self._share)
-        self.consumers.charge(consumer, self._index, records, size_bytes, shares)
+        self.consumers.charge(consumer, self.index, records, size_bytes, shares)
         self.capacity -= records
         self.count += 1
         session = consumer.session
-        lease_ms = session.lease_ms if session.HasField("lease_ms") else self._lease_ms
+        lease_ms = session.lease_ms if session.HasField("lease_ms") else self.settings.lease_ms
         # The node of a pushed consumer applies the timeout, because it must tell the client.
-        if self._lease_ms_max and not consumer.is_shared:
-            lease_ms = min(lease_ms or self._lease_ms_max, self._lease_ms_max)
+        if (timeout_ms := self.settings.ack_timeout_ms) and not consumer.is_shared:
+            lease_ms = min(lease_ms or timeout_ms, timeout_ms)
         return consumer.number, lease_ms
 
 

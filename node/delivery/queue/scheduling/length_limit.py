@@ -65,6 +65,7 @@ class LengthLimit:
         self._queue = queue
         self._reader = reader
         self._bytes = ReadyBytes(queue, reader, is_local=is_local)
+        self.local: LengthLimit | None = None  # It stands in while the remote store is down.
         self._unstable = UnstableBytes(reader)
         self._admitted: deque[_Admitted] = deque()  # appends that are not applied yet
         self._searches: dict[tuple[int, int], _Search] = {}  # by a batch's size and checksum
@@ -173,7 +174,9 @@ class LengthLimit:
             sizes = [sizes[place] for place in places]
             overflow = _among(self._overflow(sizes, rules, waiting), places)
         if overflow is not None:
-            is_exact = self._is_exact(backlog, append.stamp.wall_time_ms, can_classify=can_classify)
+            is_exact = self._confirm_exact(
+                backlog, append.stamp.wall_time_ms, can_classify=can_classify
+            )
             return overflow if is_exact else False
         is_exact = is_plain and rules.message_ttl_ms is None
         ids = frozenset(filter(None, append.dedup_ids))
@@ -192,9 +195,9 @@ class LengthLimit:
                 if not machine.dedup.find(dedup_id, machine.settings, machine.log_time_ms):
                     yield place
 
-    def _is_exact(self, backlog: BacklogIndex, now_ms: int, *, can_classify: bool) -> bool:
+    def _confirm_exact(self, backlog: BacklogIndex, now_ms: int, *, can_classify: bool) -> bool:
         """Returns whether all counted records are ready. If not, the next turns find out."""
-        if can_classify and not backlog.classifier.is_plain_ahead():
+        if can_classify and not backlog.classifier.confirm_plain_ahead():
             backlog.classifier.require(self._reader.store.machine.stable_offset)
             return False
         return backlog.is_current(now_ms) and all(one.is_exact for one in self._admitted)

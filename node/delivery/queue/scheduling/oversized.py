@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 
 from node.delivery.queue.scheduling.attached import AttachedConsumer
-from node.delivery.queue.scheduling.policy import Invalidate
+from node.delivery.queue.scheduling.ready_rows import Invalidate
 from node.log.read.request import ReceiveLimits
 from node.partition.offset_bits import offsets_of
 from node.partition.queues.rows import Waiting

@@ -8,8 +8,9 @@ least, and then that tenant's rows by priority and by *rank*, which follows the 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from heapq import heapify, heappop, heappush, heapreplace, merge
+from typing import Protocol
 from zlib import crc32
 
 from node.partition.offset_bits import first_bit
@@ -22,6 +23,23 @@ _STALE_TENANTS_MAX = 1_000
 
 OVERTAKES_MAX = 7
 _STALE_ROWS_MAX = 64
+
+# Asks the scheduler to evaluate the waiting row with this id again.
+Invalidate = Callable[[int], None]
+
+
+class EligibilityPolicy(Protocol):
+    """Decides which records of a waiting row may be leased. All policies must agree.
+
+    A policy derives its state from the queue's rows, so a new leader can rebuild it. It invalidates
+    a row when its answer changes although the row did not.
+    """
+
+    def track(self, row_id: int, row: Waiting | None) -> None:
+        """Notes that a row is new or may have changed. None means that it is gone."""
+
+    def eligible(self, row_id: int, row: Waiting, /) -> int:
+        """Returns a mask for the row's bits."""
 
 
 class ReadyRows:

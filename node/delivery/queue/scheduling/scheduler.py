@@ -35,6 +35,7 @@ from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.batch_sizes import BatchSizes, decompressed_bytes
 from node.delivery.queue.scheduling.classification import examines_records, needs_classification
 from node.delivery.queue.scheduling.consumers import ConsumerSelector, Supply
+from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.lease_ahead import AheadRecalls
 from node.delivery.queue.scheduling.lease_builder import (
     LeaseBuilder,
@@ -43,7 +44,6 @@ from node.delivery.queue.scheduling.lease_builder import (
 )
 from node.delivery.queue.scheduling.length_limit import LengthLimit
 from node.delivery.queue.scheduling.reserve import Reserve
-from node.delivery.queue.scheduling.suspects import IsolatedConsumers, SuspectPolicy
 from node.delivery.queue.scheduling.terms import NO_TERMS, LeaseTerms, priority_range, terms_of
 from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.targeting import Targeting
@@ -93,6 +93,18 @@ class TurnPlan:
         return bool(self.dropped or self.evicted)
 
 
+class _PriorityWait:
+    """Bounds how long leasing waits for urgent records to be found. 0 means that it does not."""
+
+    ends_ms = 0  # The search of an offloaded backlog may take until this wall time.
+    end_offset = 0  # With strict priorities, the records below it are classified first.
+
+    def keep_waiting(self, now_ms: int) -> bool:
+        """Begins the wait for offloaded priorities if necessary. Returns False once it is over."""
+        self.ends_ms = self.ends_ms or now_ms + _PRIORITIES_WAIT_MS
+        return now_ms < self.ends_ms
+
+
 class LeaseScheduler:
     """Plans the turns of one queue.
 
@@ -108,23 +120,19 @@ class LeaseScheduler:
         queue: Queue,
         reader: BatchReader,
         settings: QueueSettings,
-        isolation: IsolatedConsumers,
+        isolation: SuspectIsolation,
         is_owner: Callable[[int], bool] = lambda _session: True,
     ) -> None:
         self.plan = TurnPlan()  # of the latest turn
         self.supply = Supply()
         self.is_classifying_all = False  # until the cursor has reached the end
         self.is_held = False  # nothing is leased until older partitions are finished
-        self.holds_groups = False  # the same, but only for records of message groups
         self.wanted: NotCached | None = None
         self.sizes = BatchSizes(reader)
-        self._wait_ends_ms = 0  # for the priorities of offloaded records
-        self._has_unread_leases = False  # of an earlier leader
+        self._wait = _PriorityWait()
         self._length = LengthLimit(queue, reader)
-        self._local_length: LengthLimit | None = None  # while the remote store is down
         # In a queue with rules: unleased records for which a consumer had credit when they arrived.
         self._promised = 0
-        self._classify_until = 0  # see `_hold_for_classification`
         self._queue = queue
         self._reader = reader
         self._store = reader.store
@@ -138,11 +146,7 @@ class LeaseScheduler:
         # A seek replaces it.
         self.backlog = BacklogIndex(queue, reader, settings, self.groups, isolation.waived_below)
         self.targeting = Targeting(queue, reader, self.backlog, self.groups, is_owner=is_owner)
-        self._suspects = SuspectPolicy(queue, reader, isolation, self.groups)
         self._appends = PendingAppends()
-
-    def close(self) -> None:
-        self.backlog.classifier.close()
 
     @property
     def is_caught_up(self) -> bool:
@@ -226,6 +230,7 @@ class LeaseScheduler:
                 if targeting.is_selecting:
                     targeting.search()
                 leases = self._lease_builder(consumers, settings, index, self._available_records())
+                leases.leased_rows = plan.leased_rows
                 self._free_capacity(leases, settings, settled)
                 self._fill_plan(leases, now_ms, settings, deque(reserves))
             plan.is_partial |= bool(plan.sorted) or backlog.has_work or is_reclaiming
@@ -251,7 +256,7 @@ class LeaseScheduler:
     ) -> TurnPlan:
         self.targeting.begin_turn()
         if self.plan.miss is None:
-            self._local_length = None
+            self._length.local = None
         plan = self.plan = TurnPlan(late_acks=late_acks, leased_rows=dict.fromkeys(late_acks))
         self._appends.prune(self._store.machine.applied_index, index)
         self._appends.is_caught_up = False
@@ -259,7 +264,7 @@ class LeaseScheduler:
         plan.granted_before = consumers.granted_records
         if self._promised:
             self._promised = consumers.credit_up_to(self._promised)
-        if self._has_unread_leases:
+        if self.groups.has_unread_leases:
             self._find_inherited_groups()
         return plan
 
@@ -267,9 +272,7 @@ class LeaseScheduler:
         """Applies a changed TTL. Returns whether that takes this turn, which then leases
         nothing."""
         review, machine = self.backlog.ttl_review, self._store.machine
-        if not review or machine.machine_version < features.POLICIES or not self._can_promote():
-            return False
-        if self.backlog.is_indexing_keys:
+        if not review or machine.machine_version < features.POLICIES or not self._can_sort_rows():
             return False
         self.plan.has_more_work = True
         review.begin_turn()
@@ -279,12 +282,13 @@ class LeaseScheduler:
 
     def _find_inherited_groups(self) -> None:
         """Lets the consumers of an earlier leader keep their groups, even if none is waiting."""
-        self._has_unread_leases = False
+        self.groups.has_unread_leases = False
         try:
             for lease in islice(self._queue.leases.values(), _INHERITED_LEASES_SAMPLED):
-                self.groups.are_in(self._reader.find(lease.base_offset + first_bit(lease.bits)))
+                self.groups.detect_in(self._reader.find(lease.base_offset + first_bit(lease.bits)))
         except NotCached as miss:
-            self.wanted, self._has_unread_leases = miss, not self.groups.are_seen
+            self.wanted = miss
+            self.groups.has_unread_leases = not self.groups.are_seen
         except StorageError:
             pass  # A turn finds the damage when it needs the record.
 
@@ -413,8 +417,6 @@ class LeaseScheduler:
             self.targeting.follow(self.backlog)
             outdated.classifier.close()
         self.backlog.configure(settings)
-        if self.backlog.groups is not None:
-            self.backlog.groups.is_held = self.holds_groups
         return self.backlog
 
     def _current_epoch(self) -> tuple[int, ...]:
@@ -457,8 +459,8 @@ class LeaseScheduler:
         if backlog.expiry.expired_rows:
             plan.dropped = self._rows_to_drop(now_ms, settings)
         # A single active consumer expects its predecessor's records before newer ones.
-        if self._suspects.begin_turn(backlog, now_ms) or settings.single_active_consumer:
-            self._lease_suspects(leases, now_ms)
+        if self.isolation.begin_turn(backlog, now_ms) or settings.single_active_consumer:
+            self.isolation.lease(backlog, leases, self._reader, self.groups, now_ms)
         is_scanned = self._review_priorities(now_ms, is_used=bool(queue.sessions or leases.is_open))
         may_lease = self._enforce(settings, leases, is_scanned=is_scanned)
         if may_lease and not (leases.is_open and self._hold_for_priorities(now_ms, is_scanned)):
@@ -472,7 +474,7 @@ class LeaseScheduler:
             position = self._advance_cursor(leases, now_ms, settings)
             if reserves and plan.plain_records and not backlog.ready and self._may_reserve(leases):
                 position = self._reserve_new(leases, reserves, position)
-        self._lease_suspects(leases, now_ms)
+        self.isolation.lease(backlog, leases, self._reader, self.groups, now_ms)
         plan.has_more_work |= leases.is_full or bool(plan.dropped)
         is_drained = not (backlog.ready or backlog.suspects or plan.sorted or backlog.key_order)
         is_drained &= not self.targeting.needs_turns
@@ -503,7 +505,7 @@ class LeaseScheduler:
             return self.backlog.classifier.scan_ahead()
         except NotCached as miss:
             if is_used:
-                if self._continue_wait(now_ms):
+                if self._wait.keep_waiting(now_ms):
                     raise
                 self.wanted = miss
             return False
@@ -512,17 +514,12 @@ class LeaseScheduler:
         """Returns whether leasing waits for the classification of an offloaded backlog, which ends
         at every miss. Urgent records would otherwise be overtaken even in a short one."""
         if self._queue.done_below >= self._store.machine.local_offset:
-            self._wait_ends_ms = 0
+            self._wait.ends_ms = 0
         elif self.backlog.classifier.has_priorities_ahead:
-            return self._can_classify() and self._continue_wait(now_ms)
+            return self._can_classify() and self._wait.keep_waiting(now_ms)
         elif is_scanned:
-            self._wait_ends_ms = 0
+            self._wait.ends_ms = 0
         return False
-
-    def _continue_wait(self, now_ms: int) -> bool:
-        """Begins the wait for offloaded priorities if necessary. Returns False once it is over."""
-        self._wait_ends_ms = self._wait_ends_ms or now_ms + _PRIORITIES_WAIT_MS
-        return now_ms < self._wait_ends_ms
 
     def _rows_to_drop(self, now_ms: int, settings: QueueSettings) -> tuple[int, ...]:
         """Returns the expired rows, except those that only a jump of the clocks may have
@@ -577,8 +574,8 @@ class LeaseScheduler:
             plan.has_more_work = bool(plan.sorted or plan.removes_records)
             return
         queue, machine, classifier = self._queue, self._store.machine, backlog.classifier
-        length = self._local_length or LengthLimit(queue, self._reader, is_local=True)
-        self._local_length = length
+        length = self._length.local or LengthLimit(queue, self._reader, is_local=True)
+        self._length.local = length
         with suppress(CorruptRow, CorruptEntry):  # An ordinary turn finds any damage again.
             if not length.sync_from_state(backlog, rules):
                 plan.has_more_work = True
@@ -613,12 +610,12 @@ class LeaseScheduler:
         """
         cursor, classifier = self._queue.cursor, self.backlog.classifier
         may_differ = not is_scanned or classifier.is_needed_at(cursor)
-        if is_head_needed and may_differ and not self._classify_until:
-            self._classify_until = self._store.machine.stable_offset
-        classifier.require(self._classify_until)
-        if not is_head_needed or cursor >= self._classify_until or not self._can_classify():
-            self._classify_until = 0
-        return self._classify_until > 0
+        if is_head_needed and may_differ and not self._wait.end_offset:
+            self._wait.end_offset = self._store.machine.stable_offset
+        classifier.require(self._wait.end_offset)
+        if not is_head_needed or cursor >= self._wait.end_offset or not self._can_classify():
+            self._wait.end_offset = 0
+        return self._wait.end_offset > 0
 
     def _droppable_records(self, settings: QueueSettings) -> int:
         """Returns how many records may expire now, given the room for their dead letters."""
@@ -628,20 +625,11 @@ class LeaseScheduler:
             return 0
         return DEAD_LETTERS_MAX - self._queue.dead_letter_records
 
-    def _lease_suspects(self, leases: LeaseBuilder, now_ms: int) -> None:
-        for row_id in self._suspects.lease(self.backlog, leases, now_ms):
-            self.plan.leased_rows[row_id] = None
-
     def _lease_ready(self, leases: LeaseBuilder) -> None:
         if not self.targeting.is_in_use:
             self._lease_in_order(leases, sys.maxsize)
-            return
-        before = len(leases.taken)
-        try:
-            has_diverted = self.targeting.lease(leases, partial(self._lease_in_order, leases, 1))
-            self.plan.has_more_work |= has_diverted
-        finally:
-            self.plan.leased_rows.update((taken.source, None) for taken in leases.taken[before:])
+        elif self.targeting.lease(leases, partial(self._lease_in_order, leases, 1)):
+            self.plan.has_more_work = True  # Other consumers can take the diverted records.
 
     def _lease_in_order(self, leases: LeaseBuilder, rounds: int) -> bool:
         """Serves consumers that may receive any record. Returns False if it had to stop early."""
@@ -656,7 +644,7 @@ class LeaseScheduler:
             offset = row.base_offset + place
             if stored is None or not stored.base_offset <= offset < stored.next_offset:
                 stored = self._reader.find(offset)
-                if self.groups.are_in(stored):
+                if self.groups.detect_in(stored):
                     return False  # The next turn keeps track of groups.
             consumer = leases.consumers.current
             if consumer.session.isolates_last_attempts and self._is_last_attempt(row):
@@ -664,19 +652,16 @@ class LeaseScheduler:
                 alone = 0 if consumer.was_granted else lowest(bits, 1)
                 if alone and leases.lease_to(consumer, stored, row_id, row, alone):
                     ready.take(row_id, alone)
-                    self.plan.leased_rows[row_id] = None
                 consumer.allow(Allow())
                 continue
             takes_run = backlog.key_order is not None and consumer.session.key_runs
             offered = lowest(bits, 1 if takes_run else records_max)
             if takes_run and leases.lease_to(consumer, stored, row_id, row, offered):
                 ready.take(row_id, offered)
-                self.plan.leased_rows[row_id] = None
                 with suppress(NotCached):  # The run ends there.
                     self._lease_run(leases, consumer, row_id, offset)
             elif leased := leases.lease_waiting(stored, row_id, row, offered):
                 ready.take(row_id, leased)
-                self.plan.leased_rows[row_id] = None
             else:
                 backlog.oversized.add(row_id, place, leases.consumers)
                 ready.put(row_id, row, bits ^ 1 << place)
@@ -703,7 +688,7 @@ class LeaseScheduler:
             if row.history.delivery_count or not self.backlog.expiry.eligible(row_id, row):
                 return
             stored = self._reader.find(row.base_offset + first_bit(bits))
-            if self.groups.are_in(stored):
+            if self.groups.detect_in(stored):
                 return
             offered = lowest(bits, records_max) & run_bits(0, stored.next_offset - row.base_offset)
             leased = leases.lease_reserves(
@@ -712,7 +697,6 @@ class LeaseScheduler:
             if not leased:
                 return
             ready.take(row_id, leased)
-            self.plan.leased_rows[row_id] = None
 
     def _reserve_new(self, leases: LeaseBuilder, reserves: _Reserves, position: int) -> int:
         """Reserves plain records from `position` on, and returns the offset after them."""
@@ -720,7 +704,7 @@ class LeaseScheduler:
             return position
         priority = self.backlog.classifier.plain_priority
         for stored in self._reader.scan(position):
-            if stored.base_offset > position or self.backlog.classifier.is_needed_for(stored):
+            if stored.base_offset > position or self.backlog.classifier.detect_need_for(stored):
                 break
             offered = run_bits(0, stored.next_offset - position)
             count = leases.lease_reserves(
@@ -750,16 +734,11 @@ class LeaseScheduler:
                 stored = self._reader.find(row.base_offset + first_bit(bits))
                 if not (leased := leases.lease_to(consumer, stored, row_id, row, bits)):
                     return
-                self.plan.leased_rows[row_id] = None
                 bits ^= leased
 
     def _promote(self, now_ms: int) -> None:
         backlog, plan = self.backlog, self.plan
-        if (
-            backlog.delay.overdue_from is None
-            or backlog.is_indexing_keys
-            or not self._can_promote()
-        ):
+        if backlog.delay.overdue_from is None or not self._can_sort_rows():
             return
         for due in backlog.delay.release(self._reader.budget.time_slice()):
             plan.sorted.append(backlog.classifier.promote(*due, now_ms, plan.leased_rows))
@@ -778,7 +757,7 @@ class LeaseScheduler:
             return position
         for stored in () if classifier.is_needed_at(position) else self._reader.scan(position):
             position = max(position, stored.base_offset)
-            if classifier.is_needed_for(stored):
+            if classifier.detect_need_for(stored):
                 break
             while position < stored.next_offset and leases.is_open and not self.backlog.ready:
                 removed = machine.compacted.bits(position, stored.next_offset - position)
@@ -824,6 +803,10 @@ class LeaseScheduler:
     def _will_classify(self) -> bool:
         """Returns whether classification is possible, or pauses only until keys are indexed."""
         return self.backlog.is_indexing_keys or self._can_classify()
+
+    def _can_sort_rows(self) -> bool:
+        """Returns whether this turn may move waiting records to other rows."""
+        return not self.backlog.is_indexing_keys and self._can_promote()
 
     def _can_promote(self) -> bool:
         """Returns whether there is room for the rows of due records. It allows more than

@@ -40,7 +40,7 @@ class CreditAllocator:
         self.partitions: frozenset[int] = frozenset()  # attached and not paused
         self.is_running = False
         self.pool = pool
-        first = pool.next_position() % len(partitions)
+        first = next(pool.positions) % len(partitions)
         self._spreading_order = [*partitions[first:], *partitions[:first]]
         self._paused: set[int] = set()
         self._promised: dict[int, int] = {}  # records by partition, for credit being recalled
@@ -49,6 +49,11 @@ class CreditAllocator:
         self._is_starved_next = True  # these alternate with the pool's offers
         self._announce = announce
         self._announced: frozenset[int] = frozenset()
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether the leaders report records, but only for another session."""
+        return self.pool.is_reserved_for_others(self.session_id)
 
     def start(self) -> None:
         self.is_running = True
@@ -70,6 +75,11 @@ class CreditAllocator:
         if is_first:
             self._update_partitions()
         self.rebalance(freed=(partition, settled) if settled > 0 else None)
+
+    def set_window(self, records: int, size: int = 0) -> None:
+        self.window.records = records
+        self.window.size = size or self.window.size
+        self.rebalance()
 
     def add_partitions(self, partitions: Iterable[int]) -> None:
         self._spreading_order += partitions

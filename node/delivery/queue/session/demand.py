@@ -12,6 +12,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import count
 from typing import Protocol
 
 from node.v1 import consume_pb2 as pb
@@ -46,20 +47,16 @@ class Waiter(Protocol):
 class _PartitionSupply:
     """Holds a report, and how many of its records no credit has been sent for."""
 
-    partition: int
-    records: int
-    priority: int
-    consumer_priority_min: int
-    session_id: str
+    report: pb.SupplyReport
     unclaimed: int
     served_in_turn: int
 
     def is_for(self, waiter: Waiter) -> bool:
         return (
-            self.partition in waiter.partitions
+            self.report.partition in waiter.partitions
             and not waiter.is_selective
-            and waiter.priority >= self.consumer_priority_min
-            and self.session_id in ("", waiter.session_id)
+            and waiter.priority >= self.report.consumer_priority_min
+            and self.report.session_id in ("", waiter.session_id)
         )
 
 
@@ -86,12 +83,7 @@ class DemandPool:
         self._committed: dict[Waiter, None] = {}
         self._turn = 0  # It counts the times that any partition was served.
         self._urgent_turns = 0  # in a row, while partitions of a lower priority had records
-        self._joined = 0
-
-    def next_position(self) -> int:
-        """Returns consecutive numbers, by which consumers spread idle credit over partitions."""
-        self._joined += 1
-        return self._joined - 1
+        self.positions = count()  # By these, consumers spread idle credit over the partitions.
 
     # --- supply ----------------------------------------------------------------------------------
 
@@ -99,15 +91,8 @@ class DemandPool:
         self.reporting.add(report.partition)
         before = self._supplies.pop(report.partition, None)
         if report.records:
-            self._supplies[report.partition] = _PartitionSupply(
-                report.partition,
-                report.records,
-                report.priority,
-                report.consumer_priority_min,
-                report.session_id,
-                unclaimed=report.records,
-                served_in_turn=before.served_in_turn if before else self._turn,
-            )
+            turn = before.served_in_turn if before else self._turn
+            self._supplies[report.partition] = _PartitionSupply(report, report.records, turn)
         self._suspects.pop(report.partition, None)
         if report.suspects:
             self._suspects[report.partition] = report
@@ -136,17 +121,19 @@ class DemandPool:
 
     def is_reserved_for_others(self, session_id: str) -> bool:
         supplies = self._supplies.values()
-        return bool(supplies) and all(one.session_id not in ("", session_id) for one in supplies)
+        return bool(supplies) and all(
+            one.report.session_id not in ("", session_id) for one in supplies
+        )
 
     def release_claim(self, partition: int, records: int) -> None:
         """Offers records again for which a waiter could not provide credit after all."""
         if (supply := self._supplies.get(partition)) is not None:
-            supply.unclaimed = min(supply.records, supply.unclaimed + records)
+            supply.unclaimed = min(supply.report.records, supply.unclaimed + records)
             self._dispatch()
 
     def expire_claims(self) -> None:
         for supply in self._supplies.values():
-            supply.unclaimed = supply.records
+            supply.unclaimed = supply.report.records
         self._dispatch()
         if self._suspects:
             self._offer_suspects()
@@ -201,10 +188,10 @@ class DemandPool:
         if own is None:
             return not any(rival.unclaimed for rival in rivals)
         if rivals:
-            equals = [rival for rival in rivals if rival.priority == own.priority]
+            equals = [rival for rival in rivals if rival.report.priority == own.report.priority]
             overdue = self._turn - _RENEWALS_PER_PARTITION * len(equals)
             if (
-                any(rival.priority > own.priority for rival in rivals)
+                any(rival.report.priority > own.report.priority for rival in rivals)
                 or any(rival.served_in_turn <= overdue for rival in equals)
                 or held > -(-window // (len(equals) + 1))
             ):
@@ -230,7 +217,7 @@ class DemandPool:
         if not self._supplies:
             return
         for supply in self._supplies.values():
-            for waiter in list(self._by_session.get(supply.session_id, ())):
+            for waiter in list(self._by_session.get(supply.report.session_id, ())):
                 while waiter in self._keys and self._offer(waiter, among=1):
                     pass
         for key in sorted(self._groups, key=lambda key: -key[0]):
@@ -245,15 +232,15 @@ class DemandPool:
         supplies = [one for one in self._supplies.values() if one.unclaimed and one.is_for(waiter)]
         if not supplies:
             return False
-        top = max(supply.priority for supply in supplies)
-        lower = [supply for supply in supplies if supply.priority < top]
+        top = max(supply.report.priority for supply in supplies)
+        lower = [supply for supply in supplies if supply.report.priority < top]
         serves_lower = bool(lower) and self._urgent_turns >= LOW_PRIORITY_EVERY - 1
-        choices = lower if serves_lower else [one for one in supplies if one.priority == top]
+        choices = lower if serves_lower else [one for one in supplies if one.report.priority == top]
         supply = min(choices, key=lambda one: one.served_in_turn)
         self._groups[self._keys[waiter]].move_to_end(waiter)
-        share = min(supply.unclaimed, -(-supply.records // among))
+        share = min(supply.unclaimed, -(-supply.report.records // among))
         ways = LOW_PRIORITY_EVERY if serves_lower else len(choices)
-        if claimed := waiter.offer(supply.partition, share, ways):
+        if claimed := waiter.offer(supply.report.partition, share, ways):
             supply.unclaimed = max(0, supply.unclaimed - claimed)
             supply.served_in_turn = self._turn = self._turn + 1
             self._urgent_turns = 0 if serves_lower else self._urgent_turns + bool(lower)

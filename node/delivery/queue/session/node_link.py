@@ -36,11 +36,13 @@ class NodeLink:
     stream: LinkStream
     received: Callable[[NodeLink, pb.ConsumeLinkResponse], Awaitable[None]]
     ended: Callable[[NodeLink], None]
+    tasks: TaskGroup
 
     def __post_init__(self) -> None:
         self._requests: deque[pb.ConsumeLinkRequest] = deque()
         self._woken = asyncio.Event()
         self._local: LeaderLink | None = None  # While it runs, it is called without a writer.
+        self.task = self.tasks.start(self._run(), name=f"link to node {self.node_id}")
 
     def send(self, **request: Any) -> None:
         if self._local is not None:
@@ -70,12 +72,6 @@ class NodeLink:
         )
         self.send(ack=ack)
         return False
-
-    def start(self, tasks: TaskGroup) -> None:
-        self._task = tasks.start(self._run(), name=f"link to node {self.node_id}")
-
-    def cancel(self) -> None:
-        self._task.cancel()
 
     async def _run(self) -> None:
         """Returns when the stream ends."""

@@ -171,7 +171,7 @@ class PullService:
         deadline = Deadline.of(call, wait_ms=pull.wait_ms)
         # Leaders answer when the wait is over. Without time for that they would seem to be gone.
         answer_by = deadline.at - min(_LATE_S, deadline.left_s() / 2)
-        wait_until = min(asyncio.get_running_loop().time() + pull.wait_ms / 1000, answer_by)
+        until = min(asyncio.get_running_loop().time() + pull.wait_ms / 1000, answer_by)
         # The hash spreads pulls over the partitions, and gives a repeat the same order.
         draw, start = divmod(zlib.crc32(request.consumer.session_id.encode()), len(partitions))
         rules = settings.rules
@@ -191,26 +191,22 @@ class PullService:
             follows_growth=not pull.partitions,
             has_idle_expiry=rules is not None and rules.idle_expiry_ms is not None,
         )
+        leased = own.PullPartitionResponse()
         try:
-            leased = await self._lease(search, request, wait_until)
-        except (asyncio.CancelledError, RequestRefused):
-            self._give_up(search)
-            raise
-        if not leased.deliveries:
-            self._give_up(search)
-        statuses = [
-            wire.PartitionStatus(partition=partition, error=refused.error)
-            for partition, refused in sorted(search.errors.items())
-        ]
-        response = wire.PullResponse(
-            session_id=session_id, records_skipped=leased.records_skipped, statuses=statuses
-        )
+            leased = await self._lease(search, request, until)
+        finally:
+            # No repeat will come for what the pull may have been leased.
+            if search.is_single_attempt and search.leasing_group_id and not leased.deliveries:
+                self._start_release(search.leasing_group_id, search.probe)
+        response = wire.PullResponse(session_id=session_id, records_skipped=leased.records_skipped)
+        for partition, refused in sorted(search.errors.items()):
+            response.statuses.add(partition=partition, error=refused.error)
         for delivery in leased.deliveries:  # The constructor would serialize and parse each.
             response.deliveries.add().CopyFrom(delivery)
         return response
 
     async def _lease(
-        self, search: _Search, request: own.PullPartitionRequest, wait_until: float
+        self, search: _Search, request: own.PullPartitionRequest, until: float
     ) -> own.PullPartitionResponse:
         """Tries the partitions once, unless they are known to be empty, and then waits."""
         # With one partition there is nothing to choose, so the probe would only cost a round trip.
@@ -221,10 +217,10 @@ class PullService:
         )
         loop, subscription_id = asyncio.get_running_loop(), search.probe.subscription_id
         # A report on a record that was just stored must have time to arrive.
-        may_rely = search.relies_on_reports and wait_until - loop.time() > 2 * _LATE_S
+        may_rely = search.relies_on_reports and until - loop.time() > 2 * _LATE_S
         if not may_rely or self.pools.take_probe(subscription_id, search.partitions):
             leased = await self._try_once(search, request)
-            if leased.deliveries or leased.records_skipped or loop.time() >= wait_until:
+            if leased.deliveries or leased.records_skipped or loop.time() >= until:
                 return leased
         request.is_direct = False
         with self.pools.join(search.topic, subscription_id, search.partitions) as pool:
@@ -233,7 +229,7 @@ class PullService:
             )
             poll = LongPoll(pool, request, search.partitions, registrar)
             try:
-                return await self._wait(search, poll, wait_until)
+                return await self._wait(search, poll, until)
             finally:
                 if not poll.withdraw():
                     search.leasing_group_id = search.topic.group_ids[search.partitions[0]]
@@ -269,11 +265,6 @@ class PullService:
         if not leased.deliveries:
             search.leasing_group_id = 0
         return leased
-
-    def _give_up(self, search: _Search) -> None:
-        """Releases what a pull may have been leased, if no repeat will come for it."""
-        if search.is_single_attempt and search.leasing_group_id:
-            self._start_release(search.leasing_group_id, search.probe)
 
     def _start_release(self, group_id: int, pull: own.PullLookRequest | own.OpenConsumer) -> None:
         request = own.CloseSessionRequest(
@@ -431,13 +422,12 @@ class PullService:
         """Releases the leases of the caller's other sessions, and then serves the probe. The
         consumer has survived whatever ended them, so no attempt fails."""
         _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
-        queue, settle = leader.queue, own.SettleRequest(is_interrupted=True)
+        queue, leases = leader.queue, list[int]()
         for number in leader.consumers.sessions_of(request.caller):
             if not queue.sessions[number].session_id.startswith(request.session_id):
-                for lease_id in queue.leases_of[number]:
-                    settle.returned.extend((lease_id, 0, 0, 0, 0))
-        if settle.returned:
-            await leader.settle(settle)
+                leases += queue.leases_of[number]
+        if leases:
+            await leader.settle(release_request(leases, is_interrupted=True))
         return await self._probe_here(local, request)
 
     async def _pull_here(
@@ -601,13 +591,13 @@ async def _may_find_records(
         await _refresh_supply(local, leader)
         leader.planner.check_store()
         return _has_records(leader)
-    return not (leader.sessions.is_reserved() or (request.is_offered and leader.supply.is_taken))
+    return not (leader.sessions.choose_active() or (request.is_offered and leader.supply.is_taken))
 
 
 def _has_records(leader: QueueLeader) -> bool:
     """Returns whether a new pull might be leased something."""
     has_supply = leader.supply.current.records > 0 or leader.planner.has_records
-    return has_supply and not leader.sessions.is_reserved()
+    return has_supply and not leader.sessions.choose_active()
 
 
 async def _probe_selectively(
@@ -619,7 +609,7 @@ async def _probe_selectively(
     with targeting.searching(consumer.selector, limits_of(consumer)) as scan:
 
         def has_records() -> bool:
-            can_lease = leader.scheduler.plan.capacity > 0 and not leader.sessions.is_reserved()
+            can_lease = leader.scheduler.plan.capacity > 0 and not leader.sessions.choose_active()
             return can_lease and scan.has_match
 
         leader.lifetime.waiting_pulls += 1

@@ -13,25 +13,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
 from cluster.api import Leadership
 from cluster.tasks import TaskGroup
+from node.base.background.timing import wait_until
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.delivery.consumer_stream import (
     WINDOW_BYTES,
+    ConsumerSession,
     ConsumerStream,
     SessionRequest,
-    checked_window,
-    unexpected,
 )
 from node.delivery.queue.session.credit import CreditAllocator
 from node.delivery.queue.session.demand import DemandPool
-from node.delivery.queue.session.heartbeats import HeartbeatRelay
 from node.delivery.queue.session.node_link import LinkStream, NodeLink
 from node.delivery.queue.session.settlements import (
     SettlementForwarder,
@@ -93,7 +91,6 @@ class SessionServices(NamedTuple):
 
     router: PartitionRouter
     settling: SettlementForwarder
-    heartbeats: HeartbeatRelay
     open_link: Callable[[int], LinkStream]  # takes a node id
     draining: asyncio.Event  # It is set when the node begins to stop.
 
@@ -107,7 +104,7 @@ class _Unanswered:
     on_links: dict[int, SettlementPlan] = field(default_factory=dict)  # those sent over links
 
 
-class ConsumeSession:
+class ConsumeSession(ConsumerSession):
     """Serves one session. It has a `presence` if the consumers of protocol adapters share it."""
 
     def __init__(
@@ -118,59 +115,46 @@ class ConsumeSession:
         pool: DemandPool,
         presence: own.Presence | None,
     ) -> None:
-        opened, topic, _, consumer, partitions = request
+        super().__init__(request, stream, node.router)
+        opened, _, _, consumer, partitions = request
         self._node = node
-        self._topic = topic
-        self._consumer = consumer
-        self._stream = stream
         stream.answers.shares_delivery = opened.accept_more_attached
         is_new = not opened.HasField("session_id")
         self._window = CreditWindow(
             opened.window_records,
             opened.window_bytes or WINDOW_BYTES,
-            send=self._send_credit,
+            send=lambda allow: self._link_of(allow.partition).send(allow=allow),
             may_hold=() if is_new else partitions,
         )
-        self._credit = CreditAllocator(
+        self.credit = CreditAllocator(
             self._window, pool, consumer, partitions, announce=self._announce_spare_credit
         )
         arrived = () if is_new else opened.last_lease_ids
         self._last_lease_ids = {last.partition: last.lease_id for last in arrived}
         self._partitions = {partition: self._new_partition(partition) for partition in partitions}
-        self._follows_growth = not opened.partitions
-        self._is_all_paused = False  # which includes partitions that are added later
         self._links: dict[int, NodeLink] = {}  # by node id
         self._unanswered = _Unanswered()
         self._answered = asyncio.Event()  # set by results and by first responses
         self._has_heartbeat = asyncio.Event()
         self._phase = _RUNNING
-        self._tasks = TaskGroup("consume")
         self._presence = presence
         self.has_groups = False  # see ConsumerState.has_groups
         self.is_recalled = False  # see ConsumerState.recalls_ahead; the owner resets it
         # This is called when a leader has reported on the session, or has been lost.
         self.on_change: Callable[[], None] = lambda: None
 
-    async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
-        """Returns when the consumer ends its side. Raises RequestRefused if the session is lost."""
-        async with self._tasks as tasks:
-            self._stream.send_opened(
-                self._consumer, topic_id=self._topic.topic_id, node_id=self._node.router.node_id
-            )
-            tasks.start(self._read(requests), name="read")
-            tasks.start(self._forward_heartbeats(), name="alive")
-            tasks.start(self._stream.follow_draining(), name="draining")
-            tasks.start(self._stream.send_heartbeats(), name="heartbeat")
-            for served in self._partitions.values():
-                self._start_attaching(served)
-            tasks.start(self._start_credit(), name="start")
-            tasks.start(self._follow_growth(), name="growth")
-            try:
-                await self._stream.write_all()
-            finally:
-                self._phase = _ENDED
-                self._credit.stop()
-                tasks.cancel()
+    def _start(self, tasks: TaskGroup, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
+        tasks.start(self._read(requests), name="read")
+        tasks.start(self._forward_heartbeats(), name="alive")
+        for served in self._partitions.values():
+            self._start_attaching(served)
+        tasks.start(self._start_credit(), name="start")
+        tasks.start(self._follow_growth(), name="growth")
+
+    def _stop(self) -> None:
+        self._phase = _ENDED
+        self.credit.stop()
+        super()._stop()
 
     @property
     def window_records(self) -> int:
@@ -181,13 +165,6 @@ class ConsumeSession:
     @property
     def partitions(self) -> list[int]:
         return list(self._partitions)
-
-    def set_window(self, records: int) -> None:
-        self._window.records = records
-        self._credit.rebalance()
-
-    def pause(self, partition: int, is_paused: bool) -> None:
-        self._credit.pause((partition,), is_paused)
 
     def settle_directly(
         self,
@@ -233,11 +210,6 @@ class ConsumeSession:
         needed = len(self._partitions if self._presence.is_exclusive else answers)
         return True if current and len(current) == needed else None
 
-    @property
-    def is_standby(self) -> bool:
-        """Whether the leaders report records, but only for another session."""
-        return self._credit.pool.is_reserved_for_others(self._consumer.session_id)
-
     def _presence_at(self, served: ServedPartition) -> own.Presence | None:
         if self._presence is None:
             return None
@@ -269,16 +241,6 @@ class ConsumeSession:
                         await self._next_answer()
                     self._settle(settle)
                 await self._stream.until_responses_drain()
-            case "set_window":
-                self._window.records = checked_window(request.set_window.window_records)
-                if request.set_window.window_bytes:
-                    self._window.size = request.set_window.window_bytes
-                self._credit.rebalance()
-            case "pause" | "resume" as command:
-                if not getattr(request, command).partitions:
-                    self._is_all_paused = command == "pause"
-                named = getattr(request, command).partitions or self._partitions
-                self._credit.pause(self._partitions.keys() & named, command == "pause")
             case "commit":
                 text = "a subscription of kind QUEUE has no positions: settle its records"
                 result = pb.CommitResult(
@@ -289,10 +251,8 @@ class ConsumeSession:
             case "close":
                 await self._close()
                 return True
-            case "heartbeat":
-                pass
-            case command:
-                raise unexpected(command)
+            case _:
+                self._control_flow(request, self.credit)
         return False
 
     def _must_wait(self, settle: pb.Settle) -> bool:
@@ -305,7 +265,7 @@ class ConsumeSession:
     def _settle(self, settle: pb.Settle) -> None:
         """Validates and sends settlements. Raises RequestRefused if one is malformed."""
         subscription_id = self._consumer.subscription_id
-        plan = plan_settlements(self._node.router, self._topic, subscription_id, settle.settlements)
+        plan = plan_settlements(self._router, self._topic, subscription_id, settle.settlements)
         is_ack = all(one.HasField("ack") for one in settle.settlements)
         self._note_settle(is_ack)
         self._send(settle, plan, is_ack=is_ack)
@@ -343,7 +303,7 @@ class ConsumeSession:
             return
         self._unanswered.on_links[number] = plan
         for partition, (only_round,) in plan.rounds.items():
-            link, renews_credit = self._link_of(partition), self._credit.renew(partition)
+            link, renews_credit = self._link_of(partition), self.credit.renew(partition)
             if link.acknowledge(partition, number, only_round.request, renews_credit, self._acked):
                 self._stream.answers.expect_delivery()
 
@@ -368,9 +328,8 @@ class ConsumeSession:
             self._tasks.start(self._forward(number, plan), name="settle")
 
     def _acked(self, partition: int, number: int, outcomes: bytes) -> None:
-        if (
-            plan := self._unanswered.on_links.get(number)
-        ) is not None and self._phase is not _ENDED:
+        plan = self._unanswered.on_links.get(number)
+        if plan is not None and self._phase is not _ENDED:
             plan.record(partition, outcomes)
             if not plan.rounds:
                 self._settled(number, self._unanswered.on_links.pop(number))
@@ -387,15 +346,11 @@ class ConsumeSession:
         """Releases the records at once. A partition without a leader does so at the timeout."""
         self._stream.close()
         self._phase = _CLOSING
-        self._credit.stop()
+        self.credit.stop()
         # Earlier settlements must take effect first. A session that is still being opened would
         # survive the close, and withhold records from other consumers.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_CLOSE_S_MAX):
-                while self._unanswered.settles or any(
-                    map(_is_attaching, self._partitions.values())
-                ):
-                    await self._next_answer()
+        settles = self._unanswered.settles
+        await wait_until(lambda: not settles and self._is_attached(), self._answered, _CLOSE_S_MAX)
         await self.close_everywhere()
 
     async def close_everywhere(self) -> None:
@@ -434,38 +389,39 @@ class ConsumeSession:
 
     def _relay_heartbeat(self, served: ServedPartition) -> bool:
         """Relays a heartbeat unless the link reaches the leader, and returns whether it did."""
-        consumer, router, group_id = self._consumer, self._node.router, served.group_id
+        router, group_id = self._router, served.group_id
         is_linked = served.is_answered and served.leadership == router.leadership(group_id)
         if is_linked and router.reaches_leader(group_id):
             return False
-        self._node.heartbeats.send(group_id, consumer.subscription_id, consumer.session_id)
+        self._node.settling.relay_heartbeat(group_id, self._consumer)
         self._leave_silent_leader(served)
         return True
 
     def _leave_silent_leader(self, served: ServedPartition) -> None:
         """Ends the link to a replaced leader that is silent, and so cannot detach the consumer."""
-        router = self._node.router
+        router = self._router
         former, current = served.leadership, router.leadership(served.group_id)
         if former and current and former[0] != current[0] and not router.reaches(former[0]):
-            self._links[former[0]].cancel()
+            self._links[former[0]].task.cancel()
 
     # --- the leaders -----------------------------------------------------------------------------
 
+    def _is_attached(self) -> bool:
+        """Returns whether every leader that was asked to attach a partition has answered."""
+        return all(one.is_answered or not one.leadership for one in self._partitions.values())
+
     async def _start_credit(self) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_START_S_MAX):
-                while any(map(_is_attaching, self._partitions.values())):
-                    await self._next_answer()
+        await wait_until(self._is_attached, self._answered, _START_S_MAX)
         if self._phase is _RUNNING:
-            self._credit.start()
+            self.credit.start()
 
     async def _follow_growth(self) -> None:
-        async for topic, added in self._node.router.growths(self._topic):
+        async for topic, added in self._router.growths(self._topic):
             self._topic = topic
-            if not self._follows_growth or self._phase is not _RUNNING:
+            if self._opened.partitions or self._phase is not _RUNNING:
                 continue
-            self._credit.add_partitions(added)
-            self._credit.pause(added, self._is_all_paused)
+            self.credit.add_partitions(added)
+            self.credit.pause(added, self._is_all_paused)
             for partition in added:
                 served = self._partitions[partition] = self._new_partition(partition)
                 self._start_attaching(served)
@@ -485,7 +441,7 @@ class ConsumeSession:
         lost_at = loop.time()
         while True:
             try:
-                leadership = await self._node.router.hold(served.group_id, Deadline(_LOST_S_MAX))
+                leadership = await self._router.hold(served.group_id, Deadline(_LOST_S_MAX))
                 break
             except RequestRefused as refused:
                 if refused.reason == "TOPIC_NOT_FOUND":
@@ -494,7 +450,7 @@ class ConsumeSession:
                 self._report_error(served, refused)
             if loop.time() - lost_at >= _LOST_S_MAX:
                 self._window.forget(served.partition)
-                self._credit.rebalance()
+                self.credit.rebalance()
         if self._phase is not _RUNNING:
             return  # Attaching would open the session again.
         attach = own.AttachPartition(
@@ -513,10 +469,9 @@ class ConsumeSession:
         link = self._links.get(node_id)
         if link is None:
             stream = self._node.open_link(node_id)
-            link = NodeLink(node_id, stream, received=self._received, ended=self._link_ended)
+            link = NodeLink(node_id, stream, self._received, self._link_ended, self._tasks)
             self._links[node_id] = link
             link.send(open=self._consumer)
-            link.start(self._tasks)
         return link
 
     def _link_ended(self, link: NodeLink) -> None:
@@ -532,7 +487,7 @@ class ConsumeSession:
         """Attaches the partition again, because its leader has failed or was replaced."""
         served.leadership = None
         self._answered.set()
-        self._credit.leader_lost(served.partition)
+        self.credit.leader_lost(served.partition)
         acks = self._unanswered.on_links.items()
         self._repeat_acks([number for number, plan in acks if served.partition in plan.rounds])
         self._start_attaching(served, _ERROR_RETRY_S if served.is_error_reported else _RETRY_S)
@@ -560,7 +515,7 @@ class ConsumeSession:
                     self._stream.send_status(served.partition)
                 self.has_groups |= event.has_groups
                 self.is_recalled |= event.recalls_ahead
-                self._credit.update(event)
+                self.credit.update(event)
                 self.on_change()
             case "presence_result":
                 served.presence = event
@@ -577,7 +532,7 @@ class ConsumeSession:
             self._stream.refuse(refused)
             return
         if refused.reason == "NOT_LEADER" and served.leadership is not None:
-            self._node.router.lost(served.group_id, served.leadership)
+            self._router.lost(served.group_id, served.leadership)
         else:
             self._report_error(served, refused)
         self._leader_lost(served)
@@ -587,9 +542,6 @@ class ConsumeSession:
         assert leadership is not None, f"partition {partition} is not attached"
         return self._links[leadership[0]]
 
-    def _send_credit(self, allow: own.Allow) -> None:
-        self._link_of(allow.partition).send(allow=allow)
-
     def _announce_spare_credit(self, partitions: frozenset[int]) -> None:
         for link in self._links.values():
             link.send(spare_credit=own.SpareCredit(partitions=partitions))
@@ -597,10 +549,6 @@ class ConsumeSession:
     def _report_error(self, served: ServedPartition, refused: RequestRefused) -> None:
         served.is_error_reported = True
         self._stream.send_status(served.partition, refused.error)
-
-
-def _is_attaching(served: ServedPartition) -> bool:
-    return served.leadership is not None and not served.is_answered
 
 
 def _is_whole_lease(settlement: pb.Settlement) -> bool:

@@ -9,11 +9,15 @@ another. One is usually enough. leader/settle_calls.py describes their columns.
 
 from __future__ import annotations
 
-from collections import defaultdict
+import asyncio
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+from cluster.tasks import TaskGroup
+from node.base.background.coalescer import Coalescer
 from node.base.records.ingest import NUMBER_MAX, RECORDS_MAX, BatchLimits, BatchRefused, ingest
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
@@ -22,9 +26,10 @@ from node.base.work.steps import Steps, completed, in_turns
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.receipts import without_receipts
 from node.partition.commands import DEAD_LETTER_REASON_BYTES_MAX
-from node.partition.queues.turn import EXPIRE_NOW, SettlementOutcome
+from node.partition.queues.turn import EXPIRE_NOW, GiveUp, QueueAcks, SettlementOutcome
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.topics.model import Topic
+from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import check_lease
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as own
@@ -37,6 +42,7 @@ RANGES_MAX = 20_000  # A replica applies them without yielding, which takes it 4
 RETRY_DELAY_MS_MAX = 31_536_000_000
 DEAD_LETTER_HEADERS_MAX = 100
 _DEAD_LETTER_LIMITS = BatchLimits(record_bytes_max=32 << 10, batch_bytes_max=32 << 10)
+_RELAY_S, _RELAY_PAUSE_S = 1.0, 0.1
 
 _COLUMNS = ("settled", "returned", "given_up", "extended")
 
@@ -107,11 +113,15 @@ class SettlementPlan:
 
 
 class SettlementForwarder:
-    """Forwards settlements to the partition leader and retries after a leader change."""
+    """Forwards to leaders what no link carries: settlements, closings and relayed heartbeats."""
 
-    def __init__(self, router: PartitionRouter, dispatchers: DispatcherRegistry) -> None:
+    def __init__(
+        self, router: PartitionRouter, dispatchers: DispatcherRegistry, tasks: TaskGroup
+    ) -> None:
         self._router = router
         self._dispatchers = dispatchers
+        self._heartbeats = Coalescer(tasks, "heartbeats", self._send_heartbeats)
+        self._relay = router.offer("queue.heartbeats", self._heartbeats_here, relays=True)
         self._settle = router.offer(
             "queue.settle",
             self._settle_here,
@@ -175,6 +185,26 @@ class SettlementForwarder:
             await self._router.ask(group_id, self._close, request, Deadline(within_s))
 
         await ask_all(partitions, close)
+
+    def relay_heartbeat(self, group_id: int, consumer: own.OpenConsumer) -> None:
+        """Sends a heartbeat through another node, together with others for the same queue."""
+        self._heartbeats[group_id, consumer.subscription_id].append(consumer.session_id)
+
+    async def _send_heartbeats(self, queue: tuple[int, str], session_ids: deque[str]) -> None:
+        group_id, subscription_id = queue
+        request = own.Heartbeats(subscription_id=subscription_id, session_ids=session_ids)
+        session_ids.clear()
+        with suppress(RequestRefused):  # A new leader gives each session its full timeout.
+            await self._router.ask(group_id, self._relay, request, Deadline(_RELAY_S))
+        await asyncio.sleep(_RELAY_PAUSE_S)
+
+    async def _heartbeats_here(
+        self, local: LocalReplica, request: own.Heartbeats
+    ) -> own.ConsumerAlive:
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        for session_id in request.session_ids:
+            leader.sessions.record_heartbeat(session_id)
+        return own.ConsumerAlive()
 
     async def _settle_here(
         self, local: LocalReplica, request: own.SettleRequest
@@ -371,3 +401,40 @@ def _check_reason(name: str, reason: str) -> None:
     size = len(reason.encode())
     if size > DEAD_LETTER_REASON_BYTES_MAX:
         raise bad_request(name, f"has {size} bytes, {DEAD_LETTER_REASON_BYTES_MAX} are allowed")
+
+
+def acks_by_partition(
+    router: PartitionRouter,
+    topic: Topic,
+    subscription: Subscription,
+    settlements: Sequence[pb.Settlement],
+) -> dict[int, QueueAcks]:
+    """Validates the acknowledgements of a transaction, and groups them by partition.
+
+    Raises RequestRefused if a settlement is malformed, or cannot be part of a transaction.
+    """
+    if subscription.kind is not SubscriptionKind.QUEUE:
+        text = f"{subscription.name} is of kind STREAM: commit a position instead"
+        raise bad_request("subscription", text)
+    for number, one in enumerate(settlements):
+        if one.WhichOneof("action") not in ("ack", "dead_letter"):
+            text = "must be ack or dead_letter in a transaction"
+            raise bad_request(f"settlements[{number}].action", text)
+        # Without them, the transaction could not tell that a part of the lease has expired.
+        if not (one.ranges or one.receipts):
+            raise bad_request(f"settlements[{number}].ranges", "are required in a transaction")
+    plan = plan_settlements(router, topic, subscription.subscription_id, settlements)
+    if any(result.outcome for result in plan.results):
+        raise RequestRefused("LEASE_LOST", "a range has more records than any lease")
+    failed_attempts_max = settings_with_policies(router.catalog, subscription).failed_attempts_max
+    found = {}
+    for partition, (only_round,) in plan.rounds.items():
+        request = only_round.request
+        given_up = tuple(
+            GiveUp(one.lease_id, one.first, one.count, one.reason, one.headers)
+            for one in request.given_up
+        )
+        found[partition] = QueueAcks(
+            subscription.subscription_id, failed_attempts_max, tuple(request.settled), given_up
+        )
+    return found

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from cluster.api import Leadership
 from cluster.tasks import TaskGroup
-from node.base.background.timing import QUICK_RETRY_S
+from node.base.background.timing import QUICK_RETRY_S, Timer
 from node.delivery.queue.session.demand import DemandPool
 from node.delivery.queue.session.long_poll import PollRegistrar
 from node.delivery.queue.session.node_link import LinkStream, NodeLink
@@ -22,18 +23,18 @@ _LINGER_S = 1.0  # an unused pool is kept for the next long poll
 _PROBE_S = 1.0
 
 
+@dataclass(eq=False)
 class DemandPools:
     """Owns a pool for each subscription that has consumers or long polls on this node."""
 
-    def __init__(
-        self, router: PartitionRouter, open_link: Callable[[int], LinkStream], tasks: TaskGroup
-    ) -> None:
-        self._router = router
-        self._open_link = open_link
-        self._tasks = tasks
+    router: PartitionRouter
+    open_link: Callable[[int], LinkStream]
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
         self._feeds: dict[str, _SupplyFeed] = {}
         self._of_first_group: dict[int, dict[_SupplyFeed, None]] = {}
-        router.watch_leaders(self._leader_changed, self._group_ids)
+        self.router.watch_leaders(self._leader_changed, self._group_ids)
 
     @contextmanager
     def join(
@@ -42,8 +43,8 @@ class DemandPools:
         """Provides the subscription's pool, which gets reports for at least these partitions."""
         feed = self._feeds.get(subscription_id)
         if feed is None:
-            feed = _SupplyFeed(self._router, self._open_link, subscription_id)
-            self._tasks.start(
+            feed = _SupplyFeed(self, subscription_id)
+            self.tasks.start(
                 self._run(topic, subscription_id, feed), name=f"supply {subscription_id}"
             )
             self._feeds[subscription_id] = feed
@@ -102,21 +103,18 @@ class DemandPools:
 class _SupplyFeed:
     """Feeds one pool, over one link per leader node."""
 
-    def __init__(
-        self, router: PartitionRouter, open_link: Callable[[int], LinkStream], subscription_id: str
-    ) -> None:
+    def __init__(self, pools: DemandPools, subscription_id: str) -> None:
         self.pool = DemandPool(self._claimed)
         self.registrar = PollRegistrar(self.pool.reporting, self._send_registration)
         self.partitions: dict[int, int] = {}  # by group
         self.users = 0
         self.next_probe_at = 0.0  # loop time
         self.changed = asyncio.Event()
-        self._router = router
-        self._open_link = open_link
+        self._pools = pools
         self._subscription_id = subscription_id
         self._watched: dict[int, Leadership] = {}  # by partition
         self._links: dict[int, NodeLink] = {}  # by node
-        self._claim_timer: asyncio.TimerHandle | None = None
+        self._claim_timer = Timer()
 
     def add(self, topic: Topic, partitions: Sequence[int]) -> None:
         for partition in partitions:
@@ -127,7 +125,7 @@ class _SupplyFeed:
     async def follow_growth(self, topic: Topic) -> None:
         """Watches every added partition, since a user may take one on without joining again."""
         self.add(topic, range(topic.initial_partitions, topic.partitions))
-        async for grown, added in self._router.growths(topic):
+        async for grown, added in self._pools.router.growths(topic):
             self.add(grown, added)
 
     async def run(self, links: TaskGroup) -> None:
@@ -145,12 +143,11 @@ class _SupplyFeed:
                     if not self.users:
                         return
         finally:
-            if self._claim_timer is not None:
-                self._claim_timer.cancel()
+            self._claim_timer.cancel()
 
     def _watch(self, group_id: int, partition: int, links: TaskGroup) -> None:
         """Asks the partition's leader for reports, if it has changed."""
-        leadership = self._router.leadership(group_id)
+        leadership = self._pools.router.leadership(group_id)
         if leadership == self._watched.get(partition):
             return
         self.pool.leader_lost(partition)
@@ -161,10 +158,9 @@ class _SupplyFeed:
         node_id = leadership[0]
         if node_id not in self._links:
             link = self._links[node_id] = NodeLink(
-                node_id, self._open_link(node_id), received=self._received, ended=self._ended
+                node_id, self._pools.open_link(node_id), self._received, self._ended, links
             )
             link.send(open=pb.OpenConsumer(subscription_id=self._subscription_id))
-            link.start(links)
         self._links[node_id].send(watch=pb.WatchSupply(partition=partition, group_id=group_id))
 
     async def _received(self, link: NodeLink, response: pb.ConsumeLinkResponse) -> None:
@@ -197,9 +193,4 @@ class _SupplyFeed:
                 self.changed.set()
 
     def _claimed(self) -> None:
-        if self._claim_timer is None:
-            self._claim_timer = asyncio.get_running_loop().call_later(_CLAIM_S, self._expire_claims)
-
-    def _expire_claims(self) -> None:
-        self._claim_timer = None
-        self.pool.expire_claims()
+        self._claim_timer.start(_CLAIM_S, self.pool.expire_claims)

@@ -35,6 +35,7 @@ class PartitionCredit:
         self.unused_records, self.unused_size = unused if min(unused) > 0 else (0, 0)
 
 
+@dataclass(eq=False)
 class CreditWindow:
     """Sends and recalls credit within `records` and `size`, which may change at any time.
 
@@ -42,20 +43,15 @@ class CreditWindow:
     records of some partitions; nothing is free until their leaders have reported how many.
     """
 
-    def __init__(
-        self,
-        records: int,
-        size: int,
-        *,
-        send: Callable[[pb.Allow], None],
-        may_hold: Iterable[int] = (),
-    ) -> None:
-        self.records = records
-        self.size = size
+    records: int
+    size: int
+    send: Callable[[pb.Allow], None]
+    may_hold: Iterable[int] = ()
+
+    def __post_init__(self) -> None:
         self.credits: dict[int, PartitionCredit] = {}
-        self._send = send
         self._isolations = 0  # leaders that have reduced the window to one record
-        self._may_hold = set(may_hold)
+        self._unreported = set(self.may_hold)
         self._lost: dict[int, PartitionCredit] = {}
         self._held_records = self._held_size = self._unused_records = self._unused_size = 0
 
@@ -65,7 +61,7 @@ class CreditWindow:
         limit = min(1, self.records) if self._isolations else self.records
         records = limit - self._held_records - self._unused_records
         has_bytes = self.size > self._held_size + self._unused_size
-        return records if has_bytes and not self._may_hold else min(records, 0)
+        return records if has_bytes and not self._unreported else min(records, 0)
 
     @property
     def has_room(self) -> bool:
@@ -74,7 +70,7 @@ class CreditWindow:
 
     @property
     def may_be_exceeded(self) -> bool:
-        return bool(self._may_hold) or self.free_records < 0 or self._held_size > self.size
+        return bool(self._unreported) or self.free_records < 0 or self._held_size > self.size
 
     def update(self, state: pb.ConsumerState) -> int:
         """Applies a leader's report, and returns how many records were settled since its last."""
@@ -100,7 +96,7 @@ class CreditWindow:
 
     def forget(self, partition: int) -> None:
         """Stops reserving room for a partition without a leader."""
-        self._may_hold.discard(partition)
+        self._unreported.discard(partition)
         if (credit := self._lost.pop(partition, None)) is not None:
             self._count(credit, -1)
 
@@ -135,7 +131,7 @@ class CreditWindow:
 
     def confirm_isolation(self) -> None:
         """Notifies the leaders that asked for a window of one record, once it is in effect."""
-        if not self._isolations or self._may_hold or self.free_records < 0:
+        if not self._isolations or self._unreported or self.free_records < 0:
             return
         for credit in self.credits.values():
             if credit.state.isolation > credit.confirmed_isolation and not credit.is_recalling:
@@ -155,7 +151,7 @@ class CreditWindow:
     ) -> None:
         credit.number += 1
         partition = credit.state.partition
-        self._send(
+        self.send(
             pb.Allow(
                 partition=partition,
                 records=records,

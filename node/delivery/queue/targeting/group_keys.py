@@ -18,17 +18,22 @@ from node.store.storage.record_index import RecordRow
 class GroupKeys:
     """Decides which records have a group. The owner keeps `settings` current.
 
-    A leader keeps no state for groups until they `are_seen`. It asks `are_in` before it leases from
-    a batch, so it never leases a record of a group without that state.
+    A leader keeps no state for groups until they `are_seen`. It calls `detect_in` before it leases
+    from a batch, so it never leases a record of a group without that state.
     """
 
     def __init__(self, reader: BatchReader, settings: QueueSettings) -> None:
         self.settings = settings
         self.are_seen = False
+        self.are_held = False  # No group begins until older partitions are finished.
+        self.has_unread_leases = False  # Offloaded leases of an earlier leader may have groups.
         self._reader = reader
 
-    def are_in(self, stored: RecordRow) -> bool:
-        """Returns whether a record of the batch has a group. Raises as BatchReader does."""
+    def detect_in(self, stored: RecordRow) -> bool:
+        """Searches a batch for a record of a group, and returns whether it has found one.
+
+        The first such record sets `are_seen`. Raises as BatchReader does.
+        """
         reader = self._reader
         is_found = self.settings.message_groups and reader.has_keys(stored)
         if not is_found and row_features(stored) & GROUPED and self._follows_names:

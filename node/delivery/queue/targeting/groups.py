@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from node.base.work.budget import RECORD_US, ROW_US, WorkBudget
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.policy import Invalidate
+from node.delivery.queue.scheduling.ready_rows import Invalidate
 from node.delivery.queue.targeting.available import AvailableRows
 from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.lane import Lane
@@ -146,45 +146,36 @@ class DivertedRecords:
             del self.groups_in[row_id], self.bits[row_id]
 
 
+@dataclass(eq=False)
 class MessageGroups:
     """Derives the groups of a queue from its rows. See EligibilityPolicy.
 
     `is_owner` says whether a session stands for a consumer, which can keep a group while it holds
     none of its records. `selected` returns the mask of a session's selector for a row. The rows do
-    not show who keeps such a group, so those owners are taken from the `previous` index.
+    not show who keeps such a group, so those are `carried` over from the previous index.
     """
 
-    def __init__(
-        self,
-        queue: Queue,
-        reader: BatchReader,
-        keys: GroupKeys,
-        available: AvailableRows,
-        invalidate: Invalidate,
-        *,
-        is_owner: Callable[[int], bool],
-        selected: Callable[[int, int], int],
-        previous: MessageGroups | None,
-    ) -> None:
+    queue: Queue
+    reader: BatchReader
+    keys: GroupKeys
+    available: AvailableRows
+    invalidate: Invalidate
+    is_owner: Callable[[int], bool]
+    selected: Callable[[int, int], int]
+    carried: list[Group]
+
+    def __post_init__(self) -> None:
         self._changed: dict[Group, None] = {}  # These await `_place`.
-        self.diverted = DivertedRecords(available, reader.budget, selected, self._changed)
-        self.is_held = False  # No group begins until older partitions are finished.
-        self._queue = queue
-        self._reader = reader
-        self._keys = keys
-        self._available = available
-        self._invalidate = invalidate
-        self._is_owner = is_owner
+        self.diverted = DivertedRecords(
+            self.available, self.reader.budget, self.selected, self._changed
+        )
         self._groups: dict[int, Group] = {}
         self._of_session: dict[int, dict[Group, None]] = {}  # never empty
         self._idle: OrderedDict[Group, None] = OrderedDict()  # only sticky, least recent first
         self._held: dict[int, _Claim] = {}  # by lease or prepared row
         self._retries: dict[int, _Claim] = {}  # by waiting row that is not due
-        self._carried: list[Group] = []  # of the previous index
-        if previous is not None:
-            self._carried = [*previous._carried, *previous._groups.values()]
-        self._new_rows = deque(sorted((*queue.leases, *queue.prepared)))
-        self._inherited_below = queue.next_id
+        self._new_rows = deque(sorted((*self.queue.leases, *self.queue.prepared)))
+        self._inherited_below = self.queue.next_id
         self._planned: list[Group] = []  # each with a hold for the latest turn
         self._blocked = _BlockedGroups([], [], [])
         self.now_ms = 0
@@ -192,7 +183,7 @@ class MessageGroups:
 
     @property
     def has_work(self) -> bool:
-        return bool(self._carried or self._new_rows or self._changed)
+        return bool(self.carried or self._new_rows or self._changed)
 
     @property
     def is_unused(self) -> bool:
@@ -205,6 +196,9 @@ class MessageGroups:
         is_crowded = len(self._groups) - len(self._idle) >= GROUPS_MAX
         return is_crowded or self.diverted.size_bytes >= DIVERTED_BYTES_MAX
 
+    def known_groups(self) -> list[Group]:
+        return [*self.carried, *self._groups.values()]
+
     def find(self, key: int) -> Group | None:
         return self._groups.get(key)
 
@@ -215,7 +209,7 @@ class MessageGroups:
 
     def track_held(self, row_id: int) -> None:
         """Notes a new row that does not wait. A lease has groups only if the leader planned so."""
-        queue = self._queue
+        queue = self.queue
         if (lease := queue.leases.get(row_id)) is None:
             is_relevant = row_id in queue.prepared
         else:
@@ -245,12 +239,12 @@ class MessageGroups:
 
         The `returning` leases may give records back in this turn, which later ones must not pass.
         """
-        queue, budget = self._queue, self._reader.budget
+        queue, budget = self.queue, self.reader.budget
         has_time = budget.time_slice()
-        while self._carried:
+        while self.carried:
             if not has_time():
                 return False
-            self._carry_over(self._carried.pop())
+            self._carry_over(self.carried.pop())
         while self._new_rows:
             if not has_time():
                 return False
@@ -266,13 +260,13 @@ class MessageGroups:
             self._changed[group] = None
         self._planned.clear()
         self._unblock(self._blocked.returning)
-        if not self.is_held:
+        if not self.keys.are_held:
             self._unblock(self._blocked.early)
         for lease_id in returning:
             for group in self._held[lease_id].groups if lease_id in self._held else ():
                 self._block(group, self._blocked.returning)
         for session, groups in self._of_session.items():
-            if not self._is_owner(session):
+            if not self.is_owner(session):
                 for group in groups:
                     if group.is_sticky:
                         group.is_sticky = False
@@ -284,7 +278,7 @@ class MessageGroups:
 
     def _carry_over(self, old: Group) -> None:
         """Keeps the owner that a group had in the previous index."""
-        self._reader.budget.spend(RECORD_US)
+        self.reader.budget.spend(RECORD_US)
         if old.is_sticky:
             group = self._group(old.key)
             self._assign(group, old.session)
@@ -293,7 +287,7 @@ class MessageGroups:
 
     def _index(self, row_id: int) -> None:
         """Records which groups a new lease holds, or a prepared row or a delayed retry blocks."""
-        queue = self._queue
+        queue = self.queue
         row = queue.held_row(row_id) or queue.waiting.get(row_id)
         if isinstance(row, Waiting) and (row.due_at_ms <= self.now_ms or row_id in self._retries):
             return
@@ -318,8 +312,8 @@ class MessageGroups:
     def _keys_of(self, row: Row) -> dict[int, int]:
         """Returns the bits of the row's records by the key of their group."""
         by_key: dict[int, int] = {}
-        for stored, bits in self._reader.split(row.base_offset, row.bits):
-            if self._keys.are_in(stored):
+        for stored, bits in self.reader.split(row.base_offset, row.bits):
+            if self.keys.detect_in(stored):
                 for key, share in self._by_key(stored, row.base_offset, bits).items():
                     by_key[key] = by_key.get(key, 0) | share
         return by_key
@@ -327,16 +321,16 @@ class MessageGroups:
     def _by_key(self, stored: RecordRow, base_offset: int, bits: int) -> dict[int, int]:
         shift = base_offset - stored.base_offset
         places, by_key = offsets_of(shift, bits), dict[int, int]()
-        for place, key in zip(places, self._keys.at(stored, places), strict=True):
+        for place, key in zip(places, self.keys.at(stored, places), strict=True):
             if key is not None:
                 by_key[key] = by_key.get(key, 0) | 1 << place - shift
-        self._reader.budget.spend(RECORD_US * len(places))
+        self.reader.budget.spend(RECORD_US * len(places))
         return by_key
 
     def _reduce(self, claims: dict[int, _Claim], row_id: int, claim: _Claim, bits: int) -> None:
         """Ends the claims of the groups that have none of these records."""
         claim.bits = bits
-        self._reader.budget.spend(len(claim.groups) // 8)
+        self.reader.budget.spend(len(claim.groups) // 8)
         for group in [one for one, own in claim.groups.items() if not own & bits]:
             del claim.groups[group]
             if claim.is_blocking:
@@ -390,23 +384,23 @@ class MessageGroups:
 
     def _stays(self, session: int, offset: int) -> bool:
         """Returns whether the session keeps the group whose latest leased record this is."""
-        if not self._is_owner(session):
+        if not self.is_owner(session):
             return False
-        stored = self._reader.find(offset)
-        self._reader.budget.spend(ROW_US)
-        return not closes_group(self._reader.records(stored)[offset - stored.base_offset])
+        stored = self.reader.find(offset)
+        self.reader.budget.spend(ROW_US)
+        return not closes_group(self.reader.records(stored)[offset - stored.base_offset])
 
     def _place(self, group: Group) -> None:
         """Frees the group if nothing keeps it, and moves its diverted records where they belong."""
-        self._reader.budget.spend(RECORD_US)
+        self.reader.budget.spend(RECORD_US)
         if not (group.holds or group.is_sticky):
             self._assign(group, 0)
         self.diverted.show(group, 0 if group.blocks else group.session)
         if not (group.session or group.blocks):
             for row_id, bits in list(group.diverted.items()):
-                self._reader.budget.spend(RECORD_US)
+                self.reader.budget.spend(RECORD_US)
                 self.diverted.remove(group, row_id, bits)
-                self._invalidate(row_id)
+                self.invalidate(row_id)
             self._changed.pop(group, None)
             self._idle.pop(group, None)
             del self._groups[group.key]
@@ -431,9 +425,9 @@ class MessageGroups:
         With rivals it takes few new groups at a time, or the first large window would get them all.
         `may_begin` is called before the first new group.
         """
-        if not self._keys.are_in(stored):
+        if not self.keys.detect_in(stored):
             return offered, 0
-        shift = self._available.rows[row_id].base_offset - stored.base_offset
+        shift = self.available.rows[row_id].base_offset - stored.base_offset
         places = offsets_of(shift, lowest(offered, records_max + self._ahead))
         new_max = 1 + self.count(session) // _GROUPS_PER_NEW_ONE if has_rivals else records_max
         new_max = min(new_max, GROUPS_MAX - len(self._groups) + len(self._idle))
@@ -441,9 +435,9 @@ class MessageGroups:
         taken = 0
         new: set[int] = set()  # the keys of the groups that the session would begin
         refused: dict[Group, int] = {}
-        for place, key in zip(places, self._keys.at(stored, places), strict=True):
+        for place, key in zip(places, self.keys.at(stored, places), strict=True):
             group = None if key is None else self._groups.get(key)
-            if group is None and key is not None and self.is_held:
+            if group is None and key is not None and self.keys.are_held:
                 if self.is_full:
                     break
                 self._block(group := self._group(key), self._blocked.early)
@@ -463,12 +457,12 @@ class MessageGroups:
             self._idle.pop(group, None)
             self.diverted.add(group, row_id, bits)
         self._ahead = _AHEAD_MIN if taken else min(2 * self._ahead, _AHEAD_MAX)
-        self._reader.budget.spend(_EXAMINE_US + RECORD_US * len(places) + ROW_US * len(refused))
+        self.reader.budget.spend(_EXAMINE_US + RECORD_US * len(places) + ROW_US * len(refused))
         return taken, sum(refused.values())
 
     def leased(self, session: int, stored: RecordRow, row_id: int, row: Waiting, bits: int) -> None:
         """Gives the session the groups of a lease that is being planned."""
-        if not self._keys.are_in(stored):
+        if not self.keys.detect_in(stored):
             return
         by_key = self._by_key(stored, row.base_offset, bits)
         for key, own in by_key.items():
@@ -481,7 +475,7 @@ class MessageGroups:
 
     def hold_up(self, stored: RecordRow, offset: int) -> bool:
         """Blocks the group of a record that is too large for its consumer, if it has a group."""
-        (key,) = self._keys.at(stored, [offset - stored.base_offset])
+        (key,) = self.keys.at(stored, [offset - stored.base_offset])
         if key is None:
             return False
         self._block(group := self._group(key), self._blocked.oversized)

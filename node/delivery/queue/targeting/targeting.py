@@ -20,6 +20,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 
 from node.base.background.weak import weakly
@@ -54,6 +55,7 @@ _MOVE_S, _CREDIT_S = 1.0, 0.02
 _ScanKey = tuple[str, ReceiveLimits]
 
 
+@dataclass(eq=False)
 class Targeting:
     """Owns the scans and the message groups of one queue, and leases from their lanes.
 
@@ -62,22 +64,16 @@ class Targeting:
     shows. `is_owner` is explained by MessageGroups.
     """
 
-    def __init__(
-        self,
-        queue: Queue,
-        reader: BatchReader,
-        backlog: BacklogIndex,
-        keys: GroupKeys,
-        *,
-        is_owner: Callable[[int], bool],
-    ) -> None:
+    queue: Queue
+    reader: BatchReader
+    backlog: BacklogIndex
+    keys: GroupKeys
+    is_owner: Callable[[int], bool]
+
+    def __post_init__(self) -> None:
         self.scans: dict[_ScanKey, SelectorScan] = {}
         self.groups: MessageGroups | None = None
         self.is_searching = False  # The latest turn ran out of time before it had seen all records.
-        self._queue = queue
-        self._reader = reader
-        self._keys = keys
-        self._is_owner = is_owner
         self._consumers: dict[int, AttachedConsumer] = {}  # by session
         self._scan_of: dict[int, SelectorScan] = {}  # by session
         self._offered: dict[AttachedConsumer, None] = {}
@@ -86,29 +82,29 @@ class Targeting:
         self._moving: list[int] = []  # the shared sessions that the first group has found
         self._moving_until = 0.0
         self._scanned_at: float | None = None  # None while no scan needs the available records
-        self.follow(backlog)
+        self.follow(self.backlog)
 
     def follow(self, backlog: BacklogIndex) -> None:
         """Begins again with a new index."""
-        self._backlog = backlog
+        self.backlog = backlog
         self._searched_to = 0  # where the available records ended in the latest search
         self._available = available = AvailableRows(weakly(self._row_changed))
         self._common = Lane(available, backlog.ready.bits_of)  # only with groups
         self._fair = FairLane(available, backlog.ready)  # only with groups and tenants
         for scan in self.scans.values():
             scan.restart(available)
-        if self._keys.are_seen:
+        if self.keys.are_seen:
             if self.groups is None:
                 self._end_sharing()
             self.groups = MessageGroups(
-                self._queue,
-                self._reader,
-                self._keys,
+                self.queue,
+                self.reader,
+                self.keys,
                 available,
                 backlog.invalidate,
-                is_owner=self._is_owner,
+                is_owner=self.is_owner,
                 selected=self._selected,
-                previous=self.groups,
+                carried=self.groups.known_groups() if self.groups else [],
             )
         if self.is_in_use:
             backlog.publish_to(available, self.groups)
@@ -122,7 +118,7 @@ class Targeting:
     def _follow_moves(self) -> bool:
         """Shortens the wait once all consumers have moved, and returns whether it is over."""
         now = asyncio.get_running_loop().time()
-        if not any(map(self._is_owner, self._moving)):
+        if not any(map(self.is_owner, self._moving)):
             self._moving_until = min(self._moving_until, now + _CREDIT_S)
             if all(one.records_left for one in self._consumers.values() if one.is_active):
                 return True
@@ -208,7 +204,7 @@ class Targeting:
             scan = SelectorScan(selector, self._available, self._not_diverted)
             self.scans[selector, limits] = scan
             self._scanned_at = asyncio.get_running_loop().time()
-            self._backlog.publish_to(self._available, self.groups)
+            self.backlog.publish_to(self._available, self.groups)
         return scan
 
     def _not_diverted(self, row_id: int) -> int:
@@ -220,7 +216,7 @@ class Targeting:
         return -1 if scan is None else scan.matches.bits.get(row_id, 0)
 
     def _row_changed(self, row_id: int, row: Waiting, gained: int) -> None:
-        self._reader.budget.spend(len(self.scans) // 2)
+        self.reader.budget.spend(len(self.scans) // 2)
         first = row.base_offset + first_bit(gained) if gained else sys.maxsize
         for scan in self.scans.values():
             if first < scan.position or row_id in scan.matches.bits:
@@ -239,7 +235,7 @@ class Targeting:
         if self._scanned_at is None:
             return
         now, self._running, kept = asyncio.get_running_loop().time(), [], 0
-        self._reader.budget.spend(len(self.scans))
+        self.reader.budget.spend(len(self.scans))
         for key, scan in list(reversed(self.scans.items())):
             if scan.consumers or scan.callers:
                 self._running.append(scan)
@@ -253,15 +249,15 @@ class Targeting:
             if now < scan.used_at + _RUNS_ON_S and scan.has_work:
                 self._running.append(scan)
         if self.is_selecting:
-            self._backlog.classifier.require(self._reader.store.machine.stable_offset)
-        elif not (self.scans or self._keys.are_seen) and now >= self._scanned_at + _KEPT_S:
+            self.backlog.classifier.require(self.reader.store.machine.stable_offset)
+        elif not (self.scans or self.keys.are_seen) and now >= self._scanned_at + _KEPT_S:
             self._scanned_at = None
-            self._backlog.publish_to(None, None)
-            self.follow(self._backlog)
+            self.backlog.publish_to(None, None)
+            self.follow(self.backlog)
 
     def search(self) -> None:
         """Advances the scans for one time slice, in turns."""
-        has_time, reader, end = self._reader.budget.time_slice(), self._reader, self._available.end
+        has_time, reader, end = self.reader.budget.time_slice(), self.reader, self._available.end
         start, self._searched_to = self._searched_to, end
         # Most scans are at the end, and share the few records that have come since the last turn.
         if 0 < end - start <= _SHARED_OFFSETS_MAX and len(self._running) > 1:
@@ -294,8 +290,8 @@ class Targeting:
         `lease_ready` serves the selector's current consumer in a queue without groups, and returns
         whether it may be called again.
         """
-        selector, groups, ready = leases.consumers, self.groups, self._backlog.ready
-        has_time, shares = self._reader.budget.time_slice(), dict[SelectorScan, int]()
+        selector, groups, ready = leases.consumers, self.groups, self.backlog.ready
+        has_time, shares = self.reader.budget.time_slice(), dict[SelectorScan, int]()
         diversions = 0 if groups is None else groups.diverted.additions
         priority_min = selector.priority_min if ready else 0
         turns = [
@@ -337,14 +333,14 @@ class Targeting:
                 if not consumer.is_pooled and has_capacity and (is_partial or scan.has_work):
                     offered[consumer] = None
         for consumer in self._offered | offered:
-            consumer.has_offer = consumer in offered
+            consumer.rotation.has_offer = consumer in offered
             consumer.credit_changed(consumer)
         self._offered = offered
 
     def is_exhausted(self, scan: SelectorScan) -> bool:
         """Returns whether the scan has seen all records that there are now."""
-        is_classified = self._queue.cursor >= self._reader.store.machine.stable_offset
-        return scan.is_complete and is_classified and not self._backlog.has_work
+        is_classified = self.queue.cursor >= self.reader.store.machine.stable_offset
+        return scan.is_complete and is_classified and not self.backlog.has_work
 
     def _candidates(self) -> dict[AttachedConsumer, None]:
         """Returns the consumers that have lanes of their own with records."""
@@ -353,7 +349,7 @@ class Targeting:
             if scan.matches.bits and scan.matches.head() is not None:
                 found.update((one, None) for one in scan.consumers if one.number)
         if (groups := self.groups) is not None:
-            self._reader.budget.spend(len(groups.diverted.lanes))
+            self.reader.budget.spend(len(groups.diverted.lanes))
             if groups.is_full:  # Only its owner can get past the first ready record.
                 return dict.fromkeys(self._consumers.values())
             for session, lane in groups.diverted.lanes.items():
@@ -369,7 +365,7 @@ class Targeting:
         own = None if self.groups is None else self.groups.diverted.lanes.get(consumer.number)
         if own is not None and own.head() is not None:
             return shared, own
-        return (self._fair if scan is None and self._keys.settings.tenant_header else shared,)
+        return (self._fair if scan is None and self.keys.settings.tenant_header else shared,)
 
     def _next(self, consumer: AttachedConsumer) -> Head | None:
         """Returns the consumer's next record, unless its scan may still find an earlier one."""
@@ -381,15 +377,15 @@ class Targeting:
         self, consumer: AttachedConsumer, leases: LeaseBuilder, shares: dict[SelectorScan, int]
     ) -> bool:
         """Leases or sets aside the consumer's next records. Returns False if it cannot."""
-        self._reader.budget.spend(ROW_US)
+        self.reader.budget.spend(ROW_US)
         if (head := self._next(consumer)) is None:
             return False
-        backlog, groups, scan = self._backlog, self.groups, self._scan_of.get(consumer.number)
+        backlog, groups, scan = self.backlog, self.groups, self._scan_of.get(consumer.number)
         row_id = head[2]
-        row, stored = self._available.rows[row_id], self._reader.find(head[1])
+        row, stored = self._available.rows[row_id], self.reader.find(head[1])
         if not backlog.expiry.eligible(row_id, row):
             return False  # The expiry's timers are behind, and ask for another turn.
-        if groups is None and self._keys.are_in(stored):
+        if groups is None and self.keys.detect_in(stored):
             return False  # The next turn keeps track of groups.
         is_fair = self._lanes(consumer)[0] is self._fair
         in_batch = run_bits(0, stored.next_offset - row.base_offset)
@@ -437,12 +433,12 @@ class Targeting:
         chosen, fewest = consumer, groups.count(consumer.number)
         scan = self._scan_of.get(consumer.number)
         for one in () if not fewest else unselective if scan is None else scan.consumers:
-            self._reader.budget.spend(1)
+            self.reader.budget.spend(1)
             if (count := groups.count(one.number)) < fewest and (
                 one.is_active
                 and one.records_left > 0
                 and (one.priority, one.limits) == (consumer.priority, consumer.limits)
-                and self._is_owner(one.number)
+                and self.is_owner(one.number)
             ):
                 chosen, fewest = one, count
         return chosen
@@ -469,7 +465,7 @@ class Targeting:
         place: int,
     ) -> None:
         """Deals with a record that is too large for the consumer."""
-        row, backlog = self._available.rows[row_id], self._backlog
+        row, backlog = self._available.rows[row_id], self.backlog
         scan = self._scan_of.get(consumer.number)
         offset = row.base_offset + place
         is_held_up = self.groups is not None and self.groups.hold_up(stored, offset)

@@ -20,8 +20,7 @@ from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.lifetime import Usage, abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
-from node.delivery.queue.leader.registry import DispatcherRegistry
-from node.delivery.queue.leader.viewing import view_queue
+from node.delivery.queue.leader.registry import DispatcherRegistry, view_queue
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.unused import reap
 from node.log.events.service import EventLog
@@ -228,7 +227,7 @@ async def _counts_of_session(leader: QueueLeader, session_id: str) -> pb.QueueIn
     is_ready = supply.records > 0 or (supply.is_partial and leader.scheduler.ready_records > 0)
     if leader.consumers.active_session_id not in ("", session_id):
         is_ready = False
-    elif consumer.has_offer:
+    elif consumer.rotation.has_offer:
         is_ready = True
     elif consumer.selector:
         is_ready = await _may_find_match(leader, consumer)
@@ -249,7 +248,7 @@ async def _may_find_match(leader: QueueLeader, consumer: AttachedConsumer) -> bo
         async with asyncio.timeout(_CATCH_UP_S):
             while not (scan.has_match or leader.has_ended):
                 if targeting.is_exhausted(scan) or _leased_to(leader, consumer) > leased:
-                    return consumer.has_offer
+                    return consumer.rotation.has_offer
                 await leader.supply.next_update()
     return True
 

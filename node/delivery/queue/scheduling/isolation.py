@@ -1,4 +1,4 @@
-"""Reserves consumers for suspects, the records that may have killed their last consumer.
+"""Leases suspects, the records that may have killed their last consumer, to isolated consumers.
 
 A suspect must be the only record that its consumer holds in any partition. The leader therefore
 asks the serving node to reduce a consumer's window to one record. The node confirms once the
@@ -12,11 +12,18 @@ from heapq import nsmallest
 
 from node.delivery.queue.leader.consumer_table import ConsumerTable
 from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.backlog import BacklogIndex
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.lease_builder import LeaseBuilder
+from node.delivery.queue.targeting.group_keys import GroupKeys
+from node.partition.offset_bits import first_bit
 from node.partition.queues.queue import Queue
 
 PATIENCE_MS = 2_000
 STALL_MS_MAX = 300_000
 _SEARCH_INTERVAL_MS = 250
+# Other records go first in one turn of this many, in case the queue has no other consumer.
+_ORDINARY_EVERY = 8
 
 
 class SuspectIsolation:
@@ -39,7 +46,9 @@ class SuspectIsolation:
         self._search_at_ms = 0
         self._has_suspects = False
         self._stalled_since_ms = 0
-        self.waived_below = 0
+        self._free: list[AttachedConsumer] = []  # These can take a suspect in this turn.
+        self._turns = 0  # in which suspects have found such consumers
+        self.waived_below = 0  # Rows with lower ids are leased without isolation.
 
     @property
     def is_active(self) -> bool:
@@ -56,7 +65,41 @@ class SuspectIsolation:
             self._since_ms[consumer] = 0
             consumer.begin_isolation()
 
-    def update(self, now_ms: int, suspects: int) -> list[AttachedConsumer]:
+    def begin_turn(self, backlog: BacklogIndex, now_ms: int) -> bool:
+        """Finds the isolated consumers. Returns whether suspects go before other records."""
+        self._free = self._update(now_ms, backlog.suspects.records)
+        self._turns = self._turns + bool(self._free) if backlog.suspects else 0
+        return self._turns % _ORDINARY_EVERY != 0
+
+    def lease(
+        self,
+        backlog: BacklogIndex,
+        leases: LeaseBuilder,
+        reader: BatchReader,
+        groups: GroupKeys,
+        now_ms: int,
+    ) -> None:
+        """Leases a suspect to each isolated consumer that is still free."""
+        suspects = backlog.suspects
+        for consumer in self._free:
+            while suspects and not (consumer.proposed_records or leases.is_full):
+                row_id, bits, _ = suspects.next()
+                row, place = self._queue.waiting[row_id], first_bit(bits)
+                if leases.capacity <= 0 or not backlog.expiry.eligible(row_id, row):
+                    return
+                if not backlog.oversized.has_exceeded(row_id, place, consumer.limits):
+                    stored = reader.find(row.base_offset + place)
+                    if groups.detect_in(stored):
+                        return  # The next turn waives isolation.
+                    if leases.lease_to(consumer, stored, row_id, row, 1 << place):
+                        suspects.take(row_id, 1 << place)
+                        self._note_lease(consumer, now_ms)
+                        break
+                    consumer.skip(row.base_offset + place)
+                backlog.oversized.add(row_id, place, [consumer])
+                suspects.put(row_id, row, bits ^ 1 << place)
+
+    def _update(self, now_ms: int, suspects: int) -> list[AttachedConsumer]:
         """Adapts to the number of ready suspects. Returns the consumers that can take one now."""
         if not (suspects or self.is_active):
             return []
@@ -92,7 +135,7 @@ class SuspectIsolation:
         ready += [one for one in self._since_ms if one.is_pooled]
         return [one for one in ready if one.is_active and one.records_left > 0]
 
-    def leased(self, consumer: AttachedConsumer, now_ms: int) -> None:
+    def _note_lease(self, consumer: AttachedConsumer, now_ms: int) -> None:
         """Records that the consumer is being leased a suspect."""
         if not consumer.is_pooled:
             consumer.begin_isolation()  # it never confirms, and so receives nothing else
