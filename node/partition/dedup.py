@@ -15,15 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, pairwise
 
-from node.partition.commands import (
-    Appended,
-    CommandRefused,
-    DedupOverflow,
-    Reason,
-    RememberIds,
-    Settings,
-    Stamp,
-)
+from node.partition import commands as c
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader, UnknownFormat
 
 # A batch with ids becomes commands of at most this many records, which bounds the time of an apply.
@@ -73,28 +65,28 @@ class DedupWindow:
         return self._blocks[self.first // _BLOCK_IDS].log_times_ms[self.first % _BLOCK_IDS]
 
     def check(
-        self, dedup_id: bytes, settings: Settings, log_time_ms: int
-    ) -> Appended | CommandRefused | None:
+        self, dedup_id: bytes, settings: c.Settings, log_time_ms: int
+    ) -> c.Appended | c.CommandRefused | None:
         """Returns the reply to the record, or None if its id is new and `appended` may follow."""
         if settings.dedup_window_count == 0:
-            return CommandRefused(
-                Reason.FEATURE_NOT_ENABLED,
+            return c.CommandRefused(
+                c.Reason.FEATURE_NOT_ENABLED,
                 "dedup_window_count of the topic is 0",
                 feature="dedup_id",
             )
         known = self.find(dedup_id, settings, log_time_ms)
         if known is not None:
             return known
-        if settings.dedup_overflow is not DedupOverflow.REFUSE:
+        if settings.dedup_overflow is not c.DedupOverflow.REFUSE:
             return None
         self._drop(settings, log_time_ms, room=self.count)
         if self.count < settings.dedup_window_count:
             return None
-        return CommandRefused(
-            Reason.DEDUP_FULL, f"{self.count} dedup ids are remembered, the topic's maximum"
+        return c.CommandRefused(
+            c.Reason.DEDUP_FULL, f"{self.count} dedup ids are remembered, the topic's maximum"
         )
 
-    def find(self, dedup_id: bytes, settings: Settings, log_time_ms: int) -> Appended | None:
+    def find(self, dedup_id: bytes, settings: c.Settings, log_time_ms: int) -> c.Appended | None:
         """Returns the reply to the first record with this id, if that is still in the window."""
         number = self._numbers.get(dedup_id)
         if number is None:
@@ -102,19 +94,19 @@ class DedupWindow:
         block, at = self._blocks[number // _BLOCK_IDS], number % _BLOCK_IDS
         if _has_expired(block.log_times_ms[at], settings, log_time_ms):
             return None
-        return Appended(block.offsets[at], 1, block.append_times_ms[at], duplicate=True)
+        return c.Appended(block.offsets[at], 1, block.append_times_ms[at], duplicate=True)
 
     def appended(
         self,
         dedup_id: bytes,
-        settings: Settings,
+        settings: c.Settings,
         *,
         offset: int,
         append_time_ms: int,
         log_time_ms: int,
     ) -> None:
         """Remembers an id that `check` has accepted. With EVICT_OLDEST, it evicts old ones."""
-        is_evicting = settings.dedup_overflow is DedupOverflow.EVICT_OLDEST
+        is_evicting = settings.dedup_overflow is c.DedupOverflow.EVICT_OLDEST
         room = settings.dedup_window_count - 1 if is_evicting else self.count
         self._drop(settings, log_time_ms, room=room)
         number = self.next
@@ -131,7 +123,7 @@ class DedupWindow:
         self._numbers[dedup_id] = number
         self.next = number + 1
 
-    def remember(self, command: RememberIds, settings: Settings, now: Stamp) -> None:
+    def remember(self, command: c.RememberIds, settings: c.Settings, now: c.Stamp) -> None:
         """An id may expire before older ones. `find` ignores it until those are dropped."""
         for dedup_id, offset, sent_at_ms in zip(
             command.ids, command.offsets, command.sent_at_ms, strict=True
@@ -146,10 +138,10 @@ class DedupWindow:
                     log_time_ms=since_ms,
                 )
 
-    def accepts_all(self, ids: Sequence[bytes], settings: Settings) -> bool:
+    def accepts_all(self, ids: Sequence[bytes], settings: c.Settings) -> bool:
         """Returns True if every record has a new id and the window certainly holds them all."""
         room = settings.dedup_window_count
-        if settings.dedup_overflow is DedupOverflow.REFUSE:
+        if settings.dedup_overflow is c.DedupOverflow.REFUSE:
             room -= self.count
         distinct = set(ids)
         return (
@@ -161,14 +153,14 @@ class DedupWindow:
     def appended_all(
         self,
         ids: Sequence[bytes],
-        settings: Settings,
+        settings: c.Settings,
         *,
         offset: int,
         append_time_ms: int,
         log_time_ms: int,
     ) -> None:
         """Remembers ids that `accepts_all` let pass, for consecutive records from `offset` on."""
-        is_evicting = settings.dedup_overflow is DedupOverflow.EVICT_OLDEST
+        is_evicting = settings.dedup_overflow is c.DedupOverflow.EVICT_OLDEST
         room = settings.dedup_window_count - len(ids) if is_evicting else self.count
         self._drop(settings, log_time_ms, room=room, count_max=len(ids) + _DROPS_PER_COMMAND_MAX)
         self._numbers.update(zip(ids, range(self.next, self.next + len(ids)), strict=True))
@@ -192,7 +184,7 @@ class DedupWindow:
 
     def _drop(
         self,
-        settings: Settings,
+        settings: c.Settings,
         log_time_ms: int,
         *,
         room: int,
@@ -241,7 +233,7 @@ class DedupWindow:
                 self._numbers[dedup_id] = at
 
 
-def _has_expired(log_time_ms: int, settings: Settings, now_ms: int) -> bool:
+def _has_expired(log_time_ms: int, settings: c.Settings, now_ms: int) -> bool:
     window_ms = settings.dedup_window_ms
     return window_ms > 0 and now_ms - log_time_ms >= window_ms
 

@@ -12,21 +12,7 @@ from dataclasses import Field, dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
-from node.base.config.values import (
-    ValueRefused,
-    parse_bytes,
-    parse_duration_ms,
-    parse_endpoint,
-    parse_host_patterns,
-    parse_names,
-    parse_networks,
-    parse_number,
-    parse_origin_patterns,
-    parse_path,
-    parse_peers,
-    parse_text,
-    show,
-)
+from node.base.config import values
 from node.base.cpus import usable_cpus
 
 ENVIRONMENT_PREFIX = "QUORUMQ_"
@@ -66,11 +52,11 @@ def _setting(default: Any, parse: Callable[[object], Any], meaning: str, *, show
 
 
 def _text(default: str, meaning: str, *, shown: str = "") -> Any:
-    return _setting(default, parse_text, meaning, shown=shown)
+    return _setting(default, values.parse_text, meaning, shown=shown)
 
 
 def _endpoint(default: str, meaning: str, *, shown: str = "") -> Any:
-    return _setting(default, parse_endpoint, meaning, shown=shown)
+    return _setting(default, values.parse_endpoint, meaning, shown=shown)
 
 
 def _listen(meaning: str) -> Any:
@@ -97,19 +83,19 @@ def _origins(listener: str) -> Any:
         " `https://app.example.com,https://*.example.net`. `*` allows all pages and needs"
         " `auth_mode=required`. Programs other than browsers need no entry."
     )
-    return _list(parse_origin_patterns, meaning)
+    return _list(values.parse_origin_patterns, meaning)
 
 
 def _bytes(default: int, meaning: str, *, least: int = 0) -> Any:
-    return _setting(default, parse_bytes(least), meaning)
+    return _setting(default, values.parse_bytes(least), meaning)
 
 
 def _number(default: int, meaning: str, *, least: int = 1) -> Any:
-    return _setting(default, parse_number(least), meaning)
+    return _setting(default, values.parse_number(least), meaning)
 
 
 def _duration(default_ms: int, meaning: str, *, least: int = 1) -> Any:
-    return _setting(default_ms, parse_duration_ms(least), meaning)
+    return _setting(default_ms, values.parse_duration_ms(least), meaning)
 
 
 def _list(parse: Callable[[object], Any], meaning: str, *, shown: str = "none") -> Any:
@@ -125,11 +111,11 @@ def _keyword(default: str, meaning: str, *, shown: str = "") -> Any:
 
 
 def _file(meaning: str, *, shown: str = "none") -> Any:
-    return _setting(None, parse_path, meaning, shown=shown)
+    return _setting(None, values.parse_path, meaning, shown=shown)
 
 
 def _parse_keyword(value: object) -> str:
-    return parse_text(value).strip().lower()
+    return values.parse_text(value).strip().lower()
 
 
 def _parse_log_level(value: object) -> str:
@@ -140,7 +126,7 @@ def _parse_log_level(value: object) -> str:
 def _parse_switch(value: object) -> bool:
     word = str(value).strip().lower()  # TOML reads `true` as a boolean.
     if word not in ("true", "false", "1", "0"):
-        raise ValueRefused(f"{value!r} is neither true nor false")
+        raise values.ValueRefused(f"{value!r} is neither true nor false")
     return word in ("true", "1")
 
 
@@ -149,21 +135,21 @@ def _parse_workers(value: object) -> int:
     if word == "auto":
         return min(usable_cpus(), WORKERS_MAX)
     if not re.fullmatch(r"[0-9]{1,2}", word) or not 1 <= int(word) <= WORKERS_MAX:
-        raise ValueRefused(f"{value!r} is neither auto nor a number from 1 to {WORKERS_MAX}")
+        raise values.ValueRefused(f"{value!r} is neither auto nor a number from 1 to {WORKERS_MAX}")
     return int(word)
 
 
 def _parse_account(value: object) -> str:
     account = str(value).strip()  # TOML reads an unquoted id as a number.
     if not re.fullmatch(r"[0-9]{12}", account):
-        raise ValueRefused(f"{value!r} is not an account id of 12 digits")
+        raise values.ValueRefused(f"{value!r} is not an account id of 12 digits")
     return account
 
 
 def _parse_region(value: object) -> str:
     region = _parse_keyword(value)
     if not re.fullmatch(r"[a-z0-9-]{1,63}", region):
-        raise ValueRefused(f"{value!r} is not a region such as us-east-1")
+        raise values.ValueRefused(f"{value!r} is not a region such as us-east-1")
     return region
 
 
@@ -174,12 +160,12 @@ class Settings:
     # --- identity
     node_id: int = _setting(
         0,
-        parse_number(1),
+        values.parse_number(1),
         "Unique node id, from 1 to 2147483647.",
         shown="required",
     )
     data_dir: Path = _setting(  # noqa: RUF009
-        NO_PATH, parse_path, "Directory for the node's data.", shown="required"
+        NO_PATH, values.parse_path, "Directory for the node's data.", shown="required"
     )
     zone: str = _text(
         "", "Failure domain, such as a rack. Replicas are spread across zones.", shown="none"
@@ -215,7 +201,7 @@ class Settings:
     )
     peers: Mapping[int, str] = _setting(
         {},
-        parse_peers,
+        values.parse_peers,
         "Peer addresses of the initial members, including this node: `1=a:9500,2=b:9500,3=c:9500`.",
         shown="this node alone",
     )
@@ -224,7 +210,7 @@ class Settings:
     # --- HTTP API and console
     http_listen: str = _listen("Listen address for the HTTP API and the console.")
     http_allowed_hosts: tuple[str, ...] = _list(
-        parse_host_patterns,
+        values.parse_host_patterns,
         "Host names under which the HTTP port may be reached, besides IP addresses, `localhost` and"
         " the hosts in `advertise` and `http_listen`: `mq.example.com,*.example.net`. `*` allows"
         " all names and needs `auth_mode=required`.",
@@ -286,7 +272,7 @@ class Settings:
     amqp_advertise: str = _listed_address("amqp", "AMQP")
     amqp_connections_max: int = _connections("AMQP", _REPLACES_ANONYMOUS)
     amqp_virtual_hosts: tuple[str, ...] = _list(
-        parse_names,
+        values.parse_names,
         "Virtual hosts that AMQP clients may open, such as `/,shop`. Others are refused.",
         shown="any",
     )
@@ -296,7 +282,7 @@ class Settings:
     redis_advertise: str = _listed_address("redis", "Redis")
     redis_connections_max: int = _connections("Redis", _REPLACES_ANONYMOUS)
     redis_databases: tuple[str, ...] = _list(
-        parse_names,
+        values.parse_names,
         "Namespaces of the Redis databases from 0 on, such as `default,shop`. Any later database N"
         " is the namespace `dbN`. Set it alike on all nodes.",
         shown="`default`",
@@ -349,13 +335,13 @@ class Settings:
 
     # --- proxies
     proxy_protocol_networks: tuple[str, ...] = _list(
-        parse_networks,
+        values.parse_networks,
         "Networks whose connections must begin with a PROXY protocol header, version 1 or 2, such"
         " as `10.0.1.0/24,10.0.2.7`. Other clients connect directly.",
     )
     proxy_protocol_listeners: tuple[str, ...] = _setting(
         CLIENT_LISTENERS,
-        parse_names,
+        values.parse_names,
         "Ports to which `proxy_protocol_networks` applies: `grpc`, `http`, `sqs`, `kafka`, `amqp`,"
         " `redis`, `openwire`, `stomp`, `stomp_websocket`, `mqtt`, `mqtt_websocket`.",
         shown="all",
@@ -365,7 +351,7 @@ class Settings:
         "Also accept connections without a header from `proxy_protocol_networks`.",
     )
     trusted_proxies: tuple[str, ...] = _list(
-        parse_networks,
+        values.parse_networks,
         "Networks of HTTP proxies whose `trusted_proxy_header` names the client of an HTTP, SQS or"
         " gRPC request.",
     )
@@ -558,7 +544,7 @@ class Settings:
     )
     remote_grace_ms: int | None = _setting(
         None,
-        parse_duration_ms(0),
+        values.parse_duration_ms(0),
         "Time for which objects stay in `remote_store` after their records or their topic are"
         " deleted. A copy of the data directories restores whole for this long.",
         shown="24 hours, but for a deleted topic at most the age of its oldest object",
@@ -643,7 +629,7 @@ def variable_of(name: str) -> str:
 
 def shown_default(setting: Field[Any]) -> str:
     """Returns the default as the manual and `--help` show it."""
-    return setting.metadata["shown"] or show(setting.default, setting.name)
+    return setting.metadata["shown"] or values.show(setting.default, setting.name)
 
 
 def table() -> str:

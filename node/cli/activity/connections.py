@@ -7,19 +7,10 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_queue
-from node.cli.framework import failures
+from node.cli.framework import failures, session
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option
 from node.cli.framework.output import Output, as_dict, shown_bytes, shown_name
-from node.cli.framework.session import (
-    change,
-    confirm,
-    current_output,
-    options,
-    query_if_supported,
-    run,
-    yes_option,
-)
 from quorumq import Client
 from quorumq.errors import NotFound, QuorumqError
 from quorumq.v1 import connections_pb2 as pb
@@ -53,7 +44,7 @@ _CHANNEL_COLUMNS = (
     ("transactions", "is_transactional"),
 )
 
-_with_filters = options(
+_with_filters = session.options(
     click.option("--address", help="An IP address, ADDRESS:PORT, or a network such as 10.0.0.0/8."),
     click.option("--of-user", "user", help="The user that has logged in."),
     click.option(
@@ -92,8 +83,8 @@ def list_connections(**given: Any) -> None:
     HELD counts messages that were delivered and are not settled. IN/S and OUT/S are the messages
     that the client publishes and receives per second.
     """
-    output = current_output()
-    found = run(lambda client: client.admin.list_connections(**_arguments(output, given)))
+    output = session.current_output()
+    found = session.run(lambda client: client.admin.list_connections(**_arguments(output, given)))
     output.messages(found.connections, _COLUMNS, _row)
     _warn_if_incomplete(len(found.connections), found)
 
@@ -102,8 +93,8 @@ def list_connections(**given: Any) -> None:
 @_with_filters
 def list_consumers(**given: Any) -> None:
     """List consumers, each with its connection."""
-    output = current_output()
-    found = run(lambda client: client.admin.list_consumers(**_arguments(output, given)))
+    output = session.current_output()
+    found = session.run(lambda client: client.admin.list_consumers(**_arguments(output, given)))
     _show_consumers(output, found)
     if not found.consumers and output.form == "table":
         failures.warn("no consumer matches; names are not checked, so look for a misspelling")
@@ -113,8 +104,8 @@ def list_consumers(**given: Any) -> None:
 @click.argument("connection_id")
 def describe(connection_id: str) -> None:
     """Show a connection with its channels and consumers."""
-    found = run(lambda client: client.admin.describe_connection(connection_id))
-    output, info = current_output(), found.connection
+    found = session.run(lambda client: client.admin.describe_connection(connection_id))
+    output, info = session.current_output(), found.connection
     if output.form != "table":
         output.one(as_dict(found))
         return
@@ -143,7 +134,7 @@ def describe(connection_id: str) -> None:
 @command.command("close")
 @click.argument("connection_ids", nargs=-1, required=True, metavar="CONNECTION_ID...")
 @click.option("--reason", default="", help="Sent to the client if its protocol allows, and logged.")
-@yes_option
+@session.yes_option
 def close(connection_ids: tuple[str, ...], reason: str, yes: bool) -> None:
     """Disconnect clients, and return the messages that they hold to their queues.
 
@@ -151,7 +142,7 @@ def close(connection_ids: tuple[str, ...], reason: str, yes: bool) -> None:
     """
     wanted = list(dict.fromkeys(connection_ids))
     what = f"connection {wanted[0]}" if len(wanted) == 1 else f"{len(wanted)} connections"
-    confirm(yes, "closing a connection", f"Close {what}?")
+    session.confirm(yes, "closing a connection", f"Close {what}?")
     closed: list[pb.ConnectionInfo] = []
     errors: list[QuorumqError] = []
 
@@ -167,19 +158,19 @@ def close(connection_ids: tuple[str, ...], reason: str, yes: bool) -> None:
             raise errors[-1]
 
     try:
-        change(work)
+        session.change(work)
     finally:
         if closed:
             columns = (*_IDENTITY_COLUMNS, ("client", "client"), ("returned", "held_messages"))
-            current_output().messages(closed, columns, _row)
+            session.current_output().messages(closed, columns, _row)
 
 
 def show_consumers_of(**source: str) -> None:
     """Adds the consumers of a queue or subscription to another command's tables."""
-    output = current_output()
+    output = session.current_output()
     if output.form != "table":
         return
-    found = query_if_supported(
+    found = session.query_if_supported(
         lambda client: client.admin.list_consumers(limit=TABLE_ROWS, **source)
     )
     if found and (found.consumers or found.unlisted_nodes):

@@ -11,19 +11,10 @@ import click
 
 from node.base.records.deaths import DEATHS_HEADER, LETTER_PREFIX, parse_deaths, reason_of
 from node.cli.completion import complete_subscription, complete_topic
-from node.cli.framework import failures
+from node.cli.framework import failures, session
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict
-from node.cli.framework.session import (
-    confirm,
-    current_output,
-    current_settings,
-    options,
-    parse_place,
-    run,
-    yes_option,
-)
 from node.cli.messages.read import MESSAGE_BYTES_MAX
 from node.cli.nodes.operations import operate, wait_option
 from quorumq import Client, Reader, Record
@@ -48,7 +39,7 @@ _SUMMARY_COLUMNS = (
     ("last", "last_at_ms"),
     ("examples", "examples"),
 )
-_filters = options(
+_filters = session.options(
     click.option(
         "--topic", shell_complete=complete_topic, help="Select dead letters from this source topic."
     ),
@@ -110,7 +101,7 @@ def list_letters(dead_letter_topic: str, count: int) -> None:
             dead_letter_topic,
             follow=False,
             max_message_bytes=MESSAGE_BYTES_MAX,
-            timeout_ms=int(current_settings().timeout_s * 1000),
+            timeout_ms=int(session.current_settings().timeout_s * 1000),
         )
         if (listing := await _unsettled(client, dead_letter_topic, count)) is None:
             return await _read_all(reader(), count)
@@ -128,14 +119,14 @@ def list_letters(dead_letter_topic: str, count: int) -> None:
                         break
         return rows, others
 
-    rows, others = run(work)
+    rows, others = session.run(work)
     if others:
         ended = f". The search ended after {count} of them, see --count" if others == count else ""
         failures.warn(
             f"{dead_letter_topic} has records that are not dead letters,"
             f" `quorumq read {dead_letter_topic}` shows them{ended}"
         )
-    current_output().items(rows, _COLUMNS)
+    session.current_output().items(rows, _COLUMNS)
 
 
 async def _unsettled(
@@ -226,8 +217,8 @@ def summary(dead_letter_topic: str, max_records: int, page_token: str) -> None:
             dead_letter_topic, max_records=max_records, page_token=page_token
         )
 
-    response = run(work)
-    output = current_output()
+    response = session.run(work)
+    output = session.current_output()
     if output.form != "table":
         output.one(as_dict(response))
         return
@@ -268,7 +259,7 @@ def summary(dead_letter_topic: str, max_records: int, page_token: str) -> None:
     help="Move the records to this queue instead of their sources.",
 )
 @_dry_run
-@yes_option
+@session.yes_option
 @wait_option
 def redrive(**given: Any) -> None:
     """Return unsettled dead letters to their source subscriptions.
@@ -283,7 +274,7 @@ def redrive(**given: Any) -> None:
 @click.argument("dead_letter_topic", shell_complete=complete_topic)
 @_filters
 @_dry_run
-@yes_option
+@session.yes_option
 @wait_option
 def purge(**given: Any) -> None:
     """Delete dead letters, including settled ones that are still stored."""
@@ -294,11 +285,13 @@ def _confirm_move(topic: str, *, discard: bool, yes: bool) -> None:
     """A purge always needs consent. A redrive asks only at a terminal, about live messages."""
     doing, is_terminal = "deleting dead letters", sys.stdin.isatty()
     if discard and not is_terminal:
-        confirm(yes, doing, "")  # The usage error must not depend on a connection.
-    is_delayed = run(lambda client: _warn_of_delays(client, topic))
+        session.confirm(yes, doing, "")  # The usage error must not depend on a connection.
+    is_delayed = session.run(lambda client: _warn_of_delays(client, topic))
     if is_terminal and (discard or is_delayed):
         risk = ", which may be live messages" if is_delayed else ""
-        confirm(yes, doing, f"{'Delete' if discard else 'Redrive'} dead letters of {topic}{risk}?")
+        session.confirm(
+            yes, doing, f"{'Delete' if discard else 'Redrive'} dead letters of {topic}{risk}?"
+        )
 
 
 def _move(
@@ -319,7 +312,7 @@ def _move(
     if filters["subscription"] is not None and filters["topic"] is None:
         raise click.UsageError("--subscription needs --topic: each topic has its own")
     key = filters["key"]
-    records = [parse_place(text, form="PARTITION:OFFSET") for text in filters["records"]]
+    records = [session.parse_place(text, form="PARTITION:OFFSET") for text in filters["records"]]
     _confirm_move(dead_letter_topic, discard=discard, yes=yes or dry_run)
 
     async def start(client: Client) -> pb.Operation:

@@ -17,18 +17,9 @@ import click
 
 from cluster.tasks import TaskGroup
 from node.cli.completion import complete_topic
-from node.cli.framework import failures
+from node.cli.framework import failures, session
 from node.cli.framework.numbers import FiniteRange, Milliseconds
 from node.cli.framework.output import shown_bytes
-from node.cli.framework.session import (
-    change,
-    current_output,
-    current_settings,
-    failed,
-    options,
-    pairs_option,
-    parse_pairs,
-)
 from node.cli.messages.lines import encoding_option, lines
 from node.cli.messages.produce_input import (
     JsonLineSender,
@@ -90,7 +81,7 @@ class Sent:
     def ended_by(self, error: QuorumqError | failures.CommandFailed) -> failures.CommandFailed:
         """Returns the failure with the line at which to continue. No batch may be in flight."""
         error = self.failure or error
-        failure = failed(error, changes=True) if isinstance(error, QuorumqError) else error
+        failure = session.failed(error, changes=True) if isinstance(error, QuorumqError) else error
         missing = {b: before for b, before in self._open.items() if not b.is_stored}
         before, line_number = min(missing.values(), default=(self.records, self.line_number))
         behind = self.records - before - sum(batch.count for batch in missing)
@@ -112,7 +103,7 @@ class Sent:
         return failures.CommandFailed(failure.reason, text, exit_code=code)
 
 
-_input = options(
+_input = session.options(
     click.option(
         "--input",
         "input_format",
@@ -134,7 +125,7 @@ _input = options(
         help="With --input jsonl, omit the quorumq-* headers of dead letters instead of failing.",
     ),
 )
-_delivery = options(
+_delivery = session.options(
     click.option(
         "--subject",
         default="",
@@ -180,7 +171,7 @@ _delivery = options(
     help="Take each line as a key, and send it without a value. This deletes the key from a"
     " compacted topic.",
 )
-@pairs_option("--header", "headers", help="Add a header to all records. Can be repeated.")
+@session.pairs_option("--header", "headers", help="Add a header to all records. Can be repeated.")
 @_delivery
 @click.option(
     "--partition",
@@ -223,14 +214,14 @@ def command(
     wanted = ProduceSettings(
         key=None if key is None else os.fsencode(key),
         key_separator=None if key_separator is None else parse_separator(key_separator),
-        headers=parse_pairs(headers, option="--header"),
+        headers=session.parse_pairs(headers, option="--header"),
         options=delivery if has_options else None,
         shows_progress=sys.stderr.isatty() if progress is None else progress,
         **given,
     )
-    timeout_ms = int(current_settings().timeout_s * 1000)
+    timeout_ms = int(session.current_settings().timeout_s * 1000)
 
-    sent, seconds = change(lambda client: _produce(client, topic, file, wanted, timeout_ms))
+    sent, seconds = session.change(lambda client: _produce(client, topic, file, wanted, timeout_ms))
     shown = {
         "topic": topic,
         "records": sent.records,
@@ -238,7 +229,7 @@ def command(
         "seconds": round(seconds, 3),
         "records_per_s": round(sent.records / max(seconds, 0.001)),
     }
-    current_output().one(shown)
+    session.current_output().one(shown)
 
 
 async def _produce(
@@ -260,7 +251,7 @@ async def _produce(
             wanted = replace(wanted, topic_partitions=len(metadata.partitions))
         await producer.start()
     except QuorumqError as error:
-        failure = failed(error, changes=False)
+        failure = session.failed(error, changes=False)
         failure.message += "; no line was sent"
         raise failure from error
     async with producer:

@@ -22,14 +22,8 @@ from node.base.rpc.fan_out import ask_all
 from node.base.work.runners import PacedItems
 from node.delivery.dead_letters.targets import QueueAddress, address_of
 from node.delivery.queue.leader.leader_link import FindQueue
+from node.messaging.policies import losses
 from node.messaging.policies.advice import DeadLetterDestinations, untiered_warning
-from node.messaging.policies.losses import (
-    exclusive_losses,
-    passive_queue_losses,
-    queue_losses,
-    stream_deadline_losses,
-    topic_losses,
-)
 from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.messaging.queues.service import NamedQueues
 from node.store.metadata.listing import Scan
@@ -322,7 +316,7 @@ class ImpactEstimator:
             resource = pb.ResourceImpact(queue=info.name)
             asked = estimate.queue_change(resource, namespace, source, old, new)
             if asked and asked.limits.ByteSize():
-                resource.MergeFrom(exclusive_losses(info, asked))
+                resource.MergeFrom(losses.exclusive_losses(info, asked))
                 estimate.resources.append(resource)
 
     async def ask_leaders(self, estimate: Estimate, deadline: Deadline) -> None:
@@ -351,11 +345,13 @@ class ImpactEstimator:
     ) -> pb.ResourceImpact:
         await local.group.read_index()
         if not request.subscription_id:
-            expired = stream_deadline_losses(local) if request.counts_deadlines else None
-            return expired or topic_losses(self._catalog, local, request.limits)
+            expired = losses.stream_deadline_losses(local) if request.counts_deadlines else None
+            return expired or losses.topic_losses(self._catalog, local, request.limits)
         if request.is_passive or self._catalog.is_passive(local.topic):
-            return await passive_queue_losses(self._catalog, local, request)
-        return queue_losses(*self._find_queue(local.group_id, request.subscription_id), request)
+            return await losses.passive_queue_losses(self._catalog, local, request)
+        return losses.queue_losses(
+            *self._find_queue(local.group_id, request.subscription_id), request
+        )
 
 
 def refuse_data_loss(impact: pb.PolicyImpact, action: str, flag: str = "allow_data_loss") -> None:

@@ -8,17 +8,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.partition.commands import (
-    UNSTAMPED,
-    AwaitPlaces,
-    EndTransaction,
-    LogPlace,
-    NoteDecision,
-    PositionCommit,
-    StageInputs,
-    TransactionEnded,
-    TransactionRef,
-)
+from node.partition import commands as c
 from node.partition.coordinator.rows import is_session
 from node.partition.queues.turn import QueueAcks
 from node.store.metadata.partition_router import PartitionRouter, propose
@@ -28,9 +18,11 @@ from node.v1 import command_pb2 as commands
 from node.v1 import transactions_pb2 as own
 
 
-def ref_of(key: str, transaction: own.CoordinatedTransaction) -> TransactionRef:
+def ref_of(key: str, transaction: own.CoordinatedTransaction) -> c.TransactionRef:
     name = "" if is_session(key) else key.removeprefix("default/")
-    return TransactionRef(transaction.producer_id, transaction.number, transaction.started_ms, name)
+    return c.TransactionRef(
+        transaction.producer_id, transaction.number, transaction.started_ms, name
+    )
 
 
 class Participants:
@@ -53,9 +45,9 @@ class Participants:
     async def stage(
         self,
         group_id: int,
-        ref: TransactionRef,
+        ref: c.TransactionRef,
         acks: Sequence[QueueAcks],
-        positions: Sequence[PositionCommit],
+        positions: Sequence[c.PositionCommit],
         deadline: Deadline,
         *,
         commits: bool,
@@ -70,7 +62,7 @@ class Participants:
         await self._router.ask(group_id, self._stage, request, deadline)
 
     async def note_decision(
-        self, group_id: int, ref: TransactionRef, places: Sequence[LogPlace], deadline: Deadline
+        self, group_id: int, ref: c.TransactionRef, places: Sequence[c.LogPlace], deadline: Deadline
     ) -> int:
         """Logs that the transaction will commit in these partitions, and returns the index of that
         entry. It is 0 for a deleted partition."""
@@ -86,11 +78,11 @@ class Participants:
     async def end(
         self,
         group_id: int,
-        ref: TransactionRef,
+        ref: c.TransactionRef,
         deadline: Deadline,
         *,
         commit: bool,
-        after: Sequence[LogPlace] = (),
+        after: Sequence[c.LogPlace] = (),
     ) -> bool:
         """Returns whether the transaction has committed there. A deleted partition obeys."""
         request = commands.EndTransaction(transaction=_message(ref), commit=commit)
@@ -118,7 +110,7 @@ class Participants:
             local.moves_back()
         ref = _ref(request.transaction)
         await propose(
-            local, StageInputs(local.store.stamp(), ref, acks, positions, request.commits)
+            local, c.StageInputs(local.store.stamp(), ref, acks, positions, request.commits)
         )
         return Empty()
 
@@ -126,14 +118,16 @@ class Participants:
         self, local: LocalReplica, request: commands.NoteDecision
     ) -> commands.LogPlace:
         places = codec.places_of(request.places)
-        await propose(local, NoteDecision(UNSTAMPED, request.producer_id, request.number, places))
+        await propose(
+            local, c.NoteDecision(c.UNSTAMPED, request.producer_id, request.number, places)
+        )
         return commands.LogPlace(index=local.group.applied_index)
 
     async def _end_after_here(
         self, local: LocalReplica, request: commands.EndAfter
     ) -> own.EndParticipantResponse:
         """Logs the entries that a standby must have first, and then ends the transaction."""
-        command = AwaitPlaces(UNSTAMPED, codec.places_of(request.awaited.places))
+        command = c.AwaitPlaces(c.UNSTAMPED, codec.places_of(request.awaited.places))
         awaited = local.group.propose(codec.encode(command), expected_term=local.group.term)
         awaited.add_done_callback(lambda done: done.cancelled() or done.exception())
         return await self._end_here(local, request.end)
@@ -141,15 +135,15 @@ class Participants:
     async def _end_here(
         self, local: LocalReplica, request: commands.EndTransaction
     ) -> own.EndParticipantResponse:
-        command = EndTransaction(local.store.stamp(), _ref(request.transaction), request.commit)
+        command = c.EndTransaction(local.store.stamp(), _ref(request.transaction), request.commit)
         reply = await propose(local, command)
-        assert isinstance(reply, TransactionEnded), f"{reply}"
+        assert isinstance(reply, c.TransactionEnded), f"{reply}"
         return own.EndParticipantResponse(is_committed=bool(reply.committed))
 
 
-def _message(ref: TransactionRef) -> commands.TransactionRef:
+def _message(ref: c.TransactionRef) -> commands.TransactionRef:
     return commands.TransactionRef.FromString(codec.encode_transaction(ref))
 
 
-def _ref(message: commands.TransactionRef) -> TransactionRef:
+def _ref(message: commands.TransactionRef) -> c.TransactionRef:
     return codec.decode_transaction(message.SerializeToString())

@@ -11,26 +11,17 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
 
+from node.partition.queues import rows
 from node.partition.queues.lease_deadlines import reduced_to
-from node.partition.queues.rows import (
-    ROWS_PER_BLOCK,
-    DeadLetters,
-    Lease,
-    Prepared,
-    Row,
-    Session,
-    SessionPresence,
-    Waiting,
-)
 
 SETTLED_LEASES_KEPT = 1_024
 
-R = TypeVar("R", bound=Row)
+R = TypeVar("R", bound=rows.Row)
 
 SKIPPED_LETTER_NUMBERS = 1 << 48  # at each promotion of a mirror
 
 
-class SessionTable(dict[int, Session]):
+class SessionTable(dict[int, rows.Session]):
     """Maps numbers to the open sessions. A number is never reused.
 
     Invariants:
@@ -44,11 +35,11 @@ class SessionTable(dict[int, Session]):
         self.numbers: dict[str, int] = {}
         self.lease_ids: dict[int, dict[int, None]] = {}
         self.held_records: dict[int, int] = {}
-        self.presence: dict[int, SessionPresence] = {}
+        self.presence: dict[int, rows.SessionPresence] = {}
         self.had_consumer = False
         self.has_changed = True  # since the last checkpoint
 
-    def put(self, session: Session, number: int = 0) -> int:
+    def put(self, session: rows.Session, number: int = 0) -> int:
         """Opens or updates a session and returns its number. Only a restore passes `number`."""
         if not (number := number or self.numbers.get(session.session_id, 0)):
             number, self.next_number = self.next_number, self.next_number + 1
@@ -76,7 +67,7 @@ class SessionTable(dict[int, Session]):
         self.has_changed = True
         for number, consumers, is_exclusive in zip(*[iter(column)] * 3, strict=True):
             if number in self:
-                self.presence[number] = SessionPresence(consumers, bool(is_exclusive))
+                self.presence[number] = rows.SessionPresence(consumers, bool(is_exclusive))
 
 
 class RowIds:
@@ -94,7 +85,7 @@ class RowIds:
 
     def allocate(self) -> int:
         row_id, self.next = self.next, self.next + 1
-        self.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+        self.changed_blocks[row_id // rows.ROWS_PER_BLOCK] = None
         return row_id
 
 
@@ -125,7 +116,7 @@ class RowTable(dict[int, R]):
         return removed
 
 
-class LeaseTable(RowTable[Lease]):
+class LeaseTable(RowTable[rows.Lease]):
     """Holds the records that consumers are processing.
 
     Invariants:
@@ -142,7 +133,7 @@ class LeaseTable(RowTable[Lease]):
         self.recently_settled: dict[int, None] = {}
         self._sessions = sessions
 
-    def add(self, lease: Lease, row_id: int = 0) -> int:
+    def add(self, lease: rows.Lease, row_id: int = 0) -> int:
         """Adds a lease and returns its number of records."""
         row_id = row_id or self.ids.allocate()
         count = lease.bits.bit_count()
@@ -152,10 +143,10 @@ class LeaseTable(RowTable[Lease]):
         self._sessions.held_records[lease.session] += count
         return count
 
-    def remove(self, row_id: int, row: Lease, bits: int) -> None:
+    def remove(self, row_id: int, row: rows.Lease, bits: int) -> None:
         count, sessions = bits.bit_count(), self._sessions
         self.records -= count
-        self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+        self.ids.changed_blocks[row_id // rows.ROWS_PER_BLOCK] = None
         sessions.held_records[row.session] -= count
         if rest := row.bits ^ bits:
             self[row_id] = reduced_to(row, rest)
@@ -165,17 +156,17 @@ class LeaseTable(RowTable[Lease]):
         if not lease_ids and not sessions[row.session].timeout_ms:
             sessions.remove(row.session)
 
-    def reschedule(self, row_id: int, lease: Lease) -> None:
+    def reschedule(self, row_id: int, lease: rows.Lease) -> None:
         """Replaces a lease with one that differs only in its deadlines."""
         self[row_id] = lease
-        self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+        self.ids.changed_blocks[row_id // rows.ROWS_PER_BLOCK] = None
 
     def note_settled(self, row_id: int) -> None:
         self.recently_settled[row_id] = None
         if len(self.recently_settled) > SETTLED_LEASES_KEPT:
             del self.recently_settled[next(iter(self.recently_settled))]
 
-    def end_session(self, number: int) -> list[Lease]:
+    def end_session(self, number: int) -> list[rows.Lease]:
         """Removes an open session and returns its leases, whose records the caller must place."""
         leases = {row_id: self[row_id] for row_id in self._sessions.lease_ids[number]}
         for row_id, lease in leases.items():
@@ -185,7 +176,7 @@ class LeaseTable(RowTable[Lease]):
         return list(leases.values())
 
 
-class WaitingTable(RowTable[Waiting]):
+class WaitingTable(RowTable[rows.Waiting]):
     """Holds the records below the cursor that wait for their first or next lease.
 
     Invariant: `delayed_records` counts the records of the rows with a due time, even a past one.
@@ -197,37 +188,37 @@ class WaitingTable(RowTable[Waiting]):
         super().__init__(ids)
         self.delayed_records = 0
 
-    def add(self, row: Waiting, row_id: int = 0) -> None:
+    def add(self, row: rows.Waiting, row_id: int = 0) -> None:
         self[row_id or self.ids.allocate()] = row
         count = row.bits.bit_count()
         self.records += count
         self.delayed_records += count if row.due_at_ms else 0
 
-    def enlarge(self, row_id: int, row: Waiting, added_records: int) -> None:
+    def enlarge(self, row_id: int, row: rows.Waiting, added_records: int) -> None:
         """Replaces a row with one that has more records."""
         self[row_id] = row
         self.records += added_records
         self.delayed_records += added_records if row.due_at_ms else 0
-        self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+        self.ids.changed_blocks[row_id // rows.ROWS_PER_BLOCK] = None
 
-    def reschedule(self, row_id: int, row: Waiting) -> None:
+    def reschedule(self, row_id: int, row: rows.Waiting) -> None:
         """Replaces a row with one that has the same records and a due time."""
         if not self[row_id].due_at_ms:
             self.delayed_records += row.bits.bit_count()
         self.enlarge(row_id, row, 0)
 
-    def remove(self, row_id: int, row: Waiting, bits: int) -> None:
+    def remove(self, row_id: int, row: rows.Waiting, bits: int) -> None:
         count = bits.bit_count()
         self.records -= count
         self.delayed_records -= count if row.due_at_ms else 0
-        self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+        self.ids.changed_blocks[row_id // rows.ROWS_PER_BLOCK] = None
         if row.bits == bits:
             del self[row_id]
         else:
             self[row_id] = replace(row, bits=row.bits ^ bits)
 
 
-class PreparedTable(RowTable[Prepared]):
+class PreparedTable(RowTable[rows.Prepared]):
     """Holds the records whose acknowledgement waits for the outcome of a transaction.
 
     Invariant: `by_transaction` lists the ids of each transaction's rows in ascending order, and has
@@ -240,15 +231,15 @@ class PreparedTable(RowTable[Prepared]):
         super().__init__(ids)
         self.by_transaction: dict[int, dict[int, None]] = {}
 
-    def add(self, row: Prepared, row_id: int = 0) -> None:
+    def add(self, row: rows.Prepared, row_id: int = 0) -> None:
         row_id = row_id or self.ids.allocate()
         self[row_id] = row
         self.records += row.bits.bit_count()
         self.by_transaction.setdefault(row.transaction, {})[row_id] = None
 
-    def remove(self, row_id: int, row: Prepared, bits: int) -> None:
+    def remove(self, row_id: int, row: rows.Prepared, bits: int) -> None:
         self.records -= bits.bit_count()
-        self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+        self.ids.changed_blocks[row_id // rows.ROWS_PER_BLOCK] = None
         if row.bits != bits:
             self[row_id] = replace(row, bits=row.bits ^ bits)
             return
@@ -258,7 +249,7 @@ class PreparedTable(RowTable[Prepared]):
             del self.by_transaction[row.transaction]
 
 
-class DeadLetterTable(RowTable[DeadLetters]):
+class DeadLetterTable(RowTable[rows.DeadLetters]):
     """Holds the records that were given up and are not yet stored in the dead-letter topic.
 
     Invariants: each record has a number below `next_number`, by which that topic detects repeats.
@@ -284,16 +275,16 @@ class DeadLetterTable(RowTable[DeadLetters]):
         for row in self.values() if includes_pending else ():
             row.first_number += SKIPPED_LETTER_NUMBERS
 
-    def add(self, row: DeadLetters, row_id: int = 0) -> None:
+    def add(self, row: rows.DeadLetters, row_id: int = 0) -> None:
         """Adds a row. Unless it is restored, its `first_number` must be `next_number`."""
         self[row_id or self.ids.allocate()] = row
         self.records += row.bits.bit_count()
         self.next_number = max(self.next_number, row.first_number + row.bits.bit_count())
 
-    def remove(self, row_id: int, row: DeadLetters, bits: int) -> None:
+    def remove(self, row_id: int, row: rows.DeadLetters, bits: int) -> None:
         count, rest = bits.bit_count(), row.bits ^ bits
         self.records -= count
-        self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+        self.ids.changed_blocks[row_id // rows.ROWS_PER_BLOCK] = None
         if not rest:
             del self[row_id]
             return

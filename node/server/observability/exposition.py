@@ -22,14 +22,8 @@ from node.base.counters import Histogram, NodeCounters, ScheduleGauges
 from node.base.tls.terminator import TlsTerminator
 from node.protocols.http.monitoring import MonitoringPort, node_page
 from node.server.broker import Broker
+from node.server.observability import feature_metrics
 from node.server.observability.families import counter, gauge
-from node.server.observability.feature_metrics import (
-    encryption_metrics,
-    mirror_metrics,
-    tiering_metrics,
-    tls_metrics,
-    transfer_metrics,
-)
 from node.server.observability.health import Health
 from node.server.observability.replica_metrics import replica_metrics
 from node.server.services import Services
@@ -67,7 +61,7 @@ class NodeCollector(Collector):
         yield from _http_requests(broker.counters)
         yield from _protocols(broker.counters)
         yield from _schedules(broker.counters.schedules)
-        yield from mirror_metrics(broker.catalog, services.mirrors.tools.board)
+        yield from feature_metrics.mirror_metrics(broker.catalog, services.mirrors.tools.board)
         yield gauge(
             "inflight_bytes",
             "Bytes that this node took from producers and has not answered yet.",
@@ -79,12 +73,12 @@ class NodeCollector(Collector):
             services.held_requests,
         )
         yield from self._of_replicas
-        yield from tiering_metrics(broker.tiering.status())
+        yield from feature_metrics.tiering_metrics(broker.tiering.status())
         yield from self._disk()
-        yield from transfer_metrics(broker.cluster.host.transfers)
-        yield from encryption_metrics(self._sources.disk.encryption)
+        yield from feature_metrics.transfer_metrics(broker.cluster.host.transfers)
+        yield from feature_metrics.encryption_metrics(self._sources.disk.encryption)
         if self._sources.tls is not None:
-            yield from tls_metrics(self._sources.tls)
+            yield from feature_metrics.tls_metrics(self._sources.tls)
 
     def _node(self) -> Iterator[Metric]:
         sources, cluster = self._sources, self._sources.broker.cluster

@@ -18,15 +18,7 @@ from node.base.background.timing import wait_at_most
 from node.base.config import NodeConfig
 from node.base.startup import StartupError
 from node.base.system_calls import exit_code
-from node.server.workers.channel import (
-    Assignment,
-    Channel,
-    Failure,
-    Message,
-    MetricsReport,
-    MetricsRequest,
-    Status,
-)
+from node.server.workers import channel
 from node.server.workers.parent import CHANNEL_VARIABLE, PARENT_VARIABLE, WORKER_MODULE
 
 _METRICS_TIMEOUT_S = 4.0
@@ -57,18 +49,18 @@ class WorkerProcess:
 
     def __init__(self, config: NodeConfig, *, is_retiring: bool, lock: int) -> None:
         """Raises OSError if the process cannot be created."""
-        self.status = Status()
+        self.status = channel.Status()
         self.failure: StartupError | None = None
         # The supervisor counts this up. It is None until the first report.
         self.silent_ticks: int | None = None
         self.families: Sequence[Metric] = ()
-        self._channel: Channel | None = None
+        self._channel: channel.Channel | None = None
         self._is_asked = False
         self._reported = asyncio.Event()
         self._end, their_end = socket.socketpair()
         self._peers, their_peers = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._peers.setblocking(False)
-        self._assignment: Assignment | None = Assignment(
+        self._assignment: channel.Assignment | None = channel.Assignment(
             config, is_retiring, lock, their_peers.fileno()
         )
         with their_end, their_peers:
@@ -90,11 +82,11 @@ class WorkerProcess:
     async def run(self, on_status: Callable[[], None]) -> int:
         """Returns the exit code, or -N after signal N. If it is cancelled, it kills the process."""
         try:
-            self._channel = await Channel.open(self._end)
+            self._channel = await channel.Channel.open(self._end)
             on_status()
             while (message := await self._channel.receive()) is not None:
                 self._take(message, on_status)
-            self.status = Status()
+            self.status = channel.Status()
             on_status()
             await exit_code(self._process)
         finally:
@@ -114,7 +106,7 @@ class WorkerProcess:
             self._channel.send(self._assignment)
             self._assignment = None
 
-    def send(self, message: Message) -> None:
+    def send(self, message: channel.Message) -> None:
         if self._channel is not None and self._assignment is None:
             self._channel.send(message)
 
@@ -131,20 +123,20 @@ class WorkerProcess:
         if not self._is_asked:
             self._is_asked = True
             self._reported.clear()
-            self.send(MetricsRequest())
+            self.send(channel.MetricsRequest())
         await wait_at_most(_METRICS_TIMEOUT_S, self._reported.wait())
 
-    def _take(self, message: Message, on_status: Callable[[], None]) -> None:
-        if isinstance(message, Status):
+    def _take(self, message: channel.Message, on_status: Callable[[], None]) -> None:
+        if isinstance(message, channel.Status):
             self.silent_ticks = 0
             if message != self.status:
                 self.status = message
                 on_status()
-        elif isinstance(message, MetricsReport):
+        elif isinstance(message, channel.MetricsReport):
             self.families = message.families or self.families
             self._is_asked = False
             self._reported.set()
-        elif isinstance(message, Failure):
+        elif isinstance(message, channel.Failure):
             self.failure = message.error
 
 

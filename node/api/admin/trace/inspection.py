@@ -15,14 +15,7 @@ from node.api.admin.trace.causes import (
 )
 from node.api.admin.trace.waits import Subject, prepared_waits, queue_waits, transaction_waits
 from node.base.records.batches import records_of
-from node.delivery.dead_letters.provenance import (
-    append_of,
-    details_of,
-    former_id,
-    is_from,
-    is_given_up,
-    redrive_of,
-)
+from node.delivery.dead_letters import provenance
 from node.delivery.kafka_groups.locator import subscription_members
 from node.delivery.queue.coverage import is_excluded, precedes_start
 from node.delivery.queue.leader.queue_leader import QueueLeader
@@ -126,7 +119,7 @@ class Inspection:
             return None
         place = offset - row.base_offset
         body = records_of(store.batch(row))[place]
-        record, append = records_pb2.Record.FromString(body), append_of(self.local, row)
+        record, append = records_pb2.Record.FromString(body), provenance.append_of(self.local, row)
         response.append_time_ms = row.append_time_ms
         response.entry_id = shown_id(store, row, offset)
         if store.machine.redrives.present(offset, 1):
@@ -144,9 +137,11 @@ class Inspection:
             producer.sequence = append.producer.base_sequence + produced_place(row, offset)
             if named := self._catalog.producer_by_id(producer.producer_id):
                 producer.name = named.name
-        if (redrive := redrive_of(store.machine, row)) is not None and not is_given_up(append):
+        if (
+            redrive := provenance.redrive_of(store.machine, row)
+        ) is not None and not provenance.is_given_up(append):
             self._add_redrive(response, *redrive, place)
-        elif (letter := details_of(record, append)) is not None:
+        elif (letter := provenance.details_of(record, append)) is not None:
             self._add_letter(response, *letter)
         elif not response.HasField("producer"):
             response.notes.append("The log has no producer identity for this record.")
@@ -162,7 +157,7 @@ class Inspection:
         origin.subscription = next((r.name for r in rows if id_in(machine, r) == addressee), "")
         if notes.source_offsets and topic is not None:
             details = notes.details[notes.details_indexes[place]]
-            if is_from(details, topic):
+            if provenance.is_from(details, topic):
                 origin.partition, origin.offset = details.partition, notes.source_offsets[place]
                 return
         response.notes.append(_NO_ORIGINAL)
@@ -173,7 +168,7 @@ class Inspection:
         origin, topic = response.origin, self._catalog.topic_by_name(details.topic)
         origin.kind, origin.partition = pb.ORIGIN_KIND_DEAD_LETTER, details.partition
         origin.topic, origin.subscription = details.topic, details.subscription
-        if topic is not None and is_from(details, topic):
+        if topic is not None and provenance.is_from(details, topic):
             origin.offset = offset
         else:
             response.notes.append("The topic that this dead letter came from was deleted.")
@@ -263,7 +258,7 @@ class Inspection:
         delivery, settings = inspected.delivery, settings_with_policies(self._catalog, row)
         # A restore renumbers log entries and does not keep when a subscription was made or altered.
         topic = self._catalog.topic(self.local.topic)
-        is_restored = topic is not None and bool(former_id(topic))
+        is_restored = topic is not None and bool(provenance.former_id(topic))
         is_comparable = not (queue.seeks or stored.addressee or is_restored)
         if is_comparable and precedes_start(row, queue, stored.row, self.offset):
             delivery.state = pb.TRACE_STATE_BEFORE_START

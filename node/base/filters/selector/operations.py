@@ -19,20 +19,13 @@ from node.base.filters.java_values import (
     JavaShort,
     UntypedText,
 )
-from node.base.filters.selector.numbers import (
-    BigInteger,
-    float_text,
-    number_in,
-    parse_number,
-    to_float,
-    wrapped,
-)
+from node.base.filters.selector import numbers
 
 # Bounds the work for one record. A longer text cannot be searched, ordered or built.
 TEXT_CHARACTERS_MAX = 16_384
 
 _PRIMITIVES = (JavaByte, JavaShort, JavaInt, int, JavaFloat, float)  # from the narrowest
-_NUMBERS = frozenset({*_PRIMITIVES, BigInteger})
+_NUMBERS = frozenset({*_PRIMITIVES, numbers.BigInteger})
 _TEXTS = (str, UntypedText)
 # Maps the types of a left and a right operand to the type in which they are compared. ActiveMQ
 # widens a right operand only if it is an int or a long.
@@ -103,7 +96,7 @@ def _compare_numbers(left: float, right: float, common: type) -> int:
     if common is float:
         left, right = float(left), float(right)
     elif common is JavaFloat:
-        left, right = to_float(left), to_float(right)
+        left, right = numbers.to_float(left), numbers.to_float(right)
     if left < right:
         return -1
     if left > right:
@@ -121,7 +114,7 @@ def _compare_untyped(left: Any, right: Any) -> int | None:
     if type(right) is bool:
         truth = boolean_in(left)
         return None if truth is None else _sign(truth, right)
-    number = number_in(left) if type(right) in _NUMBERS else None
+    number = numbers.number_in(left) if type(right) in _NUMBERS else None
     if number is None:
         return None
     return -1 if math.isnan(right) else _sign(number, right)
@@ -136,19 +129,21 @@ def _compare_converted(left: Any, right: Any) -> int | None:
     kind = type(right) if type(left) is str else type(left)
     if kind not in _PRIMITIVES:
         return None
-    left, right = (parse_number(one, kind) if type(one) is str else one for one in (left, right))
+    left, right = (
+        numbers.parse_number(one, kind) if type(one) is str else one for one in (left, right)
+    )
     return None if left is None or right is None else _compare_numbers(left, right, kind)
 
 
 def negate(value: Any) -> object:
     """Returns None for a value that is not a number."""
     if type(value) is UntypedText:
-        value = number_in(value)
+        value = numbers.number_in(value)
     kind = type(value)
     if kind is JavaInt:
-        return JavaInt(wrapped(-value, 32))
-    if kind is int or (kind is BigInteger and value == 1 << 63):
-        return wrapped(-value, 64)
+        return JavaInt(numbers.wrapped(-value, 32))
+    if kind is int or (kind is numbers.BigInteger and value == 1 << 63):
+        return numbers.wrapped(-value, 64)
     if kind in (JavaByte, JavaShort):
         raise EvaluationFailed
     return kind(-value) if kind in _NUMBERS else None
@@ -156,7 +151,7 @@ def negate(value: Any) -> object:
 
 def _number(value: Any) -> Any:
     if type(value) is UntypedText:
-        value = number_in(value)
+        value = numbers.number_in(value)
     if type(value) not in _NUMBERS:
         raise EvaluationFailed
     return value
@@ -167,8 +162,8 @@ def _calculate(apply: Callable[[Any, Any], Any], left: Any, right: Any) -> objec
     if isinstance(left, float) or isinstance(right, float):
         return apply(float(left), float(right))
     if type(left) is int or type(right) is int:
-        return wrapped(apply(left, right), 64)
-    return JavaInt(wrapped(apply(left, right), 32))
+        return numbers.wrapped(apply(left, right), 64)
+    return JavaInt(numbers.wrapped(apply(left, right), 32))
 
 
 def _add(left: Any, right: Any) -> object:
@@ -183,15 +178,15 @@ def _add(left: Any, right: Any) -> object:
 
 def _are_summands(left: UntypedText, right: Any) -> bool:
     if type(right) is UntypedText:
-        right = number_in(right)
-    return type(right) in _NUMBERS and number_in(left) is not None
+        right = numbers.number_in(right)
+    return type(right) in _NUMBERS and numbers.number_in(left) is not None
 
 
 def _text(value: Any) -> str:
     if type(value) is bool:
         return "true" if value else "false"
     if isinstance(value, float):
-        return float_text(value)
+        return numbers.float_text(value)
     if type(value) in (*_TEXTS, JavaChar, *_NUMBERS):
         return str(value)
     raise EvaluationFailed

@@ -15,14 +15,8 @@ from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import Handler, ManagementCall, missing, no_content
 from node.protocols.http.rabbitmq.exchanges import all_exchanges
+from node.protocols.rabbitmq_import import policy_json
 from node.protocols.rabbitmq_import.definitions import Definition, InvalidDefinitions
-from node.protocols.rabbitmq_import.policy_json import (
-    EFFECTIVE_KEYS,
-    STORAGE_KEYS,
-    own_policy_identity,
-    policy_item,
-    policy_of,
-)
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.routing_pb2 import ExchangeInfo
@@ -42,7 +36,7 @@ def policy_items(
     stored: Sequence[pb.Policy], queues: Sequence[QueueInfo], exchanges: Sequence[ExchangeInfo]
 ) -> list[JsonObject]:
     """Returns the policies, and one for each resource that has settings beside its arguments."""
-    items = [policy_item(one) for one in stored if not one.is_operator]
+    items = [policy_json.policy_item(one) for one in stored if not one.is_operator]
     taken = {(item["vhost"], item["name"]) for item in items}
     own = _own_policies(queues, exchanges)
     return items + [item for item in own if (item["vhost"], item["name"]) not in taken]
@@ -64,9 +58,11 @@ async def _put(is_operator: bool, call: ManagementCall) -> JsonReply:
     try:
         if not (keys := given.table("definition").keys()):
             raise ValueError("no policy provided")
-        if unknown := sorted(keys - {*EFFECTIVE_KEYS, *STORAGE_KEYS}):
+        if unknown := sorted(keys - {*policy_json.EFFECTIVE_KEYS, *policy_json.STORAGE_KEYS}):
             raise ValueError(f"{str(unknown)[:200]} are not recognised policy settings")
-        policy = policy_of(given, call.namespace, call.path["name"], is_operator=is_operator)
+        policy = policy_json.policy_of(
+            given, call.namespace, call.path["name"], is_operator=is_operator
+        )
     except (InvalidDefinitions, ValueError) as error:
         raise RequestRefused("BAD_REQUEST", f"Validation failed: {error}") from None
     request = pb.SetPolicyRequest(policy=policy, allow_data_loss=True)
@@ -102,7 +98,7 @@ async def _items(
 ) -> list[JsonObject]:
     stored = [one for one in await call.policies() if one.is_operator == is_operator]
     if is_operator or not with_own:
-        return await call.convert(len(stored), lambda: [*map(policy_item, stored)])
+        return await call.convert(len(stored), lambda: [*map(policy_json.policy_item, stored)])
     queues = [] if call.has_many_queues else await call.queues()
     exchanges = await all_exchanges(call)
     count = len(stored) + len(queues) + len(exchanges)
@@ -122,7 +118,7 @@ def _own_policies(
 
 
 def _own_policy(kind: str, target: QueueInfo | ExchangeInfo, definition: JsonObject) -> JsonObject:
-    name, pattern = own_policy_identity(kind, target.name)
+    name, pattern = policy_json.own_policy_identity(kind, target.name)
     return {
         "vhost": vhost_of(target.namespace),
         "name": name,
