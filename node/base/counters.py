@@ -5,6 +5,8 @@ writes, except for the flush histogram, which the storage writer alone writes. A
 a count without its sum, which does not matter for a graph.
 """
 
+# The functions that declare metrics return `field(...)`, so no default is shared.
+# ruff: noqa: RUF009
 from __future__ import annotations
 
 import asyncio
@@ -99,10 +101,24 @@ def _counter(meaning: str) -> Any:
     return field(default=0, metadata={"meaning": meaning})
 
 
+def _labelled(meaning: str, *labels: str, name: str = "", zeros: Sequence[str] = ()) -> Any:
+    """Declares counts by the values of labels. Those in `zeros` are present from the start."""
+    metadata = {"labelled": meaning, "labels": labels, "name": name}
+    return field(default_factory=lambda: Counter(dict.fromkeys(zeros, 0)), metadata=metadata)
+
+
+def _gauge(meaning: str, *, name: str = "") -> Any:
+    return field(default=0, metadata={"gauge": meaning, "name": name})
+
+
+def _histogram(meaning: str, bounds: Sequence[float]) -> Any:
+    return field(default_factory=lambda: Histogram(bounds), metadata={"histogram": meaning})
+
+
 @dataclass(slots=True)
 class NodeCounters:
-    """Holds the metrics of one node. A field that is declared with `_counter` only rises, and is
-    exported as `quorumq_<name>_total` with that help text."""
+    """Holds the metrics of one node. A field with a help text is exported as `quorumq_<name>`,
+    without the suffix `_now`. Counters only rise, and get the suffix `_total`."""
 
     produce_requests: int = _counter(
         "Batches that partition leaders on this node acknowledged, repeated ones included."
@@ -260,37 +276,74 @@ class NodeCounters:
     live_dropped_messages: int = _counter(
         "Messages for connected subscribers that this node gave up, as a node was silent or behind."
     )
-    live_subscriptions_now: int = 0
-    transient_queues_now: int = 0
-    transient_bytes_now: int = 0
-    transient_spilled_bytes_now: int = 0
-    calls_now: int = 0
-    read_streams_now: int = 0
-    consume_streams_now: int = 0
+    live_subscriptions_now: int = _gauge(
+        "Subscriptions on this node that end with their connection."
+    )
+    transient_queues_now: int = _gauge("Exclusive queues on this node.")
+    transient_bytes_now: int = _gauge(
+        "Memory that the messages of exclusive queues and reply mailboxes take on this node."
+    )
+    transient_spilled_bytes_now: int = _gauge(
+        "Disk space that is charged to exclusive queues and reply mailboxes on this node."
+    )
+    calls_now: int = _gauge("Calls and streams that are open on this node.")
+    read_streams_now: int = _gauge("Read streams that are open on this node.")
+    consume_streams_now: int = _gauge(
+        "Consumers that have a stream to this node.", name="consumers"
+    )
     # By reason of errors.proto (without REASON_): bounded by that list.
     errors: dict[str, int] = field(default_factory=dict)
     # By the reason of the abort. The usual ones start at 0, so that `increase` sees their first.
-    aborted_transactions: dict[str, int] = field(
-        default_factory=lambda: dict.fromkeys(_ABORT_REASONS, 0)
+    aborted_transactions: dict[str, int] = _labelled(
+        "Transactions that coordinators on this node aborted, by the reason.",
+        "reason",
+        zeros=_ABORT_REASONS,
+        name="transactions_aborted",
     )
-    refused_copies: dict[tuple[str, str], int] = field(default_factory=dict)  # by queue and reason
-    unroutable_by_exchange: Counter[str] = field(default_factory=Counter)
-    # These two count what this node reports to the event log, by operation.
-    events: Counter[str] = field(default_factory=Counter)
-    event_messages: Counter[str] = field(default_factory=Counter)
-    # From a request's arrival to its answer, counted where the leader is.
-    produce_seconds: Histogram = field(default_factory=lambda: Histogram(PRODUCE_BOUNDS))
-    # From the append of records to their first delivery, a message at a time; where the leader is.
-    delivery_seconds: Histogram = field(default_factory=lambda: Histogram(DELIVERY_BOUNDS))
+    refused_copies: dict[tuple[str, str], int] = _labelled(
+        "Copies that exchanges on this node routed to a queue and that the queue refused.",
+        "queue",
+        "reason",
+    )
+    unroutable_by_exchange: Counter[str] = _labelled(
+        "Messages that were published on this node and matched no queue, by their exchange.",
+        "exchange",
+        name="exchange_unroutable_messages",
+    )
+    events: Counter[str] = _labelled(
+        "Deletions, purges and other single actions that this node reported to the event log.",
+        "operation",
+    )
+    event_messages: Counter[str] = _labelled(
+        "Messages that the events of this node removed or discarded.", "operation"
+    )
+    produce_seconds: Histogram = _histogram(
+        "Time from the arrival of a batch at its leader to the answer.", PRODUCE_BOUNDS
+    )
+    delivery_seconds: Histogram = _histogram(
+        "Time from the append of records to their first delivery by a leader on this node.",
+        DELIVERY_BOUNDS,
+    )
     # See watch_loop.
-    loop_gap_seconds: Histogram = field(default_factory=lambda: Histogram(LOOP_GAP_BOUNDS))
-    loop_busy_max_seconds: float = 0.0
+    loop_gap_seconds: Histogram = _histogram(
+        "Time that everything on this node waited for its event loop.", LOOP_GAP_BOUNDS
+    )
+    loop_busy_max_seconds: float = _gauge(
+        "Longest wait for the event loop, less what it waited for a processor that others used."
+    )
     # It rises when a replica applies entries or changes its role, so statistics can skip idle ones.
     partition_changes: int = 0
     # The keys are an operation and a status, so the routes bound their number.
-    http_requests: dict[tuple[str, int], int] = field(default_factory=dict)
-    http_request_seconds: Histogram = field(default_factory=lambda: Histogram(PRODUCE_BOUNDS))
-    http_connections_now: int = 0
+    http_requests: dict[tuple[str, int], int] = _labelled(
+        "Requests that this node answered on its HTTP port, by operation and status.",
+        "operation",
+        "status",
+    )
+    http_request_seconds: Histogram = _histogram(
+        "Time from the head of an HTTP request to the start of its response, except for pulls.",
+        PRODUCE_BOUNDS,
+    )
+    http_connections_now: int = _gauge("Connections that are open on this node's HTTP port.")
     # Each enabled protocol listener adds its own entry.
     protocols: dict[str, ProtocolCounters] = field(default_factory=dict)
 

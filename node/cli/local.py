@@ -29,7 +29,7 @@ import click
 import uvloop
 
 from cluster.tasks import TaskGroup
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.local_cluster import LocalCluster
 from node.local_node import NodeEnded
 
@@ -42,24 +42,22 @@ _STATUS_FIELDS = (
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--nodes", type=click.IntRange(1, 15), default=3, show_default=True)
+@option.with_default("--nodes", type=click.IntRange(1, 15), default=3)
 @click.option(
     "--base-dir",
     type=click.Path(file_okay=False, path_type=Path),
     help="Directory for data and logs. Default: a temporary directory, deleted on exit.",
 )
-@click.option(
-    "--set", "settings", multiple=True, metavar="NAME=VALUE", help="A setting for all nodes."
-)
-@click.option("--control", is_flag=True, help="Read control commands from standard input.")
-@click.option("--secure", is_flag=True, help="Require TLS and authentication.")
-@click.option("--http", is_flag=True, help="Serve the HTTP API and the console on every node.")
-@click.option("--sqs", is_flag=True, help="Serve the Amazon SQS API on every node.")
-@click.option("--kafka", is_flag=True, help="Serve the Kafka protocol on every node.")
-@click.option("--amqp", is_flag=True, help="Serve AMQP 0-9-1 on every node.")
-@click.option("--redis", is_flag=True, help="Serve Redis Streams and Pub/Sub on every node.")
-@click.option("--activemq", is_flag=True, help="Serve OpenWire and STOMP on every node.")
-@click.option("--mqtt", is_flag=True, help="Serve MQTT on every node.")
+@option.repeated("--set", "settings", metavar="NAME=VALUE", help="A setting for all nodes.")
+@option.flag("--control", help="Read control commands from standard input.")
+@option.flag("--secure", help="Require TLS and authentication.")
+@option.flag("--http", help="Serve the HTTP API and the console on every node.")
+@option.flag("--sqs", help="Serve the Amazon SQS API on every node.")
+@option.flag("--kafka", help="Serve the Kafka protocol on every node.")
+@option.flag("--amqp", help="Serve AMQP 0-9-1 on every node.")
+@option.flag("--redis", help="Serve Redis Streams and Pub/Sub on every node.")
+@option.flag("--activemq", help="Serve OpenWire and STOMP on every node.")
+@option.flag("--mqtt", help="Serve MQTT on every node.")
 def command(
     nodes: int,
     base_dir: Path | None,

@@ -160,27 +160,22 @@ class AdminApi:
             redact(response, context)
             return response
 
-        self.trace_record = admission.download(
-            "TraceRecord", trace_record, AccessRule(None), trace_rule
-        )
-        self.list_events = admission.query(
-            "ListEvents", admission.events.list_events, AUTHENTICATED
-        )
+        query, download = admission.query, admission.download
+        self.trace_record = download("TraceRecord", trace_record, AccessRule(None), trace_rule)
+        self.list_events = query("ListEvents", admission.events.list_events, AUTHENTICATED)
         groups = service.groups
-        self.list_consumer_groups = admission.query(
-            "ListConsumerGroups", groups.list_groups, AUTHENTICATED
-        )
-        self.describe_consumer_group = admission.query(
+        self.list_consumer_groups = query("ListConsumerGroups", groups.list_groups, AUTHENTICATED)
+        self.describe_consumer_group = query(
             "DescribeConsumerGroup", groups.describe_group, AUTHENTICATED
         )
-        self.get_statistics = admission.query(
+        self.get_statistics = query(
             "GetStatistics", service.statistics.get_statistics, AccessRule(None, "topics")
         )
-        self.get_statistics_history = admission.query(
+        self.get_statistics_history = query(
             "GetStatisticsHistory", service.history.get_statistics_history, AccessRule(None)
         )
         # Reasons and origins are headers of the dead letters, and therefore content.
-        self.summarize_dead_letters = admission.download(
+        self.summarize_dead_letters = download(
             "SummarizeDeadLetters",
             service.dead_letters.summarize,
             AccessRule(Action.CONSUME, "dead_letter_topic"),

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_queue
-from node.cli.framework import failures, session
+from node.cli.framework import failures, option, session
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option
 from node.cli.framework.output import Output, as_dict, shown_bytes, shown_name
@@ -61,9 +61,8 @@ _with_filters = session.options(
     click.option("--subscription", help="A subscription of --topic that it consumes."),
     click.option("--group", help="A Kafka consumer group that it is a member of."),
     click.option("--text", help="Text in its address, user, client name or consumers."),
-    click.option(
+    option.non_negative(
         "--limit",
-        type=click.IntRange(0),
         help=f"List at most this many; 0 lists all. Default: {TABLE_ROWS} in a table, all in JSON.",
     ),
 )
@@ -76,7 +75,7 @@ def command() -> None:
 
 @command.command("list")
 @_with_filters
-@click.option("--most-held-first", is_flag=True, help="Order by unsettled messages.")
+@option.flag("--most-held-first", help="Order by unsettled messages.")
 def list_connections(**given: Any) -> None:
     """List the connections of all protocols and nodes.
 
@@ -133,7 +132,7 @@ def describe(connection_id: str) -> None:
 
 @command.command("close")
 @click.argument("connection_ids", nargs=-1, required=True, metavar="CONNECTION_ID...")
-@click.option("--reason", default="", help="Sent to the client if its protocol allows, and logged.")
+@option.text("--reason", help="Sent to the client if its protocol allows, and logged.")
 @session.yes_option
 def close(connection_ids: tuple[str, ...], reason: str, yes: bool) -> None:
     """Disconnect clients, and return the messages that they hold to their queues.

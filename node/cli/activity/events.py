@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_exchange, complete_queue, complete_topic
+from node.cli.framework import option
 from node.cli.framework.given_names import queue_place
 from node.cli.framework.listings import contains_option, limited
 from node.cli.framework.namespaces import listed_namespace_option
@@ -33,7 +34,7 @@ _COLUMNS = (
 @click.option("--topic", shell_complete=complete_topic, help="Only this topic.")
 @click.option("--subscription", help="With --topic, leave out its other subscriptions.")
 @click.option("--exchange", shell_complete=complete_exchange, help="Only this exchange.")
-@click.option("--mqtt", is_flag=True, help="Only the MQTT messages that nobody had subscribed to.")
+@option.flag("--mqtt", help="Only the MQTT messages that nobody had subscribed to.")
 @click.option("--operation", help="Only this event, such as PurgeQueue or IdleExpiry.")
 @click.option("--since", type=Milliseconds(1), help="Only within this time, such as 2h.")
 @listed_namespace_option

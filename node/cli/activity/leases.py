@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from node.cli.framework import option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import change, current_output, parse_place, run
@@ -32,26 +33,21 @@ def command() -> None:
 
 @command.command("list")
 @queue_or_subscription_arguments
-@click.option("--partition", type=click.IntRange(0), help="Show only this partition.")
-@click.option("--session", "session_id", default="", help="Show only this session.")
-def list_leases(topic: str, subscription: str, partition: int | None, session_id: str) -> None:
+@option.non_negative("--partition", help="Show only this partition.")
+@option.text("--session", "session_id", help="Show only this session.")
+def list_leases(topic: str, subscription: str, **given: Any) -> None:
     """List the leases of a queue subscription by partition.
 
     A lease without an expiry lasts until its session ends.
     """
-
-    async def work(client: Client) -> list[pb.LeaseInfo]:
-        return await client.admin.list_leases(
-            topic, subscription, partition=partition, session_id=session_id
-        )
-
-    current_output().messages(run(work), _COLUMNS, _row)
+    found = run(lambda client: client.admin.list_leases(topic, subscription, **given))
+    current_output().messages(found, _COLUMNS, _row)
 
 
 @command.command("release")
 @subscription_arguments
 @click.argument("leases", nargs=-1, metavar="[PARTITION:LEASE]...")
-@click.option("--session", "session_id", default="", help="Release all leases of this session.")
+@option.text("--session", "session_id", help="Release all leases of this session.")
 def release(topic: str, subscription: str, leases: tuple[str, ...], session_id: str) -> None:
     """Release leases for immediate redelivery.
 

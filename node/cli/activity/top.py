@@ -13,6 +13,7 @@ import click
 
 from node.cli.activity.lag import summed
 from node.cli.completion import complete_topic
+from node.cli.framework import option
 from node.cli.framework.numbers import Seconds
 from node.cli.framework.output import ItemPrinter, json_line, shown_bytes
 from node.cli.framework.session import current_output, current_settings, run
@@ -58,15 +59,14 @@ Samples = dict[tuple[str, str], Sample]
 
 @click.command("top")
 @click.argument("topics", shell_complete=complete_topic, nargs=-1)
-@click.option(
+@option.with_default(
     "--interval",
     "interval_s",
     type=Seconds(min=_PAUSE_S_MIN),
     default=2.0,
-    show_default=True,
     help="Refresh interval, in seconds or with a unit.",
 )
-@click.option("--count", "times", type=click.IntRange(1), help="Exit after this many refreshes.")
+@option.positive("--count", "times", help="Exit after this many refreshes.")
 def command(topics: tuple[str, ...], interval_s: float, times: int | None) -> None:
     """Show live throughput and backlog, busiest topics first, until interrupted.
 

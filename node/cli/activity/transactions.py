@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_transaction, complete_transactional_id
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import namespace_option
 from node.cli.framework.numbers import Milliseconds
@@ -65,8 +65,8 @@ def command() -> None:
     default=0,
     help="List only transactions that began at least this long ago, such as 30s.",
 )
-@click.option("--prefix", default="", help="List only transactional ids with this prefix.")
-@click.option("--all", "include_idle", is_flag=True, help="Also list idle transactional ids.")
+@option.text("--prefix", help="List only transactional ids with this prefix.")
+@option.flag("--all", "include_idle", help="Also list idle transactional ids.")
 def list_transactions(older_than: int, prefix: str, include_idle: bool) -> None:
     """List the transactions that have not ended in all their partitions, oldest first."""
     found = run(

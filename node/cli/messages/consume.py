@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from cluster.tasks import TaskGroup
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.numbers import Seconds, limit_option
 from node.cli.framework.session import change, current_settings, failed
 from node.cli.messages.read import MESSAGE_BYTES_MAX, VALUE, Printer
@@ -31,11 +31,9 @@ _PROCESSING_MS_MAX = 7 * 86_400_000  # `timeout` limits a command that must not 
 
 @click.command("consume")
 @queue_or_subscription_arguments
-@click.option(
+@option.choice(
     "--ack",
-    type=click.Choice(["auto", "none"]),
-    default="auto",
-    show_default=True,
+    among=["auto", "none"],
     help="auto: acknowledge each printed record. none: release all records on exit.",
 )
 @click.option("--exec", "executed", metavar="COMMAND", help="Shell command to run for each record.")
@@ -45,7 +43,7 @@ _PROCESSING_MS_MAX = 7 * 86_400_000  # `timeout` limits a command that must not 
     default=1,
     help="Maximum number of concurrent commands. Records with the same key run one at a time.",
 )
-@click.option("--count", type=click.IntRange(1), help="Exit after this many records.")
+@option.positive("--count", help="Exit after this many records.")
 @click.option(
     "--idle",
     "idle_s",
@@ -53,22 +51,20 @@ _PROCESSING_MS_MAX = 7 * 86_400_000  # `timeout` limits a command that must not 
     help="Exit after this long without a record, in seconds or with a unit. Fails if"
     " undelivered records may remain.",
 )
-@click.option(
+@option.with_default(
     "--priority",
     type=click.IntRange(0, 9),
     default=0,
-    show_default=True,
     help="Queues deliver to the highest-priority consumers that have capacity.",
 )
-@click.option("--name", default="", help="Consumer name shown by `quorumq session list`.")
-@click.option(
+@option.text("--name", help="Consumer name shown by `quorumq session list`.")
+@option.text(
     "--selector",
-    default="",
     metavar="CONDITION",
     help="Receive only the records of a queue that match this SQL-92 condition on headers, such as"
     " \"region = 'eu'\". The others stay for other consumers.",
 )
-@click.option("--value", "value_only", is_flag=True, help="Print only the values, one per line.")
+@option.flag("--value", "value_only", help="Print only the values, one per line.")
 def command(
     topic: str,
     subscription: str,

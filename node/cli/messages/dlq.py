@@ -11,7 +11,7 @@ import click
 
 from node.base.records.deaths import DEATHS_HEADER, LETTER_PREFIX, parse_deaths, reason_of
 from node.cli.completion import complete_subscription, complete_topic
-from node.cli.framework import failures, session
+from node.cli.framework import failures, option, session
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict
@@ -50,19 +50,16 @@ _filters = session.options(
     ),
     click.option("--reason", help="Select dead letters whose reason contains this text."),
     click.option("--exact-reason", help="Select dead letters with exactly this reason."),
-    click.option(
+    option.repeated(
         "--record",
         "records",
         metavar="PARTITION:OFFSET",
-        multiple=True,
         help="Select the dead letter at this position of the dead-letter topic. Repeatable.",
     ),
     click.option("--key", help="Select dead letters with this key."),
-    click.option("--count", type=click.IntRange(1), help="Maximum number of dead letters."),
+    option.positive("--count", help="Maximum number of dead letters."),
 )
-_dry_run = click.option(
-    "--dry-run", is_flag=True, help="Count matching dead letters without changing them."
-)
+_dry_run = option.flag("--dry-run", help="Count matching dead letters without changing them.")
 
 
 @click.group("dlq", cls=CommandGroup)
@@ -207,7 +204,7 @@ def _death_notes(record: Record) -> dict[str, Any]:
     default=200_000,
     help="Stop at the end of the page that reaches this many records.",
 )
-@click.option("--page-token", default="", help="Continue the summary that printed this token.")
+@option.text("--page-token", help="Continue the summary that printed this token.")
 def summary(dead_letter_topic: str, max_records: int, page_token: str) -> None:
     """Count unsettled dead letters by source and failure reason."""
 
@@ -245,7 +242,7 @@ def summary(dead_letter_topic: str, max_records: int, page_token: str) -> None:
 @command.command("redrive")
 @click.argument("dead_letter_topic", shell_complete=complete_topic)
 @_filters
-@click.option("--rate", type=click.IntRange(1), default=None, help="Maximum records per second.")
+@option.positive("--rate", default=None, help="Maximum records per second.")
 @click.option(
     "--unsettled-in",
     metavar="SUBSCRIPTION",

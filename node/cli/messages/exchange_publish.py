@@ -12,7 +12,7 @@ import click
 
 from cluster.tasks import TaskGroup
 from node.cli.completion import complete_exchange
-from node.cli.framework import failures, typed_pairs
+from node.cli.framework import failures, option, typed_pairs
 from node.cli.framework.namespaces import namespace_option
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import enum_name
@@ -32,9 +32,7 @@ _BATCH_BYTES = 256 << 10
 @click.argument("exchange", shell_complete=complete_exchange)
 @click.argument("file", default="-", type=click.Path(allow_dash=True, readable=False))
 @namespace_option
-@click.option(
-    "--routing-key", "subject", default="", help="Routing key of all messages. Default: empty."
-)
+@option.text("--routing-key", "subject", help="Routing key of all messages. Default: empty.")
 @pairs_option("--header", "headers", help=f"Add a header to all messages. {typed_pairs.HELP}")
 @click.option(
     "--priority",
@@ -43,13 +41,11 @@ _BATCH_BYTES = 256 << 10
     help="Priority in queues that have --priority-max. Default: 0.",
 )
 @click.option("--ttl-ms", "--ttl", type=Milliseconds(1), help="Time to live, such as 30s.")
-@click.option("--mandatory", is_flag=True, help="Exit with code 3 if a message reaches no queue.")
-@click.option(
+@option.flag("--mandatory", help="Exit with code 3 if a message reaches no queue.")
+@option.choice(
     "--input",
     "input_format",
-    type=click.Choice(["text", "raw"]),
-    default="text",
-    show_default=True,
+    among=["text", "raw"],
     help="How lines are read, as in `quorumq produce`.",
 )
 @encoding_option

@@ -17,7 +17,7 @@ import click
 
 from cluster.tasks import TaskGroup
 from node.cli.completion import complete_topic
-from node.cli.framework import failures, session
+from node.cli.framework import failures, option, session
 from node.cli.framework.numbers import FiniteRange, Milliseconds
 from node.cli.framework.output import shown_bytes
 from node.cli.messages.lines import encoding_option, lines
@@ -104,38 +104,31 @@ class Sent:
 
 
 _input = session.options(
-    click.option(
+    option.choice(
         "--input",
         "input_format",
-        type=click.Choice(["text", "raw", "jsonl"]),
-        default="text",
-        show_default=True,
+        among=["text", "raw", "jsonl"],
         help="text: detect line endings and byte order marks. raw: split at LF and keep all other"
         " bytes. jsonl: records as printed by `quorumq read -o jsonl`.",
     ),
     encoding_option,
-    click.option(
+    option.flag(
         "--keep-partitions",
-        is_flag=True,
         help="With --input jsonl, use each record's partition field even if it has a key.",
     ),
-    click.option(
+    option.flag(
         "--drop-reserved-headers",
-        is_flag=True,
         help="With --input jsonl, omit the quorumq-* headers of dead letters instead of failing.",
     ),
 )
 _delivery = session.options(
-    click.option(
-        "--subject",
-        default="",
-        help="Dot-separated subject for all records, used by subscription filters.",
+    option.text(
+        "--subject", help="Dot-separated subject for all records, used by subscription filters."
     ),
-    click.option(
+    option.with_default(
         "--priority",
         type=click.IntRange(0, 9),
         default=0,
-        show_default=True,
         help="Queues deliver records of a higher priority first.",
     ),
     click.option(
@@ -165,19 +158,14 @@ _delivery = session.options(
     help="Split each line into key and value at the first occurrence of TEXT. Accepts escapes"
     " such as \\t and \\x1f.",
 )
-@click.option(
+@option.flag(
     "--tombstones",
-    is_flag=True,
     help="Take each line as a key, and send it without a value. This deletes the key from a"
     " compacted topic.",
 )
 @session.pairs_option("--header", "headers", help="Add a header to all records. Can be repeated.")
 @_delivery
-@click.option(
-    "--partition",
-    type=click.IntRange(0),
-    help="Partition of all records. Default: chosen by the key.",
-)
+@option.non_negative("--partition", help="Partition of all records. Default: chosen by the key.")
 @click.option(
     "--rate",
     type=FiniteRange(min=0, min_open=True),

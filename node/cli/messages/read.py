@@ -15,7 +15,7 @@ import click
 
 from node.base.config.values import ValueRefused, parse_duration_ms
 from node.cli.completion import complete_topic
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.output import ItemPrinter, json_line, record_dict, shown
 from node.cli.framework.session import current_settings, failed, run
 from node.protocols.activemq.openwire.errors import MalformedFrame
@@ -89,14 +89,12 @@ start_option = partial(
 @click.argument("topic", shell_complete=complete_topic)
 @start_option(default="earliest")
 @partitions_option(help="Read only this partition. Can be repeated.")
-@click.option("--follow", is_flag=True, help="Wait for new records at the end.")
-@click.option("--count", type=click.IntRange(1), help="Exit after this many records.")
-@click.option(
-    "--by-created",
-    is_flag=True,
-    help="Compare the start time with producer timestamps instead of append times.",
+@option.flag("--follow", help="Wait for new records at the end.")
+@option.positive("--count", help="Exit after this many records.")
+@option.flag(
+    "--by-created", help="Compare the start time with producer timestamps instead of append times."
 )
-@click.option("--value", "value_only", is_flag=True, help="Print only the values, one per line.")
+@option.flag("--value", "value_only", help="Print only the values, one per line.")
 def command(
     topic: str,
     partitions: tuple[int, ...],

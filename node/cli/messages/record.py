@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_topic
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict, shown_time
@@ -53,7 +53,7 @@ def command() -> None:
 @click.argument("topic", shell_complete=complete_topic)
 @click.argument("partition", type=click.IntRange(0))
 @click.argument("offset", type=click.IntRange(0))
-@click.option("--value", "value_only", is_flag=True, help="Print only the bytes of the value.")
+@option.flag("--value", "value_only", help="Print only the bytes of the value.")
 def get(topic: str, partition: int, offset: int, value_only: bool) -> None:
     """Show the record at OFFSET of PARTITION."""
 
@@ -73,12 +73,11 @@ def get(topic: str, partition: int, offset: int, value_only: bool) -> None:
 
 @command.command("browse")
 @queue_or_subscription_arguments
-@click.option("--partition", type=click.IntRange(0), help="Show only this partition.")
-@click.option(
+@option.non_negative("--partition", help="Show only this partition.")
+@option.repeated(
     "--state",
     "states",
     type=click.Choice(list(_STATES)),
-    multiple=True,
     help="Show only records in this state. Can be repeated.",
 )
 @start_option(
@@ -88,9 +87,8 @@ def get(topic: str, partition: int, offset: int, value_only: bool) -> None:
 )
 @click.option("--key", help="Show only records with this key.")
 @click.option("--header", metavar="NAME[=VALUE]", help="Show only records with this header.")
-@click.option(
+@option.text(
     "--selector",
-    default="",
     metavar="CONDITION",
     help="Show only records that match this SQL-92 condition on headers.",
 )
@@ -141,9 +139,7 @@ def _browsed_dict(browsed: pb.BrowsedRecord) -> dict[str, Any]:
 @command.command("cancel")
 @subscription_arguments
 @click.argument("places", nargs=-1, metavar="[PARTITION:OFFSET]...")
-@click.option(
-    "--dedup-id", "dedup_ids", multiple=True, help="Cancel the record with this dedup_id."
-)
+@option.repeated("--dedup-id", "dedup_ids", help="Cancel the record with this dedup_id.")
 def cancel(
     topic: str,
     subscription: str,

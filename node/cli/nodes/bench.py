@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.configs import config_option, settings_given
 from node.cli.framework.numbers import ByteSize, FiniteRange, Seconds
 from node.cli.framework.output import Output
@@ -28,27 +28,21 @@ _CONCURRENCY = 8
 _SUBSCRIPTION = "bench"
 
 _load_options = options(
-    click.option(
-        "--seconds",
-        type=Seconds(min=0.1),
-        default=10,
-        show_default=True,
-        help="Length of the measurement.",
+    option.with_default(
+        "--seconds", type=Seconds(min=0.1), default=10, help="Length of the measurement."
     ),
-    click.option(
+    option.with_default(
         "--warmup",
         "warmup_s",
         type=Seconds(min=0),
         default=2,
-        show_default=True,
         help="Length of the warm-up, in seconds or with a unit.",
     ),
-    click.option(
+    option.with_default(
         "--size",
         "record_bytes",
         type=ByteSize(SEQUENCE_BYTES, 16 << 20),
         default=100,
-        show_default=True,
         help="Size of each record value.",
     ),
     click.option(
@@ -72,9 +66,9 @@ _load_options = options(
 @click.command("bench")
 @click.argument("scenario", type=click.Choice(["produce", "latency", "queue"]), default="produce")
 @_load_options
-@click.option("--partitions", type=click.IntRange(1), help="Number of partitions. Default: 3.")
+@option.positive("--partitions", help="Number of partitions. Default: 3.")
 @config_option(pb.TopicConfig)
-@click.option("--json", "as_json", is_flag=True, help="Same as -o jsonl.")
+@option.flag("--json", "as_json", help="Same as -o jsonl.")
 @click.option("--nodes-external", hidden=True, help="Former name of --server.")
 def command(
     scenario: str,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import Awaitable
 from datetime import timedelta
 from typing import Any
 
@@ -15,7 +14,7 @@ from node.base.config.values import ValueRefused, parse_endpoint
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.rpc.readable_names import readable
 from node.cli.completion import complete_topic
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import Output, as_dict, enum_name, shown, shown_bytes, table
 from node.cli.framework.quantities import shown_duration
@@ -94,7 +93,7 @@ def command() -> None:
 
 
 @command.command("status")
-@click.option("--workers", is_flag=True, help="Also list the worker processes of each node.")
+@option.flag("--workers", help="Also list the worker processes of each node.")
 def status(workers: bool) -> None:
     """Show nodes, replica counts, disk space and transfers, as the controller leader sees them."""
     cluster = run(lambda client: _seen(client, current_target()))
@@ -131,7 +130,7 @@ def status(workers: bool) -> None:
 
 
 @command.command("health")
-@click.option("--strict", is_flag=True, help="Also exit with code 1 if there are warnings.")
+@option.flag("--strict", help="Also exit with code 1 if there are warnings.")
 def health(strict: bool) -> int:
     """Check cluster health; exit with code 1 if unhealthy.
 
@@ -185,7 +184,7 @@ async def dead_letter_warnings(client: Client) -> list[str]:
 
 
 @command.command("operations")
-@click.option("--running", is_flag=True, help="Show only running operations.")
+@option.flag("--running", help="Show only running operations.")
 def operations(running: bool) -> None:
     """List operations, newest first."""
 
@@ -413,11 +412,7 @@ def add_node(node_id: int, peer_endpoint: str, wait: bool) -> None:
 
 @command.command("drain")
 @_node_id
-@click.option(
-    "--cancel",
-    is_flag=True,
-    help="Cancel a drain or pending removal and return the node to service.",
-)
+@option.flag("--cancel", help="Cancel a drain or pending removal and return the node to service.")
 @wait_option
 def drain(node_id: int, cancel: bool, wait: bool) -> None:
     """Move all replicas and leaders off a node."""
@@ -429,10 +424,8 @@ def drain(node_id: int, cancel: bool, wait: bool) -> None:
 
 @command.command("remove-node")
 @_node_id
-@click.option(
-    "--force",
-    is_flag=True,
-    help="If the removal is unsafe, show what would be lost and ask for confirmation.",
+@option.flag(
+    "--force", help="If the removal is unsafe, show what would be lost and ask for confirmation."
 )
 @yes_option
 @wait_option
@@ -469,40 +462,28 @@ def remove_node(node_id: int, force: bool, yes: bool, wait: bool) -> None:
 @command.command("move-replica")
 @click.argument("topic", shell_complete=complete_topic)
 @click.argument("partition", type=click.IntRange(0))
-@click.option("--from", "from_node", type=int, required=True, help="Source node id.")
-@click.option("--to", "to_node", type=int, required=True, help="Destination node id.")
+@click.option("--from", "from_node_id", type=int, required=True, help="Source node id.")
+@click.option("--to", "to_node_id", type=int, required=True, help="Destination node id.")
 @wait_option
-def move_replica(topic: str, partition: int, from_node: int, to_node: int, wait: bool) -> None:
+def move_replica(topic: str, partition: int, wait: bool, **nodes: int) -> None:
     """Move a replica of PARTITION of TOPIC to another node."""
-
-    def start(client: Client) -> Awaitable[pb.Operation]:
-        return client.admin.move_replica(
-            topic, partition, from_node_id=from_node, to_node_id=to_node
-        )
-
-    operate(start, wait=wait)
+    operate(lambda client: client.admin.move_replica(topic, partition, **nodes), wait=wait)
 
 
 @command.command("recover")
 @click.argument("topic", shell_complete=complete_topic, required=False)
 @click.argument("partition", type=click.IntRange(0), required=False)
-@click.option(
+@option.flag(
     "--all",
     "everything",
-    is_flag=True,
     help="Recover the controller, remove the lost nodes and recover every topic.",
 )
-@click.option("--dry-run", is_flag=True, help="With --all, only show what would be done.")
-@click.option(
-    "--controller",
-    is_flag=True,
-    help="Recover the controller. Do this before recovering partitions.",
-)
-@click.option(
+@option.flag("--dry-run", help="With --all, only show what would be done.")
+@option.flag("--controller", help="Recover the controller. Do this before recovering partitions.")
+@option.repeated(
     "--lost",
     "lost_nodes",
     type=int,
-    multiple=True,
     help="With --all or --controller, the id of a permanently lost node. Can be repeated.",
 )
 @yes_option
@@ -605,7 +586,7 @@ def _recover_all(lost_nodes: tuple[int, ...], *, dry_run: bool, yes: bool) -> No
 @command.command("transfer-leader")
 @click.argument("topic", shell_complete=complete_topic, required=False)
 @click.argument("partition", type=click.IntRange(0), required=False)
-@click.option("--controller", is_flag=True, help="Transfer leadership of the controller.")
+@option.flag("--controller", help="Transfer leadership of the controller.")
 @click.option(
     "--to",
     "to_node",

@@ -20,7 +20,7 @@ import uvloop
 from cluster.tasks import TaskGroup
 from node.base import config, startup
 from node.base.encryption.key_file import create_key_file
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.session import pairs_option, parse_pairs
 from node.cli.framework.standard_streams import OutputClosed
 from node.cli.nodes import dev_directory
@@ -64,52 +64,44 @@ _NODE_ENVIRONMENT = {
     help="First client port. SQS ports are 60 higher, console ports 80, peer ports 100 and metrics"
     f" ports 200. Default: {DEFAULT_PORT}, or the port saved in --data-dir.",
 )
-@click.option(
+@option.flag(
     "--secure",
-    is_flag=True,
     help="Require TLS and authentication, with a new CA and root token. Saved in --data-dir.",
 )
-@click.option(
+@option.flag(
     "--encrypted",
-    is_flag=True,
     help="Encrypt the nodes' data, with a new key in encryption.key. Saved in --data-dir.",
 )
-@click.option(
+@option.flag(
     "--kafka",
-    is_flag=True,
     help=f"Serve Kafka clients, from port {STANDARD_PORTS['kafka_listen']} on, or from 40 above"
     " another --port. Saved in --data-dir.",
 )
-@click.option(
+@option.flag(
     "--amqp",
-    is_flag=True,
     help=f"Serve AMQP 0-9-1 clients, from port {STANDARD_PORTS['amqp_listen']} on, or from 20 above"
     " another --port. Saved in --data-dir.",
 )
-@click.option(
+@option.flag(
     "--redis",
-    is_flag=True,
     help=f"Serve Redis clients, from port {STANDARD_PORTS['redis_listen']} on, or from 120"
     " above another --port. Saved in --data-dir.",
 )
-@click.option(
+@option.flag(
     "--activemq",
-    is_flag=True,
     help=f"Serve JMS clients on port {STANDARD_PORTS['openwire_listen']}, STOMP on"
     f" {STANDARD_PORTS['stomp_listen']} and STOMP over WebSocket on"
     f" {STANDARD_PORTS['stomp_websocket_listen']}, and 10 higher on each further node; or from 180,"
     " 140 and 160 above another --port. Saved in --data-dir.",
 )
-@click.option(
+@option.flag(
     "--mqtt",
-    is_flag=True,
     help=f"Serve MQTT on ports from {STANDARD_PORTS['mqtt_listen']}, and over WebSocket from"
     f" {STANDARD_PORTS['mqtt_websocket_listen']}; or from 220 and 240 above another --port. Saved"
     " in --data-dir.",
 )
-@click.option(
+@option.flag(
     "--standby",
-    is_flag=True,
     help=f"Also run a second cluster that mirrors the first, on ports {STANDBY_PORT_OFFSET} higher,"
     " to rehearse a failover. Saved in --data-dir.",
 )

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from node.cli.framework import option
 from node.cli.framework.global_options import GlobalOptions
 from node.cli.framework.output import Output
 from node.store.migration.folder import migrate
@@ -22,7 +23,7 @@ from node.store.migration.folder import migrate
     show_envvar=True,
     help="Data folder of a stopped node.",
 )
-@click.option("--dry-run", is_flag=True, help="Check that the migration works; change no data.")
+@option.flag("--dry-run", help="Check that the migration works; change no data.")
 @click.pass_obj
 def command(options: GlobalOptions, data_dir: Path, dry_run: bool) -> None:
     """Convert a data folder written by commit b8c6abc to the current format.

@@ -6,10 +6,8 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-import click
-
 from cluster.tasks import TaskGroup
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.output import as_dict, enum_name, shown, shown_name, shown_time
 from node.cli.framework.session import change, current_output
 from node.cli.nodes.transfers import describe_catch_ups
@@ -21,10 +19,9 @@ from quorumq.v1 import errors_pb2
 _SILENCE_MS_MAX = 10_000  # then a command that waits says why it has no news
 _PROGRESS_S = 5.0  # between two lines on the bytes copied
 
-wait_option = click.option(
+wait_option = option.with_default(
     "--wait/--no-wait",
     default=True,
-    show_default=True,
     help="Wait for the operation to finish. Ctrl-C stops waiting but does not cancel it.",
 )
 

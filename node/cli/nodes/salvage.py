@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from node.base.encryption.key_source import KeySource
+from node.cli.framework import option
 from node.cli.framework.global_options import GlobalOptions
 from node.cli.framework.output import Output
 from node.cli.security.keys import read_keys
@@ -20,12 +21,8 @@ from node.store.salvage.directory import Salvage, salvage_in_place, salvage_into
     type=click.Path(path_type=Path),
     help="Create this new data directory, and leave DIRECTORY unchanged.",
 )
-@click.option("--dry-run", is_flag=True, help="Report the damage, and change no data.")
-@click.option(
-    "--node-id",
-    type=click.IntRange(1),
-    help="The node's id, if both identity.json and the catalog are lost.",
-)
+@option.flag("--dry-run", help="Report the damage, and change no data.")
+@option.positive("--node-id", help="The node's id, if both identity.json and the catalog are lost.")
 @click.option(
     "--encryption-key-file",
     "key_file",

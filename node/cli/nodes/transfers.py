@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from node.cli.framework import option
 from node.cli.framework.numbers import ByteRate
 from node.cli.framework.output import as_dict, shown_bytes, shown_name, table
 from node.cli.framework.quantities import shown_duration, shown_quantity
@@ -17,9 +18,7 @@ _KINDS = {pb.TRANSFER_KIND_CATCH_UP: "catch-up", pb.TRANSFER_KIND_UPLOAD: "uploa
 
 @click.command("throttle")
 @click.argument("rate", type=ByteRate(0), required=False)
-@click.option(
-    "--reset", is_flag=True, help="Let each node follow its transfer_bytes_per_s setting again."
-)
+@option.flag("--reset", help="Let each node follow its transfer_bytes_per_s setting again.")
 def throttle_command(rate: int | None, reset: bool) -> None:
     """Show or change the limit on catch-ups, moves and uploads.
 

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_exchange, complete_queue
-from node.cli.framework import failures, typed_pairs
+from node.cli.framework import failures, option, typed_pairs
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.output import as_dict, header_dict
@@ -30,9 +30,8 @@ _destination = options(
 _binding_parameters = options(
     click.argument("source", shell_complete=complete_exchange),
     _destination,
-    click.option(
+    option.text(
         "--routing-key",
-        default="",
         help="The key of a direct exchange, or the pattern of a topic exchange. Default: empty.",
     ),
     pairs_option(

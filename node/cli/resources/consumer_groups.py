@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_group, complete_topic
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import as_dict, shown_name
 from node.cli.framework.session import change, current_output, run
@@ -61,7 +61,7 @@ def command() -> None:
 
 
 @command.command("list")
-@click.option("--contains", default="", help="List only names that contain this text.")
+@option.text("--contains", help="List only names that contain this text.")
 def list_groups(contains: str) -> None:
     """List groups with their type, members and lag.
 

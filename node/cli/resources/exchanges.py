@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_exchange
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.output import as_dict
@@ -40,11 +40,10 @@ def command() -> None:
 @command.command("create")
 @click.argument("name")
 @namespace_option
-@click.option(
+@option.with_default(
     "--type",
     type=click.Choice(list(EXCHANGE_TYPES)),
     default="direct",
-    show_default=True,
     help="How bindings are matched. For AMQP's x-delayed-message, add --delayed.",
 )
 @click.option(
@@ -52,10 +51,8 @@ def command() -> None:
     default=True,
     help="Backups contain only durable exchanges. Both kinds survive a restart. Default: durable.",
 )
-@click.option(
-    "--auto-delete", is_flag=True, help="Delete the exchange when its last binding is removed."
-)
-@click.option("--internal", is_flag=True, help="Accept messages only from other exchanges.")
+@option.flag("--auto-delete", help="Delete the exchange when its last binding is removed.")
+@option.flag("--internal", help="Accept messages only from other exchanges.")
 @click.option(
     "--alternate-exchange",
     shell_complete=complete_exchange,
@@ -66,17 +63,13 @@ def command() -> None:
     shell_complete=complete_exchange,
     help="The same, but declarations need not name it, and it can be replaced.",
 )
-@click.option(
-    "--delayed", is_flag=True, help="Delay each message by the milliseconds in its header x-delay."
-)
-@click.option(
+@option.flag("--delayed", help="Delay each message by the milliseconds in its header x-delay.")
+@option.text(
     "--hash-header",
-    default="",
     help="Header that a consistent-hash exchange hashes instead of the routing key.",
 )
-@click.option(
+@option.text(
     "--hash-property",
-    default="",
     metavar="message_id|correlation_id|timestamp",
     help="The same for a property of the message.",
 )
@@ -88,7 +81,7 @@ def create(name: str, **given: Any) -> None:
 
 @command.command("list")
 @listed_namespace_option
-@click.option("--prefix", default="", help="List only names with this prefix.")
+@option.text("--prefix", help="List only names with this prefix.")
 def list_exchanges(**given: Any) -> None:
     """List exchanges, including those that every namespace has."""
     found = run(lambda client: client.routing.list_exchanges(**given))
@@ -111,7 +104,7 @@ def describe(name: str, namespace: str) -> None:
 @command.command("delete")
 @click.argument("name", shell_complete=complete_exchange)
 @namespace_option
-@click.option("--if-unused", is_flag=True, help="Fail if there are bindings from the exchange.")
+@option.flag("--if-unused", help="Fail if there are bindings from the exchange.")
 @yes_option
 def delete(name: str, yes: bool, **given: Any) -> None:
     """Delete an exchange with its bindings. Queues keep their messages."""

@@ -9,7 +9,7 @@ from typing import BinaryIO
 
 import click
 
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import Output, shown, table
 from node.cli.framework.session import confirm, current_output, run, yes_option
@@ -32,15 +32,14 @@ def command() -> None:
 
 @command.command("rabbitmq")
 @click.argument("file", type=click.File("rb"))
-@click.option("--dry-run", is_flag=True, help="Compare with the cluster, but change nothing.")
+@option.flag("--dry-run", help="Compare with the cluster, but change nothing.")
 @click.option(
     "--vhost",
     help="Import only this virtual host. The export of a single virtual host is imported into it.",
 )
-@click.option(
+@option.flag(
     "--users",
     "with_users",
-    is_flag=True,
     help="Also create the users with their password hashes, and grant their permissions.",
 )
 @yes_option

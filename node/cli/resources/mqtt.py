@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_exchange, complete_topic
-from node.cli.framework import failures, numbers
+from node.cli.framework import failures, numbers, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.listings import limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
@@ -61,7 +61,7 @@ _target = options(
     click.option("--exchange", shell_complete=complete_exchange, help="The exchange to map to."),
     namespace_option,
 )
-_if_exists_option = click.option("--if-exists", is_flag=True, help="Succeed if there is none.")
+_if_exists_option = option.flag("--if-exists", help="Succeed if there is none.")
 
 
 @click.group("mqtt", cls=CommandGroup)
@@ -71,7 +71,7 @@ def command() -> None:
 
 @command.command("sessions")
 @namespace_option
-@click.option("--prefix", default="", help="List only client ids with this prefix.")
+@option.text("--prefix", help="List only client ids with this prefix.")
 # Unlike a listing of names, this one loads each session.
 @numbers.limit_option(
     "--limit", default=1_000, help="List at most this many, and warn if there are more."
@@ -153,15 +153,11 @@ def delete_retained(topic_filter: str, namespace: str, yes: bool) -> None:
     default="both",
     help="From MQTT clients (in), to them (out), or both. Default: both.",
 )
-@click.option(
-    "--swap-dots", is_flag=True, help="Give a/b the routing key or subject a.b, as RabbitMQ does."
-)
+@option.flag("--swap-dots", help="Give a/b the routing key or subject a.b, as RabbitMQ does.")
 @click.option(
     "--qos", type=click.IntRange(0, 2), default=1, help="QoS of outgoing messages. Default: 1."
 )
-@click.option(
-    "--kafka-key-hash", is_flag=True, help="Choose partitions as Kafka's Java client does."
-)
+@option.flag("--kafka-key-hash", help="Choose partitions as Kafka's Java client does.")
 def set_mapping(topic_filter: str, **given: Any) -> None:
     """Connect the MQTT topics that FILTER matches to a topic or an exchange."""
     _check_target(given)

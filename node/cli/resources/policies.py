@@ -11,7 +11,7 @@ import click
 
 from node.base.impact_text import described_loss
 from node.cli.completion import complete_exchange, complete_policy, complete_queue
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.configs import settings_given
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import print_losses
@@ -40,15 +40,14 @@ _COLUMNS = (
 _identity = options(
     click.argument("name", shell_complete=complete_policy),
     namespace_option,
-    click.option(
+    option.flag(
         "--operator",
         "is_operator",
-        is_flag=True,
         help="An operator policy, whose limits no queue or policy can exceed.",
     ),
 )
 _safeguards = options(
-    click.option("--dry-run", is_flag=True, help="Show the impact, but change nothing."),
+    option.flag("--dry-run", help="Show the impact, but change nothing."),
     yes_option,
 )
 
@@ -70,11 +69,10 @@ def command() -> None:
     metavar="REGEX",
     help="A regular expression that may match any part of a name. '' matches all names.",
 )
-@click.option(
+@option.with_default(
     "--apply-to",
     type=click.Choice(list(POLICY_TARGETS)),
     default="all",
-    show_default=True,
     help="The kind of resources that it matches.",
 )
 @click.option(

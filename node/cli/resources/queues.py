@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Literal
+from typing import Any
 
 import click
 
@@ -12,7 +12,7 @@ from node.cli.activity.accounts import show_accounts
 from node.cli.activity.connections import show_consumers_of
 from node.cli.activity.events import show_events_of
 from node.cli.completion import complete_exchange, complete_queue
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.configs import settings_given
 from node.cli.framework.given_names import queue_place
 from node.cli.framework.groups import CommandGroup
@@ -28,9 +28,7 @@ from quorumq import Client
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.queues_pb2 import ListOrder
 
-_force_option = click.option(
-    "--force", is_flag=True, help="Also if the queue is exclusive to a connection."
-)
+_force_option = option.flag("--force", help="Also if the queue is exclusive to a connection.")
 _COLUMNS = (
     ("namespace", "namespace"),
     ("queue", "name"),
@@ -47,6 +45,7 @@ _TRANSACTION_COLUMNS = (
     ("held back", "withheld_messages"),
     ("by transaction", "blocking_transaction_id"),
 )
+_PLACE_OPTIONS = ("namespace", "partitions", "replication_factor", "placement")
 _INT64_MAX = (1 << 63) - 1
 _UINT32 = click.IntRange(0, (1 << 32) - 1)
 
@@ -104,29 +103,22 @@ _with_settings = options(
         default=True,
         help="What AMQP clients must declare. Both kinds survive a restart. Default: durable.",
     ),
-    click.option(
-        "--auto-delete", is_flag=True, help="Delete the queue when its last consumer has gone."
-    ),
+    option.flag("--auto-delete", help="Delete the queue when its last consumer has gone."),
     limit_options,
     click.option(
         "--priority-max",
         type=click.IntRange(0, 255),
         help="Deliver strictly by priority, up to this one. Default: ignore priorities.",
     ),
-    click.option(
-        "--single-active-consumer", is_flag=True, help="Deliver only to the oldest consumer."
-    ),
-    click.option(
-        "--message-groups", is_flag=True, help="Deliver all messages of a key to the same consumer."
-    ),
+    option.flag("--single-active-consumer", help="Deliver only to the oldest consumer."),
+    option.flag("--message-groups", help="Deliver all messages of a key to the same consumer."),
     click.option(
         "--selector",
         metavar="CONDITION",
         help="Keep only messages that match this SQL-92 condition, and discard the others.",
     ),
-    click.option(
+    option.flag(
         "--shows-delivery-count",
-        is_flag=True,
         help="Send x-delivery-count to AMQP consumers even without --delivery-limit.",
     ),
 )
@@ -153,51 +145,34 @@ def command() -> None:
     "--replication-factor", type=_UINT32, help="Number of replicas per partition of a new queue."
 )
 @placement_option
-@click.option(
+@option.repeated(
     "--policy",
-    multiple=True,
     metavar="NAME=VALUE",
     help="A setting that applies although declarations do not name it, such as length_max=1000."
     " Can be repeated. Together they replace the queue's own policy, which yields to those of"
     " `quorumq policy`.",
 )
-@click.option("--no-policy", is_flag=True, help="Remove the queue's own policy.")
-def create(
-    name: str,
-    namespace: str,
-    policy: tuple[str, ...],
-    no_policy: bool,
-    partitions: int | None,
-    replication_factor: int | None,
-    placement: Literal["shared", "dedicated"] | None,
-    **given: Any,
-) -> None:
+@option.flag("--no-policy", help="Remove the queue's own policy.")
+def create(name: str, policy: tuple[str, ...], no_policy: bool, **given: Any) -> None:
     """Create a queue. Succeeds if a queue with the same settings already exists."""
     if policy and no_policy:
         raise click.UsageError("--policy cannot be used with --no-policy")
+    place = {key: given.pop(key) for key in _PLACE_OPTIONS}
     config = pb.QueueConfig(**settings_given(pb.QueueConfig, (), given))
     overrides = None
     if policy or no_policy:
         overrides = pb.QueueConfig(**settings_given(pb.QueueConfig, policy, {}, option="--policy"))
 
     declared = change(
-        lambda client: client.routing.declare_queue(
-            name,
-            namespace=namespace,
-            config=config,
-            policy=overrides,
-            partitions=partitions,
-            replication_factor=replication_factor,
-            placement=placement,
-        )
+        lambda client: client.routing.declare_queue(name, config=config, policy=overrides, **place)
     )
     _show(declared.queue, EffectiveSettings())
-    warn_if_placed_otherwise(placement, declared.queue.shared)
+    warn_if_placed_otherwise(place["placement"], declared.queue.shared)
 
 
 @command.command("list")
 @listed_namespace_option
-@click.option("--prefix", default="", help="List only names with this prefix.")
+@option.text("--prefix", help="List only names with this prefix.")
 @contains_option
 @limit_option
 @sort_option
@@ -272,8 +247,8 @@ def purge(name: str, yes: bool, **given: Any) -> None:
 @command.command("delete")
 @click.argument("name", shell_complete=complete_queue)
 @namespace_option
-@click.option("--if-unused", is_flag=True, help="Fail if the queue has a consumer.")
-@click.option("--if-empty", is_flag=True, help="Fail if a message is ready.")
+@option.flag("--if-unused", help="Fail if the queue has a consumer.")
+@option.flag("--if-empty", help="Fail if a message is ready.")
 @_force_option
 @yes_option
 def delete(name: str, yes: bool, **given: Any) -> None:

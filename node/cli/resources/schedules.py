@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_queue, complete_schedule, complete_topic
-from node.cli.framework import failures, typed_pairs
+from node.cli.framework import failures, option, typed_pairs
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.numbers import Milliseconds
@@ -51,13 +51,12 @@ _timing = options(
         type=click.IntRange(0, _NUMBER_MAX),
         help="With --period, how many occurrences follow the first. Default: no limit.",
     ),
-    click.option(
+    option.text(
         "--cron",
-        default="",
         metavar="EXPRESSION",
         help="Begin at every time that matches, such as '0 9 * * MON-FRI'.",
     ),
-    click.option("--time-zone", default="", help="IANA time zone of --cron. Default: UTC."),
+    option.text("--time-zone", help="IANA time zone of --cron. Default: UTC."),
     click.option(
         "--catch-up",
         "catch_up_ms",
@@ -68,7 +67,7 @@ _timing = options(
 _record = options(
     click.option("--key", help="Key of the record. Default: none."),
     pairs_option("--header", "headers", help=f"Add a header to the record. {typed_pairs.HELP}"),
-    click.option("--subject", default="", help="Subject, used by subscription filters."),
+    option.text("--subject", help="Subject, used by subscription filters."),
     click.option("--priority", type=click.IntRange(0, 9), default=0, help="Priority. Default: 0."),
     click.option(
         "--ttl",
@@ -115,10 +114,10 @@ def create(value: str, key: str | None, **given: Any) -> None:
 
 @command.command("list")
 @listed_namespace_option
-@click.option("--prefix", default="", help="List only ids with this prefix.")
-@click.option("--topic", default="", shell_complete=complete_topic, help="List only this topic's.")
-@click.option("--queue", default="", shell_complete=complete_queue, help="List only this queue's.")
-@click.option("--blocked", "only_blocked", is_flag=True, help="List only blocked schedules.")
+@option.text("--prefix", help="List only ids with this prefix.")
+@option.text("--topic", shell_complete=complete_topic, help="List only this topic's.")
+@option.text("--queue", shell_complete=complete_queue, help="List only this queue's.")
+@option.flag("--blocked", "only_blocked", help="List only blocked schedules.")
 def list_schedules(**given: Any) -> None:
     """List the schedules that have not finished."""
     output = current_output()
@@ -129,7 +128,7 @@ def list_schedules(**given: Any) -> None:
 @command.command("cancel")
 @click.argument("schedule_id", metavar="ID", shell_complete=complete_schedule)
 @namespace_option
-@click.option("--if-exists", is_flag=True, help="Succeed if there is no such schedule.")
+@option.flag("--if-exists", help="Succeed if there is no such schedule.")
 def cancel(schedule_id: str, namespace: str, if_exists: bool) -> None:
     """End a schedule. The records that it has published stay."""
     existed = change(

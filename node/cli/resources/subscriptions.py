@@ -11,7 +11,7 @@ import click
 from node.cli.activity.accounts import show_accounts
 from node.cli.activity.transactions import show_blocking
 from node.cli.completion import complete_subscription, complete_topic
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.configs import changes_given, config_option, reset_option, settings_given
 from node.cli.framework.given_names import QUEUE_SUBSCRIPTION
 from node.cli.framework.groups import CommandGroup
@@ -111,9 +111,8 @@ def command() -> None:
     " order and positions are committed.",
 )
 @start_option(default="latest")
-@click.option(
+@option.flag(
     "--message-groups",
-    is_flag=True,
     default=None,
     help="Deliver all records of a key to the same consumer. Cannot be changed later.",
 )
@@ -235,15 +234,9 @@ def seek(topic: str, subscription: str, start: Start, partitions: tuple[int, ...
 @command.command("purge")
 @queue_or_subscription_arguments
 @only_partitions
-@click.option("--keep-sessions", is_flag=True, help="Keep the consumers of a queue connected.")
+@option.flag("--keep-sessions", help="Keep the consumers of a queue connected.")
 @yes_option
-def purge(
-    topic: str,
-    subscription: str,
-    partitions: tuple[int, ...],
-    keep_sessions: bool,
-    yes: bool,
-) -> None:
+def purge(topic: str, subscription: str, yes: bool, **given: Any) -> None:
     """Mark all stored records as settled.
 
     The records remain in the topic for other subscriptions and readers. Consumers lose their
@@ -252,13 +245,8 @@ def purge(
     confirm(
         yes, "purging a subscription", f"Skip all that {subscription} has not settled of {topic}?"
     )
-
-    async def work(client: Client) -> int:
-        return await client.admin.purge(
-            topic, subscription, partitions, keep_sessions=keep_sessions
-        )
-
-    current_output().one({"purged_records": change(work)})
+    purged = change(lambda client: client.admin.purge(topic, subscription, **given))
+    current_output().one({"purged_records": purged})
 
 
 @command.command("delete")

@@ -9,7 +9,7 @@ import click
 
 from node.cli.activity.transactions import show_open
 from node.cli.completion import complete_topic
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.configs import changes_given, config_option, reset_option, settings_given
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.listings import contains_option, limit_option, limited
@@ -127,7 +127,7 @@ def warn_if_placed_otherwise(wanted: str | None, is_shared: bool) -> None:
 
 
 @command.command("list")
-@click.option("--prefix", default="", help="List only names with this prefix.")
+@option.text("--prefix", help="List only names with this prefix.")
 @click.option("--namespace", help="List only this namespace.")
 @contains_option
 @limit_option
@@ -270,10 +270,9 @@ def delete(name: str, yes: bool) -> None:
 
 @command.command("purge")
 @click.argument("name", shell_complete=complete_topic)
-@click.option("--partition", type=click.IntRange(0), help="Delete only records of this partition.")
-@click.option(
+@option.non_negative("--partition", help="Delete only records of this partition.")
+@option.non_negative(
     "--before",
-    type=click.IntRange(0),
     metavar="OFFSET",
     help="Delete only records below this offset. Requires --partition. Default: all records.",
 )

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_subscription, complete_topic, complete_user
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import Output, as_dict
 from node.cli.framework.session import change, current_output, options, run
@@ -60,7 +60,7 @@ _entry_parameters = options(
         metavar="PATTERN",
         help="A Redis channel of --namespace or of default, or a prefix such as 'chat:${user}:*'.",
     ),
-    click.option("--cluster", is_flag=True, help="Nodes, users and quotas as well as all topics."),
+    option.flag("--cluster", help="Nodes, users and quotas as well as all topics."),
 )
 
 
@@ -107,7 +107,7 @@ def _add_entries(
 
 @command.command("revoke")
 @_entry_parameters
-@click.option("--deny", is_flag=True, help="Remove the entries that `deny` added instead.")
+@option.flag("--deny", help="Remove the entries that `deny` added instead.")
 def revoke(principal: str, actions: tuple[AclAction, ...], deny: bool, **given: Any) -> None:
     """Remove the entries that `grant` added with the same arguments.
 

@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_user
+from node.cli.framework import option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import ByteSize
 from node.cli.framework.output import Output, as_dict, shown_bytes
@@ -28,13 +29,12 @@ _SIZE = ByteSize(0, (1 << 63) - 1)
 _COUNT = click.IntRange(0, (1 << 32) - 1)
 
 _owner_options = options(
-    click.option(
+    option.text(
         "--principal",
-        default="",
         shell_complete=complete_user,
         help="A user, oidc:SUBJECT, or '*' for the defaults of all principals.",
     ),
-    click.option("--namespace", default="", help="A namespace."),
+    option.text("--namespace", help="A namespace."),
 )
 
 

@@ -16,7 +16,7 @@ from node.base.config import NODE_ID_MAX
 from node.base.tls.authority import CERTIFICATE_LIFETIME
 from node.base.tls.certificates import TlsFileError, hosts_of, read_certificates
 from node.base.tls.directory import LOOPBACK_HOSTS, TlsDirectory
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 
 _NODE_ID = click.IntRange(1, NODE_ID_MAX)
@@ -39,22 +39,20 @@ def _parse_nodes(_: click.Context, __: click.Parameter, given: tuple[str, ...]) 
     return nodes
 
 
-_directory_option = click.option(
+_directory_option = option.with_default(
     "--dir",
     "directory",
     type=click.Path(file_okay=False, path_type=Path),
     default="quorumq-tls",
-    show_default=True,
     callback=lambda _, __, path: TlsDirectory(path.expanduser().absolute()),
     help="Directory of the CA and the certificates.",
 )
 
 
 def _node_option(default: str) -> Callable[[_Command], _Command]:
-    return click.option(
+    return option.repeated(
         "--node",
         "nodes",
-        multiple=True,
         metavar="ID[=HOST,...]",
         callback=_parse_nodes,
         help="Node id, and the names or addresses by which clients reach the node. Can be repeated."
@@ -62,19 +60,17 @@ def _node_option(default: str) -> Callable[[_Command], _Command]:
     )
 
 
-_client_option = click.option(
+_client_option = option.repeated(
     "--client",
     "users",
-    multiple=True,
     metavar="USER",
     help="User name, or USER:CLIENT_ID for one MQTT device. Can be repeated.",
 )
-_days_option = click.option(
+_days_option = option.with_default(
     "--days",
     "lifetime",
     type=click.IntRange(1, 36_500),
     default=CERTIFICATE_LIFETIME.days,
-    show_default=True,
     callback=lambda _, __, days: timedelta(days=days),
     help="Validity of the certificates.",
 )
@@ -166,7 +162,7 @@ def issue(
 @_directory_option
 @_node_option("those of the present certificate")
 @_client_option
-@click.option("--all", "everything", is_flag=True, help="Renew all certificates in the directory.")
+@option.flag("--all", "everything", help="Renew all certificates in the directory.")
 @_days_option
 def renew(
     directory: TlsDirectory,

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_user
-from node.cli.framework import failures
+from node.cli.framework import failures, option
 from node.cli.framework.context_file import write_private
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import Milliseconds
@@ -37,7 +37,7 @@ def command() -> None:
 
 @command.command("create")
 @_user_argument
-@click.option("--description", default="", help="What the token is for.")
+@option.text("--description", help="What the token is for.")
 @click.option(
     "--ttl",
     "ttl_ms",
@@ -49,9 +49,8 @@ def command() -> None:
     type=click.Path(dir_okay=False, readable=False, resolve_path=True, path_type=Path),
     help="Write the secret to this file, with mode 0600, instead of printing it.",
 )
-@click.option(
+@option.flag(
     "--access-key",
-    is_flag=True,
     help="Create an access key for AWS SDKs. Its id is the token id. The nodes store its secret.",
 )
 def create(

@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_user
+from node.cli.framework import option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import as_dict, shown_time
 from node.cli.framework.secret_input import new_password
@@ -37,7 +38,7 @@ def command() -> None:
 
 @command.command("create")
 @click.argument("name")
-@click.option("--ask-password", is_flag=True, help="Prompt for the user's password.")
+@option.flag("--ask-password", help="Prompt for the user's password.")
 @_password_option
 def create(name: str, ask_password: bool, file: str | None) -> None:
     """Create a user without any rights.
@@ -61,7 +62,7 @@ def list_users() -> None:
 @command.command("password")
 @_user_argument
 @_password_option
-@click.option("--remove", is_flag=True, help="Remove the password instead.")
+@option.flag("--remove", help="Remove the password instead.")
 def change_password(name: str, file: str | None, remove: bool) -> None:
     """Change a password, which ends the streams that were opened with the old one.
 

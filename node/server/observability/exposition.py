@@ -56,9 +56,7 @@ class NodeCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         broker, services = self._sources.broker, self._sources.services
         yield from self._node()
-        yield from _requests(broker.counters)
-        yield from _events(broker.counters)
-        yield from _http_requests(broker.counters)
+        yield from _declared(broker.counters)
         yield from _protocols(broker.counters)
         yield from _schedules(broker.counters.schedules)
         yield from feature_metrics.mirror_metrics(broker.catalog, services.mirrors.tools.board)
@@ -95,19 +93,10 @@ class NodeCollector(Collector):
             "1 while this node follows the controller's leader and is not stopping, else 0.",
             sources.health.is_ready,
         )
-        gaps = sources.broker.counters.loop_gap_seconds
-        yield _histogram(
-            "loop_gap_seconds", "Time that everything on this node waited for its event loop.", gaps
-        )
         yield gauge(
             "loop_gap_max_seconds",
             "Longest time that this node waited for its event loop since it started.",
-            gaps.max,
-        )
-        yield gauge(
-            "loop_busy_max_seconds",
-            "The same, less what the event loop waited for a processor that others used.",
-            sources.broker.counters.loop_busy_max_seconds,
+            sources.broker.counters.loop_gap_seconds.max,
         )
         alive = {n: any(map(cluster.is_alive, ids)) for n, ids in _other_nodes(sources).items()}
         yield gauge(
@@ -221,81 +210,23 @@ def _membership(sources: Sources) -> Iterator[Metric]:
     )
 
 
-def _requests(counters: NodeCounters) -> Iterator[Metric]:
+def _declared(counters: NodeCounters) -> Iterator[Metric]:
     for field in fields(counters):
-        if meaning := field.metadata.get("meaning"):
-            yield counter(field.name, meaning, getattr(counters, field.name))
-    yield gauge("calls", "Calls and streams that are open on this node.", counters.calls_now)
-    yield gauge(
-        "read_streams", "Read streams that are open on this node.", counters.read_streams_now
-    )
-    yield gauge(
-        "consumers", "Consumers that have a stream to this node.", counters.consume_streams_now
-    )
-    yield gauge(
-        "live_subscriptions",
-        "Subscriptions on this node that end with their connection.",
-        counters.live_subscriptions_now,
-    )
-    yield gauge("transient_queues", "Exclusive queues on this node.", counters.transient_queues_now)
-    yield gauge(
-        "transient_bytes",
-        "Memory that the messages of exclusive queues and reply mailboxes take on this node.",
-        counters.transient_bytes_now,
-    )
-    yield gauge(
-        "transient_spilled_bytes",
-        "Disk space that is charged to exclusive queues and reply mailboxes on this node.",
-        counters.transient_spilled_bytes_now,
-    )
+        name = field.metadata.get("name") or field.name.removesuffix("_now")
+        value = getattr(counters, field.name)
+        match field.metadata:
+            case {"meaning": meaning}:
+                yield counter(name, meaning, value)
+            case {"labelled": meaning, "labels": labels}:
+                yield counter(name, meaning, value, *labels)
+            case {"gauge": meaning}:
+                yield gauge(name, meaning, value)
+            case {"histogram": meaning}:
+                yield _histogram(name, meaning, value)
     # Zero counts are included, because `increase` misses the first sample of a new series.
     reasons = (name.removeprefix("REASON_") for name in errors_pb2.Reason.DESCRIPTOR.values_by_name)
     errors = {reason: counters.errors.get(reason, 0) for reason in reasons}
     yield counter("errors", "Errors that this node answered, by their reason.", errors, "reason")
-    yield counter(
-        "refused_copies",
-        "Copies that exchanges on this node routed to a queue and that the queue refused.",
-        counters.refused_copies,
-        "queue",
-        "reason",
-    )
-    yield counter(
-        "transactions_aborted",
-        "Transactions that coordinators on this node aborted, by the reason.",
-        counters.aborted_transactions,
-        "reason",
-    )
-    yield _histogram(
-        "produce_seconds",
-        "Time from the arrival of a batch at its leader to the answer.",
-        counters.produce_seconds,
-    )
-    yield _histogram(
-        "delivery_seconds",
-        "Time from the append of records to their first delivery by a leader on this node.",
-        counters.delivery_seconds,
-    )
-
-
-def _events(counters: NodeCounters) -> Iterator[Metric]:
-    yield counter(
-        "events",
-        "Deletions, purges and other single actions that this node reported to the event log.",
-        counters.events,
-        "operation",
-    )
-    yield counter(
-        "event_messages",
-        "Messages that the events of this node removed or discarded.",
-        counters.event_messages,
-        "operation",
-    )
-    yield counter(
-        "exchange_unroutable_messages",
-        "Messages that were published on this node and matched no queue, by their exchange.",
-        counters.unroutable_by_exchange,
-        "exchange",
-    )
 
 
 def _schedules(gauges: ScheduleGauges) -> Iterator[Metric]:
@@ -310,26 +241,6 @@ def _schedules(gauges: ScheduleGauges) -> Iterator[Metric]:
         "schedule_overdue_seconds",
         f"Time since the oldest unpublished occurrence was due. {where}",
         gauges.overdue_ms / 1000,
-    )
-
-
-def _http_requests(counters: NodeCounters) -> Iterator[Metric]:
-    yield counter(
-        "http_requests",
-        "Requests that this node answered on its HTTP port, by operation and status.",
-        counters.http_requests,
-        "operation",
-        "status",
-    )
-    yield _histogram(
-        "http_request_seconds",
-        "Time from the head of an HTTP request to the start of its response, except for pulls.",
-        counters.http_request_seconds,
-    )
-    yield gauge(
-        "http_connections",
-        "Connections that are open on this node's HTTP port.",
-        counters.http_connections_now,
     )
 
 
