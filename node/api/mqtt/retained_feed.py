@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from itertools import islice, takewhile
 
 from node.api.mqtt.access import MqttAccess
@@ -40,24 +41,19 @@ class _Selection:
         return self.by_filter[self.filter or message.topic]
 
 
+@dataclass(eq=False, repr=False)
 class RetainedFeed:
     """Reads the retained messages of one subscription after the other, in a task. A persistent
     session stores those above QoS 0, so that they are sent again if necessary. With a backlog it
     stores all, because they would otherwise overtake older values."""
 
-    def __init__(
-        self,
-        parts: MqttParts,
-        access: MqttAccess,
-        deliveries: DeliveryQueue,
-        session: PersistentSession | None,
-        lose: Callable[[RequestRefused], None],
-    ) -> None:
-        self._parts = parts
-        self._access = access
-        self._deliveries = deliveries
-        self._session = session
-        self._lose = lose
+    parts: MqttParts
+    access: MqttAccess
+    deliveries: DeliveryQueue
+    session: PersistentSession | None
+    lose: Callable[[RequestRefused], None]
+
+    def __post_init__(self) -> None:
         self._wanted: dict[str, MqttSubscription] = {}  # by filter; the first is being read
         self._task: asyncio.Task[None] | None = None
         self._is_paused_or_done = asyncio.Event()
@@ -67,8 +63,8 @@ class RetainedFeed:
         self._wanted.update((one.filter, one) for one in subscriptions)
         if self._task is None:
             self._is_paused_or_done.clear()
-            self._deliveries.retained.is_reading = True
-            self._task = self._parts.tasks.start(self._run(), name="mqtt retained")
+            self.deliveries.retained.is_reading = True
+            self._task = self.parts.tasks.start(self._run(), name="mqtt retained")
             self._task.add_done_callback(lambda _: self._is_paused_or_done.set())
         await self._is_paused_or_done.wait()
 
@@ -86,13 +82,13 @@ class RetainedFeed:
                 for one in filter(self._is_wanted, wanted.by_filter.values()):
                     self.remove(one.filter)
         except Exception as failure:
-            self._lose(refused_of(failure))
+            self.lose(refused_of(failure))
         finally:
-            self._task, self._deliveries.retained.is_reading = None, False
-            self._deliveries.wake()
+            self._task, self.deliveries.retained.is_reading = None, False
+            self.deliveries.wake()
 
     def _next_selection(self) -> _Selection:
-        first = islice(self._wanted.values(), self._parts.retained.names_max)
+        first = islice(self._wanted.values(), self.parts.retained.names_max)
         exact = list(takewhile(lambda one: not has_wildcards(one.filter), first))
         return _Selection(exact or [next(iter(self._wanted.values()))])
 
@@ -106,30 +102,30 @@ class RetainedFeed:
             if not any(map(self._is_wanted, wanted.by_filter.values())):
                 return
             if page:
-                self._deliveries.retained.last_topic = after
+                self.deliveries.retained.last_topic = after
                 await self._offer(page, wanted, stored_until)
                 stored_until = max(stored_until, page[-1].topic)
                 del page  # Only the delivery queue counts what waits for the client.
                 if not await self._caught_up():
-                    after = self._deliveries.retained.last_topic
+                    after = self.deliveries.retained.last_topic
                     continue
             if not next_after:
                 return
             after = next_after
 
     async def _read(self, wanted: _Selection, after: str) -> RetainedMessagePage:
-        return await self._parts.retained.page(
-            self._access.namespace, wanted.filter, Deadline(PAGE_S), after=after, names=wanted.names
+        return await self.parts.retained.page(
+            self.access.namespace, wanted.filter, Deadline(PAGE_S), after=after, names=wanted.names
         )
 
     async def _offer(self, page: list[MqttMessage], wanted: _Selection, stored_until: str) -> None:
         """Adds a page to the session's queue or to the delivery queue. The topics up to
         `stored_until` were stored before the page was read again."""
         stored: list[MqttMessage] = []
-        session = self._session
+        session = self.session
         for message in page:
             subscription = wanted.subscription_of(message)
-            if self._is_wanted(subscription) and self._access.may_receive(message.topic):
+            if self._is_wanted(subscription) and self.access.may_receive(message.topic):
                 copy = _copy(message, subscription)
                 if (
                     session
@@ -138,19 +134,19 @@ class RetainedFeed:
                 ):
                     stored.append(copy)
                 elif not (session and copy.qos):
-                    self._deliveries.add_retained(copy)
+                    self.deliveries.add_retained(copy)
         if stored:
             await self._store(stored, wanted, max(stored_until, stored[0].topic[:-1]))
-            self._deliveries.retained.is_reading = False  # The session's queue now has the order.
-        self._deliveries.wake()
+            self.deliveries.retained.is_reading = False  # The session's queue now has the order.
+        self.deliveries.wake()
 
     async def _store(self, messages: list[MqttMessage], wanted: _Selection, after: str) -> None:
         """Stores a page that follows a topic. A newer message may have reached the session's queue
         since the page was read, so what has changed is stored again behind it."""
-        assert self._session is not None
+        assert self.session is not None
         for _ in range(_CORRECTIONS_MAX + 1):
             for some in _portions(messages):
-                await self._session.enqueue(some)
+                await self.session.enqueue(some)
             stored = {one.topic: one for one in messages}
             page = await self._read(wanted, after)
             current = (_copy(one, wanted.subscription_of(one)) for one in page.messages)
@@ -162,12 +158,12 @@ class RetainedFeed:
         """Waits until the client has been sent the last page. That is rarely long. Returns False if
         the node has needed the page's memory, and the client is ready for the rest of it."""
         polls = 0
-        deliveries = self._deliveries
+        deliveries = self.deliveries
         is_shed = False
         while (
             deliveries.retained.messages
             or (is_shed and not deliveries.retained.is_wanted)
-            or (self._session and not deliveries.spare_room)
+            or (self.session and not deliveries.spare_room)
         ):
             self._is_paused_or_done.set()
             polls += 1

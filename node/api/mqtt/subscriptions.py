@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from node.api.access.rules import denied
@@ -67,41 +68,35 @@ class _Share:
         return True
 
 
+@dataclass(eq=False, repr=False)
 class Subscriptions:
     """Implements `Subscriber`. A persistent session gets live only what has QoS 0 for it."""
 
-    def __init__(
-        self,
-        parts: MqttParts,
-        access: MqttAccess,
-        deliveries: DeliveryQueue,
-        session: PersistentSession | None,
-        fence: ChangeFence,
-        lose: Callable[[RequestRefused], None],
-    ) -> None:
-        self.access = access
-        self.deliveries = deliveries
-        self.fence = fence
-        self.lose = lose
+    parts: MqttParts
+    access: MqttAccess
+    deliveries: DeliveryQueue
+    session: PersistentSession | None
+    fence: ChangeFence
+    lose: Callable[[RequestRefused], None]
+
+    def __post_init__(self) -> None:
         self.by_filter: dict[str, MqttSubscription] = {}
-        self._parts = parts
-        self._session = session
         self._system_subscriptions: dict[str, MqttSubscription] = {}  # by filter
         self._figures: Figures = {}  # as the client knows them
         self._is_stopped = False
-        self._memory = FilterMemory(parts.filter_memory, access.context.principal.name)
+        self._memory = FilterMemory(self.parts.filter_memory, self.access.context.principal.name)
         self._live: dict[tuple[int, str], LiveSubscription] = {}  # by lowest QoS and filter
         self._shares: dict[str, _Share] = {}
         self._withheld: tuple[str, ...] = ()  # the shares that were resumed without their right
         self._feed: RetainedFeed | None = None
-        self._listens_above_qos_0 = session is None
+        self._listens_above_qos_0 = self.session is None
 
     async def resume(self) -> None:
         """Takes up the stored subscriptions of the session."""
-        assert self._session is not None
-        await self._parts.router.routing.barrier.join()  # Another node may have changed them.
+        assert self.session is not None
+        await self.parts.router.routing.barrier.join()  # Another node may have changed them.
         pace = WorkPace()
-        for one in self._parts.subscriptions.of(self._session.queue):
+        for one in self.parts.subscriptions.of(self.session.queue):
             await pace.spend(_LEVEL_US * _levels(one.filter))
             self._memory.take(memory_of(one.filter))
             if _is_shared(one) and self.access.may_subscribe(one.filter):
@@ -110,7 +105,7 @@ class Subscriptions:
                 self._withheld += (one.filter,)
                 self.access.watch(self._review_withheld)
             await self._activate(one)
-        await self._parts.live.announced()
+        await self.parts.live.announced()
 
     def _review_withheld(self) -> None:
         """Ends the connection when it may use such a share again. The next one joins it."""
@@ -123,9 +118,9 @@ class Subscriptions:
         going to accept."""
         levels = sum(_levels(one.filter) for one in requests)
         count = len(self.by_filter) + len(requests)
-        fits = count <= self._parts.subscriptions.count_max
+        fits = count <= self.parts.subscriptions.count_max
         fits = fits and self._memory.fits(sum(memory_of(one.filter) for one in requests))
-        if not fits or levels > _EARLY_LEVELS_MAX or self._session is not None:
+        if not fits or levels > _EARLY_LEVELS_MAX or self.session is not None:
             return
         for one in requests:
             if not _is_shared(one) and self.access.may_subscribe(one.filter):
@@ -137,10 +132,10 @@ class Subscriptions:
         wanted = [_options_of(request) for request in requests]
         refusals, admitted = await self._admit(wanted)
         accepted = [place for place, refused in enumerate(refusals) if refused is None]
-        if self._session is not None and accepted:
+        if self.session is not None and accepted:
             some, context = [wanted[place] for place in accepted], self.access.context
-            queue = self._session.queue
-            outcomes = await self._parts.subscriptions.add(queue, some, self.fence, context)
+            queue = self.session.queue
+            outcomes = await self.parts.subscriptions.add(queue, some, self.fence, context)
             for place, refused in zip(accepted, outcomes, strict=True):
                 refusals[place] = refused
         unread, pace = [], WorkPace()
@@ -156,13 +151,13 @@ class Subscriptions:
             elif is_new:
                 await self._leave(one.filter)
         self._memory.give(sum(memory_of(one) for one in admitted if one not in self.by_filter))
-        await self._parts.live.announced()
+        await self.parts.live.announced()
         await self._send_figures(
             [one for one in unread if one.filter in self._system_subscriptions]
         )
         if unread:
             self._feed = self._feed or RetainedFeed(
-                self._parts, self.access, self.deliveries, self._session, self.lose
+                self.parts, self.access, self.deliveries, self.session, self.lose
             )
             await self._feed.add(unread)
         return [refused or one.qos for one, refused in zip(wanted, refusals, strict=True)]
@@ -198,7 +193,7 @@ class Subscriptions:
         return refusals, admitted
 
     def _check_count(self, count: int) -> None:
-        if count > (most := self._parts.subscriptions.count_max):
+        if count > (most := self.parts.subscriptions.count_max):
             text = f"a session can have at most {most} subscriptions (mqtt_subscriptions_max)"
             raise RequestRefused("QUOTA", text, retriable=False)
 
@@ -206,7 +201,7 @@ class Subscriptions:
         """New subscriptions get the present figures as retained messages."""
         if not wanted:
             return
-        for topic, payload in (await self._parts.system.current()).items():
+        for topic, payload in (await self.parts.system.current()).items():
             self._send_figure(MqttMessage(topic, payload), wanted, is_retained=True)
 
     def _on_figures(self, figures: Figures) -> None:
@@ -227,23 +222,23 @@ class Subscriptions:
     async def _join(self, options: MqttSubscription) -> None:
         if options.filter not in self._shares:
             share, access = _Share(self, options), self.access
-            share.member = await self._parts.shares.join(
+            share.member = await self.parts.shares.join(
                 access.namespace, options.filter, share, access.context
             )
             self._shares[options.filter] = share
 
     async def _leave(self, topic_filter: str) -> None:
         if self._system_subscriptions.pop(topic_filter, None) and not self._system_subscriptions:
-            self._parts.system.unwatch(self._on_figures)
+            self.parts.system.unwatch(self._on_figures)
         for qos in (0, 1):
             if (live := self._live.pop((qos, topic_filter), None)) is not None:
-                self._parts.live.unsubscribe(live)
+                self.parts.live.unsubscribe(live)
         if (share := self._shares.pop(topic_filter, None)) is not None:
             await share.member.leave()
 
     async def _activate(self, options: MqttSubscription) -> None:
         if options.filter not in self.by_filter:
-            self._parts.system.counts.subscriptions += 1
+            self.parts.system.counts.subscriptions += 1
         self.by_filter[options.filter] = options
         if (share := self._shares.get(options.filter)) is not None:
             share.options = options
@@ -252,7 +247,7 @@ class Subscriptions:
             return
         if matches_figures(options.filter):
             self._system_subscriptions[options.filter] = options
-            self._parts.system.watch(self._on_figures)
+            self.parts.system.watch(self._on_figures)
         self._listen(0, options)
         if self._listens_above_qos_0:
             self._listen(1, options)
@@ -269,9 +264,9 @@ class Subscriptions:
         if (live := self._live.get((qos, text := options.filter))) is None:
             space = live_space(self.access.namespace, qos)
             live = self._live[qos, text] = LiveSubscription(space, text, has_wildcards(text), self)
-            self._parts.live.subscribe(live)
+            self.parts.live.subscribe(live)
         live.options = options
-        live.on_gap = self._on_gap if qos and options.qos and not self._session else None
+        live.on_gap = self._on_gap if qos and options.qos and not self.session else None
 
     def _on_gap(self) -> None:
         """Only the end of the session can tell the client that it has missed a message."""
@@ -282,15 +277,15 @@ class Subscriptions:
         """Returns whether each subscription existed."""
         # A connection that ended uncleanly may have added one since the session was resumed.
         may_exist = self.fence.unclean_epoch or any(one in self.by_filter for one in filters)
-        if self._session is not None and may_exist:
-            queue, context = self._session.queue, self.access.context
-            await self._parts.subscriptions.remove(queue, filters, self.fence, context)
+        if self.session is not None and may_exist:
+            queue, context = self.session.queue, self.access.context
+            await self.parts.subscriptions.remove(queue, filters, self.fence, context)
         existed, pace = [], WorkPace()
         for one in filters:
             await pace.spend(_LEVEL_US * _levels(one))
             existed.append(self.by_filter.pop(one, None) is not None)
             if existed[-1]:
-                self._parts.system.counts.subscriptions -= 1
+                self.parts.system.counts.subscriptions -= 1
                 self._memory.give(memory_of(one))
             if self._feed is not None:
                 self._feed.remove(one)
@@ -304,7 +299,7 @@ class Subscriptions:
         if not wanted or not access.may_receive(found.topic):
             return 0
         copy = _copy(found, wanted)
-        return 0 if copy.qos and self._session else self.deliveries.add_live(copy)
+        return 0 if copy.qos and self.session else self.deliveries.add_live(copy)
 
     @property
     def withheld_shares(self) -> list[str]:
@@ -316,11 +311,11 @@ class Subscriptions:
 
     def stop(self) -> None:
         """Ends the subscriptions. The caller closes `deliveries`, and makes the members leave."""
-        self._parts.router.routing.work.start(self._unsubscribing())
+        self.parts.router.routing.work.start(self._unsubscribing())
         if not self._is_stopped:
-            self._parts.system.counts.subscriptions -= len(self.by_filter)
+            self.parts.system.counts.subscriptions -= len(self.by_filter)
         self._is_stopped = True
-        self._parts.system.unwatch(self._on_figures)
+        self.parts.system.unwatch(self._on_figures)
         self.access.unwatch(self._review_withheld)
         self._memory.clear()
         for member in self.members():
@@ -330,7 +325,7 @@ class Subscriptions:
 
     def _unsubscribing(self) -> Iterator[int]:
         while self._live:
-            self._parts.live.unsubscribe(live := self._live.popitem()[1])
+            self.parts.live.unsubscribe(live := self._live.popitem()[1])
             yield _LEVEL_US * _levels(live.pattern)
 
 

@@ -28,6 +28,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from typing import NamedTuple
 
 from cluster import features
 from cluster.tasks import TaskGroup
@@ -43,7 +44,6 @@ from node.cli.backup.transfer import CALLS_AT_ONCE, Pace, TransferProgress
 from node.store.metadata.objects.model import SCHEDULE_KIND
 from node.store.metadata.objects.schedule_sessions import awaited_session
 from node.v1 import backup_pb2 as pb
-from node.v1.backup_pb2 import BackupCatalog
 from node.v1.catalog_pb2 import SUBSCRIPTION_KIND_QUEUE, Topic
 from node.v1.objects_pb2 import StoredObject
 from quorumq.errors import QuorumqError, TopicNotFound
@@ -64,6 +64,16 @@ _SENDERS_AT_ONCE = 4  # Each needs a capture, of which an older node keeps only 
 
 # For each queue that has given up records: its next dead-letter number, and how many wait.
 _Progress = dict[str, tuple[int, int]]
+
+
+class _Round(NamedTuple):
+    """Holds what one round has found in the cluster."""
+
+    number: int
+    catalog: ClusterCatalog
+    places: dict[PartitionId, Topic]
+    suspects: set[PartitionId]  # See UnnumberedLetters.
+    partitions: dict[PartitionId, pb.InspectPartitionResponse]  # Deleted ones are missing.
 
 
 class ConsistentCut:
@@ -87,6 +97,7 @@ class ConsistentCut:
         self._held: dict[PartitionId, None] = {}
         self._holding = asyncio.Lock()  # A renewal must not overtake the release.
         self._commits = CommitHold(calls)
+        self._needs_commit_hold = False  # Once it is set, it stays so.
         self._schedules = EarliestSchedules()
         self._since_commit_hold: set[PartitionId] = set()  # These were captured after it began.
 
@@ -141,65 +152,77 @@ class ConsistentCut:
 
     async def _converge(self) -> ClusterCatalog:
         """Runs rounds until no capture is outdated, and returns the catalog of the last round."""
-        has_transactions = self._schedules.has_seen_any
         for number in range(_ROUNDS_MAX):
-            has_transactions = has_transactions or self._has_transactions()
-            if begins_hold := has_transactions and not self._commits.is_held:
-                self._since_commit_hold.clear()
-                await self._commits.begin()
-            catalog = await self.read_catalog()
-            self._schedules.note(catalog.rows)
-            places = places_of(catalog.rows.topics)
-            if suspects := await self._unnumbered.possible_receivers(catalog.rows):
-                self.small.outdate_all()
-            found = await self._inspect(places)
-            await self.small.inspect()
-            has_ended = any(now.last_transaction for now in found.values())
-            if not has_transactions and (
-                self._schedules.has_seen_any or has_ended or self.small.has_transactions
-            ):
-                has_transactions = True  # The captures may hold one of its dead letters.
+            is_hold_new = await self._hold_commits_if_needed()
+            seen = await self._survey(number)
+            has_ended = any(now.last_transaction for now in seen.partitions.values())
+            if not self._needs_commit_hold and (has_ended or self._has_transactional_data()):
+                self._needs_commit_hold = True  # The captures may hold a transaction's dead letter.
                 continue
-            outdated = {
-                place: topic
-                for place, topic in places.items()
-                if place in suspects or self._is_outdated(place, topic, found.get(place), number)
-            }
             is_small_outdated = self.small.misses_letters
-            if is_small_outdated or any(found[p].letters_digest for p in outdated if p in found):
-                # The letters may come from a single-command commit, which passes the hold.
-                self._since_commit_hold.clear()
-            for place, topic in places.items():
-                if has_transactions and self._misses_transactions(place, found.get(place)):
-                    outdated[place] = topic
-            if outdated or is_small_outdated or (begins_hold and self.small.misses_transactions):
-                holds_all = number >= _HOLD_ALL_FROM_ROUND
-                held = [p for p, now in found.items() if holds_all or now.letters_digest]
-                await self._hold([*held, *self.small.places])
-                await self._capture(outdated, catalog.machine_version)
+            outdated = self._collect_outdated(seen)
+            if outdated or is_small_outdated or (is_hold_new and self.small.misses_transactions):
+                await self._hold_letters(seen)
+                await self._capture(outdated, seen.catalog.machine_version)
                 await self.small.copy_changed("copying changes")
-                continue
-            if not await self.small.copy_new():
-                continue
-            is_whole = await self._end_holds(catalog, has_transactions=has_transactions)
-            outdated = {place: places[place] for place in places if place in self._lost}
-            if not outdated and is_whole:
-                await self._copy_new_partitions(catalog)
-                if has_transactions or not self._has_transactions():
-                    return catalog
+            elif await self.small.copy_new():
+                is_whole = await self._end_holds(seen.catalog)
+                outdated = {place: t for place, t in seen.places.items() if place in self._lost}
+                if is_whole and not outdated:
+                    await self._copy_new_partitions(seen.catalog)
+                    # A new partition may show the first transaction, which needs another round.
+                    if self._needs_commit_hold or not self._has_transactional_data():
+                        return seen.catalog
         names = [topic.name for topic in outdated.values()]
         names += ["small shared topics"] * is_small_outdated
-        raise _kept_changing(names, is_upgrading=bool(suspects))
+        raise _kept_changing(names, is_upgrading=bool(seen.suspects))
 
-    async def _end_holds(self, catalog: ClusterCatalog, *, has_transactions: bool) -> bool:
+    async def _hold_commits_if_needed(self) -> bool:
+        """Returns whether this call has begun a commit hold."""
+        self._needs_commit_hold |= self._has_transactional_data()
+        if not self._needs_commit_hold or self._commits.is_held:
+            return False
+        self._since_commit_hold.clear()
+        await self._commits.begin()
+        return True
+
+    async def _survey(self, number: int) -> _Round:
+        """Reads the catalog, and then the present state of each partition in it."""
+        catalog = await self.read_catalog()
+        self._schedules.note(catalog.rows)
+        if suspects := await self._unnumbered.possible_receivers(catalog.rows):
+            self.small.outdate_all()
+        seen = _Round(number, catalog, places_of(catalog.rows.topics), suspects, partitions={})
+
+        async def inspect(place: PartitionId) -> None:
+            with suppress(TopicNotFound):
+                seen.partitions[place] = await self._calls.inspect(place)
+
+        await for_each(seen.places, inspect, CALLS_AT_ONCE)
+        await self.small.inspect()
+        return seen
+
+    def _collect_outdated(self, seen: _Round) -> dict[PartitionId, Topic]:
+        """Returns the partitions to capture again. If letters have moved, it also stops trusting
+        the captures of this commit hold, which a single-command commit and its letters pass."""
+        outdated = {place: t for place, t in seen.places.items() if self._is_outdated(place, seen)}
+        states = (now for place, now in seen.partitions.items() if place in outdated)
+        if self.small.misses_letters or any(now.letters_digest for now in states):
+            self._since_commit_hold.clear()
+        for place, topic in seen.places.items():
+            if self._needs_commit_hold and self._misses_transactions(place, seen):
+                outdated[place] = topic
+        return outdated
+
+    async def _end_holds(self, catalog: ClusterCatalog) -> bool:
         """Ends the holds, and copies the open captures. Returns False if a commit hold was lost."""
-        if has_transactions:
+        if self._needs_commit_hold:
             # After the hold, these could receive a part of a transaction.
             places = places_of(catalog.rows.topics)
             new = {place: t for place, t in places.items() if place not in self._epochs}
             await self._capture(new, catalog.machine_version)
             self._lost -= new.keys()  # They have been deleted.
-        is_whole = not has_transactions or await self._commits.end()
+        is_whole = not self._needs_commit_hold or await self._commits.end()
         await self._change_holds(pb.LETTER_HOLD_RELEASE)
         await self._copy_open(list(self._open))
         return is_whole
@@ -209,52 +232,35 @@ class ConsistentCut:
         latest = self._open.get(place) or self.copied.get(place)
         return latest.summary if latest else pb.CapturePartitionResponse()
 
-    def _has_transactions(self) -> bool:
-        summaries = map(self._summary, (*self.copied, *self._open))
-        return self.small.has_transactions or any(one.last_transaction for one in summaries)
+    def _has_transactional_data(self) -> bool:
+        """Returns whether the backup has met a schedule, or a transaction that has ended."""
+        if self._schedules.has_seen_any or self.small.has_transactions:
+            return True
+        return any(self._summary(place).last_transaction for place in (*self.copied, *self._open))
 
-    def _misses_transactions(
-        self, place: PartitionId, now: pb.InspectPartitionResponse | None
-    ) -> bool:
+    def _misses_transactions(self, place: PartitionId, seen: _Round) -> bool:
         """Returns whether a transaction has ended since a capture from before the commit hold.
         During a hold, only aborts and commits of a single command end transactions."""
-        if now is None or place in self._since_commit_hold:
+        if (now := seen.partitions.get(place)) is None or place in self._since_commit_hold:
             return False
         return now.last_transaction != self._summary(place).last_transaction
 
-    def _is_outdated(
-        self,
-        place: PartitionId,
-        topic: Topic,
-        now: pb.InspectPartitionResponse | None,
-        round_number: int,
-    ) -> bool:
-        """Returns whether a partition needs another capture. `now` is None if it is deleted."""
-        if place in self._lost:
+    def _is_outdated(self, place: PartitionId, seen: _Round) -> bool:
+        """Returns whether a partition needs another capture, apart from its transactions."""
+        topic = seen.places[place]
+        if place in seen.suspects or place in self._lost:
             return True
         if self._epochs.get(place, topic.partition_epoch) < topic.partition_epoch:
             return True
-        if now is None:
+        if (now := seen.partitions.get(place)) is None:
             # The topic has just been deleted, which another round will report. If topics are being
             # deleted all the time, the backup keeps its copy of this one instead.
-            return place in self._epochs and round_number < _ROUNDS_MAX // 2
+            return place in self._epochs and seen.number < _ROUNDS_MAX // 2
         is_old = topic.number <= self._last_old_topic and not place.partition
         if is_old and place not in self._epochs:
             return True  # It was a small topic, and could send old records before a later capture.
         then = self._summary(place)
         return now.letters_digest != then.letters_digest or now.letters_end > then.next_offset
-
-    async def _inspect(
-        self, places: Iterable[PartitionId]
-    ) -> dict[PartitionId, pb.InspectPartitionResponse]:
-        found: dict[PartitionId, pb.InspectPartitionResponse] = {}
-
-        async def inspect(place: PartitionId) -> None:
-            with suppress(TopicNotFound):
-                found[place] = await self._calls.inspect(place)
-
-        await for_each(places, inspect, CALLS_AT_ONCE)
-        return found
 
     async def _copy_whole(self, stage: str, places: dict[PartitionId, Topic]) -> None:
         async def copy(place: PartitionId) -> None:
@@ -325,10 +331,12 @@ class ConsistentCut:
             self._progress.begin("copying changes", len(places))
             await for_each(places, copy, COPIES_AT_ONCE)
 
-    async def _hold(self, places: Iterable[PartitionId]) -> None:
-        """Delays dead letters in these partitions too. It repeats the earlier holds, which a new
+    async def _hold_letters(self, seen: _Round) -> None:
+        """Delays dead letters in further partitions. It repeats the earlier holds, which a new
         leader or another backup may have ended."""
-        self._held.update(dict.fromkeys(places))
+        holds_all = seen.number >= _HOLD_ALL_FROM_ROUND
+        held = [place for place, now in seen.partitions.items() if holds_all or now.letters_digest]
+        self._held.update(dict.fromkeys([*held, *self.small.places]))
         await self._change_holds(pb.LETTER_HOLD_RENEW)
 
     async def _change_holds(self, hold: pb.LetterHold) -> None:
@@ -379,7 +387,7 @@ class EarliestSchedules:
         self.has_seen_any = False
         self._rows: dict[str, StoredObject] = {}
 
-    def note(self, catalog: BackupCatalog) -> None:
+    def note(self, catalog: pb.BackupCatalog) -> None:
         for row in catalog.objects:
             if row.kind != SCHEDULE_KIND:
                 continue
@@ -389,11 +397,11 @@ class EarliestSchedules:
                 self._rows[row.name] = kept = StoredObject()
                 kept.CopyFrom(row)
 
-    def apply_to(self, catalog: BackupCatalog) -> None:
+    def apply_to(self, catalog: pb.BackupCatalog) -> None:
         """Replaces the catalog's schedules."""
         others = [row for row in catalog.objects if row.kind != SCHEDULE_KIND]
         ordered = sorted((*others, *self._rows.values()), key=lambda row: row.number)
-        objects = BackupCatalog(objects=ordered).objects  # a copy, which outlives the deletion
+        objects = pb.BackupCatalog(objects=ordered).objects  # a copy, which outlives the deletion
         del catalog.objects[:]
         catalog.objects.extend(objects)
 
@@ -413,7 +421,7 @@ class UnnumberedLetters:
         self._new_copy = new_copy
         self._senders: dict[PartitionId, _Progress] = {}
 
-    async def possible_receivers(self, rows: BackupCatalog) -> set[PartitionId]:
+    async def possible_receivers(self, rows: pb.BackupCatalog) -> set[PartitionId]:
         """Returns the partitions of all queues if a letter may have moved since the last call."""
         routed = dead_letter_exchanges(rows)
         sending = {row.topic for row in rows.subscriptions if row.number in routed}

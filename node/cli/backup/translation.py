@@ -25,7 +25,6 @@ from node.partition.transaction_steps import end_transaction
 from node.store.metadata.topics.model import NUMBER_MAX
 from node.v1 import backup_pb2 as pb
 from node.v1 import command_pb2
-from node.v1.backup_pb2 import BackupCatalog
 from node.v1.catalog_pb2 import SUBSCRIPTION_KIND_QUEUE, Subscription
 from quorumq.v1.messaging_pb2 import StartPosition
 
@@ -126,7 +125,7 @@ def _start_offset(machine: PartitionMachine, row: Subscription) -> int:
 
 
 def whole_transactions(
-    store: FileSource, backup: Manifest, catalog: BackupCatalog
+    store: FileSource, backup: Manifest, catalog: pb.BackupCatalog
 ) -> frozenset[TransactionKey]:
     """Returns the open transactions of a standby's backup that a restore commits, by the rule of a
     forced promotion. The first topics of `catalog` must be those of the manifest. Raises
@@ -145,7 +144,7 @@ def whole_transactions(
 
 
 def _copies(
-    store: FileSource, backup: Manifest, catalog: BackupCatalog
+    store: FileSource, backup: Manifest, catalog: pb.BackupCatalog
 ) -> Iterator[tuple[tuple[str, int], PartitionMachine]]:
     """Yields the partitions of mirrors, each with its topic id and its number at the source."""
     for files, row in zip(backup.topics, catalog.topics, strict=False):

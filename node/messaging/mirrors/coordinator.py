@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.wrappers_pb2 import BoolValue
@@ -47,22 +48,18 @@ _ASK_S, _WAIT_S_MAX = 5.0, 60.0
 _Place = tuple[int, int]  # the time and the number of a topic that is set aside
 
 
+@dataclass(eq=False, repr=False)
 class MirrorCoordinator:
     """Runs one task for each mirror, which every change of the mirror replaces."""
 
-    def __init__(
-        self,
-        tools: MirrorTools,
-        promoter: Promoter,
-        driver_of: Callable[[MirrorConfig], SourceDriver],
-        lift_hand_over: Callable[[MirrorRun], Awaitable[None]],
-    ) -> None:
-        self._tools = tools
-        self._context = context = tools.context
-        self._promoter = promoter
+    tools: MirrorTools
+    promoter: Promoter
+    driver_of: Callable[[MirrorConfig], SourceDriver]
+    lift_hand_over: Callable[[MirrorRun], Awaitable[None]]
+
+    def __post_init__(self) -> None:
+        self._context = context = self.tools.context
         self._tidier = Tidier(context)
-        self._driver_of = driver_of
-        self._lift_hand_over = lift_hand_over
         context.tasks.start(while_leading(context.cluster.machine, self._run), name="mirrors")
 
     async def _run(self) -> None:
@@ -84,12 +81,12 @@ class MirrorCoordinator:
                         running[key] = tasks.start(self._serve(row), name=f"mirror {row.name}")
 
     async def _serve(self, row: StoredMirror) -> None:
-        run = MirrorRun(self._tools, row)
+        run = MirrorRun(self.tools, row)
         # The stored position tells whether a quorumq source has been listed.
         run.whole.is_copying = row.phase in COPYING_PHASES and not row.peer_cluster_id
         if row.phase is MirrorPhase.DELETING and run.config.source:
             with suppress(SourceError, RequestRefused):
-                await wait_at_most(_FORGET_S, self._driver_of(run.config).forget(run))
+                await wait_at_most(_FORGET_S, self.driver_of(run.config).forget(run))
         async with TaskGroup(row.name) as tasks:
             tasks.start(self._tidier.serve(run), name="tidy")
             with run.showing(run.whole):
@@ -120,7 +117,7 @@ class MirrorCoordinator:
         if row.phase in COPYING_PHASES:
             report = MirrorPromotion.FromString(row.promotion)
             try:
-                await self._driver_of(run.config).copy(run)
+                await self.driver_of(run.config).copy(run)
                 await review_ended_drain(run, report)
             except PromotionStuck as stuck:
                 await self._cancel_promotion(row, str(stuck))
@@ -129,17 +126,17 @@ class MirrorCoordinator:
             report.complete_until_ms = self._context.now_ms()
             if run.has_no_copies:
                 report.notes.add(message=NOTHING_MATCHES)
-            report.notes.extend((await self._tools.board.everywhere(row)).mirror.notices)
+            report.notes.extend((await self.tools.board.everywhere(row)).mirror.notices)
             promotion = report.SerializeToString()
             await self._context.change(row, phase=MirrorPhase.HALTING, promotion=promotion)
         elif row.phase is MirrorPhase.PAUSED and not row.peer_cluster_id:
             run.whole.behind_since_ms = self._context.now_ms()  # Nothing asks the source.
         elif row.phase is MirrorPhase.PAUSED:
-            await self._lift_hand_over(run)
+            await self.lift_hand_over(run)
         elif row.phase is MirrorPhase.HALTING:
-            await self._promoter.halt(row)
+            await self.promoter.halt(row)
         elif row.phase is MirrorPhase.RELEASING:
-            await self._promoter.release(row)
+            await self.promoter.release(row)
 
     async def _cancel_promotion(self, row: StoredMirror, problem: str) -> None:
         """Returns to copying, whereupon the driver makes the source writable again."""

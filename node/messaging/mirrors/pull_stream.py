@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 
 import grpc
 
@@ -22,22 +23,19 @@ _PULLS_PER_REQUEST = 256
 Stream = RequestStream[pb.FollowRequest, pb.FollowResponse]
 
 
+@dataclass(eq=False, repr=False)
 class PullStream:
     """Is open while a pull is waiting. If it breaks, `failure_of` gives the error of all pulls.
 
     `heard_at` is the loop time of the last response.
     """
 
-    def __init__(
-        self,
-        open_stream: Callable[[], Stream],
-        failure_of: Callable[[CallFailed], Exception],
-        tasks: TaskGroup,
-    ) -> None:
+    open_stream: Callable[[], Stream]
+    failure_of: Callable[[CallFailed], Exception]
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
         self.heard_at = 0.0
-        self._open_stream = open_stream
-        self._failure_of = failure_of
-        self._tasks = tasks
         self._tickets = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[pb.Pulled]] = {}
         self._unsent: list[pb.Pull] = []
@@ -53,7 +51,7 @@ class PullStream:
         self._has_unsent.set()
         if not self._is_open:
             try:
-                self._tasks.start(self._run(), name="pulls")
+                self.tasks.start(self._run(), name="pulls")
                 self._is_open = True
             except TaskGroupClosing as error:
                 future.set_exception(refused_of(error))
@@ -69,7 +67,7 @@ class PullStream:
         stream = None
         try:
             async with TaskGroup("pull stream") as tasks:
-                stream = self._open_stream()
+                stream = self.open_stream()
                 tasks.start(self._receive(stream), name="receive")
                 await self._send(stream)
                 tasks.cancel()
@@ -87,7 +85,7 @@ class PullStream:
             self._unsent = []
             self._is_open = False
             if waiting and isinstance(failure, CallFailed):
-                failure = self._failure_of(failure)
+                failure = self.failure_of(failure)
             for future in waiting.values():
                 with suppress(asyncio.InvalidStateError):
                     future.set_exception(failure)

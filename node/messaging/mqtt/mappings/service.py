@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from cluster import features
@@ -52,37 +53,32 @@ def identity(mapping: pb.MqttMapping) -> str:
     return "\0".join((mapping.namespace, mapping.topic_filter, mapping.topic, mapping.exchange))
 
 
+@dataclass(eq=False, repr=False)
 class MappingService:
     """Takes mappings with their namespace and a full topic name. Raises RequestRefused."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        objects: CatalogObjects,
-        topics: AdminTopics,
-        subscriptions: AdminSubscriptions,
-        barrier: TopologyBarrier,
-    ) -> None:
-        self._router = router
-        self._catalog = router.catalog
-        self._directory = MappingDirectory(router.catalog)
-        self._objects = objects
-        self._topics = topics
-        self._subscriptions = subscriptions
-        self._barrier = barrier
+    router: PartitionRouter
+    objects: CatalogObjects
+    topics: AdminTopics
+    subscriptions: AdminSubscriptions
+    barrier: TopologyBarrier
+
+    def __post_init__(self) -> None:
+        self._catalog = self.router.catalog
+        self._directory = MappingDirectory(self.router.catalog)
 
     async def current(self, deadline: Deadline) -> Iterable[pb.MqttMapping]:
         """Uses this node's catalog as it is if the controller does not answer."""
-        await self._objects.refresh(deadline)
+        await self.objects.refresh(deadline)
         return self._all().values()
 
     async def set(self, mapping: pb.MqttMapping, call: Call) -> pb.MqttMapping:
         deadline = Deadline.of(call)
         _check(mapping)
-        await self._router.ensure_cluster_version(
+        await self.router.ensure_cluster_version(
             features.MAPPING_HASHES if mapping.kafka_key_hash else features.MQTT
         )
-        await self._objects.refresh(deadline)
+        await self.objects.refresh(deadline)
         self._check_target(mapping)
         if identity(mapping) not in (known := self._all()) and len(known) >= MAPPINGS_MAX:
             text = f"the cluster can have {MAPPINGS_MAX} MQTT mappings at most"
@@ -103,7 +99,7 @@ class MappingService:
 
     async def delete(self, mapping: pb.MqttMapping, call: Call) -> bool:
         _check(mapping)
-        await self._objects.refresh(Deadline.of(call))
+        await self.objects.refresh(Deadline.of(call))
         existed = identity(mapping) in self._all()
         await self._store(mapping, inbound=None, outbound=None, call=call)
         return existed
@@ -149,7 +145,7 @@ class MappingService:
         deadline = Deadline.of(call)
         for kind, wanted in ((MQTT_OUTBOUND_KIND, outbound), (MQTT_INBOUND_KIND, inbound)):
             while True:
-                await self._objects.write(partial(self._change, kind, mapping, wanted), deadline)
+                await self.objects.write(partial(self._change, kind, mapping, wanted), deadline)
                 target = self._target(kind, mapping)
                 if target is None or target.filters:
                     break
@@ -159,8 +155,8 @@ class MappingService:
             if target and (row := self._catalog.subscription_by_id(target.row.subscription_id)):
                 topic = self._catalog.topic(row.topic)
                 assert topic is not None, f"subscription {row.subscription_id} has no topic"
-                await self._subscriptions.begin(topic, row, deadline)
-        await self._barrier.spread()
+                await self.subscriptions.begin(topic, row, deadline)
+        await self.barrier.spread()
 
     def _target(self, kind: str, mapping: pb.MqttMapping) -> TargetMappings | None:
         topic = self._catalog.topic_by_name(mapping.topic) if mapping.topic else None
@@ -210,7 +206,7 @@ class MappingService:
         start = StartPosition(latest=Latest()) if topic else StartPosition(earliest=Earliest())
         return o.DeclareQueue(
             put=put,
-            topic=_NO_TOPIC if topic else self._topics.create_command(outbox, _OUTBOX_CONFIG),
+            topic=_NO_TOPIC if topic else self.topics.create_command(outbox, _OUTBOX_CONFIG),
             subscription=t.CreateSubscription(
                 topic_id="",
                 name=SUBSCRIPTION,
@@ -228,17 +224,17 @@ class MappingService:
             def find() -> StoredObject | None:
                 return row if catalog.object_by_name(row.kind, row.name) == row else None
 
-            await self._objects.delete(find, Deadline.of(call))
+            await self.objects.delete(find, Deadline.of(call))
             return
         with ignoring("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND"):
             if target.exchange:
                 request = admin_pb2.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
-                await self._topics.delete_topic(request, call)
+                await self.topics.delete_topic(request, call)
             else:
                 deletion = admin_pb2.DeleteSubscriptionRequest(
                     topic=topic.name, name=SUBSCRIPTION, subscription_id=row.subscription_id
                 )
-                await self._subscriptions.delete_subscription(deletion, call)
+                await self.subscriptions.delete_subscription(deletion, call)
 
 
 def _check(mapping: pb.MqttMapping) -> None:

@@ -356,22 +356,18 @@ def _may_be_answered(flight: _InFlight) -> bool:
     return step is _Step.SENT or (flight.is_repeat and step in (_Step.INHERITED, _Step.READY))
 
 
+@dataclass(eq=False, repr=False)
 class CatchUp:
     """Orders live messages, which the session does not store, among the records of its backlog. A
     message belongs where the queue ended when it arrived, which only the leader knows. `release`
     gets the number of those that are due."""
 
-    def __init__(
-        self,
-        context: SessionContext,
-        group_id: int,
-        release: Callable[[int], None],
-        wake: Callable[[], None],
-    ) -> None:
-        self._context = context
-        self._group_id = group_id
-        self._release = release
-        self._wake = wake
+    context: SessionContext
+    group_id: int
+    release: Callable[[int], None]
+    wake: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self._placed: deque[tuple[int, int]] = deque()  # offsets, with their numbers of messages
         self._unplaced = 0
         self._task: asyncio.Task[None] | None = None
@@ -379,20 +375,20 @@ class CatchUp:
     def add(self, count: int) -> None:
         self._unplaced += count
         with suppress(TaskGroupClosing):
-            self._task = self._task or self._context.tasks.start(self._place(), name="session end")
+            self._task = self._task or self.context.tasks.start(self._place(), name="session end")
 
     def advance(self, offset: int) -> None:
         """Notes that all records below the offset have been passed on."""
         while self._placed and self._placed[0][0] <= offset:
-            self._release(self._placed.popleft()[1])
+            self.release(self._placed.popleft()[1])
 
     def finish(self) -> None:
         if self._task is not None:
             self._task.cancel()
-        self._release(self._unplaced + sum(count for _, count in self._placed))
+        self.release(self._unplaced + sum(count for _, count in self._placed))
 
     async def _place(self) -> None:
-        context, group_id = self._context, self._group_id
+        context, group_id = self.context, self.group_id
         while count := self._unplaced:
             try:
                 async with context.turn(group_id):
@@ -404,5 +400,5 @@ class CatchUp:
             else:
                 self._unplaced -= count
                 self._placed.append((status.end_offset, count))
-                self._wake()
+                self.wake()
         self._task = None

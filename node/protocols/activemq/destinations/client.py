@@ -134,11 +134,12 @@ class Client:
         await self._sender.prepare(destination)
 
     async def _manage(self, request: Message, done: SendListener) -> None:
-        failures: list[DestinationError | None] = []
+        """Executes a request to the scheduler, and answers it with its first failure."""
+        first_failure: DestinationError | None = None
 
         def note(failure: DestinationError | None) -> None:
-            if failure is not None and not failures:
-                failures.append(failure)
+            nonlocal first_failure
+            first_failure = first_failure or failure
 
         async def send(message: Message) -> None:
             if (waiting := self._sender.send(Send(message, note))) is not None:
@@ -151,7 +152,7 @@ class Client:
                 await self._sender.progress.wait()
         except DestinationError as error:
             note(error)
-        done(failures[0] if failures else None)
+        done(first_failure)
 
     # --- consuming -------------------------------------------------------------------------------
 

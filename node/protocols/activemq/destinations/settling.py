@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from dataclasses import dataclass, field
 from functools import partial
 
 from node.api.exchanges.publishing import PATIENCE_S
@@ -34,15 +35,13 @@ CAUSE_BYTES_MAX = 1_000
 _SOURCES_MAX = 256
 
 
+@dataclass(slots=True, eq=False)
 class _Unflushed:
     """Collects the settlements between two flushes."""
 
-    __slots__ = ("failure", "sources", "tasks")
-
-    def __init__(self) -> None:
-        self.sources: dict[SettlingSource, None] = {}
-        self.tasks: dict[asyncio.Task[None], None] = {}
-        self.failure: DestinationError | None = None
+    sources: dict[SettlingSource, None] = field(default_factory=dict)
+    tasks: dict[asyncio.Task[None], None] = field(default_factory=dict)
+    failure: DestinationError | None = None
 
     def add(self, task: asyncio.Task[None] | None) -> None:
         if task is None:

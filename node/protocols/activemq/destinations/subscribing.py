@@ -7,7 +7,7 @@ matching queue or topic gets a `Feed`, including those that are created later.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
@@ -55,38 +55,36 @@ class _FeedTarget(NamedTuple):
         return storage.subscription_id if isinstance(storage, NamedQueue) else storage.topic_id
 
 
+@dataclass(eq=False, repr=False)
 class FeedAttacher:
     """Serves one subscription, and follows the catalog for it if its sources can change.
 
     Its methods raise DestinationError and RequestRefused.
     """
 
-    def __init__(
-        self,
-        parts: ClientParts,
-        subscription: Subscription,
-        selector: Selector | None,
-        durable: Subscriber | None,
-    ) -> None:
-        self._parts = parts
-        self._api = parts.api.destinations
+    parts: ClientParts
+    subscription: Subscription
+    selector: Selector | None
+    durable: Subscriber | None
+
+    def __post_init__(self) -> None:
+        self._api = self.parts.api.destinations
         self._directory = self._api.directory
-        self._subscription = subscription
-        self._options = options = subscription.options
-        self._selector = selector
+        self._options = options = self.subscription.options
         # The queues of a durable subscriber have its selector already.
-        self._queue_selector = selector.text if selector and not durable else ""
-        self._durable = durable
+        self._queue_selector = self.selector.text if self.selector and not self.durable else ""
         self._members = [one for one in members_of(options.destination) if not one.is_advisory]
         self._subscribers = (
-            [durable] if durable else [*filter(None, map(virtual_subscriber, self._members))]
+            [self.durable]
+            if self.durable
+            else [*filter(None, map(virtual_subscriber, self._members))]
         )
         self._generation: tuple[int, ...] = ()
         self._last_old_topic = 0  # Topics with higher numbers are younger than the last search.
         self._is_following = False
 
     async def open(self, temporaries: OwnTemporaries) -> None:
-        await self._parts.retrying(self._create)
+        await self.parts.retrying(self._create)
         if self._options.is_browser and not any(one.is_topic for one in self._members):
             self._browse(await self._wanted(), temporaries)
             return
@@ -96,8 +94,8 @@ class FeedAttacher:
                 await self._attach_temporary(member, temporaries)
         await self._attach_missing()
         is_changeable = self._subscribers or any(one.is_pattern for one in self._members)
-        if is_changeable and not self._subscription.is_stopped:
-            self._subscription.on_stop.append(self._api.watch(self._catalog_changed))
+        if is_changeable and not self.subscription.is_stopped:
+            self.subscription.on_stop.append(self._api.watch(self._catalog_changed))
             self._catalog_changed()
 
     async def _create(self, context: RequestContext) -> None:
@@ -106,7 +104,7 @@ class FeedAttacher:
         await require_visible(self._api, self._members, Action.CONSUME, context)
         for subscriber in self._subscribers:
             await self._api.open_subscriber(subscriber, context)
-        for member in () if self._durable else self._members:
+        for member in () if self.durable else self._members:
             if member.is_temporary or member.is_pattern or virtual_subscriber(member):
                 continue
             if member.is_topic:
@@ -119,19 +117,19 @@ class FeedAttacher:
     async def _wanted(self) -> dict[str, _FeedTarget]:
         """Returns the queues and topics to read, by storage id. All consumers with patterns search
         again after a change, so the search is paced."""
-        return await self._parts.api.work.run(self._search())
+        return await self.parts.api.work.run(self._search())
 
     def _search(self) -> Steps[dict[str, _FeedTarget]]:
         wanted: dict[str, _FeedTarget] = {}
         for member in self._members:
             if member.is_pattern:
                 yield self._directory.search_us
-            found = self._of_durable(self._durable, member) if self._durable else self._of(member)
+            found = self._of_durable(self.durable, member) if self.durable else self._of(member)
             self._add_allowed(wanted, found)
         return wanted
 
     def _add_allowed(self, wanted: dict[str, _FeedTarget], found: Iterator[_FeedTarget]) -> None:
-        context = self._parts.new_context()
+        context = self.parts.new_context()
         for one in found:
             if isinstance(storage := one.storage, NamedQueue):
                 is_allowed = self._api.may_consume(storage.topic, storage.subscription, context)
@@ -144,7 +142,7 @@ class FeedAttacher:
             raise DestinationError(Problem.RESOURCE_LIMIT, text)
 
     def _of_durable(self, durable: Subscriber, member: Destination) -> Iterator[_FeedTarget]:
-        namespace = self._parts.namespace
+        namespace = self.parts.namespace
         if (own := self._directory.queue(namespace, durable.name)) is None:
             raise _deleted(durable.name)
         queues = (
@@ -157,7 +155,7 @@ class FeedAttacher:
                 yield _FeedTarget(queue, Destination(Kind.TOPIC, name), name in durable.topics)
 
     def _of(self, member: Destination) -> Iterator[_FeedTarget]:
-        namespace, directory = self._parts.namespace, self._directory
+        namespace, directory = self.parts.namespace, self._directory
         if member.kind is Kind.TOPIC and member.is_pattern:
             for name, topic in directory.topics(namespace, member.name):
                 yield _FeedTarget(topic, Destination(Kind.TOPIC, name), False)
@@ -177,7 +175,7 @@ class FeedAttacher:
         destination = Destination(Kind.QUEUE, queue.name)
         yield _FeedTarget(queue, destination, is_required)
         if subscriber_of(queue) is not None:
-            direct = self._directory.queue(self._parts.namespace, queue.name + DIRECT_SUFFIX)
+            direct = self._directory.queue(self.parts.namespace, queue.name + DIRECT_SUFFIX)
             if direct is not None:
                 yield _FeedTarget(direct, destination, False)
 
@@ -186,16 +184,16 @@ class FeedAttacher:
     def _catalog_changed(self) -> None:
         if not self._is_following and self._generation != self._directory.generation:
             self._is_following = True
-            self._parts.start(self._follow(), "subscription")
+            self.parts.start(self._follow(), "subscription")
 
     async def _follow(self) -> None:
-        subscription = self._subscription
+        subscription = self.subscription
         try:
             while self._generation != self._directory.generation and not subscription.is_stopped:
                 generation = self._directory.generation
                 for subscriber in self._subscribers:
                     if subscriber.has_members:
-                        await self._parts.retrying(partial(self._api.add_members, subscriber.name))
+                        await self.parts.retrying(partial(self._api.add_members, subscriber.name))
                 await self._attach_missing()
                 self._generation = generation
         except RequestRefused as refused:
@@ -208,9 +206,9 @@ class FeedAttacher:
     async def _attach_missing(self) -> None:
         last_topic = self._directory.last_topic_number
         for key, wanted in (await self._wanted()).items():
-            if key not in self._subscription.feeds and not self._subscription.is_stopped:
+            if key not in self.subscription.feeds and not self.subscription.is_stopped:
                 try:
-                    await self._parts.retrying(partial(self._attach, wanted))
+                    await self.parts.retrying(partial(self._attach, wanted))
                 except RequestRefused as refused:
                     if wanted.is_required or refused.reason not in _SKIPPED:
                         raise
@@ -218,7 +216,7 @@ class FeedAttacher:
         self._last_old_topic = last_topic
 
     async def _attach(self, wanted: _FeedTarget, context: RequestContext) -> None:
-        feed, storage = Feed(self._subscription, _origin(wanted), self._parts), wanted.storage
+        feed, storage = Feed(self.subscription, _origin(wanted), self.parts), wanted.storage
         if isinstance(storage, NamedQueue):
             if storage.is_opening or self._api.lacks_dead_letter_queue(context.namespace, storage):
                 await self._api.find_queue(storage.name, context)
@@ -226,7 +224,7 @@ class FeedAttacher:
             feed.ack_timeout_ms = handle.ack_timeout_ms
             if storage.name != DEAD_LETTER_QUEUE:
                 feed.keeps_rejected = handle.keeps_rejected
-            consumption = await self._parts.api.consuming.consume(
+            consumption = await self.parts.api.consuming.consume(
                 handle,
                 feed,
                 context,
@@ -238,30 +236,30 @@ class FeedAttacher:
             is_copied = storage.restored_by or storage.source_id
             is_new = storage.number > self._last_old_topic and not is_copied
             consumption = await self._api.follow(
-                storage, feed, context, selector=self._selector, is_from_start=is_new
+                storage, feed, context, selector=self.selector, is_from_start=is_new
             )
         feed.attached(consumption)
-        self._subscription.add_feed(wanted.key, feed)
+        self.subscription.add_feed(wanted.key, feed)
 
     async def _attach_temporary(self, member: Destination, temporaries: OwnTemporaries) -> None:
         queue = temporaries.queue(member)
         if member.is_topic:
             topic = temporaries.topics[member]
-            queue = topic.subscribe(self._parts.owner, self._selector)
-            self._subscription.on_stop.append(partial(topic.unsubscribe, queue))
+            queue = topic.subscribe(self.parts.owner, self.selector)
+            self.subscription.on_stop.append(partial(topic.unsubscribe, queue))
         origin = FeedOrigin(queue.storage_id, member, True, queue=str(member))
-        feed = Feed(self._subscription, origin, self._parts)
+        feed = Feed(self.subscription, origin, self.parts)
         feed.checks_expiry, feed.keeps_rejected = True, lambda: member.is_topic
-        consumption = await self._parts.api.consuming.consume(
+        consumption = await self.parts.api.consuming.consume(
             queue,
             feed,
-            self._parts.new_context(),
+            self.parts.new_context(),
             selector="" if member.is_topic else self._queue_selector,
             takes_over=self._options.is_exclusive,
         )
         feed.attached(consumption)
         feed.may_have_more = _nothing  # A queue in memory has delivered before `wake` returns.
-        self._subscription.add_feed(queue.storage_id, feed)
+        self.subscription.add_feed(queue.storage_id, feed)
 
     # --- browsing --------------------------------------------------------------------------------
 
@@ -269,34 +267,34 @@ class FeedAttacher:
         browsers: list[Browser] = []
 
         def add(key: str, origin: FeedOrigin, messages: AsyncIterator[SourcedMessage]) -> None:
-            feed = Feed(self._subscription, origin, self._parts)
+            feed = Feed(self.subscription, origin, self.parts)
             feed.checks_expiry = True
             browsers.append(browser := Browser(messages, feed))
             feed.attached(browser)
-            self._subscription.add_feed(key, feed)
+            self.subscription.add_feed(key, feed)
 
         for key, wanted in found.items():
             queue = wanted.storage
             assert isinstance(queue, NamedQueue)
-            self._api.require_consuming(queue, self._parts.new_context())
-            add(key, _origin(wanted), replicated_messages(self._parts, queue, self._queue_selector))
+            self._api.require_consuming(queue, self.parts.new_context())
+            add(key, _origin(wanted), replicated_messages(self.parts, queue, self._queue_selector))
         for member in self._members:
             if member.is_temporary:
                 own = temporaries.queue(member)
                 origin = FeedOrigin(own.storage_id, member, True, queue=str(member))
-                add(own.storage_id, origin, temporary_messages(own, self._selector))
-        if (task := self._parts.start(self._run_browsers(browsers), "browser")) is not None:
-            self._subscription.on_stop.append(task.cancel)
+                add(own.storage_id, origin, temporary_messages(own, self.selector))
+        if (task := self.parts.start(self._run_browsers(browsers), "browser")) is not None:
+            self.subscription.on_stop.append(task.cancel)
 
     async def _run_browsers(self, browsers: list[Browser]) -> None:
-        await self._subscription.started()
+        await self.subscription.started()
         try:
             for browser in browsers:
                 await browser.run()
         except RequestRefused as refused:
-            self._subscription.fail(error_of(refused))
+            self.subscription.fail(error_of(refused))
         else:
-            self._subscription.receiver.browsed()
+            self.subscription.receiver.browsed()
 
 
 def _origin(wanted: _FeedTarget) -> FeedOrigin:

@@ -10,6 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import takewhile
 
@@ -50,6 +51,7 @@ class _SubscriptionPhase(Enum):
 _NEW, _RUNNING, _FAILED, _CLOSED = _SubscriptionPhase
 
 
+@dataclass(eq=False, repr=False)
 class Subscription:
     """Delivers to a `Receiver` from the first `wake` until `close`, and implements `FeedSink`.
 
@@ -57,25 +59,18 @@ class Subscription:
     include all earlier messages. They return the number of messages, which is 0 for an unknown tag.
     """
 
-    def __init__(
-        self,
-        options: SubscribeOptions,
-        receiver: Receiver,
-        parts: ClientParts,
-        settlements: Settlements,
-        transactions: OpenTransactions,
-        tags: Iterator[int],
-    ) -> None:
-        self.options = options
-        self.prefetch = options.prefetch  # Call `wake` after changing it.
+    options: SubscribeOptions
+    receiver: Receiver
+    parts: ClientParts
+    settlements: Settlements
+    transactions: OpenTransactions
+    tags: Iterator[int]
+
+    def __post_init__(self) -> None:
+        self.prefetch = self.options.prefetch  # Call `wake` after changing it.
         self.feeds: dict[str, Feed] = {}  # by storage id
         self.on_stop: list[Callable[[], object]] = []
         self.on_close: list[Callable[[], object]] = []
-        self.receiver = receiver
-        self._parts = parts
-        self._settlements = settlements
-        self._transactions = transactions
-        self._tags = tags
         self._ledger: DeliveryLedger[Delivered] = DeliveryLedger()
         self._ack_watch = AckWatch(self._ledger, self._timed_out)
         self._phase = _NEW
@@ -125,11 +120,11 @@ class Subscription:
         cause: str = "",
     ) -> int:
         """Leaves out the tags below `first`. Rejected messages move to ActiveMQ.DLQ."""
-        within = None if transaction is None else self._transactions.get(transaction)
+        within = None if transaction is None else self.transactions.get(transaction)
         if taken := self._ledger.take(tag, cumulative, first):
             cause = cause and fitted_cause(cause)
             if within is None:
-                self._settlements.settle(taken, disposition, cause)
+                self.settlements.settle(taken, disposition, cause)
             else:
                 held = within.settlements.setdefault(self._restore, [])
                 held.append(Settlement(taken, disposition, cause))
@@ -141,7 +136,7 @@ class Subscription:
         taken = self._ledger.take(tag, cumulative, first)
         for one in taken:
             cause = EXPIRED_CAUSE if one[1].feed.keeps_rejected() else DISCARDED_EXPIRED
-            self._settlements.settle([one], Disposition.REJECT, cause)
+            self.settlements.settle([one], Disposition.REJECT, cause)
         self.resume()
         return len(taken)
 
@@ -161,7 +156,7 @@ class Subscription:
         if self.room() <= 0 or not any(feed.may_have_more for feed in self.feeds.values()):
             return
         self._first_delivery = first = asyncio.Event()
-        if (draining := self._parts.start(self.drain(), "first delivery")) is not None:
+        if (draining := self.parts.start(self.drain(), "first delivery")) is not None:
             draining.add_done_callback(lambda _: first.set())
             try:
                 await wait_at_most(_FIRST_DELIVERY_S, first.wait())
@@ -184,14 +179,14 @@ class Subscription:
         has acknowledged stay with it.
         """
         self._stop(_CLOSED)
-        self._parts.api.ack_timeouts.remove(self._ack_watch)
+        self.parts.api.ack_timeouts.remove(self._ack_watch)
         while self.on_close:
             self.on_close.pop()()
         seen = taken = self._ledger.take_all()
         if last_seen_tag is not None:
             seen = list(takewhile(lambda one: one[0] <= last_seen_tag, taken))
-        self._settlements.settle(seen, Disposition.REQUEUE)
-        self._settlements.settle(taken[len(seen) :], Disposition.RETURN)
+        self.settlements.settle(seen, Disposition.REQUEUE)
+        self.settlements.settle(taken[len(seen) :], Disposition.RETURN)
 
     def states(self) -> Iterator[ConsumerState]:
         """Describes the consumer to operators, once for each of its queues and topics."""
@@ -200,7 +195,7 @@ class Subscription:
             yield ConsumerState(
                 CONSUMER_KIND_PUSH,
                 name=options.name,
-                namespace=self._parts.namespace,
+                namespace=self.parts.namespace,
                 queue=feed.origin.queue,
                 topic=feed.origin.topic,
                 subscription=feed.origin.subscription,
@@ -219,7 +214,7 @@ class Subscription:
             return
         self.feeds[key] = feed
         if not self.options.is_auto_ack:
-            self._parts.api.ack_timeouts.add(self._ack_watch, feed)
+            self.parts.api.ack_timeouts.add(self._ack_watch, feed)
         if self._phase is _RUNNING:
             feed.wake()
 
@@ -235,7 +230,7 @@ class Subscription:
         return room if room > 0 else 0
 
     def accept(self, message: Message, delivered: Delivered, redeliveries: int) -> None:
-        tag = next(self._tags)
+        tag = next(self.tags)
         if not self.options.is_auto_ack:
             self._ledger.outstanding[tag] = delivered
         if self._delivery is not None:
@@ -267,7 +262,7 @@ class Subscription:
         feeds, self.feeds = self.feeds, {}
         for feed in feeds.values():
             feed.stop()
-            self._settlements.touch(feed.source)
+            self.settlements.touch(feed.source)
         while self.on_stop:
             self.on_stop.pop()()
 
@@ -275,7 +270,7 @@ class Subscription:
         """Returns the messages at once, since a client that is stuck may not close the consumer."""
         text = f"a message of {feed.origin.destination} was not acknowledged within {timeout_ms} ms"
         self.fail(DestinationError(Problem.UNAVAILABLE, text))
-        self._settlements.settle(self._ledger.take_all(), Disposition.REQUEUE)
+        self.settlements.settle(self._ledger.take_all(), Disposition.REQUEUE)
 
     def _wake_all(self) -> None:
         self._is_wake_due = False
@@ -296,4 +291,4 @@ class Subscription:
     def _restore(self, held: Held) -> None:
         self._ledger.restore(held)
         if self._phase is _CLOSED:
-            self._settlements.settle(self._ledger.take_all(), Disposition.REQUEUE)
+            self.settlements.settle(self._ledger.take_all(), Disposition.REQUEUE)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 
@@ -29,23 +29,19 @@ _ACK_ID = re.compile(r"([0-9]{1,19})-([0-9]{1,19})")
 Blocking = Awaitable[None] | None
 
 
+@dataclass(eq=False, repr=False)
 class Session:
     """Holds the subscriptions and the transactions of one connection."""
 
-    def __init__(
-        self,
-        connection: ConsumingConnection,
-        client: Client,
-        connection_id: str,
-        wall_ms: Callable[[], int],
-    ) -> None:
-        self.client = client
+    connection: ConsumingConnection
+    client: Client
+    connection_id: str
+    wall_ms: Callable[[], int]
+
+    def __post_init__(self) -> None:
         # Before 1.2, an ACK has to be searched for. This bounds how many items that has examined.
         self.searched = 0
-        self._connection = connection
-        self._connection_id = connection_id
-        self._wall_ms = wall_ms
-        self._names = DestinationNames(connection_id)
+        self._names = DestinationNames(self.connection_id)
         self._consumers: dict[int, Consumer] = {}
         self._transactions: dict[str, bool] = {}  # whether all of its frames have succeeded
         self._consumer_numbers, self._message_numbers = count(1), count(1)
@@ -79,8 +75,8 @@ class Session:
         if missing := missing + names.missing_temporaries(frame.headers.get("reply-to", "")):
             return self._create_and_send(frame, answer, missing)
         # ActiveMQ's JMS client parses the id as a connection, a session, a producer and a number.
-        message_id = f"{self._connection_id}:-1:1:{next(self._message_numbers)}"
-        message = message_of(frame, names, message_id, self._wall_ms())
+        message_id = f"{self.connection_id}:-1:1:{next(self._message_numbers)}"
+        message = message_of(frame, names, message_id, self.wall_ms())
         if transaction is None:
             return self.client.send(message, answer.finish)
         done = partial(self._buffered, transaction, answer)
@@ -102,7 +98,7 @@ class Session:
 
     async def _subscribe(self, frame: Frame, answer: Answer) -> None:
         """As in ActiveMQ, several subscriptions may have the same id."""
-        names, version = self._names, self._connection.version
+        names, version = self._names, self.connection.version
         if version is not Version.V1_0:
             frame.require("id")
         text = frame.require("destination")
@@ -110,7 +106,7 @@ class Session:
         options = options_of(frame, names.parse(text), version)
         if not self.client.client_id:  # Nobody could resume a durable subscription, or remove it.
             options = replace(options, durable_name="")
-        consumer = Consumer(self._connection, names, next(self._consumer_numbers), frame, options)
+        consumer = Consumer(self.connection, names, next(self._consumer_numbers), frame, options)
         consumer.subscription = await self.client.subscribe(options, consumer)
         self._consumers[consumer.number] = consumer
         if answer.receipt is None:
@@ -120,7 +116,7 @@ class Session:
         answer.finish()
 
     async def _unsubscribe(self, frame: Frame, answer: Answer) -> None:
-        is_1_0 = self._connection.version is Version.V1_0
+        is_1_0 = self.connection.version is Version.V1_0
         if not (is_1_0 and "destination" in frame.headers):
             frame.require("id")
         durable = durable_name(frame)
@@ -159,7 +155,7 @@ class Session:
 
     def _nack(self, frame: Frame, answer: Answer) -> None:
         """Affects one message in every mode, as in ActiveMQ. `requeue` is RabbitMQ's header."""
-        if self._connection.version is Version.V1_0:
+        if self.connection.version is Version.V1_0:
             raise StompError("NACK requires STOMP 1.1 or later")
         transaction = self._transaction_of(frame)
         consumer, tag = self._delivery_of(frame)
@@ -176,7 +172,7 @@ class Session:
         answer.finish()
 
     def _delivery_of(self, frame: Frame) -> tuple[Consumer, int]:
-        version = self._connection.version
+        version = self.connection.version
         if version is Version.V1_2:
             found = _ACK_ID.fullmatch(frame.require("id"))
             if found and (consumer := self._consumers.get(int(found[1]))):
@@ -195,7 +191,7 @@ class Session:
         raise self._unexpected(frame)
 
     def _unexpected(self, frame: Frame) -> StompError:
-        name = frame.headers["id" if self._connection.version is Version.V1_2 else "message-id"]
+        name = frame.headers["id" if self.connection.version is Version.V1_2 else "message-id"]
         return StompError(f"Unexpected {frame.command} received for message-id [{name[:200]}]")
 
     # --- transactions

@@ -36,13 +36,7 @@ from node.protocols.amqp.properties import (
 )
 from node.protocols.amqp.tables import MalformedTable, raw_fields
 from node.protocols.sources.drains.driver import DrainDriver
-from node.protocols.sources.drains.model import (
-    QueueReader,
-    SourceBroker,
-    SourceQueue,
-    TakenMessage,
-    plan_item,
-)
+from node.protocols.sources.drains.model import QueueReader, SourceBroker, SourceQueue, TakenMessage
 from node.protocols.sources.drains.rabbitmq_management import RabbitmqManagement
 from node.protocols.sources.drains.transport import HEARTBEAT_S, SourceConnection
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
@@ -173,7 +167,7 @@ class _Rabbitmq(SourceBroker):
                 lacking.setdefault((one.kind, one.name), one.problem)
         for queue in queues:
             problem = lacking.pop(("queue", queue.name), "")
-            yield plan_item(queue._replace(blocker=queue.blocker or problem))
+            yield queue._replace(blocker=queue.blocker or problem).plan_item()
         for (kind, name), problem in lacking.items():
             yield MirrorPlanItem(kind=kind, name=name, obstacle=problem)
         items = [one.item for one in plan.exchanges] + [one.item for one in plan.policies]
@@ -234,7 +228,7 @@ class _AmqpReader(QueueReader):
         self.waiting = max(0, self.waiting - 1)
         return _taken(self._early.popleft(), self._has_unique_ids)
 
-    async def keep(self, _messages: Sequence[TakenMessage]) -> None:
+    async def keep(self) -> None:
         await self._connection.read_ahead()
 
     async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import hashlib
 import re
 from abc import abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from functools import cached_property
 from typing import Any, ClassVar
@@ -22,13 +23,7 @@ from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.naming import SCHEDULER, members_of
 from node.protocols.activemq.destinations.records import record_of
 from node.protocols.activemq.destinations.targets import SendTargets
-from node.protocols.sources.drains.model import (
-    QueueReader,
-    SourceBroker,
-    SourceQueue,
-    TakenMessage,
-    plan_item,
-)
+from node.protocols.sources.drains.model import QueueReader, SourceBroker, SourceQueue, TakenMessage
 from node.protocols.sources.drains.transport import F, SourceConnection
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 
@@ -47,6 +42,14 @@ class JmsConnection(SourceConnection[F], QueueReader):
 
     _queue = ""  # the one that it consumes
 
+    @cached_property
+    def _early(self) -> deque[F]:
+        """Holds the messages that have arrived before the reply to a request."""
+        return deque()
+
+    async def _next(self, wait_s: float) -> F | None:
+        return self._early.popleft() if self._early else await self.receive(wait_s)
+
     @abstractmethod
     async def announced(self, topic: str) -> list[str]:
         """Returns the names of the destinations that an advisory topic announces.
@@ -63,7 +66,7 @@ class JmsConnection(SourceConnection[F], QueueReader):
     async def consume(self, queue: str, window: int) -> None:
         """Subscribes, after which the connection serves as the queue's reader."""
 
-    async def keep(self, _messages: Sequence[TakenMessage]) -> None:
+    async def keep(self) -> None:
         await self.read_ahead()
 
     async def is_empty(self) -> bool:
@@ -94,7 +97,7 @@ class Activemq(SourceBroker):
     async def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
         for queue in await ask_all(await self.queues(), self._examined, at_once=_BROWSERS_MAX):
             assert not isinstance(queue, RequestRefused)
-            yield plan_item(queue)
+            yield queue.plan_item()
         for name in [] if self.option("queues") else await self._announced("Topic"):
             if self.run.selection.has_name(name) and not name.startswith(ADVISORY_PREFIX):
                 blocker = "only queues are drained; let its durable subscribers finish there"

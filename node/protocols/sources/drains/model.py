@@ -21,6 +21,8 @@ from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 from quorumq.v1.queues_pb2 import QueueConfig
 from quorumq.v1.records_pb2 import Record
 
+FAILURES = (SourceError, RequestRefused)  # A later attempt may succeed after these.
+
 
 class SourceQueue(NamedTuple):
     """Describes a queue at the source. One with a `blocker` is left alone."""
@@ -31,6 +33,12 @@ class SourceQueue(NamedTuple):
     blocker: str = ""
     size: int = 0  # of the messages, if the listing tells
     config: QueueConfig | None = None  # See Backlog.
+
+    def plan_item(self) -> MirrorPlanItem:
+        """Describes the queue for a dry run."""
+        return MirrorPlanItem(
+            kind="queue", name=self.name, detail=self.detail, obstacle=self.blocker
+        )
 
 
 @dataclass(slots=True)
@@ -58,7 +66,7 @@ class QueueReader(ABC):
         """Returns the next message, or None if there is none within this time."""
 
     @abstractmethod
-    async def keep(self, messages: Sequence[TakenMessage]) -> None:
+    async def keep(self) -> None:
         """Is called while messages cannot be stored. It fails if the source has taken them back."""
 
     @abstractmethod
@@ -137,12 +145,3 @@ class SourceBroker(ABC):
     @abstractmethod
     def reader(self, queue: SourceQueue, window: int) -> AbstractAsyncContextManager[QueueReader]:
         """The reader holds at most `window` messages, which return to the source at its exit."""
-
-
-def plan_item(queue: SourceQueue) -> MirrorPlanItem:
-    return MirrorPlanItem(
-        kind="queue", name=queue.name, detail=queue.detail, obstacle=queue.blocker
-    )
-
-
-FAILURES = (SourceError, RequestRefused)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -54,11 +53,6 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
     @cached_property
     def _consumer(self) -> c.ConsumerId:
         return c.ConsumerId(self._id, 1, 1)
-
-    @cached_property
-    def _early(self) -> deque[c.MessageDispatch]:
-        """Holds the messages that have arrived before a response."""
-        return deque()
 
     async def announced(self, topic: str) -> list[str]:
         consumer = c.OpenConsumer(None, False, c.WireTopic(topic), _ADVISORY_PREFETCH)
@@ -120,10 +114,8 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
         return taken_message(receipt, message)
 
     async def _dispatch(self, wait_s: float) -> c.MessageDispatch | None:
-        if self._early:
-            return self._early.popleft()
         until = self._loop.time() + wait_s
-        while (frame := await self.receive(until - self._loop.time())) is not None:
+        while (frame := await self._next(until - self._loop.time())) is not None:
             if isinstance(frame, c.MessageDispatch):
                 return frame
         return None

@@ -148,7 +148,7 @@ class QueueDrain:
         # Waiting afterwards keeps the messages from being held meanwhile.
         await self._run.spend(sum(one.record.ByteSize() for one in batch))
         if self._run.config.bytes_per_s:
-            await reader.keep(())
+            await reader.keep()
 
     async def _note_idle(self, reader: QueueReader) -> None:
         self._failures, self._part.lag_records = 0, reader.waiting
@@ -173,7 +173,7 @@ class QueueDrain:
                 if (failures := failures + 1) > _QUIET_FAILURES:
                     self._fail(refused.error.message)
                 await asyncio.sleep(backoff_s(failures, QUICK_RETRY_S, SLOW_RETRY_S))
-                await reader.keep(messages)
+                await reader.keep()
             else:
                 self._was_refused, self._part.problem = False, ""
                 return moved

@@ -33,7 +33,7 @@ _SECTIONS = ("queues", "exchanges", "bindings", "policies", "parameters")
 
 
 class RabbitmqManagement:
-    """Its methods raise SourceError."""
+    """Is a client of RabbitMQ's management API. Its methods raise SourceError."""
 
     def __init__(self, broker: SourceBroker) -> None:
         self._broker = broker

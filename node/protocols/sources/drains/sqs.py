@@ -29,13 +29,7 @@ from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import bad_request
 from node.base.rpc.fan_out import ask_each
 from node.protocols.sources.drains.driver import DrainDriver
-from node.protocols.sources.drains.model import (
-    QueueReader,
-    SourceBroker,
-    SourceQueue,
-    TakenMessage,
-    plan_item,
-)
+from node.protocols.sources.drains.model import QueueReader, SourceBroker, SourceQueue, TakenMessage
 from node.protocols.sources.drains.transport import http_request, http_session
 from node.protocols.sqs.call import SqsCall
 from node.protocols.sqs.errors import SqsError
@@ -138,7 +132,7 @@ class _Sqs(SourceBroker):
         async with http_session(self.tls) as session:
             found = await ask_each(queues, lambda queue: self.attributes(session, queue.name))
         for queue, attributes in zip(queues, found, strict=True):
-            yield plan_item(queue._replace(detail=f"{_count(attributes):,} messages"))
+            yield queue._replace(detail=f"{_count(attributes):,} messages").plan_item()
             for name in filter(attributes.get, _NOT_COPIED):
                 blocker = "it has no effect here, and is not copied"
                 yield MirrorPlanItem(
@@ -224,14 +218,14 @@ class _SqsReader(QueueReader):
         self.waiting = max(0, self.waiting - 1)
         return _taken(self._received.popleft(), self._here, self._sqs.run.context.now_ms())
 
-    async def keep(self, _messages: Sequence[TakenMessage]) -> None:
+    async def keep(self) -> None:
         if self._now() - self._hidden_at > VISIBILITY_S / 3:
             await self.set_visibility(VISIBILITY_S)
 
     async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
         await self._change("DeleteMessageBatch", [cast("str", one.receipt) for one in messages])
         del self._held[: len(messages)]
-        await self.keep(())
+        await self.keep()
 
     async def is_empty(self) -> bool:
         await self._count()

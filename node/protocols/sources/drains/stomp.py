@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import html
 import re
-from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -61,11 +60,6 @@ class _StompConnection(JmsConnection[Frame]):
     def _parser(self) -> FrameParser:
         return FrameParser(_COMMANDS)
 
-    @cached_property
-    def _early(self) -> deque[Frame]:
-        """Holds the messages that have arrived before a receipt."""
-        return deque()
-
     async def announced(self, topic: str) -> list[str]:
         headers = {"destination": f"/topic/{topic}", "transformation": "jms-advisory-xml"}
         names: dict[str, bool] = {}
@@ -109,9 +103,6 @@ class _StompConnection(JmsConnection[Frame]):
     async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
         ids = ({"id": cast("str", message.receipt)} for message in messages)
         self.send(b"".join(encode_frame("ACK", one, b"", Version.V1_2) for one in ids))
-
-    async def _next(self, wait_s: float) -> Frame | None:
-        return self._early.popleft() if self._early else await self.receive(wait_s)
 
     async def _refuse_groups(self, queue: str) -> None:
         if self._avoids_loss and await self._browse(
@@ -161,7 +152,7 @@ class _StompConnection(JmsConnection[Frame]):
 
     async def _log_in(self) -> None:
         broker = self.broker
-        run = self.broker.run
+        run = broker.run
         interval_ms = 1000 * HEARTBEAT_S
         headers = {"accept-version": "1.2", "host": broker.path or broker.host}
         headers["heart-beat"] = f"{4 * interval_ms},{2 * interval_ms}"

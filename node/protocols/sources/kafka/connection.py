@@ -27,6 +27,7 @@ Address = tuple[str, int]
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER")
 _ADDRESS = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+))(?::([0-9]{1,5}))?")
 _DEFAULT_PORT = 9092
+_CLOSED_HINT = "; it may have stopped, or require TLS or a login"
 _CLIENT_ID = "quorumq-mirror"
 _CONNECT_S, _ANSWER_S = 5.0, 30.0
 _FRAME_BYTES_MAX, _READ_BYTES = 128 << 20, 1 << 20
@@ -190,9 +191,6 @@ class BrokerConnection:
             return decode() if is_quick else await asyncio.to_thread(decode)
         except (struct.error, IndexError, ValueError) as error:
             raise SourceError(f"its answer to {request.name} cannot be decoded") from error
-
-
-_CLOSED_HINT = "; it may have stopped, or require TLS or a login"
 
 
 class Brokers:

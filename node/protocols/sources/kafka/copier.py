@@ -131,7 +131,7 @@ class Fetcher:
                         partition=copy.index,
                         current_leader_epoch=topic.leaders[copy.index][1],
                         fetch_offset=copy.position,
-                        last_fetched_epoch=copy.epoch,
+                        last_fetched_epoch=copy.note.epoch,
                         partition_max_bytes=_PARTITION_BYTES_MAX,
                     )
                     for copy in copies

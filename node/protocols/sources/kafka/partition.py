@@ -78,12 +78,33 @@ class _LagEstimator:
 
 
 @dataclass(slots=True)
+class _Note:
+    """Holds the partition's note as it will be when all queued writes are stored."""
+
+    exists: bool = False
+    epoch: int = NO_EPOCH
+    is_truncated: bool = False  # The source has lost records that were copied.
+    missed: int = 0  # The source deleted so many offsets before they were copied,
+    missed_until: int = 0  # all of them below this one.
+
+
+@dataclass(slots=True)
+class _Retry:
+    """Describes the failures since the last success."""
+
+    failures: int = 0
+    due_at: float = 0.0  # No fetch begins earlier.
+    is_unwritable: bool = False  # A write has failed, so a successful fetch proves nothing.
+
+
+@dataclass(slots=True)
 class QueuedBytes:
     """Counts what all partitions of a mirror have converted and not yet stored."""
 
     count: int = 0
 
 
+@dataclass(eq=False, repr=False)
 class PartitionCopy:
     """Receives fetched data from a fetcher, and queues it for its own task, which runs `store`.
 
@@ -91,46 +112,34 @@ class PartitionCopy:
     `changed` is called whenever it may have become ready for a fetch.
     """
 
-    def __init__(
-        self,
-        run: MirrorRun,
-        topic: SourceTopic,
-        index: int,
-        sink: PartitionSink,
-        queued: QueuedBytes,
-    ) -> None:
-        self.topic = topic
-        self.index = index
-        self.sink = sink
-        self.progress = Progress(f"{topic.local_name}:{index}", is_copying=True)
+    run: MirrorRun
+    topic: SourceTopic
+    index: int
+    sink: PartitionSink
+    queued: QueuedBytes
+
+    def __post_init__(self) -> None:
+        self.progress = Progress(f"{self.topic.local_name}:{self.index}", is_copying=True)
         self.position: int | None = None
-        self.epoch = NO_EPOCH
-        self.is_truncated = False
+        self.note = _Note()
         self.awaits_transaction = False
-        self.retry_at = 0.0
         self.was_truncated: bool | None = None  # before this run
-        self.changed: Callable[[], object] = int
-        self._run = run
-        self._queued = queued
+        self.changed: Callable[[], object] = lambda: None
         self._writes: deque[_Write] = deque()
         self._has_writes = asyncio.Event()
-        self._is_begun = False  # A note is stored or queued.
         self._first_offset = 0
-        self._missed = 0  # The source deleted so many offsets before they were copied,
-        self._missed_until = 0  # all of them below this one.
         self._lag = _LagEstimator()
-        self._failures = 0
-        self._is_unwritable = False
-        self.progress.silence_ms = lambda: run.context.now_ms() - self._lag.complete_ms
-        self.progress.behind_since_ms = run.context.now_ms()
+        self._retry = _Retry()
+        self.progress.silence_ms = lambda: self.run.context.now_ms() - self._lag.complete_ms
+        self.progress.behind_since_ms = self.run.context.now_ms()
 
     @property
     def is_busy(self) -> bool:
         return len(self._writes) >= _WRITES_MAX
 
     def is_ready(self, now: float) -> bool:
-        is_stopped = self.position is None or self.is_truncated
-        return not (is_stopped or self.is_busy) and self.retry_at <= now
+        is_stopped = self.position is None or self.note.is_truncated
+        return not (is_stopped or self.is_busy) and self._retry.due_at <= now
 
     def has_reached(self, first: int, end: int) -> bool:
         """Returns whether the copy ends at `end`, and has deleted the records below `first`."""
@@ -140,41 +149,45 @@ class PartitionCopy:
 
     def fail(self, problem: str, pause_s: float = 0.0) -> None:
         """Shows a problem until the next successful fetch, which it delays."""
-        self._failures += 1
-        pause_s = pause_s or backoff_s(self._failures, RETRY_S, _RETRY_S_MAX)
-        self.retry_at = asyncio.get_running_loop().time() + pause_s
-        self.progress.fail(problem, self._run.context.now_ms())
+        self._retry.failures += 1
+        pause_s = pause_s or backoff_s(self._retry.failures, RETRY_S, _RETRY_S_MAX)
+        self._retry.due_at = asyncio.get_running_loop().time() + pause_s
+        self.progress.fail(problem, self.run.context.now_ms())
 
     # --- storing ---------------------------------------------------------------------------------
 
     async def store(self) -> None:
         """Writes until it is cancelled. After a failure, it asks the partition where it ends."""
-        with self._run.showing(self.progress):
+        with self.run.showing(self.progress):
             while True:
                 try:
                     await self.sink.open()
                     self._resume()
                     await self._write_queued()
                 except RequestRefused as refused:
-                    is_ending = self._run.current.revision != self._run.row.revision
+                    is_ending = self.run.current.revision != self.run.row.revision
                     # A repeated write is refused for its offset, which is no problem.
                     if refused.reason != "EXPECTED_OFFSET" and not is_ending:
                         self.fail(f"the copy cannot be written: {refused.error.message}")
-                        self._is_unwritable = True
+                        self._retry.is_unwritable = True
                 finally:
                     self.position = None
-                    self._queued.count -= sum(write.size for write in self._writes)
+                    self.queued.count -= sum(write.size for write in self._writes)
                     self._writes.clear()
-                await asyncio.sleep(backoff_s(self._failures, RETRY_S, _RETRY_S_MAX))
+                await asyncio.sleep(backoff_s(self._retry.failures, RETRY_S, _RETRY_S_MAX))
 
     def _resume(self) -> None:
         stored = self.sink.stored
         self.position, self._first_offset = stored.next_offset, stored.first_offset
-        self._missed, self._missed_until = stored.missed_records, stored.cursor_index
-        self._is_begun, self.is_truncated = bool(stored.lineage), stored.lineage == _TRUNCATED
-        self.epoch = int(stored.lineage) if stored.lineage.isdigit() else NO_EPOCH
+        self.note = _Note(
+            exists=bool(stored.lineage),
+            epoch=int(stored.lineage) if stored.lineage.isdigit() else NO_EPOCH,
+            is_truncated=stored.lineage == _TRUNCATED,
+            missed=stored.missed_records,
+            missed_until=stored.cursor_index,
+        )
         if self.was_truncated is None:
-            self.was_truncated = self.is_truncated
+            self.was_truncated = self.note.is_truncated
         self._show()
         self.changed()
 
@@ -188,20 +201,20 @@ class PartitionCopy:
                 if self.sink.stored.next_offset != write.next_offset:
                     return  # A former leader of the controller has written too.
                 self._writes.popleft()
-                self._queued.count -= write.size
-                self._is_unwritable = False
+                self.queued.count -= write.size
+                self._retry.is_unwritable = False
                 self._show(write.time_ms)
                 self.changed()
 
     def _queue(self, write: _Write) -> None:
         self._writes.append(write)
         self.position = write.next_offset
-        self._queued.count += write.size
+        self.queued.count += write.size
         self._has_writes.set()
 
-    def _note(self, lineage: object) -> Command:
-        self._is_begun = True
-        return self.sink.note(str(lineage), self._missed_until, self._missed)
+    def _write_note(self, lineage: object) -> Command:
+        self.note.exists = True
+        return self.sink.note(str(lineage), self.note.missed_until, self.note.missed)
 
     def _show(self, time_ms: int = 0) -> None:
         """Updates the partition's part of the mirror's status."""
@@ -212,11 +225,11 @@ class PartitionCopy:
                 f"the source deleted {stored.missed_records} offsets below {stored.cursor_index}"
                 " before they were copied"
             )
-        if self.is_truncated:
+        if self.note.is_truncated:
             progress.fail(
                 f"the source has lost records below offset {stored.next_offset} that were already"
                 " copied; promote by force to keep this copy, or resume with --replace",
-                self._run.context.now_ms(),
+                self.run.context.now_ms(),
             )
 
     # --- fetched data ----------------------------------------------------------------------------
@@ -235,7 +248,7 @@ class PartitionCopy:
             elif (diverging := fetched.diverging_epoch) and diverging.end_offset >= 0:
                 if diverging.end_offset < position:
                     self._stop(position)
-                self.epoch = diverging.epoch
+                self.note.epoch = diverging.epoch
             else:
                 stable_offset = fetched.last_stable_offset
                 self.awaits_transaction = position >= stable_offset < fetched.high_watermark
@@ -246,8 +259,8 @@ class PartitionCopy:
 
     def _sample(self, end: int, asked_ms: int) -> None:
         self._lag.add_sample(end, asked_ms)
-        if not self._is_unwritable or self.sink.stored.next_offset == end:
-            self._failures, self.progress.problem = 0, ""
+        if not self._retry.is_unwritable or self.sink.stored.next_offset == end:
+            self._retry.failures, self.progress.problem = 0, ""
         self._show()
 
     async def _accept(self, fetched: Any, position: int, pace: WorkPace) -> None:
@@ -258,12 +271,12 @@ class PartitionCopy:
         if self.position != position:
             return
         for write in writes:
-            if write.epoch != self.epoch or not self._is_begun:
-                self.epoch = write.epoch
-                write.commands.insert(0, self._note(self.epoch))
+            if write.epoch != self.note.epoch or not self.note.exists:
+                self.note.epoch = write.epoch
+                write.commands.insert(0, self._write_note(self.note.epoch))
             self._queue(write)
-        if not self._is_begun:
-            self._queue(_Write([self._note(self.epoch)], position))
+        if not self.note.exists:
+            self._queue(_Write([self._write_note(self.note.epoch)], position))
         if self._first_offset < fetched.log_start_offset <= self.position:
             self._first_offset = fetched.log_start_offset
             self._queue(_Write([self.sink.trim(self._first_offset)], self.position))
@@ -306,15 +319,17 @@ class PartitionCopy:
         elif first <= position:
             raise SourceError(f"the source refuses offset {position}, although it has it")
         else:
-            if self._is_begun and first > self._missed_until:
-                self._missed += first - max(position, self._missed_until)
+            if self.note.exists and first > self.note.missed_until:
+                self.note.missed += first - max(position, self.note.missed_until)
                 subject = self.progress.subject
                 logger.warning("%s: offsets %d to %d were missed", subject, position, first - 1)
-            self._missed_until = self._first_offset = first
-            self.epoch = NO_EPOCH
-            self._queue(_Write([self._note(NO_EPOCH), *self.sink.skip(position, first)], first))
+            self.note.missed_until = self._first_offset = first
+            self.note.epoch = NO_EPOCH
+            self._queue(
+                _Write([self._write_note(NO_EPOCH), *self.sink.skip(position, first)], first)
+            )
 
     def _stop(self, position: int) -> None:
         logger.warning("%s: the source was truncated below %d", self.progress.subject, position)
-        self.is_truncated = True
-        self._queue(_Write([self._note(_TRUNCATED)], position))
+        self.note.is_truncated = True
+        self._queue(_Write([self._write_note(_TRUNCATED)], position))

@@ -2,6 +2,11 @@
 
 Redis has no log of changes, so each turn compares the two. The copy is the only position: a new
 driver continues from its last id, and verifies the rest.
+
+A *turn* reads a *view*, which is Redis's summary of the stream and its groups, and then copies new
+entries, deletions and groups, in that order. A *mark* is a hash by which an unchanged part is
+skipped. Each request names the `step` that the copy has reached, which is 0 for a new one, so the
+partition refuses the requests of a driver whose knowledge is stale.
 """
 
 from __future__ import annotations
@@ -133,7 +138,7 @@ class StreamCopier:
             self.replacement = f"has replaced the stream, or lost a part of it ({sign})"
             self._log(self.replacement)
             replaced = self._topic
-            self.changes = self.changes + 1
+            self.changes += 1
             self.is_late = False
             self._forget()
             await self.mirror.sink.create(name_of(self.key), self.key, replaced)
@@ -189,6 +194,7 @@ class StreamCopier:
         return self.state
 
     async def _send(self, request: pb.CopyStreamRequest) -> None:
+        """Repeats a request until the copy has applied all of it. Raises StaleView, _Diverged."""
         assert self._topic is not None, "a stream without a copy"
         while True:
             request.step = self._copy.step
@@ -204,17 +210,19 @@ class StreamCopier:
     # --- entries ---------------------------------------------------------------------------------
 
     async def _copy_entries(self, view: StreamView, page: list[Entry], *, is_all: bool) -> bool:
-        """Returns whether the copy has reached the last id of the view."""
-        after, added = self.last_id, self._added_before(view)
-        known = [one for one in (*view.ends, *page[:1]) if one.id <= after]
+        """Appends the new entries of a page, which `is_all` if the source had no further ones.
+        Returns whether the copy has reached the last id of the view."""
+        after = self.last_id
+        added = self._added_before(view)
         new = [one for one in page if after < one.id <= view.last_id]
         await self._spend(page)
         records = await self.mirror.work.run(self._records(new))
         is_all = len(records) == len(new) and (is_all or page[-1].id >= view.last_id)
         end = view.last_id if is_all else max(records, default=after)
+        # The unseen entries are on later pages, or were removed before they could be read.
         if (unseen := view.head.entries_added - added - len(records)) < 0:
             raise _Diverged(_UNCOUNTED)
-        vacant: list[int] = []
+        vacant: list[int] = []  # These ids get an offset, but no record.
         # What was removed before the first page is in `added`, wherever in the stream it was.
         has_removals = view.max_deleted_id > after or not view.ends or view.ends[0].id > after
         if end > after and (unseen or has_removals or not is_all):
@@ -228,13 +236,10 @@ class StreamCopier:
             first_id=pack_id(view.ends[0].id) if view.ends else b"",
             missed_entries=added if self.is_late and not self._copy.step else 0,
         )
-        for entry_id, fields in dict(known).items():
-            record = await self.mirror.work.run(replies.stored_record(fields, self._bytes_max))
-            part.known_ids += pack_id(entry_id)
-            part.known_checksums.append(crc32(record))
+        await self._add_checksums(part, [*view.ends, *page[:1]])
         if is_all := is_all and end == view.last_id:
             part.missed_entries += unseen
-        else:
+        else:  # The head must describe only what has been copied so far.
             part.head.last_id = pack_id(end)
             part.head.max_deleted_id = self._copy.head.max_deleted_id
             part.head.entries_added = added + len(ids) - len(vacant)
@@ -244,6 +249,13 @@ class StreamCopier:
             self._log("removes entries before they are copied")
         self.note_lag(view)
         return is_all
+
+    async def _add_checksums(self, part: pb.SourceEntries, entries: Sequence[Entry]) -> None:
+        """Lets the copy detect a replaced stream, by comparing the entries that it has already."""
+        for entry_id, fields in dict(one for one in entries if one.id <= self.last_id).items():
+            record = await self.mirror.work.run(replies.stored_record(fields, self._bytes_max))
+            part.known_ids += pack_id(entry_id)
+            part.known_checksums.append(crc32(record))
 
     def _added_before(self, view: StreamView) -> int:
         """Returns how many of the entries that were ever added need no copying any more."""
@@ -284,14 +296,12 @@ class StreamCopier:
     ) -> tuple[list[int], int]:
         """Returns the ids without an entry that a group has pending, and the id up to which that is
         all. They need offsets between those of their neighbours. No other can become pending."""
-        link = self.mirror.link
-        key = self.key
         vacant = set[int]()
-        (listed,) = await link.ask(("XINFO", "GROUPS", key))
+        (listed,) = await self.mirror.link.ask(("XINFO", "GROUPS", self.key))
         for group in replies.groups_of(listed):
             if group.pending:
                 bounds = format_id(after + 1), format_id(end), PAGE_ENTRIES + 2
-                (rows,) = await link.ask(("XPENDING", key, group.name, *bounds))
+                (rows,) = await self.mirror.link.ask(("XPENDING", self.key, group.name, *bounds))
                 ids = [parse_id(row[0]) for row in replies.checked(rows)]
                 vacant.update(one for one in ids if one not in records)
                 end = ids[-1] if len(ids) == bounds[2] else end
@@ -317,6 +327,7 @@ class StreamCopier:
     # --- groups ----------------------------------------------------------------------------------
 
     async def _copy_groups(self, view: StreamView) -> float | None:
+        """Returns None when the groups are copied, or the seconds for which that must wait."""
         assert self._topic is not None, "a stream without a copy"
         now, topic = asyncio.get_running_loop().time, self._topic
         if (rest_s := self._groups_due_at - now()) > 0 and not self.mirror.run.is_draining:
@@ -335,6 +346,11 @@ class StreamCopier:
             self._groups_due_at = now() + _REST_FACTOR * (now() - began)
         return None
 
+    async def _timed(self, *command: str | bytes | int) -> tuple[object, int, int]:
+        """Returns a reply, the source's time before it, and by how much that time may be early."""
+        before, reply, after = await self.mirror.link.ask(TIME, command, TIME)
+        return reply, replies.time_of(before), replies.time_of(after) - replies.time_of(before)
+
     def _is_group_equal(self, group: Group, consumers: list[pb.ConsumerCopy], mark: int) -> bool:
         """A claim or a repeated delivery may show in nothing but the time of its consumer."""
         known = self._groups.get(group.name)
@@ -347,11 +363,8 @@ class StreamCopier:
     async def _copy_group(self, group: Group, group_id: str) -> int:
         """Returns the number of pages. The position follows the pending entries, so that a forced
         promotion never takes one of them for acknowledged."""
-        link = self.mirror.link
         run = self.mirror.run
-        key = self.key
-        before, listed, after = await link.ask(TIME, ("XINFO", "CONSUMERS", key, group.name), TIME)
-        at_ms = replies.time_of(before)
+        listed, at_ms, spread_ms = await self._timed("XINFO", "CONSUMERS", self.key, group.name)
         consumers, mark = replies.consumers_of(listed, at_ms)
         if self._is_group_equal(group, consumers, mark):
             return 0
@@ -359,16 +372,17 @@ class StreamCopier:
             raise StreamBlocked(f"a consumer's name has more than {CONSUMER_NAME_BYTES_MAX} bytes")
         first = 0
         pages = 0
-        spread_ms = replies.time_of(after) - at_ms
         while True:
-            part, pages = pb.SourceGroup(first_id=pack_id(first)), pages + 1
-            part.group.subscription_id, rows = group_id, part.group.pending
+            pages += 1
+            part = pb.SourceGroup(first_id=pack_id(first), group={"subscription_id": group_id})
+            rows = part.group.pending
             if group.pending and first <= self.last_id:
                 bounds = format_id(first), format_id(self.last_id), _PAGE_PENDING
-                read = ("XPENDING", key, group.name, *bounds)
-                before, listed, after = await link.ask(TIME, read, TIME)
-                rows.extend(replies.pending_of(listed, replies.time_of(before)))
-                spread_ms = max(spread_ms, replies.time_of(after) - replies.time_of(before))
+                listed, now_ms, took_ms = await self._timed(
+                    "XPENDING", self.key, group.name, *bounds
+                )
+                rows.extend(replies.pending_of(listed, now_ms))
+                spread_ms = max(spread_ms, took_ms)
                 await run.spend(_PENDING_BYTES * len(rows))
             part.tolerance_ms = part.seen_tolerance_ms = _TOLERANCE_MS + max(0, spread_ms)
             if len(rows) < _PAGE_PENDING or rows[-1].id == pack_id(ID_MAX):
