@@ -13,7 +13,7 @@ from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.delivery.kafka_groups.epoch_member import EpochMember
 from node.delivery.kafka_groups.hosted import HostedGroup
-from node.delivery.kafka_groups.model import GroupJoin, MemberClaim
+from node.delivery.kafka_groups.model import MemberClaim
 
 
 def topic_rights(action: Action, group: HostedGroup, topics: Iterable[str]) -> Iterator[Permission]:
@@ -85,15 +85,16 @@ def consumable(
     )
 
 
-def may_join(group: HostedGroup, request: GroupJoin, context: RequestContext) -> bool:
+def may_join(
+    group: HostedGroup, member_id: str, topics: Sequence[str], context: RequestContext
+) -> bool:
     """The group's creator may join with new topics while members still hold the revoked ones."""
     if context.is_denied_group(Action.CONSUME, group.key):
         return False
-    topics = request.topics
     if not (consumable(group, topics, context) if topics else _may_consume_anything(context)):
         return is_granted(Action.CONSUME, group, context)
     is_owner = group.owner == context.principal.name
-    return is_owner or may_use(Action.CONSUME, group, context, [MemberClaim(request.member_id)])
+    return is_owner or may_use(Action.CONSUME, group, context, [MemberClaim(member_id)])
 
 
 def may_delete(group: HostedGroup, context: RequestContext) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from typing import TypeVar
 
 from node.api.access.admission import Admission
@@ -45,12 +46,12 @@ T = TypeVar("T")
 _ROUTINE = ("Heartbeat", "SyncGroup", "LeaveGroup")
 
 
+@dataclass(eq=False, repr=False)
 class GroupCalls:
     """Is the base of the APIs whose calls run on a group's coordinator."""
 
-    def __init__(self, coordinator: GroupCoordinator, admission: Admission) -> None:
-        self._coordinator = coordinator
-        self._admission = admission
+    _coordinator: GroupCoordinator
+    _admission: Admission
 
     @asynccontextmanager
     async def _open(
@@ -80,13 +81,12 @@ class GroupCalls:
             await term.load(key)
             with term.open(key, name) as group:
                 if action is not None and not may_use(action, group, context, claims):
-                    if commits or operation.endswith("GroupHeartbeat"):
-                        stays = may_stay(group, claims[0].member_id, context)
-                        self._require_member(operation, context, group, (), stays)
-                    elif claims:
-                        self._require_member(operation, context, group, (), is_allowed=False)
-                    else:
+                    if not claims:
                         self._require(operation, context, is_allowed=False)
+                    # A member that has lost its topics needs these calls to give them up.
+                    can_release = bool(commits) or operation.endswith("GroupHeartbeat")
+                    stays = can_release and may_stay(group, claims[0].member_id, context)
+                    self._require_member(operation, context, group, (), stays)
                 yield term, group
 
     def _may_commit(

@@ -140,7 +140,7 @@ class GroupApi(GroupCalls):
         their partitions, whose offsets and records are then refused one by one.
         """
         async with self._open("JoinGroup", name, context, None) as (term, group):
-            is_allowed = may_join(group, request, context)
+            is_allowed = may_join(group, request.member_id, request.topics, context)
             self._require_member("JoinGroup", context, group, request.topics, is_allowed)
             request = replace(request, topics=consumable(group, request.topics, context))
             principal = context.principal.name
@@ -181,7 +181,7 @@ class GroupApi(GroupCalls):
         async with self._open(operation, name, context, action, claims) as (term, group):
 
             def require_join(topics: tuple[str, ...]) -> None:
-                is_allowed = may_join(group, _join_of(request, topics), context)
+                is_allowed = may_join(group, request.member_id, topics, context)
                 self._require_member(operation, context, group, topics, is_allowed)
 
             # A member may repeat its topics. Other ones are checked when they are resolved.
@@ -339,15 +339,3 @@ class GroupApi(GroupCalls):
             allowed = [one for one in partitions if one not in failures]
             delete = partial(self._coordinator.removal.delete_offsets, term, group, allowed)
             return failures | await self._audited("OffsetDelete", group, context, delete)
-
-
-def _join_of(request: GroupHeartbeat, topics: tuple[str, ...]) -> GroupJoin:
-    """Returns a classic join that needs the same rights."""
-    return GroupJoin(
-        member_id=request.member_id,
-        session_timeout_ms=0,
-        rebalance_timeout_ms=0,
-        protocol_type="",
-        protocols={},
-        topics=topics,
-    )

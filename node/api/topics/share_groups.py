@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 
-from node.api.access.admission import Admission
 from node.api.access.group_rights import topic_rights
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.api.topics.group_calls import GroupCalls
 from node.delivery.kafka_groups.commits import Failure, Failures
-from node.delivery.kafka_groups.coordinator import GroupCoordinator
 from node.delivery.kafka_groups.membership import TopicOpener
 from node.delivery.kafka_groups.model import GroupError, GroupRefused, PartitionName
 from node.delivery.kafka_groups.share_group import ShareGroupMachine
@@ -20,19 +19,12 @@ from node.delivery.kafka_groups.share_offsets import ShareOffset, ShareOffsets
 __all__ = ["ShareGroupApi", "ShareGroupMachine", "ShareOffset"]
 
 
+@dataclass(eq=False, repr=False)
 class ShareGroupApi(GroupCalls):
     """Works like GroupApi, whose `beat` serves the members of a share group with this `opener`."""
 
-    def __init__(
-        self,
-        coordinator: GroupCoordinator,
-        admission: Admission,
-        offsets: ShareOffsets,
-        opener: TopicOpener,
-    ) -> None:
-        super().__init__(coordinator, admission)
-        self._offsets = offsets
-        self.opener = opener
+    _offsets: ShareOffsets
+    opener: TopicOpener
 
     async def describe_offsets(
         self, name: str, partitions: Sequence[PartitionName] | None, context: RequestContext

@@ -7,6 +7,7 @@ this module adds the rights, the quota and the group's settings.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from node.api.access.admission import AS_REFUSALS, Admission
@@ -72,32 +73,28 @@ class ShareApi:
         return ShareConsumer(self._service, self._admission, fetcher, group, member_id)
 
 
+@dataclass(eq=False, repr=False)
 class ShareConsumer:
     """Needs the right to consume the group's subscription of each topic, in every request.
 
     It does not ask the group's coordinator. Leases keep consumers apart, whoever is a member.
     """
 
-    def __init__(
-        self,
-        service: ConsumeService,
-        admission: Admission,
-        fetcher: QueueFetcher,
-        group: str,
-        member_id: str,
-    ) -> None:
-        self._service = service
-        self._admission = admission
-        self._catalog = admission.catalog
-        self._fetcher = fetcher
-        self._key = escape(group)
-        self._member = group, member_id
+    _service: ConsumeService
+    _admission: Admission
+    _fetcher: QueueFetcher
+    _group: str
+    _member_id: str
+
+    def __post_init__(self) -> None:
+        self._catalog = self._admission.catalog
+        self._key = escape(self._group)
         self._record_bytes = 1  # the average of the last response
         self._sources: dict[tuple[str, int], FetchSource] = {}  # by subscription id and partition
-        self.settle = fetcher.settle
-        self.leader_of = fetcher.leader_of
-        self.stop_waiting = fetcher.stop_waiting
-        self.close = fetcher.close
+        self.settle = self._fetcher.settle
+        self.leader_of = self._fetcher.leader_of
+        self.stop_waiting = self._fetcher.stop_waiting
+        self.close = self._fetcher.close
 
     @property
     def settings(self) -> GroupSettings:
@@ -180,7 +177,7 @@ class ShareConsumer:
             for name in {source.topic.name: None for source in sources}:
                 ticket.depends_on(Permission(Action.CONSUME, name, self._key))
                 polled = context.client.poll(name, self._key)
-                polled.group, polled.member_id = self._member
+                polled.group, polled.member_id = self._group, self._member_id
             await ticket.guard(serve)
 
     def _keep(self, fetched: Sequence[FetchSource]) -> None:

@@ -97,13 +97,8 @@ class ClassicMembers:
         if member.epoch < self._group.generation and not member.is_revoking:
             self._expect(member, now_ms)
             raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)
-        synced = GroupSynced(
-            protocol_type=CONSUMER_PROTOCOL_TYPE,
-            protocol=request.protocol or protocol,
-            assignment=b"",
-            partitions={ref.name: numbers for ref, numbers in member.assigned.items()},
-        )
-        reply(synced)
+        partitions = {ref.name: numbers for ref, numbers in member.assigned.items()}
+        reply(GroupSynced(CONSUMER_PROTOCOL_TYPE, request.protocol or protocol, b"", partitions))
 
     def heartbeat(self, claim: MemberClaim, now_ms: int) -> None:
         group, member = self._group, self._current_member(claim, now_ms)

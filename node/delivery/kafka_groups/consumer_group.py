@@ -29,6 +29,7 @@ from node.delivery.kafka_groups.model import (
     GroupType,
     MemberClaim,
     PartitionName,
+    count_down,
 )
 from node.v1.groups_pb2 import GroupRecord
 
@@ -55,7 +56,8 @@ class ConsumerGroupMachine(EpochGroup):
         super().__init__(record, now_ms)
 
     def assignor_name(self) -> str:
-        return max(sorted(+self._votes), key=self._votes.__getitem__, default=DEFAULT_ASSIGNOR)
+        named = sorted(name for name, votes in self._votes.items() if name and votes)
+        return max(named, key=self._votes.__getitem__, default=DEFAULT_ASSIGNOR)
 
     @property
     def state(self) -> GroupState:
@@ -150,7 +152,9 @@ class ConsumerGroupMachine(EpochGroup):
         if member.is_revoking and _owns_more(member, owned, member.assigned):
             return
         target, held = member.target, member.held
-        kept = _without_empty({r: n & target.get(r, _NOTHING) for r, n in member.assigned.items()})
+        kept = {
+            r: both for r, n in member.assigned.items() if (both := n & target.get(r, _NOTHING))
+        }
         if kept != member.assigned and _owns_more(member, owned, kept):
             if member.is_revoking and member.epoch + 1 < self.assignment_epoch:
                 # This fences late commits for the partitions that it has just given up.
@@ -220,10 +224,7 @@ class ConsumerGroupMachine(EpochGroup):
         """Holders are counted, because a classic leader may have given a partition to two."""
         for ref, since in member.held.items():
             holders = self._holders[ref]
-            for number in since.keys() - held.get(ref, {}).keys():
-                holders[number] -= 1
-                if not holders[number]:
-                    del holders[number]
+            count_down(holders, since.keys() - held.get(ref, {}).keys())
             if not holders:
                 del self._holders[ref]
         for ref, since in held.items():
@@ -244,22 +245,17 @@ class ConsumerGroupMachine(EpochGroup):
         super()._count(member)
         if member.profile.instance_id is not None:
             self._static[member.profile.instance_id] = member
-        self._tally(member, 1)
+        self._votes[member.profile.assignor] += 1
+        self.classic_members += member.is_classic
+        self.supporters.update(member.profile.protocols.keys())
 
     def _discount(self, member: EpochMember) -> None:
         super()._discount(member)
         if member.profile.instance_id is not None:
             self._static.pop(member.profile.instance_id, None)
-        self._tally(member, -1)
-
-    def _tally(self, member: EpochMember, change: int) -> None:
-        if member.profile.assignor:
-            self._votes[member.profile.assignor] += change
-        self.classic_members += change * member.is_classic
-        for name in member.profile.protocols:
-            self.supporters[name] += change
-            if not self.supporters[name]:
-                del self.supporters[name]
+        self._votes[member.profile.assignor] -= 1
+        self.classic_members -= member.is_classic
+        count_down(self.supporters, member.profile.protocols)
 
 
 def _owns_more(member: EpochMember, owned: OwnedPartitions | None, kept: Assignment) -> bool:
@@ -268,10 +264,6 @@ def _owns_more(member: EpochMember, owned: OwnedPartitions | None, kept: Assignm
         owned.of(ref).intersection(since) - kept.get(ref, _NOTHING)
         for ref, since in member.held.items()
     )
-
-
-def _without_empty(assignment: Assignment) -> Assignment:
-    return {ref: numbers for ref, numbers in assignment.items() if numbers}
 
 
 def _restricted(

@@ -23,7 +23,6 @@ from node.delivery.kafka_groups.epoch_member import (
 )
 from node.delivery.kafka_groups.model import (
     GROUP_BYTES_MAX,
-    GROUP_MEMBERS_MAX,
     SESSION_TIMEOUT_MS_MAX,
     GroupDescription,
     GroupError,
@@ -31,7 +30,7 @@ from node.delivery.kafka_groups.model import (
     GroupState,
     Machine,
     MemberClaim,
-    MemberDescription,
+    count_down,
 )
 from node.v1.groups_pb2 import GroupRecord
 
@@ -119,25 +118,8 @@ class EpochGroup(Machine):
             yield from weighed(EpochMember.to_record, changed, EpochMember.coding_us)
 
     def describe(self, name: str) -> GroupDescription:
-        members = [
-            MemberDescription(
-                member_id=member.member_id,
-                instance_id=member.profile.instance_id,
-                client_id=member.profile.client_id,
-                client_host=member.profile.client_host,
-                metadata=b"",
-                assignment=b"",
-            )
-            for member in self.members.values()
-        ]
-        return GroupDescription(
-            name=name,
-            type=self.group_type,
-            state=self.state,
-            protocol_type=self.protocol_type,
-            protocol=self.assignor_name(),
-            members=members,
-        )
+        """Leaves out the members, which only `describe_epochs` can express."""
+        return GroupDescription(name, self.state, self.group_type, self.protocol_type)
 
     def describe_epochs(self) -> EpochGroupDescription:
         return EpochGroupDescription(
@@ -292,11 +274,6 @@ class EpochGroup(Machine):
         self.changes += 1
         self.due_ms = min(self.due_ms, member.expires_at_ms)
 
-    def check_vacancy(self) -> None:
-        if len(self.members) >= GROUP_MEMBERS_MAX:
-            text = f"the group has {GROUP_MEMBERS_MAX} members, the maximum"
-            raise GroupRefused(GroupError.GROUP_MAX_SIZE_REACHED, text)
-
     def _find(self, request: GroupHeartbeat) -> EpochMember | None:
         if request.epoch == JOIN_EPOCH:
             return self.members.get(request.member_id)
@@ -347,8 +324,5 @@ class EpochGroup(Machine):
         self._topic_lists[member.topics] -= 1
         if not self._topic_lists[member.topics]:
             del self._topic_lists[member.topics]
-            for name in member.topics:
-                self._readers[name] -= 1
-                if not self._readers[name]:
-                    del self._readers[name]
+            count_down(self._readers, member.topics)
         self._observed_version = None

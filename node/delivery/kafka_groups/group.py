@@ -20,7 +20,6 @@ from node.base.work.steps import Steps, weighed
 from node.delivery.kafka_groups.member import GroupMember, JoinReply, SyncReply
 from node.delivery.kafka_groups.model import (
     GROUP_BYTES_MAX,
-    GROUP_MEMBERS_MAX,
     INITIAL_DELAY_MS,
     MEMBER_OVERHEAD_BYTES,
     GroupDescription,
@@ -34,6 +33,7 @@ from node.delivery.kafka_groups.model import (
     GroupType,
     Machine,
     MemberClaim,
+    count_down,
 )
 from node.v1.groups_pb2 import GroupAssignment, GroupRecord
 
@@ -73,9 +73,7 @@ class GroupMachine(Machine):
         self.due_ms = now_ms
         self._protocol = record.protocol
         self._leader_id = record.leader_id
-        self._reserved_ids: dict[
-            str, int
-        ] = {}  # member ids that are not in use yet, with deadlines
+        self._reserved_ids: dict[str, int] = {}  # the deadline of each id that is not in use yet
         self._deadline_ms = now_ms  # of the joins, and afterwards of the syncs
         self._delayed_until_ms = 0
         if self.members and not record.is_stable:
@@ -134,9 +132,8 @@ class GroupMachine(Machine):
             known = self._member(request.member_id, request.instance_id)
         self._check_protocols(request)
         is_new = known is None and not request.member_id
-        if is_new and len(self.members) + len(self._reserved_ids) >= GROUP_MEMBERS_MAX:
-            text = f"the group has {GROUP_MEMBERS_MAX} members, the maximum"
-            raise GroupRefused(GroupError.GROUP_MAX_SIZE_REACHED, text)
+        if is_new:
+            self.check_vacancy(len(self._reserved_ids))
         self._check_growth(request.size - (known.request.size if known else 0), room)
         if is_new and request.instance_id is None and request.requires_member_id:
             self._reserved_ids[new_id] = now_ms + request.session_timeout_ms
@@ -186,11 +183,7 @@ class GroupMachine(Machine):
         member.sync_reply, member.has_synced = reply, True
         if self.state is GroupState.STABLE:
             for waiting in [one for one in self.members.values() if one.sync_reply is not None]:
-                synced = GroupSynced(
-                    protocol_type=self.protocol_type,
-                    protocol=self._protocol,
-                    assignment=waiting.assignment.data,
-                )
+                synced = GroupSynced(self.protocol_type, self._protocol, waiting.assignment.data)
                 waiting.answer_sync(synced, now_ms)
 
     def heartbeat(self, claim: MemberClaim, now_ms: int) -> None:
@@ -241,7 +234,7 @@ class GroupMachine(Machine):
         times += (member.expires_at_ms or 0 for member in self.members.values())
         self.due_ms = min(at_ms for at_ms in times if at_ms > now_ms)
 
-    def forget_promises(self, member_id: str | None = None) -> None:
+    def release_reserved_ids(self, member_id: str | None = None) -> None:
         """Stops waiting for one member id that has not been used yet, or for all."""
         self._reserved_ids = {
             k: at for k, at in self._reserved_ids.items() if member_id not in (None, k)
@@ -282,10 +275,7 @@ class GroupMachine(Machine):
     def _discount(self, member: GroupMember) -> None:
         self.edits += 1
         self._member_bytes -= member.size
-        for name in member.request.protocols:
-            self._supporters[name] -= 1
-            if not self._supporters[name]:
-                del self._supporters[name]
+        count_down(self._supporters, member.request.protocols)
 
     def _update(self, member: GroupMember, request: GroupJoin) -> None:
         self._discount(member)

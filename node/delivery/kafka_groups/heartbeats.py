@@ -91,7 +91,7 @@ class HeartbeatHandler:
             is_same = profile.subscription == known.profile.subscription
             if is_same and known.checked_version == self.membership.catalog.version:
                 if profile is not known.profile:
-                    self._existing().update(request, known.topics, term.now_ms, term.room)
+                    self._existing().update(request, known.topics, term.now_ms, term.room())
                 return
         else:
             profile = request.applied_to(MemberProfile())
@@ -134,7 +134,7 @@ class HeartbeatHandler:
         if wanted and not topics:
             raise next(iter((read_only | refusals).values()))
         machine = await self._machine_to_update()
-        member = machine.update(self.request, topics, term.now_ms, term.room)
+        member = machine.update(self.request, topics, term.now_ms, term.room())
         group.use(topics)
         term.count(group)
         if opened:

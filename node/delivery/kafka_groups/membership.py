@@ -112,7 +112,7 @@ class GroupMembership(TopicOpener):
         async with AsyncExitStack() as stack:
             stack.enter_context(group.claim(request.topics, principal))
             stack.callback(term.count, group)
-            self._to_join(term, group).admit(request, new_id, term.now_ms, term.room)
+            self._to_join(term, group).admit(request, new_id, term.now_ms, term.room())
             if self.unopened(group, request.topics):
                 await stack.enter_async_context(group.opening)
             try:
@@ -120,11 +120,11 @@ class GroupMembership(TopicOpener):
                 request = _without(request, refusals)
             except BaseException:
                 # The client may give up, and the next rebalance must not wait for it.
-                group.machine.forget_promises(request.member_id)
+                group.machine.release_reserved_ids(request.member_id)
                 raise
             term.store.check()
             machine = self._to_join(term, group)
-            machine.join(request, new_id, _resolve(future), term.now_ms, term.room)
+            machine.join(request, new_id, _resolve(future), term.now_ms, term.room())
             group.use(request.topics)
             term.count(group)
             term.wake()
@@ -156,7 +156,7 @@ class GroupMembership(TopicOpener):
     ) -> GroupSynced:
         future: asyncio.Future[GroupSynced | GroupRefused] = asyncio.Future()
         await self.settle_protocol(term, group)
-        self._joined(term, group).sync(request, _resolve(future), term.now_ms, term.room)
+        self._joined(term, group).sync(request, _resolve(future), term.now_ms, term.room())
         if request.assignments:
             term.count(group)
         term.wake()

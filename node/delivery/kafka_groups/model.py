@@ -4,11 +4,11 @@ interface."""
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import cached_property
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from node.base.work.steps import Steps
 from node.partition.commands.positions import NO_LEADER_EPOCH
@@ -162,7 +162,7 @@ class GroupJoined:
     replaced_leader_id: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class GroupSynced:
     protocol_type: str
     protocol: str
@@ -171,7 +171,7 @@ class GroupSynced:
     partitions: Mapping[str, frozenset[int]] | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class GroupDescription:
     name: str
     state: GroupState
@@ -259,8 +259,22 @@ class Machine(ABC):
         """Raises GroupRefused unless the caller may commit offsets in a transaction."""
         self.check_commit(claim, now_ms)
 
-    def forget_promises(self, member_id: str | None = None) -> None:  # noqa: B027
+    def release_reserved_ids(self, member_id: str | None = None) -> None:  # noqa: B027
         """Stops waiting for one member id that has not been used yet, or for all."""
 
     def refuse_waiting(self, error: GroupError, now_ms: int) -> None:  # noqa: B027
         """Answers the requests that wait for other members."""
+
+    def check_vacancy(self, reserved_ids: int = 0) -> None:
+        """Raises GroupRefused unless the group can take another member."""
+        if len(self.members) + reserved_ids >= GROUP_MEMBERS_MAX:
+            text = f"the group has {GROUP_MEMBERS_MAX} members, the maximum"
+            raise GroupRefused(GroupError.GROUP_MAX_SIZE_REACHED, text)
+
+
+def count_down(counts: dict[Any, int], keys: Iterable[object]) -> None:
+    """Subtracts one for each key, and removes the keys that reach zero."""
+    for key in keys:
+        counts[key] -= 1
+        if not counts[key]:
+            del counts[key]

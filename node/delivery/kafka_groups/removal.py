@@ -44,7 +44,7 @@ class GroupRemoval:
         with exclusively(group):
             await self._delete_subscriptions(term, group, group.topics, deadline)
             await group.delete(deadline)
-            group.machine.forget_promises()
+            group.machine.release_reserved_ids()
 
     async def delete_queues(
         self, term: CoordinatorTerm, group: HostedGroup, topics: Sequence[str]

@@ -85,7 +85,7 @@ class CoordinatorTerm:
         self.used_bytes = 0
         self.is_loaded = False  # whether every group with members has been opened
         self.wake = wake
-        self._room = room
+        self.room = room
         self._objects = objects
         self._offsets = offsets
         self._tasks = tasks
@@ -94,10 +94,6 @@ class CoordinatorTerm:
         self._loading: str | None = None  # the key of the group that holds that lock
         # A forced recovery can repeat an epoch, but must not repeat its sequences.
         self._sequence = wall_ms << 16
-
-    @property
-    def room(self) -> int:
-        return self._room()
 
     def next_sequence(self) -> int:
         self._sequence += 1

@@ -31,32 +31,24 @@ from node.api.topics.share_groups import ShareGroupMachine
 from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.authorized_operations import group_operations
 from node.protocols.kafka.group_errors import FAILURES, error_fields
-from node.protocols.kafka.messages.groups import (
-    ConsumerGroupDescribeRequest,
-    ConsumerGroupDescribeResponse,
-    ConsumerGroupHeartbeatRequest,
-    ConsumerGroupHeartbeatResponse,
-    ShareGroupDescribeRequest,
-    ShareGroupDescribeResponse,
-    ShareGroupHeartbeatRequest,
-    ShareGroupHeartbeatResponse,
-)
+from node.protocols.kafka.messages import groups as wire
 from node.protocols.kafka.names import kafka_name, topic_name, topic_uuid
 from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 
-_ConsumerGroup = ConsumerGroupDescribeResponse.DescribedGroup
-_ShareGroup = ShareGroupDescribeResponse.DescribedGroup
+_ConsumerGroup = wire.ConsumerGroupDescribeResponse.DescribedGroup
+_ShareGroup = wire.ShareGroupDescribeResponse.DescribedGroup
 _CLASSIC_MEMBER, _CONSUMER_MEMBER = 0, 1
+_invalid = partial(GroupRefused, GroupError.INVALID_REQUEST)
 
 
 class KafkaConsumerGroups(KafkaModule):
     """Translates the requests of both types of group, which differ mainly in their fields."""
 
     def routes(self) -> Iterable[KafkaRoute]:
-        yield KafkaRoute(ConsumerGroupHeartbeatRequest, 0, 1, self._consumer_heartbeat)
-        yield KafkaRoute(ConsumerGroupDescribeRequest, 0, 1, self._describe_consumer_groups)
-        yield KafkaRoute(ShareGroupHeartbeatRequest, 1, 1, self._share_heartbeat)
-        yield KafkaRoute(ShareGroupDescribeRequest, 1, 1, self._describe_share_groups)
+        yield KafkaRoute(wire.ConsumerGroupHeartbeatRequest, 0, 1, self._consumer_heartbeat)
+        yield KafkaRoute(wire.ConsumerGroupDescribeRequest, 0, 1, self._describe_consumer_groups)
+        yield KafkaRoute(wire.ShareGroupHeartbeatRequest, 1, 1, self._share_heartbeat)
+        yield KafkaRoute(wire.ShareGroupDescribeRequest, 1, 1, self._describe_share_groups)
 
     async def _consumer_heartbeat(self, call: KafkaCall, request: Any) -> Any:
         beat = partial(self._groups.beat, machine=ConsumerGroupMachine, spelling=kafka_name)
@@ -65,57 +57,59 @@ class KafkaConsumerGroups(KafkaModule):
             heartbeat = await _consumer_heartbeat_of(call, request)
             answer, interval_ms = await beat(request.group_id, heartbeat, call.context)
         except FAILURES as why:
-            return ConsumerGroupHeartbeatResponse(**error_fields(call, why))
-        return _heartbeat_response(ConsumerGroupHeartbeatResponse, answer, interval_ms)
+            return wire.ConsumerGroupHeartbeatResponse(**error_fields(call, why))
+        return _heartbeat_response(wire.ConsumerGroupHeartbeatResponse, answer, interval_ms)
 
     async def _share_heartbeat(self, call: KafkaCall, request: Any) -> Any:
         beat = partial(self._groups.beat, machine=ShareGroupMachine, spelling=kafka_name)
         opener = self._api.share_groups.opener
         try:
-            if (problem := _share_problem(request)) is not None:
-                raise GroupRefused(GroupError.INVALID_REQUEST, problem)
+            _check_share(request)
             asked = await _heartbeat_of(call, request)
             answer, interval_ms = await beat(request.group_id, asked, call.context, opener=opener)
         except FAILURES as why:
-            return ShareGroupHeartbeatResponse(**error_fields(call, why))
-        return _heartbeat_response(ShareGroupHeartbeatResponse, answer, interval_ms)
+            return wire.ShareGroupHeartbeatResponse(**error_fields(call, why))
+        return _heartbeat_response(wire.ShareGroupHeartbeatResponse, answer, interval_ms)
 
     async def _describe_consumer_groups(self, call: KafkaCall, request: Any) -> Any:
         groups = await _described_groups(self._api, call, request, ConsumerGroupMachine)
-        return ConsumerGroupDescribeResponse(groups=groups)
+        return wire.ConsumerGroupDescribeResponse(groups=groups)
 
     async def _describe_share_groups(self, call: KafkaCall, request: Any) -> Any:
         groups = await _described_groups(self._api, call, request, ShareGroupMachine)
-        return ShareGroupDescribeResponse(groups=groups)
+        return wire.ShareGroupDescribeResponse(groups=groups)
 
 
 def _check_consumer(request: Any, version: int) -> None:
-    if (problem := _consumer_problem(request, version)) is not None:
-        raise GroupRefused(GroupError.INVALID_REQUEST, problem)
+    epoch = request.member_epoch
+    # From version 1 on, a member chooses its id itself, so that a repeated join is recognized.
+    if not request.member_id.strip() and (version >= 1 or epoch != JOIN_EPOCH):
+        raise _invalid("the member id is empty")
+    ids = request.group_id, request.instance_id, request.rack_id
+    if any(text is not None and not text.strip() for text in ids):
+        raise _invalid("the group id, the instance id or the rack is empty")
+    if epoch < AWAY_EPOCH or (epoch == AWAY_EPOCH and request.instance_id is None):
+        raise _invalid(f"this member cannot have the epoch {epoch}")
+    if epoch == JOIN_EPOCH:
+        if request.rebalance_timeout_ms == -1:
+            raise _invalid("a join needs a rebalance timeout")
+        if request.topic_partitions is None or request.topic_partitions:
+            raise _invalid("a join needs an empty list of partitions")
+        if request.subscribed_topic_names is None and request.subscribed_topic_regex is None:
+            raise _invalid("a join needs topics or a regular expression")
     if request.server_assignor not in (None, *ASSIGNORS):
         text = f"the assignors are {' and '.join(ASSIGNORS)}, not {request.server_assignor[:100]!r}"
         raise GroupRefused(GroupError.UNSUPPORTED_ASSIGNOR, text)
 
 
-def _consumer_problem(request: Any, version: int) -> str | None:
-    epoch = request.member_epoch
-    # From version 1 on, a member chooses its id itself, so that a repeated join is recognized.
-    if not request.member_id.strip() and (version >= 1 or epoch != JOIN_EPOCH):
-        return "the member id is empty"
-    ids = request.group_id, request.instance_id, request.rack_id
+def _check_share(request: Any) -> None:
+    ids = request.group_id, request.member_id, request.rack_id
     if any(text is not None and not text.strip() for text in ids):
-        return "the group id, the instance id or the rack is empty"
-    if epoch < AWAY_EPOCH or (epoch == AWAY_EPOCH and request.instance_id is None):
-        return f"this member cannot have the epoch {epoch}"
-    if epoch != JOIN_EPOCH:
-        return None
-    if request.rebalance_timeout_ms == -1:
-        return "a join needs a rebalance timeout"
-    if request.topic_partitions is None or request.topic_partitions:
-        return "a join needs an empty list of partitions"
-    if request.subscribed_topic_names is None and request.subscribed_topic_regex is None:
-        return "a join needs topics or a regular expression"
-    return None
+        raise _invalid("the group id, the member id or the rack is empty")
+    if request.member_epoch <= AWAY_EPOCH:
+        raise _invalid(f"a member of a share group cannot have the epoch {request.member_epoch}")
+    if request.member_epoch == JOIN_EPOCH and not request.subscribed_topic_names:
+        raise _invalid("a join needs topics")
 
 
 async def _consumer_heartbeat_of(call: KafkaCall, request: Any) -> GroupHeartbeat:
@@ -168,17 +162,6 @@ async def _heartbeat_of(call: KafkaCall, request: Any, **consumer_fields: Any) -
         names=await _subscribed_names(call, request.subscribed_topic_names),
         **consumer_fields,
     )
-
-
-def _share_problem(request: Any) -> str | None:
-    ids = request.group_id, request.member_id, request.rack_id
-    if any(text is not None and not text.strip() for text in ids):
-        return "the group id, the member id or the rack is empty"
-    if request.member_epoch <= AWAY_EPOCH:
-        return f"a member of a share group cannot have the epoch {request.member_epoch}"
-    if request.member_epoch == JOIN_EPOCH and not request.subscribed_topic_names:
-        return "a join needs topics"
-    return None
 
 
 async def _share_member(call: KafkaCall, member: EpochMember) -> Any:

@@ -12,16 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
-from kafka.protocol.consumer.group import (
-    HeartbeatRequest,
-    HeartbeatResponse,
-    JoinGroupRequest,
-    JoinGroupResponse,
-    LeaveGroupRequest,
-    LeaveGroupResponse,
-    SyncGroupRequest,
-    SyncGroupResponse,
-)
+from kafka.protocol.consumer import group as wire
 
 from node.api.topics.groups import (
     CONSUMER_PROTOCOL_TYPE,
@@ -56,10 +47,10 @@ class KafkaGroupMembers(KafkaModule):
     """Translates the classic group protocol."""
 
     def routes(self) -> Iterable[KafkaRoute]:
-        yield KafkaRoute(JoinGroupRequest, 0, 9, self._join, cancels_on_close=True)
-        yield KafkaRoute(SyncGroupRequest, 0, 5, self._sync, cancels_on_close=True)
-        yield KafkaRoute(HeartbeatRequest, 0, 4, self._heartbeat)
-        yield KafkaRoute(LeaveGroupRequest, 0, 5, self._leave)
+        yield KafkaRoute(wire.JoinGroupRequest, 0, 9, self._join, cancels_on_close=True)
+        yield KafkaRoute(wire.SyncGroupRequest, 0, 5, self._sync, cancels_on_close=True)
+        yield KafkaRoute(wire.HeartbeatRequest, 0, 4, self._heartbeat)
+        yield KafkaRoute(wire.LeaveGroupRequest, 0, 5, self._leave)
 
     async def _join(self, call: KafkaCall, request: Any) -> Any:
         try:
@@ -67,7 +58,7 @@ class KafkaGroupMembers(KafkaModule):
             joined = await self._groups.join(request.group_id, join, call.context)
         except FAILURES as why:
             given_id = why.member_id if isinstance(why, GroupRefused) else ""
-            return JoinGroupResponse(
+            return wire.JoinGroupResponse(
                 error_code=group_code(call, why),
                 generation_id=-1,
                 protocol_name=None if call.version >= 7 else "",
@@ -96,9 +87,9 @@ class KafkaGroupMembers(KafkaModule):
             synced = await self._groups.sync(request.group_id, sync, call.context)
         except FAILURES as why:
             code = KafkaCode.REBALANCE_IN_PROGRESS if _is_loading(why) else group_code(call, why)
-            return SyncGroupResponse(error_code=code, assignment=b"")
+            return wire.SyncGroupResponse(error_code=code, assignment=b"")
         partitions = synced.partitions
-        return SyncGroupResponse(
+        return wire.SyncGroupResponse(
             error_code=0,
             protocol_type=synced.protocol_type,
             protocol_name=synced.protocol,
@@ -110,8 +101,8 @@ class KafkaGroupMembers(KafkaModule):
             await self._groups.heartbeat(request.group_id, _claim(request), call.context)
         except FAILURES as why:
             if not _is_loading(why):
-                return HeartbeatResponse(error_code=group_code(call, why))
-        return HeartbeatResponse(error_code=0)
+                return wire.HeartbeatResponse(error_code=group_code(call, why))
+        return wire.HeartbeatResponse(error_code=0)
 
     async def _leave(self, call: KafkaCall, request: Any) -> Any:
         if call.version < 3:
@@ -123,14 +114,16 @@ class KafkaGroupMembers(KafkaModule):
         try:
             errors = await self._groups.leave(request.group_id, claims, call.context)
         except FAILURES as why:
-            return LeaveGroupResponse(error_code=group_code(call, why), members=[])
+            return wire.LeaveGroupResponse(error_code=group_code(call, why), members=[])
         codes = [group_code(call, error and GroupRefused(error)) for error in errors]
-        row = LeaveGroupResponse.MemberResponse
+        row = wire.LeaveGroupResponse.MemberResponse
         members = [
             row(member_id=claim.member_id, group_instance_id=claim.instance_id, error_code=code)
             for claim, code in zip(claims, codes, strict=True)
         ]
-        return LeaveGroupResponse(error_code=codes[0] if call.version < 3 else 0, members=members)
+        return wire.LeaveGroupResponse(
+            error_code=codes[0] if call.version < 3 else 0, members=members
+        )
 
 
 def _is_loading(why: Failure) -> bool:
@@ -148,7 +141,7 @@ async def _join_of(call: KafkaCall, request: Any) -> GroupJoin:
     is_read = is_consumer and len(protocols) <= GROUP_PROTOCOLS_MAX
     topics: set[str] = set()
     for metadata in protocols.values() if is_read else ():
-        topics.update(subscribed_topics([metadata]))
+        topics.update(subscribed_topics(metadata))
         if len(topics) > GROUP_TOPICS_MAX:
             text = f"a consumer group can use {GROUP_TOPICS_MAX} topics at most"
             raise RequestRefused("QUOTA", text)
@@ -172,7 +165,7 @@ async def _join_of(call: KafkaCall, request: Any) -> GroupJoin:
 def _join_response(joined: GroupJoined, version: int) -> Any:
     # A restarted static leader that cannot be told to skip the assignment must not know it leads.
     is_hidden = bool(joined.replaced_leader_id) and version < 9
-    return JoinGroupResponse(
+    return wire.JoinGroupResponse(
         error_code=0,
         generation_id=joined.generation,
         protocol_type=joined.protocol_type,
@@ -181,7 +174,7 @@ def _join_response(joined: GroupJoined, version: int) -> Any:
         skip_assignment=bool(joined.replaced_leader_id) and not is_hidden,
         member_id=joined.member_id,
         members=[
-            JoinGroupResponse.JoinGroupResponseMember(
+            wire.JoinGroupResponse.JoinGroupResponseMember(
                 member_id=one.member_id, group_instance_id=one.instance_id, metadata=one.metadata
             )
             for one in (() if is_hidden else joined.members)
@@ -189,13 +182,13 @@ def _join_response(joined: GroupJoined, version: int) -> Any:
     )
 
 
-def subscribed_topics(metadata: Iterable[bytes]) -> tuple[str, ...]:
-    """Returns the full names of the valid topics in the metadata of any protocol."""
+def subscribed_topics(metadata: bytes) -> tuple[str, ...]:
+    """Returns the full names of the valid topics in the metadata of a protocol."""
     topics: set[str] = set()
-    for reader in map(_Reader, metadata):
-        with suppress(struct.error):
-            reader.number(_VERSION)
-            topics.update(topic for topic, _ in reader.topics(has_partitions=False))
+    reader = _Reader(metadata)
+    with suppress(struct.error):
+        reader.number(_VERSION)
+        topics.update(topic for topic, _ in reader.topics(has_partitions=False))
     return tuple(sorted(topics))
 
 

@@ -121,8 +121,7 @@ class KafkaLogOffsets(KafkaModule):
 
     async def _delete_in_partition(self, call: KafkaCall, name: str, wanted: Any) -> Any:
         partition, offset = wanted.partition_index, wanted.offset
-        code = KafkaCode.NONE
-        first_offset = -1
+        row = partial(_DeletedTopic.DeleteRecordsPartitionResult, partition_index=partition)
         try:
             topic = checked_name(name, partition)
             if offset == LATEST:
@@ -133,15 +132,13 @@ class KafkaLogOffsets(KafkaModule):
             request = admin.DeleteRecordsRequest(topic=topic, before=[before])
             response = await self._api.admin.delete_records(request, call.context)
             if response.earliest[0].offset >= offset:
-                first_offset = response.earliest[0].offset
-            else:  # A dead letter is on its way. Kafka's tools take any success for a whole one.
-                code = call.fail(KafkaCode.POLICY_VIOLATION)
+                return row(low_watermark=response.earliest[0].offset, error_code=KafkaCode.NONE)
+            # A dead letter is on its way. Kafka's tools take any success for a whole one.
+            code = call.fail(KafkaCode.POLICY_VIOLATION)
         except RequestRefused as refused:
             is_blocked = refused.reason == "OPERATION_CONFLICT"
             code = call.fail(KafkaCode.POLICY_VIOLATION if is_blocked else refused)
-        return _DeletedTopic.DeleteRecordsPartitionResult(
-            partition_index=partition, low_watermark=first_offset, error_code=code
-        )
+        return row(low_watermark=-1, error_code=code)
 
 
 async def _by_topic(

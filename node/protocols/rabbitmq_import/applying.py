@@ -84,11 +84,7 @@ class TopologyImporter:
     def __post_init__(self) -> None:
         self._routing = self.client.routing
         self._policies = PolicyImporter(
-            self.client.policies,
-            self.plan,
-            self.report,
-            is_dry_run=self.is_dry_run,
-            allow_data_loss=self.allow_data_loss,
+            self.client.policies, self.plan, self.report, self.is_dry_run, self.allow_data_loss
         )
         self._usable: set[tuple[str, str, str]] = set()  # kind, namespace and name
 

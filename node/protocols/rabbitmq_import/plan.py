@@ -93,10 +93,9 @@ class ImportPlan:
         for vhost in file.items("vhosts"):
             self._namespace(vhost)
         self._read_settings(file)
-        for definition in file.items("exchanges"):
-            self._add_exchange(definition)
-        for definition in file.items("queues"):
-            self._add_queue(definition)
+        for kind in ("exchange", "queue"):
+            for definition in file.items(f"{kind}s"):
+                self._add_declaration(_item(kind, definition), definition)
         for definition in file.items("bindings"):
             self._add_binding(definition)
         self._add_policies(file, compiler)
@@ -145,7 +144,8 @@ class ImportPlan:
         for name in file.unknown_sections():
             report.lacks(ImportItem("section", "", name), "It is unknown.", "Check its spelling.")
 
-    def _is_wanted(self, item: ImportItem, arguments: Mapping[str, Any]) -> bool:
+    def _register(self, item: ImportItem, arguments: Mapping[str, Any]) -> bool:
+        """Notes that the file defines the item, and returns whether it has to be declared."""
         if item in self.defined:
             self._report.note(item, "It is defined twice, and the first definition applies.")
             return False
@@ -159,50 +159,46 @@ class ImportPlan:
             return False
         return True
 
-    def _add_exchange(self, definition: Definition) -> None:
-        item, namespace = _item("exchange", definition), self._namespace(definition)
+    def _add_declaration(self, item: ImportItem, definition: Definition) -> None:
+        namespace = self._namespace(definition)
+        add = self._add_queue if item.kind == "queue" else self._add_exchange
+        try:
+            if self._register(item, definition.table("arguments")):
+                add(item, namespace, definition)
+        except amqp.InvalidArgument as error:
+            problem = f"The value of {error.name} is refused: {error.why}."
+            self._report.skip(item, problem, EDIT_ADVICE)
+
+    def _add_exchange(self, item: ImportItem, namespace: str, definition: Definition) -> None:
         arguments = definition.table("arguments")
-        if not self._is_wanted(item, arguments):
-            return
         kind = definition.get("type", str)
         if kind not in amqp.DECLARABLE_TYPES:
             advice = f"Use one of {', '.join(amqp.DECLARABLE_TYPES)}."
             self._report.skip(item, f"The exchange type {kind} is not supported.", advice)
             return
-        try:
-            config = amqp.exchange_config(
-                kind,
-                arguments,
-                durable=definition.get("durable", bool, True),
-                auto_delete=definition.get("auto_delete", bool, False),
-                internal=definition.get("internal", bool, False),
-            )
-        except amqp.InvalidArgument as error:
-            self._report.skip(item, _invalid(error), EDIT_ADVICE)
-            return
+        config = amqp.exchange_config(
+            kind,
+            arguments,
+            durable=definition.get("durable", bool, True),
+            auto_delete=definition.get("auto_delete", bool, False),
+            internal=definition.get("internal", bool, False),
+        )
         self._note_ignored(item, arguments.keys() - amqp.exchange_declaration(config)[1].keys())
         self.exchanges.append(PlannedExchange(item, namespace, config))
 
-    def _add_queue(self, definition: Definition) -> None:
-        item, namespace = _item("queue", definition), self._namespace(definition)
+    def _add_queue(self, item: ImportItem, namespace: str, definition: Definition) -> None:
         arguments = definition.table("arguments")
-        if not self._is_wanted(item, arguments):
-            return
         kind = str(arguments.get("x-queue-type", definition.get("type", str, "classic")))
         kind = "classic" if kind == "undefined" else kind  # Some 3.13 releases write this.
         if kind not in ("classic", "quorum"):
             advice = "Create a topic, and read it with a quorumq or Kafka client."
             self._report.skip(item, f"Queues of type {kind} are not supported.", advice)
             return
-        try:
-            config = amqp.queue_config(
-                arguments | {"x-queue-type": kind},
-                durable=definition.get("durable", bool, True),
-                auto_delete=definition.get("auto_delete", bool, False),
-            )
-        except amqp.InvalidArgument as error:
-            self._report.skip(item, _invalid(error), EDIT_ADVICE)
-            return
+        config = amqp.queue_config(
+            arguments | {"x-queue-type": kind},
+            durable=definition.get("durable", bool, True),
+            auto_delete=definition.get("auto_delete", bool, False),
+        )
         self._note_ignored(item, arguments.keys() - {*amqp.QUEUE_ARGUMENTS, *_HARMLESS_ARGUMENTS})
         self.queues.append(PlannedQueue(item, namespace, config))
 
@@ -289,7 +285,3 @@ class ImportPlan:
 
 def _item(kind: str, definition: Definition) -> ImportItem:
     return ImportItem(kind, definition.vhost, definition.get("name", str))
-
-
-def _invalid(error: amqp.InvalidArgument) -> str:
-    return f"The value of {error.name} is refused: {error.why}."

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 from node.api.policy_rules import RETRY_DELAY_MS_MAX, merged_values
@@ -65,9 +65,10 @@ _NAMES = {
     "alternate-exchange": "alternate_exchange",
 }
 _RETRY_TYPE = "delayed-retry-type"
-_CHOICES = {
-    "overflow": (*OVERFLOWS,),
-    "placement": (*PLACEMENTS,),  # RabbitMQ lacks it.
+# Each has a field of its own name. RabbitMQ lacks `placement`.
+_ENUMS: dict[str, Mapping[Any, int]] = {"overflow": OVERFLOWS, "placement": PLACEMENTS}
+_CHOICES: dict[str, Container[str]] = {
+    **_ENUMS,
     _RETRY_TYPE: ("all", "failed", "returned", "disabled"),
 }
 _DAY_MS = 86_400_000
@@ -145,12 +146,10 @@ def own_policy_identity(kind: str, name: str) -> tuple[str, str]:
 def _keys_of(values: dict[str, Any]) -> dict[str, Any]:
     fields = {key: field for key, (field, _, _) in _NUMBERS.items()} | _NAMES
     definition = {key: values[field] for key, field in fields.items() if field in values}
-    for name, number in OVERFLOWS.items():
-        if values.get("overflow") == number:
-            definition["overflow"] = name
-    for name, placement in PLACEMENTS.items():
-        if values.get("placement") == placement:
-            definition["placement"] = name
+    for key, numbers in _ENUMS.items():
+        for name, number in numbers.items():
+            if values.get(key) == number:
+                definition[key] = name
     if (delay := values.get("retry_delay_ms")) is not None:
         definition[_RETRY_TYPE] = "all" if delay else "disabled"
         if not delay:
@@ -171,12 +170,10 @@ def _settings_of(definition: Mapping[str, Any], *, is_for_streams: bool) -> pb.P
             values[field] = min(value, most)
         elif key in _NAMES:
             values[_NAMES[key]] = value
+        elif key in _ENUMS:
+            values[key] = _ENUMS[key][value]
     if age := _AGE.fullmatch(definition.get("max-age", "")):
         values["retention_ms"] = min(int(age[1]) * _AGE_UNITS[age[2]], _NUMBER_MAX // 1_000 * 1_000)
-    if "overflow" in definition:
-        values["overflow"] = OVERFLOWS[definition["overflow"]]
-    if "placement" in definition:
-        values["placement"] = PLACEMENTS[definition["placement"]]
     if not 0 <= values.get("delivery_limit", 0) <= _DELIVERY_LIMIT_MAX:
         del values["delivery_limit"]  # There is no limit.
     if values.get("ack_timeout_ms") == 0:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -38,7 +38,6 @@ class PolicyImporter:
     _policies: Policies
     _plan: ImportPlan
     _report: ImportReport
-    _: KW_ONLY
     is_dry_run: bool
     allow_data_loss: bool
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import nullcontext
 
-from node.api.redis_streams.groups import MISSING, id_message
-from node.base.rpc.errors import RequestRefused
+from node.api.redis_streams.groups import id_message
+from node.base.rpc.errors import RequestRefused, ignoring
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.entry_reading import key_checked_first
 from node.protocols.redis.group_names import check_group, consumer_name, group_ref, requiring_group
@@ -62,15 +62,10 @@ async def xgroup_setid(session: Session, args: Sequence[bytes]) -> Reply:
 
 async def xgroup_destroy(session: Session, args: Sequence[bytes]) -> Reply:
     ref = group_ref(session, args[1], args[2])
-    try:
+    with requiring_group(args[1], args[2], _NO_KEY), ignoring("SUBSCRIPTION_NOT_FOUND"):
         await session.api.stream_groups.destroy(ref, session.new_context())
-    except RequestRefused as refused:
-        if is_missing(refused):
-            raise CommandError(_NO_KEY) from None
-        if refused.reason not in MISSING:
-            raise
-        return 0
-    return 1
+        return 1
+    return 0
 
 
 async def xgroup_consumer(session: Session, args: Sequence[bytes]) -> Reply:

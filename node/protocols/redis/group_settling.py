@@ -182,12 +182,9 @@ async def xautoclaim(session: Session, args: Sequence[bytes]) -> Reply:
     ref = group_ref(session, args[0], args[1])
     with requiring_group(args[0], args[1]):
         outcome = await session.api.stream_groups.step(ref, step, session.new_context(), session)
-    result = outcome.result
-    return [
-        format_id(id_of(result.next)),
-        await _claimed(session, outcome, step),
-        list(map(format_id, ids_of(result.deleted))),
-    ]
+    cursor = format_id(id_of(outcome.result.next))
+    claimed = await _claimed(session, outcome, step)
+    return [cursor, claimed, list(map(format_id, ids_of(outcome.result.deleted)))]
 
 
 async def _claimed(session: Session, outcome: StepReply, step: GroupStep) -> Reply:

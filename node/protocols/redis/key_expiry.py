@@ -27,19 +27,10 @@ from node.protocols.redis.replies import quoted
 from node.protocols.redis.session import ClientSession
 from node.v1.entries_pb2 import ExpiryRule
 
-# Each has its unit in milliseconds, and whether it counts from the present.
-_SETTERS = {
-    "expire": (1000, True),
-    "pexpire": (1, True),
-    "expireat": (1000, False),
-    "pexpireat": (1, False),
-}
-_GETTERS = {
-    "ttl": (1000, True),
-    "pttl": (1, True),
-    "expiretime": (1000, False),
-    "pexpiretime": (1, False),
-}
+# A form of time has a unit in milliseconds, and says whether it counts from the present.
+_TIME_FORMS = (1000, True), (1, True), (1000, False), (1, False)
+_SETTERS = dict(zip(("expire", "pexpire", "expireat", "pexpireat"), _TIME_FORMS, strict=True))
+_GETTERS = dict(zip(("ttl", "pttl", "expiretime", "pexpiretime"), _TIME_FORMS, strict=True))
 EXPIRY_CHANGES = (*_SETTERS, "persist")
 EXPIRY_CHANGES_MAX = 1_000  # in one transaction
 _CONDITIONS = {

@@ -17,13 +17,7 @@ from node.protocols.redis.session import DATABASES, ClientSession
 
 _PATTERNS_MAX = 64
 _ALL_SECTIONS = {b"all", b"default", b"everything"}
-_CATEGORIES = {
-    "readonly": "@read",
-    "write": "@write",
-    "fast": "@fast",
-    "blocking": "@blocking",
-    "pubsub": "@pubsub",
-}
+_CATEGORY_FLAGS = ("readonly", "write", "fast", "blocking", "pubsub")  # The first is `@read`.
 
 
 async def _info(session: ClientSession, args: Sequence[bytes]) -> Reply:
@@ -39,16 +33,14 @@ async def _info(session: ClientSession, args: Sequence[bytes]) -> Reply:
 def _server(session: ClientSession) -> Iterable[tuple[str, object]]:
     node = session.node
     uptime_s = max(0, node.wall_ms() - session.shared.since_ms) // 1000
-    return {
-        "redis_version": REDIS_VERSION,
-        "redis_mode": "standalone",
-        "quorumq_version": node.version,
-        "quorumq_node_id": node.config.machine_id,
-        "arch_bits": 64,
-        "tcp_port": _port(session),
-        "uptime_in_seconds": uptime_s,
-        "uptime_in_days": uptime_s // 86_400,
-    }.items()
+    yield "redis_version", REDIS_VERSION
+    yield "redis_mode", "standalone"
+    yield "quorumq_version", node.version
+    yield "quorumq_node_id", node.config.machine_id
+    yield "arch_bits", 64
+    yield "tcp_port", _port(session)
+    yield "uptime_in_seconds", uptime_s
+    yield "uptime_in_days", uptime_s // 86_400
 
 
 def _clients(session: ClientSession) -> Iterator[tuple[str, object]]:
@@ -147,7 +139,7 @@ def _waitaof(session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 def _described(command: Command) -> Reply:
     first, last = command.keys
-    categories = [name for flag, name in _CATEGORIES.items() if flag in command.flags]
+    categories = ["@" + one.removesuffix("only") for one in _CATEGORY_FLAGS if one in command.flags]
     categories += ["@stream"] if command.name.startswith("x") else []
     return [
         command.name,

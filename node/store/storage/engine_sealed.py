@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from cluster.interfaces import Engine, EngineReader, EngineSnapshot, StorageError, WriteBatch
+from cluster.interfaces import Engine, EngineReader, EngineSnapshot, WriteBatch
 from node.base.encryption.keys import Key
 from node.store.storage.iteration import Row
 from node.store.storage.value_cipher import ValueCipher
@@ -54,10 +54,7 @@ def _opened(rows: Iterator[Row], open_value: Callable[[bytes, bytes], bytes]) ->
 class _Snapshot(_Reader):
     def __init__(self, snapshot: EngineSnapshot, cipher: ValueCipher) -> None:
         super().__init__(snapshot, cipher)
-        self._snapshot = snapshot
-
-    def close(self) -> None:
-        self._snapshot.close()
+        self.close = snapshot.close
 
 
 class SealedEngine(_Reader):
@@ -70,6 +67,16 @@ class SealedEngine(_Reader):
         super().__init__(inner, ValueCipher(key, has_clear_text=has_clear_text))
         self._inner = inner
         self._open_batch = _Batch(inner.new_batch(), self.cipher)
+        # These involve no values.
+        self.sync = inner.sync
+        self.start_sync = inner.start_sync
+        self.compact_range = inner.compact_range
+        self.compaction_bytes = inner.compaction_bytes
+        self.collect_garbage = inner.collect_garbage
+        self.stored_bytes = inner.stored_bytes
+        self.garbage_bytes = inner.garbage_bytes
+        self.disk_free_bytes = inner.disk_free_bytes
+        self.close = inner.close
 
     def seal_clear_values(self, begin: bytes) -> tuple[bytes | None, int]:
         """Seals a few rows from `begin` on. Returns where to continue, or None at the end, and the
@@ -115,32 +122,3 @@ class SealedEngine(_Reader):
     @property
     def room_bytes(self) -> int:
         return self._inner.room_bytes
-
-    async def sync(self) -> None:
-        await self._inner.sync()
-
-    def start_sync(self, done: Callable[[StorageError | None], None]) -> None:
-        self._inner.start_sync(done)
-
-    async def compact_range(
-        self, begin: bytes, end: bytes, *, rewritten_bytes_max: int | None = None
-    ) -> None:
-        await self._inner.compact_range(begin, end, rewritten_bytes_max=rewritten_bytes_max)
-
-    def compaction_bytes(self) -> int:
-        return self._inner.compaction_bytes()
-
-    async def collect_garbage(self, is_due: bool) -> None:
-        await self._inner.collect_garbage(is_due)
-
-    def stored_bytes(self) -> int:
-        return self._inner.stored_bytes()
-
-    def garbage_bytes(self) -> int:
-        return self._inner.garbage_bytes()
-
-    def disk_free_bytes(self) -> int:
-        return self._inner.disk_free_bytes()
-
-    def close(self) -> None:
-        self._inner.close()

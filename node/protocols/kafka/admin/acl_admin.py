@@ -38,14 +38,13 @@ class AclRequests(KafkaModule):
             return wire.DescribeAclsResponse(**failure(call, why), resources=[])
         by_resource = defaultdict[tuple[int, str, int], list[Any]](list)
         for one in filter(wanted.matches, bindings):
-            by_resource[one.resource_type, one.resource_name, one.pattern_type].append(
-                _Resource.AclDescription(
-                    principal=one.principal,
-                    host=one.host,
-                    operation=one.operation,
-                    permission_type=one.permission_type,
-                )
+            acl = _Resource.AclDescription(
+                principal=one.principal,
+                host=one.host,
+                operation=one.operation,
+                permission_type=one.permission_type,
             )
+            by_resource[one.resource_type, one.resource_name, one.pattern_type].append(acl)
             await call.pace()
         resources = await call.rows(
             _Resource(resource_type=kind, resource_name=name, pattern_type=pattern, acls=acls)

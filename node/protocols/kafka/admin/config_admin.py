@@ -198,10 +198,9 @@ class ConfigRequests(KafkaModule):
     async def _alter_group(
         self, call: KafkaCall, changes: _Changes, validate_only: bool, asked: Any
     ) -> dict[str, Any] | None:
-        if changes is _amendments:
-            for config in asked.configs:
-                if config.config_operation in (_APPEND, _SUBTRACT):
-                    raise invalid_config(f"{config.name[:200]} is not a list")
+        for config in asked.configs:
+            if changes is _amendments and config.config_operation in (_APPEND, _SUBTRACT):
+                raise invalid_config(f"{config.name[:200]} is not a list")
         wanted = changes(asked.configs, None)
         if changes is _replacements:  # The configs that it does not give are removed.
             wanted = {**dict.fromkeys(GROUP_CONFIGS), **wanted}

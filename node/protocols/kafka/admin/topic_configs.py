@@ -255,10 +255,9 @@ def tiering_configs(limits: Mapping[str, int]) -> dict[str, str]:
         for name, field in LOCAL_FIELDS.items()
         if field in limits
     }
-    is_tiered = any(limits.get(field) for field in LOCAL_FIELDS.values())
-    return (
-        configs | {ENABLE: "true", COPY_DISABLE: DEFAULTS[COPY_DISABLE]} if is_tiered else configs
-    )
+    if any(limits.get(field) for field in LOCAL_FIELDS.values()):
+        configs |= {ENABLE: "true", COPY_DISABLE: DEFAULTS[COPY_DISABLE]}
+    return configs
 
 
 def check_tiering(before: Mapping[str, str], after: Mapping[str, str]) -> None:

@@ -49,6 +49,9 @@ from node.store.metadata.topics.model import Topic, namespace_of
 _TIDIED_TOPICS, _TIDIED_PAGES = 32, 1_000  # by one command
 _TIDIED_DEFINITIONS = 100
 _KEYS_OF_TOPICS = b'["topic",', b'["subscription",', b'["object","queue",'  # see keys.py
+# PutMirror replaces these fields. The others record the progress of the copying.
+_SETTINGS = "phase", "config", "secrets", "promotion", "rescans"
+_PEER_FIELDS = "peer_cluster_id", "peer_revision", "taken_back"
 _ENDED_PHASES = MirrorPhase.PROMOTED, MirrorPhase.DELETING
 _ENDED_PAGES = COPIED, PRODUCER, PROBLEM
 
@@ -69,20 +72,8 @@ def put_mirror(tables: MirrorTables, command: m.PutMirror) -> CatalogReply:
     if old is not None:
         if old.phase is MirrorPhase.HANDED_OVER and new.phase is not old.phase:
             wake_all(tables, WakeAll())  # Read-only instances were parked without a due time.
-        tables.put(
-            replace(
-                old,
-                revision=old.revision + 1,
-                phase=new.phase,
-                config=new.config,
-                secrets=new.secrets,
-                peer_cluster_id=new.peer_cluster_id,
-                peer_revision=new.peer_revision,
-                taken_back=new.taken_back,
-                promotion=new.promotion,
-                rescans=new.rescans,
-            )
-        )
+        given = {name: getattr(new, name) for name in _SETTINGS + _PEER_FIELDS}
+        tables.put(replace(old, revision=old.revision + 1, **given))
         return Done()
     if new.phase in OUTGOING_PHASES and not tables.is_mirrored:
         tables.forget_changes()
@@ -218,14 +209,11 @@ def refuse_read_only(tables: MirrorTables, command: CatalogCommand) -> CatalogRe
 
 def _is_lost(tables: MirrorTables, topic: Topic) -> bool:
     """Returns whether all replicas of a partition were on nodes that have been removed."""
-    return any(
-        not any(
-            tables.is_current(one.node_id, one.incarnation)
-            for one in group.replicas
-            if one.replica_id in group.observed.members()
-        )
-        for group in filter(None, map(tables.host_group, topic.group_ids))
-    )
+    for group in filter(None, map(tables.host_group, topic.group_ids)):
+        members = (one for one in group.replicas if one.replica_id in group.observed.members())
+        if not any(tables.is_current(one.node_id, one.incarnation) for one in members):
+            return True
+    return False
 
 
 def _changed_topic(tables: MirrorTables, command: CatalogCommand) -> Topic | None:

@@ -222,16 +222,9 @@ class _RowCopier:
                 old = None
             elif old.value == source.value:
                 return
-        put = PutObject(
-            kind=source.kind,
-            name=source.name,
-            value=source.value,
-            revision=old.revision if old else 0,
-            topic_id=owner[0],
-            subscription_id=owner[1],
-            request_id=old.request_id + 1 if old else 1,
-        )
-        require(put_object(tables, put))
+        request_id = old.request_id + 1 if old else 1
+        put = PutObject.over(old, source.kind, source.name, source.value, request_id)
+        require(put_object(tables, replace(put, topic_id=topic_id, subscription_id=owner[1])))
 
     def _is_foreign(self, row: StoredObject) -> bool:
         """Returns whether the object belongs to a topic or a queue that is no copy of this

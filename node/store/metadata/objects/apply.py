@@ -156,12 +156,11 @@ def _refuse_content(tables: TopicTables, row: o.PutObject | StoredObject) -> Cat
 
 def _refuse_growth(tables: TopicTables, count: int, size: int) -> CatalogRefused | None:
     if len(tables.objects) + count > OBJECTS_MAX:
-        message = f"the cluster has {OBJECTS_MAX} catalog objects, the maximum"
-    elif tables.object_bytes + size > ALL_OBJECTS_BYTES_MAX:
+        return over_limit(f"the cluster has {OBJECTS_MAX} catalog objects, the maximum")
+    if tables.object_bytes + size > ALL_OBJECTS_BYTES_MAX:
         message = f"all catalog objects together can have {ALL_OBJECTS_BYTES_MAX} bytes at most"
-    else:
-        return None
-    return over_limit(message)
+        return over_limit(message)
+    return None
 
 
 def _store(tables: TopicTables, put: o.PutObject) -> o.ObjectStored:

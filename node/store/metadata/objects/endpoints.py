@@ -41,16 +41,14 @@ async def advertise(
     while True:
         if objects.is_enabled and catalog.member(node_id):
             try:
-                if endpoints and _update_command(catalog, node_id, endpoints, 0):
+                if endpoints and endpoints_of(catalog, node_id) != endpoints:
                     update = partial(_update_command, catalog, node_id, endpoints)
                     await objects.write(update, Deadline(HOLD_S))
                 if (find := partial(_find_obsolete, catalog, 0 if endpoints else node_id))():
                     await objects.delete(find, Deadline(HOLD_S))
             except RequestRefused as refused:
                 logger.debug("cannot advertise the protocol listeners yet: %s", refused)
-        is_awaited = (
-            starting.left_s() and endpoints and _update_command(catalog, node_id, endpoints, 0)
-        )
+        is_awaited = starting.left_s() and endpoints and endpoints_of(catalog, node_id) != endpoints
         await asyncio.sleep(_STARTING_CHECK_S if is_awaited else CHECK_EVERY_S)
 
 

@@ -84,10 +84,5 @@ def _derived(catalog: TopicTables) -> _Derived:
 
 def _summarize(catalog: TopicTables, row: StoredObject) -> GroupSummary:
     record = record_of(catalog, row)
-    return GroupSummary(
-        row=row,
-        topics=tuple(record.topics),
-        has_members=has_members(record),
-        stored_type=record.type,
-        has_all_offsets=record.committed_topics == record.topics,
-    )
+    has_all = record.committed_topics == record.topics
+    return GroupSummary(row, tuple(record.topics), has_members(record), record.type, has_all)

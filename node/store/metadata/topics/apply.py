@@ -67,8 +67,7 @@ def create_topic(
     existing = (tables.internal_topic if is_internal else tables.topic_by_name)(command.name)
     if existing is not None:
         return _existing_topic(existing, command)
-    refused = None if is_internal else _refuse_topic(tables, command)
-    if refused is not None:
+    if not is_internal and (refused := _refuse_topic(tables, command)):
         return refused
     factor = command.replication_factor
     slot = None
@@ -129,14 +128,8 @@ def alter_topic(tables: TopicTables, command: t.AlterTopic) -> CatalogReply:
             return started
         operation_id = started.operation_id
     version = topic.settings_version + 1
-    tables.put(
-        replace(
-            topic,
-            settings=command.settings,
-            settings_version=version,
-            replication_factor=factor,
-        )
-    )
+    topic = replace(topic, settings=command.settings, replication_factor=factor)
+    tables.put(replace(topic, settings_version=version))
     return t.TopicAltered(settings_version=version, operation_id=operation_id)
 
 

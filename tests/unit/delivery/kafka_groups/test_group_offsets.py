@@ -80,9 +80,9 @@ def test_an_offset_beyond_the_end_survives_a_checkpoint_and_a_restore(machine):
 
 def test_consumer_metadata_yields_the_topics_before_any_damage():
     metadata = struct.pack(">hih1sh3sh3s", 9, 3, 1, b"a", 3, b"a b", 3, b"n/b") + b"later fields"
-    assert subscribed_topics([metadata]) == ("default/a", "n/b")
+    assert subscribed_topics(metadata) == ("default/a", "n/b")
     for size in range(len(metadata)):
-        assert set(subscribed_topics([metadata[:size]])) <= {"default/a", "n/b"}
+        assert set(subscribed_topics(metadata[:size])) <= {"default/a", "n/b"}
     assignment = struct.pack(">hih1siiih1si", 0, 2**31 - 1, 1, b"a", 2, 0, 3, 1, b"b", -1)
     parsed = parse_assignment(assignment)
     assert parsed.data == assignment
