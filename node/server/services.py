@@ -236,7 +236,7 @@ class Services:
             self._access,
             self._disk,
             self._tasks,
-            self._routing.barrier.spread,
+            self._barrier.spread,
             self._arrivals,
         )
         self.mirrors: MirrorService = MirrorService(
@@ -453,7 +453,7 @@ class Services:
             router=self._router,
             subscriptions=self._admin.subscriptions,
             order=self._consuming.dispatchers.growth_order,
-            barrier=self.mqtt.router.routing.barrier,
+            barrier=self._barrier,
             new_publisher=partial(MqttPublisher, self.mqtt.router, reaches_topics=False),
             now_ms=self._wall_ms,
             counters=self.mqtt.counters,
@@ -496,7 +496,7 @@ class Services:
         groups, share_groups, group_configs = self._new_group_apis()
         queues = QueueApi(self._queues, admission, self._admin.ranking)
         renaming = StreamRenaming(router, access, self._random)
-        admin = AdminApi(self._admin, admission, self._new_connection_api(), self._routing.barrier)
+        admin = AdminApi(self._admin, admission, self._new_connection_api(), self._barrier)
         routing = RoutingApi(self._routing, queues, admission, usage, self._disk)
         transactions = TransactionApi(
             self._transactions, routing, self._consuming, admission, usage
@@ -527,7 +527,7 @@ class Services:
             share_groups=share_groups,
             group_configs=group_configs,
             stream_entries=StreamEntriesApi(self._entries, router, admission, usage),
-            stream_renaming=StreamRenamingApi(renaming, admission, self._routing.barrier),
+            stream_renaming=StreamRenamingApi(renaming, admission, self._barrier),
             stream_groups=StreamGroupApi(self._stream_groups, admission, admin, self._wall_ms),
             channels=self._new_channel_api(),
             transactions=transactions,
@@ -593,16 +593,14 @@ class Services:
         counters, wall_ms = self._counters, self._wall_ms
         admit = partial(admit_occurrences, self._admission, self._usage)
         service = ScheduleService(router, self._objects, transactions, self._random, wall_ms)
-        rounds = RoundRunner(
-            service, self._access, transactions, admit=admit, wall_ms=wall_ms, counters=counters
-        )
+        rounds = RoundRunner(service, self._access, transactions, admit, wall_ms, counters)
         self._mirror_context.handed_over.append(rounds.conclude_handed_over)
         self._timer = ScheduleTimer(self._cluster, router, service, rounds, counters, self._tasks)
         return ScheduleApi(service, self._admission, self._usage)
 
     def _new_policy_api(self) -> PolicyApi:
         router, queues = self._router, self._queues
-        spread, tiering = self._routing.barrier.spread, self._admin.topics.tiering
+        spread, tiering = self._barrier.spread, self._admin.topics.tiering
         service = PolicyService(router, self._objects, self._estimator, spread, tiering)
         PolicySweeper(self._cluster, self._access, self._tasks)
         return PolicyApi(service, queues, self._admission)

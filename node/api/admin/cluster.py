@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import KW_ONLY, asdict, dataclass
+from dataclasses import asdict, dataclass
 from itertools import islice
 
 from google.protobuf.empty_pb2 import Empty
@@ -59,7 +59,6 @@ class AdminCluster:
     cluster: Cluster
     router: PartitionRouter
     access: CatalogAccess
-    _: KW_ONLY
     disk: DiskRoom
     limits: Mapping[str, int]
 
@@ -72,7 +71,7 @@ class AdminCluster:
     async def get_cluster(self, request: pb.GetClusterRequest, call: Call) -> pb.GetClusterResponse:
         deadline = Deadline.of(call)
         await self.access.fresh(deadline)
-        response = await self.seen(deadline)
+        response = await self.leader_view(deadline)
         response.answering_node_id = self.access.catalog.machine_of(self.cluster.node_id)
         names = [topic.name for topic in fragile_topics(self.access.catalog)]
         response.fragile_topic_count = len(names)
@@ -82,7 +81,7 @@ class AdminCluster:
         self.transfers.complete(response, call)
         return response
 
-    async def seen(self, deadline: Deadline) -> pb.GetClusterResponse:
+    async def leader_view(self, deadline: Deadline) -> pb.GetClusterResponse:
         """Returns the leader's view, or else this node's view without `controller`."""
         if (known := self.router.leadership(CONTROLLER_GROUP_ID)) is not None:
             timeout_s = min(_CLUSTER_TIMEOUT_S, deadline.left_s() / 2)
@@ -238,7 +237,7 @@ class AdminCluster:
         self, request: pb.DeleteSetAsideRequest, call: Call
     ) -> pb.DeleteSetAsideResponse:
         deadline = Deadline.of(call)
-        cluster = await self.seen(deadline)
+        cluster = await self.leader_view(deadline)
         node = next((one for one in cluster.nodes if one.node_id == request.node_id), None)
         if node is None:
             raise RequestRefused("NODE_NOT_FOUND", f"the cluster has no node {request.node_id}")

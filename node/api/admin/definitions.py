@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import dataclass, replace
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -30,7 +30,6 @@ class TopicDefinitions:
     router: PartitionRouter
     access: CatalogAccess
     topics: AdminTopics
-    _: KW_ONLY
     placement: AdminPlacement
     partitions: AdminPartitions
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 
 from cluster.api import Cluster, Leadership, PeerError
 from cluster.controller.model import CONTROLLER_GROUP_ID
@@ -24,7 +24,6 @@ class AdminLeaders:
     cluster: Cluster
     router: PartitionRouter
     access: CatalogAccess
-    _: KW_ONLY
     views: PartitionViews
 
     async def transfer_leader(

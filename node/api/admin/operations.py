@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 
 from cluster.api import Cluster, PeerError, RecoveryRefused
 from cluster.controller import commands as c
@@ -37,13 +37,12 @@ _CANCELLABLE = (*EMPTYING, OperationKind.REDRIVE)
 
 @dataclass(eq=False, repr=False)
 class AdminOperations:
-    """`seen` returns the cluster as the controller's leader sees it."""
+    """`leader_view` returns the cluster as the controller's leader sees it."""
 
     cluster: Cluster
     router: PartitionRouter
     access: CatalogAccess
-    _: KW_ONLY
-    seen: Callable[[Deadline], Awaitable[pb.GetClusterResponse]]
+    leader_view: Callable[[Deadline], Awaitable[pb.GetClusterResponse]]
     replication: PendingReplication
 
     # --- nodes -----------------------------------------------------------------------------------
@@ -163,7 +162,7 @@ class AdminOperations:
 
     async def _check_removable(self, member: Member, deadline: Deadline) -> None:
         """Raises NO_LEADER or OPERATION_CONFLICT unless an undrained node can be removed safely."""
-        seen = await self.seen(deadline)
+        seen = await self.leader_view(deadline)
         if not seen.HasField("controller"):
             raise RequestRefused("NO_LEADER", "the controller's leader does not answer")
         node_id = member.node_id

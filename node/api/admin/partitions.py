@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 
 from cluster.api import Cluster
 from cluster.controller.model import CatalogGroup
@@ -32,7 +32,6 @@ class AdminPartitions:
     cluster: Cluster
     router: PartitionRouter
     access: CatalogAccess
-    _: KW_ONLY
     offsets: Offsets
     views: PartitionViews
 

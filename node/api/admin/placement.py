@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -33,7 +33,6 @@ class AdminPlacement:
     cluster: Cluster
     router: PartitionRouter
     access: CatalogAccess
-    _: KW_ONLY
     topics: AdminTopics
     disk: DiskRoom
 

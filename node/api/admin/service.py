@@ -75,17 +75,17 @@ class AdminService:
         self.topics = AdminTopics(cluster, router, access, growth, tiering)
         self.metadata = MetadataService(cluster, router, access)
         self.topology = Topology(cluster, router, access)
-        self.cluster = AdminCluster(cluster, router, access, disk=disk, limits=limits)
+        self.cluster = AdminCluster(cluster, router, access, disk, limits)
         self.operations = AdminOperations(
-            cluster, router, access, seen=self.cluster.seen, replication=replication
+            cluster, router, access, self.cluster.leader_view, replication
         )
         self.redrives = AdminRedrives(cluster, router, access, subscription_views, self.operations)
-        self.partitions = AdminPartitions(cluster, router, access, offsets=offsets, views=views)
-        self.placement = AdminPlacement(cluster, router, access, topics=self.topics, disk=disk)
+        self.partitions = AdminPartitions(cluster, router, access, offsets, views)
+        self.placement = AdminPlacement(cluster, router, access, self.topics, disk)
         self.definitions = TopicDefinitions(
-            router, access, self.topics, placement=self.placement, partitions=self.partitions
+            router, access, self.topics, self.placement, self.partitions
         )
-        self.leaders = AdminLeaders(cluster, router, access, views=views)
+        self.leaders = AdminLeaders(cluster, router, access, views)
         self.subscriptions = AdminSubscriptions(
             access=access, router=router, offsets=offsets, views=subscription_views
         )
@@ -96,14 +96,10 @@ class AdminService:
         )
         self.records = AdminRecords(router, access, offsets, find_queue)
         wall_ms = cluster.time.now_ms
-        operations = TraceOperations(
-            router, find_queue=find_queue, consumers=consumer_views, wall_ms=wall_ms
-        )
+        operations = TraceOperations(router, find_queue, consumers=consumer_views, wall_ms=wall_ms)
         self.traces = AdminTraces(access, operations)
         self.dead_letters = DeadLetterSummaries(router, access)
-        self.statistics = AdminStatistics(
-            cluster, router, counters=counters, disk=disk, tasks=tasks
-        )
+        self.statistics = AdminStatistics(cluster, router, counters, disk, tasks)
         self.ranking = Ranking(self.statistics)
         self.listings = AdminListings(access, self.ranking)
         self.history = AdminHistory(cluster, router, self.statistics)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Container, Sequence
-from dataclasses import KW_ONLY, dataclass, fields
+from dataclasses import dataclass, fields
 from typing import NamedTuple, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
@@ -85,7 +85,6 @@ class AdminStatistics:
 
     cluster: Cluster
     router: PartitionRouter
-    _: KW_ONLY
     counters: NodeCounters
     disk: DiskRoom
     tasks: TaskGroup

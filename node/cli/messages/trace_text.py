@@ -1,4 +1,8 @@
-"""Formats traces for a terminal. All text from users passes through `shown`."""
+"""Formats traces for a terminal.
+
+A trace describes one record, and then its deliveries in each subscription: the first, and one more
+for each redrive. All text from users passes through `shown`, which escapes control characters.
+"""
 
 from __future__ import annotations
 

@@ -125,7 +125,7 @@ class TieringService:
             agreement,
             self._ownership,
             problems,
-            grace_ms=grace_ms,
+            grace_ms,
             led=self._find,
             damaged=damaged,
         )
@@ -136,9 +136,9 @@ class TieringService:
             self._ownership,
             self._deleter,
             problems,
-            is_tiered=self._is_tiered,
-            repair=repair,
-            interval_s=self._interval_s,
+            self._is_tiered,
+            repair,
+            self._interval_s,
         )
         self._cache.on_fetch = self._fetched
         self._cache.check_store = agreement.check_own

@@ -56,11 +56,11 @@ class TransactionService:
         self.inspector = TransactionInspector(router, coordinators)
         self.holds = CommitHolds(coordinators, self.inspector)
         self.steps = StepRunner(
-            router=router,
+            router,
+            coordinators,
+            participants,
+            attempts,
             unroutable=copies.unroutable,
-            coordinators=coordinators,
-            participants=participants,
-            attempts=attempts,
             planner=StepPlanner(router, access, positions, refused, random),
             produce=produce,
             transient=TransientCopies(router.catalog, coordinators, copies, prepared, tasks),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 from functools import partial
 
 from cluster.api import NotLeader
@@ -35,7 +35,6 @@ class TraceOperations:
     """Holds the operations that a trace asks of leaders. None of them changes anything."""
 
     router: PartitionRouter
-    _: KW_ONLY
     find_queue: FindQueue
     consumers: ConsumerViews
     wall_ms: Callable[[], int]

@@ -1,4 +1,8 @@
-"""Serves /api/bindings, and the bindings of one queue or exchange."""
+"""Serves /api/bindings, and the bindings of one queue or exchange.
+
+The *ends* of a binding are its source exchange and its destination. Several bindings can have the
+same ends, so a path names one by its *properties key*, which encodes its routing key and arguments.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +62,7 @@ async def list_between(call: ManagementCall) -> JsonReply:
 
 
 async def get_binding(call: ManagementCall) -> JsonReply:
-    return listing.single(call, _keyed_item(await _keyed(call)))
+    return listing.single(call, _keyed_item(await _binding_in_path(call)))
 
 
 async def bind(call: ManagementCall) -> JsonReply:
@@ -75,7 +79,7 @@ async def bind(call: ManagementCall) -> JsonReply:
 
 
 async def unbind(call: ManagementCall) -> JsonReply:
-    request = pb.UnbindRequest(namespace=call.namespace, bindings=[await _keyed(call)])
+    request = pb.UnbindRequest(namespace=call.namespace, bindings=[await _binding_in_path(call)])
     await call.api.routing.unbind(request, call.context)
     return no_content()
 
@@ -127,7 +131,7 @@ async def _between(call: ManagementCall) -> list[pb.Binding]:
     return [pb.Binding(namespace=call.namespace, queue=name, routing_key=name)]
 
 
-async def _keyed(call: ManagementCall) -> pb.Binding:
+async def _binding_in_path(call: ManagementCall) -> pb.Binding:
     for binding in await _between(call):
         if _properties_key(binding) == call.path["key"]:
             return binding

@@ -163,7 +163,7 @@ async def _vhosts(call: ManagementCall) -> list[JsonObject]:
         namespaces = {*map(namespace_of, call.server.node.config.amqp_virtual_hosts)} or {
             DEFAULT_NAMESPACE,
             *queues,
-            *(_crowded_namespaces(call) if call.has_many_queues else ()),
+            *(_shared_namespaces(call) if call.has_many_queues else ()),
             *(exchange.namespace for exchange in await all_exchanges(call)),
         }
     items = []
@@ -176,7 +176,7 @@ async def _vhosts(call: ManagementCall) -> list[JsonObject]:
     return items
 
 
-def _crowded_namespaces(call: ManagementCall) -> list[str]:
+def _shared_namespaces(call: ManagementCall) -> list[str]:
     """Returns the namespaces with shared topics if the caller may describe the cluster."""
     return call.api.queues.shared_namespaces() if call.context.may_list_all() else []
 

@@ -1,4 +1,8 @@
-"""Serves /api/policies and /api/operator-policies."""
+"""Serves /api/policies and /api/operator-policies.
+
+A queue or exchange can have settings beside its declared arguments. RabbitMQ has no such thing, so
+they appear as the resource's *own policy*, whose pattern matches only its name.
+"""
 
 from __future__ import annotations
 

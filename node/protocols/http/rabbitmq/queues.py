@@ -1,4 +1,8 @@
-"""Serves /api/queues."""
+"""Serves /api/queues.
+
+A queue's JSON object has three parts: its settings from the catalog, the nodes of its replicas, and
+its counts. Only its leader knows the counts, so a list asks for them after filtering and paging.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +31,8 @@ from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.policies_pb2 import Policy
 
 TOTALS = ("messages", "messages_ready", "messages_unacknowledged")
-_COUNTED = (*TOTALS, "messages_delayed", "consumers", "message_stats", "state")
-_PLACED = ("node", "leader", "members", "online")
+_COUNT_FIELDS = (*TOTALS, "messages_delayed", "consumers", "message_stats", "state")
+_NODE_FIELDS = ("node", "leader", "members", "online")
 
 _Definitions = Callable[[str, str, str], JsonObject]
 
@@ -53,7 +57,7 @@ async def list_queues(call: ManagementCall) -> JsonReply:
 async def get_queue(call: ManagementCall) -> JsonReply:
     info = await _counted_queue(call, call.path["name"])
     item = _settings(info, await _definitions(call, [info])) | _counts(info)
-    await _add_places(call, [(item, info)])
+    await _add_nodes(call, [(item, info)])
     if not call.is_set("disable_stats") and listing.wants(call, ["consumer_details"]):
         item["consumer_details"] = await consumer_items(call, info.name)
     return listing.single(call, item, size=info.consumers * ITEM_BYTES)
@@ -109,10 +113,10 @@ async def _complete(
 ) -> None:
     """Adds what the request wants to the listed queues only, since a count wakes their leaders."""
     by_name = {(item["vhost"], item["name"]): item for item in items}
-    if listing.wants(call, _PLACED):
-        await _add_places(call, [(item, infos[key]) for key, item in by_name.items()])
+    if listing.wants(call, _NODE_FIELDS):
+        await _add_nodes(call, [(item, infos[key]) for key, item in by_name.items()])
     is_off = call.is_set("disable_stats") and not call.is_set("enable_queue_totals")
-    if is_off or not listing.wants(call, _COUNTED):
+    if is_off or not listing.wants(call, _COUNT_FIELDS):
         return
     for names in slices(sorted({name for _, name in by_name}), PAGE_SIZE_MAX):
         request = pb.ListQueuesRequest(names=names, with_counts=True, **call.scope)
@@ -120,7 +124,7 @@ async def _complete(
             by_name.get((vhost_of(info.namespace), info.name), {}).update(_counts(info))
 
 
-async def _add_places(
+async def _add_nodes(
     call: ManagementCall, queues: Iterable[tuple[JsonObject, pb.QueueInfo]]
 ) -> None:
     topology = call.api.admin.topology
