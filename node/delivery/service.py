@@ -4,8 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
+from dataclasses import replace
 from functools import partial
+
+from google.protobuf.message import DecodeError
 
 from cluster import features
 from cluster.api import Platform
@@ -17,7 +25,6 @@ from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.methods import FORWARDED_CONSUME
 from node.base.rpc.peer_channel import NodeChannels
 from node.delivery.consumer_stream import (
-    ConsumerSession,
     ConsumerStream,
     SessionRequest,
     check_session_timeout,
@@ -32,13 +39,12 @@ from node.delivery.push.sources import ReplicatedSources, SessionRole
 from node.delivery.queue.leader.presence import TAKEOVER_PREFIX
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.receipts import subscription_of
-from node.delivery.queue.session.fetcher import LEASING_MAX, FetchServices, QueueFetcher
+from node.delivery.queue.session.fetcher import LEASING_MAX, QueueFetcher
 from node.delivery.queue.session.node_link import LinkStream
 from node.delivery.queue.session.pull import PullService
 from node.delivery.queue.session.session import ConsumeSession, SessionServices
 from node.delivery.queue.session.settlements import SettlementForwarder
 from node.delivery.queue.session.supply_feed import DemandPools
-from node.delivery.queue.settings import settings_in_force
 from node.delivery.selectors import check_selector
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.stream.session import StreamSession
@@ -47,8 +53,11 @@ from node.log.read.positions import PositionService
 from node.log.read.request import accepts_zstd, check_message_bytes
 from node.log.read.service import ReadService
 from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.mirrors.tables import MirrorTables
 from node.store.metadata.objects.group_records import refuse_active_group
+from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.read_only import require_writable
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import (
@@ -59,6 +68,7 @@ from node.store.metadata.topics.subscription_settings import (
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
+from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import messaging_pb2 as pb
 
 SESSION_TIMEOUT_MS = 30_000
@@ -66,6 +76,8 @@ NAME_BYTES_MAX = 200
 
 # This shows a session to operators for the duration of a `with` block.
 Listing = Callable[[SessionRequest, ConsumeSession | None], AbstractContextManager[None]]
+
+_SQS_ATTRIBUTES = "sqs"
 
 
 class ConsumeService:
@@ -109,9 +121,7 @@ class ConsumeService:
         self._sessions = SessionServices(router, self._settling, self._open_link, draining)
         self._pulling = PullService(router, self.dispatchers, self._pools, tasks)
         leasing = asyncio.Semaphore(LEASING_MAX)
-        self._fetching = FetchServices(
-            router, self._pools, self._pulling, self._settling, leasing, tasks
-        )
+        self._new_fetcher = partial(QueueFetcher, self._pulling, self._settling, leasing)
         self.owners = PartitionOwners(router, tasks, self.dispatchers.growth_order)
         IdleSubscriptions(router, access, self.dispatchers, events, tasks)
         self._reading = reading
@@ -135,16 +145,20 @@ class ConsumeService:
         request = self._session_request(opened, topic, subscription)
         if opened.selector:
             await self._router.ensure_cluster_version(features.SELECTORS)
-        stream = self._stream(request, call, send, self._draining)
-        if subscription.kind is SubscriptionKind.STREAM:
-            member = StreamSession(
-                request, stream, self._router, self.owners, self._reading, self.positions
-            )
-            with listed(request, None):
-                await self._run(member, requests)
-        else:
-            with self._queue_session(request, stream) as session, listed(request, session):
-                await self._run(session, requests)
+        stream = self._stream(request, call, send)
+        self._counters.consume_streams_now += 1
+        try:
+            if subscription.kind is SubscriptionKind.STREAM:
+                member = StreamSession(
+                    request, stream, self._router, self.owners, self._reading, self.positions
+                )
+                with listed(request, None):
+                    await member.run(requests)
+            else:
+                with self._queue_session(request, stream) as session, listed(request, session):
+                    await session.run(requests)
+        finally:
+            self._counters.consume_streams_now -= 1
 
     @asynccontextmanager
     async def _shared_session(
@@ -161,23 +175,19 @@ class ConsumeService:
         if role is SessionRole.TAKEOVER:
             prefix = f"{TAKEOVER_PREFIX}{request.consumer.opened_at_ms:015d}-"
             request.consumer.session_id = prefix + request.consumer.session_id
-        # Closing connections still need the session to return their messages, so it never drains.
-        stream = self._stream(request, None, send, draining=asyncio.Event())
+        stream = self._stream(request, None, send)
         with self._queue_session(request, stream, own.Presence()) as session:
             yield session
 
     def _stream(
-        self,
-        request: SessionRequest,
-        call: Call | None,
-        send: Send[wire.ConsumeResponse],
-        draining: asyncio.Event,
+        self, request: SessionRequest, call: Call | None, send: Send[wire.ConsumeResponse]
     ) -> ConsumerStream:
         may_attach = request.opened.accept_attached_settled
         return ConsumerStream(
             call,
             send,
-            draining=draining,
+            # A shared session never drains, because closing connections return messages to it.
+            draining=asyncio.Event() if call is None else self._draining,
             wall_ms=self._wall_ms,
             count_error=self._counters.count_error,
             hold_ms=_hold_ms(request.consumer, request.subscription),
@@ -194,15 +204,6 @@ class ConsumeService:
         subscription_id = request.subscription.subscription_id
         with self._pools.join(request.topic, subscription_id, request.partitions) as pool:
             yield ConsumeSession(request, stream, self._sessions, pool, presence)
-
-    async def _run(
-        self, session: ConsumerSession, requests: AsyncIterator[pb.ConsumeRequest]
-    ) -> None:
-        self._counters.consume_streams_now += 1
-        try:
-            await session.run(requests)
-        finally:
-            self._counters.consume_streams_now -= 1
 
     async def resolve_receipts(self, request: pb.AckRequest, call: Call) -> None:
         """Fills in the topic and subscription of a request that names them only by receipts."""
@@ -248,7 +249,7 @@ class ConsumeService:
 
     async def fetcher(self, caller: str, consumer_name: str) -> QueueFetcher:
         await self._router.ensure_cluster_version(features.SHARE_GROUPS)
-        return QueueFetcher(self._fetching, caller, self._new_session_id()[:12], consumer_name)
+        return self._new_fetcher(caller, self._new_session_id()[:12], consumer_name)
 
     # --- validation and lookups ------------------------------------------------------------------
 
@@ -270,12 +271,9 @@ class ConsumeService:
     ) -> SessionRequest:
         timeout_ms = opened.session_timeout_ms or SESSION_TIMEOUT_MS
         check_session_timeout("open.session_timeout_ms", timeout_ms)
-        for field, text in (
-            ("open.consumer_name", opened.consumer_name),
-            ("open.session_id", opened.session_id),
-        ):
-            if len(text.encode()) > NAME_BYTES_MAX:
-                raise bad_request(field, f"is longer than {NAME_BYTES_MAX} bytes")
+        for field in ("consumer_name", "session_id"):
+            if len(getattr(opened, field).encode()) > NAME_BYTES_MAX:
+                raise bad_request(f"open.{field}", f"is longer than {NAME_BYTES_MAX} bytes")
         checked_window(opened.window_records, "open.window_records")
         lease_ms = opened.lease_ms if opened.HasField("lease_ms") else None
         if lease_ms:
@@ -316,7 +314,7 @@ class ConsumeService:
 
     def _settings_of(self, subscription_id: str) -> QueueSettings | None:
         row = self._router.catalog.subscription_by_id(subscription_id)
-        return None if row is None else settings_in_force(self._router.catalog, row)
+        return None if row is None else _settings_in_force(self._router.catalog, row)
 
 
 def _hold_ms(consumer: own.OpenConsumer, subscription: Subscription) -> int:
@@ -336,3 +334,24 @@ def _highest_partition(request: pb.OpenSession | pb.PullRequest) -> int:
         named += (last.partition for last in request.last_lease_ids)
         named += (last.partition for last in request.last_offsets)
     return max(named, default=0)
+
+
+def _settings_in_force(catalog: MirrorTables, row: Subscription) -> QueueSettings:
+    """Applies policies, and suspends the attempt limit of an SQS queue without dead-letter queue.
+
+    SQS goes on delivering such messages. As dead letters they would pile up and stop the queue.
+    """
+    settings = settings_with_policies(catalog, row)
+    target = settings.dead_letter_topic
+    if not target or catalog.topic_by_name(target if "/" in target else f"default/{target}"):
+        return settings
+    return replace(settings, failed_attempts_max=0) if _is_sqs_queue(catalog, row) else settings
+
+
+def _is_sqs_queue(catalog: MirrorTables, row: Subscription) -> bool:
+    topic = catalog.topic(row.topic)
+    for stored in catalog.objects_of_topic(topic.topic_id) if topic is not None else ():
+        if stored.kind == QUEUE_KIND and stored.subscription_id == row.subscription_id:
+            with suppress(DecodeError):  # Only a restore can store an unchecked value.
+                return _SQS_ATTRIBUTES in QueueDefinition.FromString(stored.value).attributes
+    return False

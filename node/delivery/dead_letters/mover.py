@@ -100,15 +100,15 @@ class DeadLetterMover:
     def __post_init__(self) -> None:
         self._moving = KeyedTasks(self.tasks, "dead letters")
 
-    def move(self, local: LocalReplica, leader: QueueLeader) -> None:
+    def move(self, leader: QueueLeader) -> None:
         """Starts moving the queue's dead letters, until none are left or its leader ends."""
-        self._moving.start(leader, self._move_all, local, leader)
+        self._moving.start(leader, self._move_all, leader)
 
-    async def _move_all(self, local: LocalReplica, leader: QueueLeader) -> None:
+    async def _move_all(self, leader: QueueLeader) -> None:
         failures, fetcher = 0, Fetcher()
         while leader.queue.dead_letters and not leader.has_ended:
             try:
-                if moved := await self._move_batch(local, leader):
+                if moved := await self._move_batch(leader):
                     await leader.dead_letters.record_moved(*moved)
                 failures = 0
             except NotCached as miss:
@@ -117,13 +117,13 @@ class DeadLetterMover:
                     await fetcher.fetch(miss)
                     failures = 0
             except (CorruptRow, CorruptEntry) as error:
-                await self.router.repair(local, error)
+                await self.router.repair(leader.local, error)
                 failures += 1
             except RequestRefused as refused:
                 if not failures:
                     logger.warning(
                         "group %d: dead letters of subscription %s wait: %s",
-                        local.group_id,
+                        leader.local.group_id,
                         leader.queue.subscription_id,
                         refused,
                     )
@@ -134,12 +134,12 @@ class DeadLetterMover:
             if failures >= _STUCK_FAILURES:
                 leader.dead_letters.forget_former_exchange()
 
-    async def _move_batch(self, local: LocalReplica, leader: QueueLeader) -> _Moved | None:
+    async def _move_batch(self, leader: QueueLeader) -> _Moved | None:
         """Moves one batch, if there is any. Raises RequestRefused."""
         settings, queue, target = leader.dead_letters.settings_for_next(), leader.queue, None
         is_routed = settings.rules is not None and settings.rules.dead_letter_exchange is not None
         if is_routed or settings.dead_letter_topic:
-            self._refuse_if_inert(local, leader)
+            self._refuse_if_inert(leader)
         if settings.dead_letter_topic and not is_routed:
             target = await self.router.topic(settings.dead_letter_topic, None, Deadline(_ASK_S))
         # The row is read after the lookup, during which its records may have been trimmed.
@@ -150,14 +150,14 @@ class DeadLetterMover:
             below = min(queue.next_dead_letter, row.first_number + DEAD_LETTERS_MAX)
             self.counters.plain_dead_letters += below - row.first_number
             return _Moved(below, (row.first_number, below))
-        source = self.router.catalog.topic(local.topic)
+        source = self.router.catalog.topic(leader.local.topic)
         if source is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the topic of the dead letters was deleted")
-        topic_id = numbered_by(self.router, local, source)
+        topic_id = numbered_by(self.router, leader.local, source)
         origin = DeadLetterOrigin(
-            topic_id, local.partition, queue.subscription_id, row.first_number
+            topic_id, leader.local.partition, queue.subscription_id, row.first_number
         )
-        batch = _next_batch(local, queue)
+        batch = _next_batch(leader.local, queue)
         if (served := held_for(self.router.catalog, source.name)) is not None:
             return _Moved(await self._to_served_topic(served, origin, batch))
         if target is None:
@@ -165,9 +165,11 @@ class DeadLetterMover:
         if subscription := self.router.catalog.subscription_by_id(queue.subscription_id):
             self.admit(subscription.name, source.name, target.name)
         # A repeat is recognized only by the same partition, so added ones are not used.
-        partition = TargetPartition(target.group_ids[local.partition % target.initial_partitions])
+        partition = TargetPartition(
+            target.group_ids[leader.local.partition % target.initial_partitions]
+        )
         name = subscription.name if subscription else ""
-        records = _with_headers(source.name, local.partition, name, batch)
+        records = _with_headers(source.name, leader.local.partition, name, batch)
         below = (await self.store.store(partition, origin, batch_of(records))).next_number
         self.counters.plain_dead_letters += max(0, below - origin.number)
         return _Moved(below)
@@ -193,7 +195,7 @@ class DeadLetterMover:
         self, leader: QueueLeader, source: Topic, origin: DeadLetterOrigin, batch: list[_GivenUp]
     ) -> _Moved:
         """Adds a death to each record, and routes it through the queue's dead-letter exchange."""
-        settings, machine = leader.dead_letters.settings_for_next(), leader.reader.store.machine
+        settings, machine = leader.dead_letters.settings_for_next(), leader.local.store.machine
         rules, names = settings.rules, self.exchanges.names_of(origin.subscription_id)
         subscription = self.router.catalog.subscription_by_id(origin.subscription_id)
         if names is None or subscription is None or not rules or rules.dead_letter_exchange is None:
@@ -228,8 +230,8 @@ class DeadLetterMover:
         discarded = ranges_of(origin.number, run_bits(0, len(letters)) & ~plan.stored)
         return _Moved(origin.number + len(letters), tuple(chain.from_iterable(discarded)))
 
-    def _refuse_if_inert(self, local: LocalReplica, leader: QueueLeader) -> None:
-        topic = self.router.catalog.topic(local.topic)
+    def _refuse_if_inert(self, leader: QueueLeader) -> None:
+        topic = self.router.catalog.topic(leader.local.topic)
         if topic is not None and is_inert(topic):
             leader.dead_letters.forget_former_exchange()  # It may be removed before the activation.
             text = f"{topic.name} is an inert copy; see `quorumq topic activate`"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from node.delivery.dead_letters.targets import named_subscriptions
 from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN
+from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import bits_at, run_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import within
@@ -71,11 +72,8 @@ class PendingLetters:
         """Counts without reading records. If the backlogs of several queues are too long to be
         merged cheaply, it takes the largest."""
         machine = self._machine
-        early = machine.count_records(0, self._first_offset)
-        if early and machine.redrives.is_used:
-            departed, end = machine.redrives.departed, self._first_offset
-            early -= departed.count(machine.first_offset, end)
-            early += sum(departed.count(*hole[:2]) for hole in machine.holes if hole[1] <= end)
+        if early := machine.count_records(0, self._first_offset):
+            early -= departed_records(machine, self._first_offset)
         if len(self._queues) > 1 and not machine.origins.is_empty:  # It may hold dead letters.
             first = self.next_candidate(max(self._first_offset, machine.first_offset))
             span = max(0, machine.stable_offset - first)
@@ -83,6 +81,15 @@ class PendingLetters:
                 return max(0, early) + (span and self.among(first, span).bit_count())
         counts = (queue.pending_records(machine.stable_offset) for queue in self._queues)
         return max(0, early) + max(counts, default=0)
+
+
+def departed_records(machine: PartitionMachine, end: int) -> int:
+    """Counts the records below `end` that were redriven or purged, and are not trimmed yet."""
+    if not machine.redrives.is_used:
+        return 0
+    departed = machine.redrives.departed
+    in_holes = sum(departed.count(*hole[:2]) for hole in machine.holes if hole[1] <= end)
+    return departed.count(machine.first_offset, end) - in_holes
 
 
 def _deciding_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscription]:

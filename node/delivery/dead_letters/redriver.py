@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -39,7 +40,6 @@ from node.delivery.dead_letters.letters import (
 )
 from node.delivery.dead_letters.pending import PendingLetters
 from node.delivery.dead_letters.provenance import LetterRecognizer, NotesBuilder, append_of
-from node.delivery.dead_letters.room import Room, RoomProbe
 from node.delivery.dead_letters.selection import decode_arguments, is_move, selected_offsets
 from node.delivery.dead_letters.targets import has_owned, partition_of_key
 from node.log.dependencies import depend_on, depend_on_sender
@@ -57,6 +57,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.policies.exemptions import is_mqtt_queue
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
@@ -90,6 +91,20 @@ _PERMANENT_ERRORS = ("MALFORMED_BATCH", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
 _Original = tuple[Letter | None, records_pb2.Record]
 
 
+@dataclass(slots=True)
+class Room:
+    """Counts what one partition of a queue can still take."""
+
+    records: int = sys.maxsize
+    size_bytes: int = sys.maxsize
+
+    def take(self, size_bytes: int) -> bool:
+        """Returns whether a record fits. No smaller one may overtake one that does not."""
+        self.records -= 1
+        self.size_bytes -= size_bytes
+        return self.records >= 0 and self.size_bytes >= 0
+
+
 class _Queue(NamedTuple):
     topic: Topic
     row: Subscription
@@ -106,6 +121,7 @@ class _Destination(NamedTuple):
 class _Selection:
     """Holds the offsets that a step moves, by destination, and where the next step starts."""
 
+    wanted: admin.RedriveRequest
     next_offset: int
     letters: dict[_Destination, list[int]] = field(default_factory=dict)
     count: int = 0
@@ -133,19 +149,14 @@ class Redriver:
     counters: NodeCounters
 
     def __post_init__(self) -> None:
-        self._rooms = RoomProbe(self.router)
+        offer = self.router.offer
+        self._backlog = offer("redrive.backlog", self._backlog_here)
         self._locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()  # by group
         # A leader that predates selections lacks the second name, so the operation waits and
         # reports why.
-        self.step, self.selective_step = (
-            self.router.offer(name, self._step_here, changes=True)
-            for name in ("redrive.step", "redrive.selective_step")
-        )
-        self._return = self.router.offer(
-            "redrive.return",
-            self._store_here,
-            changes=True,
-        )
+        self.step = offer("redrive.step", self._step_here, changes=True)
+        self.selective_step = offer("redrive.selective_step", self._step_here, changes=True)
+        self._return = offer("redrive.return", self._store_here, changes=True)
         self.tasks.start(self._watch(), name="redrives")
 
     # --- on the dead-letter topic's leader -------------------------------------------------------
@@ -297,7 +308,8 @@ class Redriver:
         pending = PendingLetters(catalog, local, wanted.subscription, with_settled=wanted.discard)
         recognizer = LetterRecognizer(catalog, topic, local)
         selected = selected_offsets(wanted, local.partition)
-        found = _Selection(_next_candidate(local, selected, pending.next_candidate(position), end))
+        position = _next_candidate(local, selected, pending.next_candidate(position), end)
+        found = _Selection(wanted, position)
         scan_end = found.next_offset + _SCANNED_MAX
         fetcher, within = Fetcher(), Deadline(_FETCHING_S)
         while found.next_offset < min(end, scan_end) and (
@@ -320,7 +332,7 @@ class Redriver:
                     letter = Letter("", "", local.partition, "")
                 if letter is None or not _is_wanted(wanted, letter, record):
                     continue
-                destination = await self._place(found, wanted, letter, record)
+                destination = await self._place(found, letter, record)
                 if isinstance(destination, RequestRefused):
                     found.add_stuck(1, destination)
                     continue
@@ -332,13 +344,10 @@ class Redriver:
         return found
 
     async def _place(
-        self,
-        found: _Selection,
-        wanted: admin.RedriveRequest,
-        letter: Letter,
-        record: records_pb2.Record,
+        self, found: _Selection, letter: Letter, record: records_pb2.Record
     ) -> _Destination | RequestRefused:
         """Returns where a letter goes, or why it stays. Raises RequestRefused like `_queue_of`."""
+        wanted = found.wanted
         if wanted.discard:
             return _Destination()
         if (source := (letter.topic, letter.subscription)) not in found.queues:
@@ -353,7 +362,7 @@ class Redriver:
             return to
         if to not in found.rooms:
             group_id = queue.topic.group_ids[partition]
-            found.rooms[to] = await self._rooms.room_in(queue.row, group_id, Deadline(_ASK_S))
+            found.rooms[to] = await self._room_in(queue.row, group_id)
         return to if found.rooms[to].take(len(record.value)) else _FULL
 
     async def _queue_of(
@@ -382,7 +391,43 @@ class Redriver:
             return RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
         return _Queue(topic, row, is_mqtt_queue(self.router.catalog, row))
 
+    async def _room_in(self, row: Subscription, group_id: int) -> Room:
+        """Returns what fits into a queue that discards its oldest messages when it is full.
+
+        This precedes the departure. Afterwards the destination could not refuse the letters,
+        because an earlier attempt may have stored them. Raises RequestRefused.
+        """
+        catalog = self.router.catalog
+        settings = settings_with_policies(catalog, row)
+        rules = settings.rules
+        room = Room()
+        if rules is None or not rules.drops_head or settings.keeps_dead_letters:
+            return room
+        if catalog.counters.machine_version < features.REDRIVE_ROOM:
+            return room
+        request = pb.RedriveBacklogRequest(subscription_id=row.subscription_id)
+        backlog = await self.router.ask(group_id, self._backlog, request, Deadline(_ASK_S))
+        if rules.length_max is not None:
+            room.records = rules.length_max - backlog.records
+        if rules.length_bytes_max is not None:
+            room.size_bytes = rules.length_bytes_max - backlog.stored_bytes
+        return room
+
     # --- on the destination's leader -------------------------------------------------------------
+
+    async def _backlog_here(
+        self, local: LocalReplica, request: pb.RedriveBacklogRequest
+    ) -> pb.RedriveBacklog:
+        await local.group.read_index()
+        machine = local.store.machine
+        queue = machine.queues.get(request.subscription_id)
+        if queue is None or not (records := queue.backlog_records(machine.stable_offset)):
+            return pb.RedriveBacklog()
+        # Settled records may lie among the backlog, so it gets its share of the stored size.
+        first = queue.done_below
+        stored = max(1, machine.count_records(first, machine.stable_offset))
+        share_bytes = local.store.stored_bytes(first) * records // stored
+        return pb.RedriveBacklog(records=records, stored_bytes=share_bytes)
 
     async def _store_here(
         self, local: LocalReplica, request: pb.DeadLettersRequest

@@ -17,6 +17,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from node.base.background.timing import Timer
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.holdings import PartitionHoldings, UnsentSettlement
@@ -34,8 +35,8 @@ from node.delivery.queue.scheduling.lease_ahead import (
     PROMPT_STREAK,
     TICK_S,
     LeaseAhead,
-    TickTimer,
     may_lease_ahead,
+    schedule_tick,
 )
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from quorumq.v1.messaging_pb2 import AckRequest
@@ -91,7 +92,7 @@ class ReplicatedSource:
         self._loop = asyncio.get_running_loop()
         self._is_turn_due = False
         self._must_send = False  # Settlements may wait no longer for others.
-        self._timer = TickTimer(self._tick)
+        self._timer = Timer()
 
     # --- consumers -------------------------------------------------------------------------------
 
@@ -294,7 +295,7 @@ class ReplicatedSource:
                 shared.send_settlements()
                 self._must_send = self._must_send and shared.unsent > 0
             if self._ahead.acks or self._ahead.records or shared.buffer or shared.paused:
-                self._timer.start()
+                schedule_tick(self._timer, self._tick)
             if self.on_groups is not None and shared.session.has_groups:
                 self.on_groups()
         # The next single active consumer must not start before this one's messages are back.

@@ -13,7 +13,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.holdings import Action, PartitionHoldings
@@ -38,11 +38,6 @@ class BufferedBytes:
     """Counts the records that wait for a consumer in all shared sessions of a node."""
 
     total: int = 0
-
-
-class _ReadFailure(NamedTuple):
-    at: float  # loop time
-    why: RequestRefused
 
 
 @dataclass(eq=False)
@@ -76,7 +71,8 @@ class SharedSession:
         self._has_room = asyncio.Event()
         self._waiting_time = WaitingTime()
         self._arrivals: list[tuple[wire.Delivery, list[SourcedMessage]]] = []
-        self._read_failures: dict[int, _ReadFailure] = {}  # by partition, until its next delivery
+        # This has the loop time and the error of each partition, until its next delivery.
+        self._read_failures: dict[int, tuple[float, RequestRefused]] = {}
 
     async def receive(self, event: wire.ConsumeResponse) -> None:
         """Takes an event of the session. It blocks the leaders' links while the buffer is full."""
@@ -93,13 +89,13 @@ class SharedSession:
     def read_failures(self, since: float) -> list[RequestRefused]:
         """Returns an error for each partition that has failed to read its next records since that
         loop time. A leader repeats the error about once a second while records are requested."""
-        return [one.why for one in self._read_failures.values() if one.at > since]
+        return [why for at, why in self._read_failures.values() if at > since]
 
     def _note_error(self, status: wire.PartitionStatus) -> None:
         why = RequestRefused.from_error(status.error)
         if why.reason in UNREADABLE_REASONS:
             now = asyncio.get_running_loop().time()
-            self._read_failures[status.partition] = _ReadFailure(now, why)
+            self._read_failures[status.partition] = now, why
             self.has_new_read_failure = True
             self.changed()
 

@@ -88,10 +88,10 @@ class ConsumerGroup:
         """Assigns a new member what it owns, unless another member also claims to own it."""
         for partition in sorted(newcomer.owned):
             holder = next((one for one in self.members.values() if partition in one.share), None)
-            if holder is None or partition not in holder.owned:
-                if holder is not None:
-                    del holder.share[partition]
+            if holder is None:
                 newcomer.share[partition] = None
+            elif partition not in holder.owned:
+                newcomer.share[partition] = holder.share.pop(partition)
 
     def _rebalance(self) -> None:
         held: dict[int, None] = {}

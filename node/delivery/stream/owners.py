@@ -103,12 +103,8 @@ class PartitionOwners:
             positions = local.store.machine.positions
             owner = positions.owners.get(request.subscription_id)
             is_owner = owner is not None and owner.session_id == request.session_id
-            if not is_owner and (owner is not None or request.is_coming_back):
+            if not is_owner and (request.is_coming_back or self._is_taken(local, request)):
                 return own.TakePartitionResponse()
-            if not is_owner and self._has_group(local, request.subscription_id):
-                return own.TakePartitionResponse()
-            if not is_owner and positions.is_staged(request.subscription_id):
-                return own.TakePartitionResponse()  # The position depends on a transaction.
             known = positions.get(request.subscription_id)
             if known is None and self._is_being_created(local, request.subscription_id):
                 return own.TakePartitionResponse()
@@ -128,8 +124,11 @@ class PartitionOwners:
                 generation=assigned.generation, stream=assigned.stream, position=assigned.position
             )
 
-    def _has_group(self, local: LocalReplica, subscription_id: str) -> bool:
-        """Returns whether a consumer group has taken the subscription since the session opened."""
+    def _is_taken(self, local: LocalReplica, request: own.TakePartitionRequest) -> bool:
+        """Returns whether an owner, a transaction or a consumer group controls the position."""
+        positions, subscription_id = local.store.machine.positions, request.subscription_id
+        if subscription_id in positions.owners or positions.is_staged(subscription_id):
+            return True
         catalog = self._router.catalog
         topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
         return bool(topic and row and active_group(catalog, topic, row))

@@ -19,8 +19,13 @@ from quorumq.v1 import admin_pb2 as pb
 
 RELEASES_MAX = 10_000
 
+# These call the subscription `name`, and the others `subscription`.
+_ByName = (
+    pb.AlterSubscriptionRequest | pb.DeleteSubscriptionRequest | pb.DescribeSubscriptionRequest
+)
 Asked = (
-    pb.ListLeasesRequest
+    _ByName
+    | pb.ListLeasesRequest
     | pb.ReleaseLeasesRequest
     | pb.ListSessionsRequest
     | pb.KickSessionRequest
@@ -170,7 +175,8 @@ async def subscription_of(
 ) -> tuple[Topic, Subscription]:
     """Returns the subscription that the request names. Raises RequestRefused."""
     subscription_id = request.subscription_id if request.HasField("subscription_id") else None
-    return await access.subscription(request.topic, request.subscription, subscription_id, deadline)
+    name = request.name if isinstance(request, _ByName) else request.subscription
+    return await access.subscription(request.topic, name, subscription_id, deadline)
 
 
 async def queue_subscription(

@@ -17,9 +17,8 @@ from cluster.interfaces import CorruptRow
 from node.base.rpc.call import Deadline
 from node.base.work.runners import WorkPace
 from node.base.work.steps import Steps, completed
-from node.delivery.dead_letters.pending import PendingLetters
+from node.delivery.dead_letters.pending import PendingLetters, departed_records
 from node.partition.accounts.balance import Balance, balance_of
-from node.partition.machine import PartitionMachine
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Row
 from node.store.metadata.catalog import TopicCatalog
@@ -96,7 +95,8 @@ def read_partition(
     if machine.next_offset:
         reading.appended_records = machine.visible_end
         reading.stored_records = machine.count_records()
-        reading.present_records = reading.stored_records - _departed_records(machine)
+        departed = departed_records(machine, machine.next_offset)
+        reading.present_records = reading.stored_records - departed
         reading.blocking = blocking_transaction(local)
         with suppress(CorruptRow):  # Reads report and repair a damaged index row.
             reading.stored_bytes = store.stored_bytes()
@@ -142,14 +142,6 @@ def _read_subscription(
     if position is not None and (position.generation or position.mark):
         reading.consumers = len(reading.owners)
     return reading, None
-
-
-def _departed_records(machine: PartitionMachine) -> int:
-    if not machine.redrives.is_used:
-        return 0
-    departed = machine.redrives.departed
-    in_holes = sum(departed.count(*hole[:2]) for hole in machine.holes)
-    return departed.count(machine.first_offset, machine.next_offset) - in_holes
 
 
 class InstanceReader:

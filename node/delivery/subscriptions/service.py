@@ -100,7 +100,10 @@ class AdminSubscriptions:
         """Adds the row to the catalog. Returns None if it exists already, with any settings."""
         if self.access.catalog.subscription_by_name(topic.number, request.name) is not None:
             return None
-        await self._check_offset(topic, request.start, deadline)
+        # A partition that refused the start later would be left without the subscription.
+        if (start := request.start).offset:
+            queries = [pb.OffsetQuery(partition=n, start=start) for n in range(topic.partitions)]
+            await self.offsets.resolve(topic, queries, deadline)
         command = t.CreateSubscription(
             topic_id=topic.topic_id,
             name=request.name,
@@ -108,21 +111,10 @@ class AdminSubscriptions:
             settings=settings.stored(config),
             start=request.start.SerializeToString(),
         )
-        try:
+        with ignoring("ALREADY_EXISTS"):
             reply = await self.access.command(lambda: command, t.SubscriptionCreated, deadline)
-        except RequestRefused as refused:
-            if refused.reason == "ALREADY_EXISTS":
-                return None
-            raise
-        return None if reply.already_existed else reply
-
-    async def _check_offset(self, topic: Topic, start: StartPosition, deadline: Deadline) -> None:
-        """Rejects a start beyond the end of a partition. This precedes the creation, because a
-        partition that refused it later would be left without the subscription."""
-        if not start.offset:
-            return
-        queries = [pb.OffsetQuery(partition=n, start=start) for n in range(topic.partitions)]
-        await self.offsets.resolve(topic, queries, deadline)
+            return None if reply.already_existed else reply
+        return None
 
     async def _ensure_version(self, config: pb.SubscriptionConfig) -> None:
         """Raises RequestRefused if nodes of an earlier release would ignore some of the
@@ -141,7 +133,7 @@ class AdminSubscriptions:
     ) -> pb.AlterSubscriptionResponse:
         deadline = Deadline.of(call)
         refuse_unknown_fields(request.config, "config")
-        topic, row = await self._named(request, deadline)
+        topic, row = await subscription_of(self.access, request, deadline)
         await self._ensure_version(request.config)
         current = settings.with_defaults(row.kind, row.settings)
         altered = merged(current, request.config, request.update_mask)
@@ -175,19 +167,6 @@ class AdminSubscriptions:
             settings=settings.stored(settings.with_stored_filter(new, row.settings)),
         )
 
-    async def _named(
-        self,
-        request: pb.AlterSubscriptionRequest
-        | pb.DeleteSubscriptionRequest
-        | pb.DescribeSubscriptionRequest,
-        deadline: Deadline,
-    ) -> tuple[Topic, Subscription]:
-        """Returns the subscription that the request names. Raises RequestRefused."""
-        subscription_id = request.subscription_id if request.HasField("subscription_id") else None
-        return await self.access.subscription(
-            request.topic, request.name, subscription_id, deadline
-        )
-
     def _row(self, subscription_id: str) -> Subscription:
         row = self.access.catalog.subscription_by_id(subscription_id)
         if row is None:
@@ -200,7 +179,7 @@ class AdminSubscriptions:
         """Deletes a subscription. A partition that does not answer drops its position later
         (node/log/maintenance.py). Nobody can read it meanwhile, because ids are never reused."""
         deadline = Deadline.of(call)
-        topic, row = await self._named(request, deadline)
+        topic, row = await subscription_of(self.access, request, deadline)
         command = t.DeleteSubscription(subscription_id=row.subscription_id)
         # It existed just now, so an attempt whose answer was lost has deleted it.
         with ignoring("SUBSCRIPTION_NOT_FOUND"):
@@ -260,11 +239,8 @@ class AdminSubscriptions:
         )
         if request.keep_sessions:
             await self.router.ensure_cluster_version(features.LEASE_OPTIONS)
-
-        async def ask(group_id: int) -> pb.PurgeResponse:
-            return await self.router.ask(group_id, self.views.purge, purge, deadline)
-
-        purged = _moved(row, await ask_all(group_ids, ask))
+        answers = await self.router.ask_all(group_ids, self.views.purge, purge, deadline)
+        purged = _moved(row, answers)
         return pb.PurgeResponse(purged_records=sum(answer.purged_records for answer in purged))
 
     # --- describe, list --------------------------------------------------------------------------
@@ -273,30 +249,26 @@ class AdminSubscriptions:
         self, request: pb.DescribeSubscriptionRequest, call: Call
     ) -> pb.DescribeSubscriptionResponse:
         deadline = Deadline.of(call)
-        topic, row = await self._named(request, deadline)
+        topic, row = await subscription_of(self.access, request, deadline)
         within = Deadline(min(DESCRIBE_S, deadline.left_s()))
         wanted = pb.DescribeSubscriptionRequest(name=row.subscription_id, refresh=request.refresh)
         chosen = chosen_partitions(topic, request.partitions)
         group_ids = [topic.group_ids[partition] for partition in chosen]
         answers = await self.router.ask_all(group_ids, self.views.describe, wanted, within)
-        for at, local in enumerate(
-            map(self.router.local, group_ids) if request.accept_stale else ()
-        ):
-            if local is not None and isinstance(answers[at], RequestRefused):
-                known_id = id_in(local.store.machine, row)
-                if local.store.machine.queues.get(known_id):
-                    answers[at] = progress_of(local, known_id)
         members = await subscription_members(self.router, topic, row)
         owners = {n: member.member_id for member, partitions in members for n in partitions}
-        for answer in answers:
-            if not isinstance(answer, RequestRefused) and answer.partition in owners:
-                answer.session_id = owners[answer.partition]
-        partitions = [
-            pb.SubscriptionPartition(partition=partition, error=answer.error)
-            if isinstance(answer, RequestRefused)
-            else answer
-            for partition, answer in zip(chosen, answers, strict=True)
-        ]
+        partitions = []
+        for partition, answer in zip(chosen, answers, strict=True):
+            if isinstance(answer, RequestRefused) and request.accept_stale:
+                local = self.router.local(topic.group_ids[partition])
+                known_id = id_in(local.store.machine, row) if local else ""
+                if local and local.store.machine.queues.get(known_id):
+                    answer = progress_of(local, known_id)
+            if isinstance(answer, RequestRefused):
+                answer = pb.SubscriptionPartition(partition=partition, error=answer.error)
+            elif partition in owners:
+                answer.session_id = owners[partition]
+            partitions.append(answer)
         return pb.DescribeSubscriptionResponse(
             subscription=subscription_info(topic, row),
             partitions=partitions,

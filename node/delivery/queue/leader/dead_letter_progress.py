@@ -23,14 +23,10 @@ class DeadLetterProgress(LeaderPart):
         super().__init__(context)
         self._moved_below = 0  # a dead letter number, or 0 if there is nothing to record
         self._discarded: tuple[int, ...] = ()
-        self._waiters: list[asyncio.Future[None]] = []
+        self.waiters: list[asyncio.Future[None]] = []
         self._has_ended = False
         self._routed_by: QueueSettings | None = None  # the last ones with a dead-letter exchange
         self._routed_below: int | None = None  # the number of the first dead letter after those
-
-    @property
-    def has_callers(self) -> bool:
-        return bool(self._waiters)
 
     def may_be_in_transit(self, below_offset: int) -> bool:
         """Returns whether records below the offset may be on their way to another queue."""
@@ -76,7 +72,7 @@ class DeadLetterProgress(LeaderPart):
         turn.discarded_letters = self._discarded
 
     def turn_ended(self) -> None:
-        if self._waiters and not self._has_any(self._moved_below):
+        if self.waiters and not self._has_any(self._moved_below):
             self._moved_below = 0
             self._discarded = ()
             self._resume_waiters()
@@ -90,11 +86,11 @@ class DeadLetterProgress(LeaderPart):
         return first is not None and first.first_number < below
 
     def _new_waiter(self) -> asyncio.Future[None]:
-        self._waiters.append(asyncio.get_running_loop().create_future())
-        return self._waiters[-1]
+        self.waiters.append(asyncio.get_running_loop().create_future())
+        return self.waiters[-1]
 
     def _resume_waiters(self) -> None:
-        for waiter in self._waiters:
+        for waiter in self.waiters:
             if not waiter.done():
                 waiter.set_result(None)
-        self._waiters = []
+        self.waiters = []

@@ -96,9 +96,8 @@ class LateSettlements:
         self._indexed_below = queue.next_id
         for row_id in row_ids:
             row = self._row(row_id)
-            if row is not None and row.history.delivery_count > (
-                1 if isinstance(row, Lease) else 0
-            ):
+            own_deliveries = 1 if isinstance(row, Lease) else 0
+            if row is not None and row.history.delivery_count > own_deliveries:
                 self._indexed_rows += 1
                 last = row.base_offset + row.bits.bit_length() - 1
                 for block in range(row.base_offset // _BLOCK_OFFSETS, last // _BLOCK_OFFSETS + 1):

@@ -147,12 +147,12 @@ class LeaderLink:
     def _attach(self, opened: pb.OpenConsumer, request: pb.AttachPartition) -> None:
         self._detach(request.partition)
         try:
-            local, leader = self._find(request.group_id, opened.subscription_id)
+            _, leader = self._find(request.group_id, opened.subscription_id)
         except (NotLeader, RequestRefused) as error:
             self._reject(request.partition, error)
             return
         consumer = AttachedConsumer(opened, request, self._mark_changed, leader.wake)
-        self._attached[request.partition] = AttachedPartition(local, leader, consumer)
+        self._attached[request.partition] = AttachedPartition(leader, consumer)
         leader.attach(consumer)
         if consumer.is_shared:
             self._report_presence(request.partition, request.presence)
@@ -283,7 +283,6 @@ class LeaderLink:
 class AttachedPartition:
     """Builds the deliveries of one partition for a consumer."""
 
-    local: LocalReplica
     leader: QueueLeader
     consumer: AttachedConsumer
     _pauses_due: int = 0  # iterations of the event loop to skip before the next batch
@@ -301,7 +300,7 @@ class AttachedPartition:
             try:
                 delivery = self._delivery(lease_id, lease)
             except (CorruptEntry, CorruptRow) as error:
-                if await repair(self.local, error):
+                if await repair(self.leader.local, error):
                     continue
                 consumer.detach(refused_of(error))
                 return None
@@ -312,7 +311,7 @@ class AttachedPartition:
         return None
 
     def _delivery(self, lease_id: int, lease: Lease) -> pb.ConsumeLinkResponse | None:
-        consumer, replica, reader = self.consumer, self.local.store, self.leader.reader
+        consumer, replica, reader = self.consumer, self.leader.local.store, self.leader.reader
         stored = reader.lookup(lease.base_offset + first_bit(lease.bits))
         if stored is None:
             return None  # trimmed
@@ -328,7 +327,10 @@ class AttachedPartition:
         delivery.partition, delivery.lease_id = consumer.partition, lease_id
         delivery.base_offset, delivery.next_offset = base_offset, leased[-1][1] + 1
         delivery.append_time_ms, delivery.batch = stored.append_time_ms, batch
-        delivery.leader_epoch, delivery.topic_id = self.local.group.term, self.leader.topic_id
+        delivery.leader_epoch, delivery.topic_id = (
+            self.leader.local.group.term,
+            self.leader.topic_id,
+        )
         for first, last in leased:
             delivery.ranges.add(
                 first=first,

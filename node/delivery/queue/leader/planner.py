@@ -10,11 +10,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import SLOW_RETRY_S, Timer
-from node.base.background.weak import weakly
+from node.base.background.weak import ignore, weakly
 from node.base.records.groups import GROUPED
 from node.base.records.ingest import FEATURES
 from node.base.rpc.errors import refused_of
@@ -106,7 +107,7 @@ class LeasePlanner(LeaderPart):
 
     def advance(self, elapsed_ms: int) -> None:
         """Requests a turn for isolation, moves, changed settings or a stalled consumer priority."""
-        is_waiting = self._isolation.is_active or self._scheduler.targeting.awaits_moves
+        is_waiting = self._isolation.is_active or self._scheduler.targeting.moving
         if is_waiting or self._settings() != self._turn_settings:
             self._wake()
         selector = self._consumers.selector
@@ -148,12 +149,10 @@ class LeasePlanner(LeaderPart):
         """Returns whether a new pull would probably be leased records of a proposed Append, and
         no earlier ones are on offer."""
         settings, consumers = self._settings(), self._consumers
+        if append.features & _NOT_FOR_ANY_PULL or append.transaction:
+            return False
         return (
-            not (
-                append.features & _NOT_FOR_ANY_PULL
-                or append.transaction
-                or self._supply.current.records
-            )
+            not self._supply.current.records
             and not (consumers.active_session_id or consumers.selector.priority_min)
             and not (examines_records(settings) or self._tracks_sessions(settings))
             and self._scheduler.plan.capacity > 0
@@ -286,6 +285,7 @@ def _eviction_reason(settings: QueueSettings) -> str:
     return MAXLEN if settings.keeps_dead_letters else ""
 
 
+@dataclass(slots=True, eq=False)
 class StoreWait:
     """Runs one fetch at a time, and requests a turn after it.
 
@@ -293,23 +293,15 @@ class StoreWait:
     fetch, and by the owner once a turn no longer needs one.
     """
 
-    __slots__ = ("_fetcher", "_on_failure", "_tasks", "_timer", "_wake", "failure")
-
-    def __init__(
-        self,
-        tasks: KeyedTasks,
-        wake: Callable[[], None],
-        on_failure: Callable[[NotCached], None] | None = None,
-    ) -> None:
-        self.failure: NotCached | None = None
-        self._tasks = tasks
-        self._wake = wake
-        self._on_failure = on_failure
-        self._fetcher: Fetcher | None = None
-        self._timer = Timer()
+    tasks: KeyedTasks
+    wake: Callable[[], None]
+    on_failure: Callable[[NotCached], None] = ignore
+    failure: NotCached | None = None
+    _fetcher: Fetcher | None = None
+    _timer: Timer = field(default_factory=Timer)
 
     def start(self, miss: NotCached) -> None:
-        self._tasks.start(self, self._fetch, miss)
+        self.tasks.start(self, self._fetch, miss)
 
     async def _fetch(self, miss: NotCached) -> None:
         self._timer.cancel()
@@ -319,8 +311,7 @@ class StoreWait:
             self.failure = None
         except NotCached as failure:
             self.failure = failure
-            if self._on_failure is not None:
-                self._on_failure(failure)
+            self.on_failure(failure)
             await asyncio.sleep(SLOW_RETRY_S)
         self._timer.start(_KEPT_S, fetcher.release)
-        self._wake()
+        self.wake()

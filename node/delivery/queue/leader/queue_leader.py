@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
@@ -60,7 +61,7 @@ class DispatcherContext(NamedTuple):
     catalog_version: Callable[[], int]
     random: RandomSource
     order: GrowthOrder
-    on_dead_letters: Callable[[LocalReplica, QueueLeader], None]  # A queue has some to move.
+    on_dead_letters: Callable[[QueueLeader], None]  # A queue has some to move.
     on_damage: Callable[[LocalReplica, StorageError], None]  # Stored data must be repaired.
     fetches: KeyedTasks  # of offloaded records
     tick_due: dict[int, None]  # the groups that get the next tick
@@ -68,6 +69,7 @@ class DispatcherContext(NamedTuple):
     interruptions: Interruptions
 
 
+@dataclass(eq=False)
 class QueueLeader:
     """Connects the parts that serve a queue, for one Raft term, and drives their turns.
 
@@ -77,26 +79,19 @@ class QueueLeader:
     `wake` requests a turn, and `wake_later` requests one that may wait briefly for an Append.
     """
 
-    def __init__(
-        self,
-        queue: Queue,
-        local: LocalReplica,
-        reader: BatchReader,
-        node: DispatcherContext,
-        *,
-        topic_id: str,
-        settings: Callable[[], QueueSettings],
-        wake: Callable[[], None],
-        wake_later: Callable[[], None],
-    ) -> None:
-        self.queue = queue
-        self.reader = reader
-        self.topic_id = topic_id
-        self.settings = settings
-        self.wake = wake
+    queue: Queue
+    local: LocalReplica
+    reader: BatchReader
+    node: DispatcherContext
+    topic_id: str
+    settings: Callable[[], QueueSettings]
+    wake: Callable[[], None]
+    wake_later: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self.has_ended = False  # Leadership was lost, or the subscription was deleted.
-        self._wake_later = wake_later
-        self._on_dead_letters = partial(node.on_dead_letters, local)
+        queue, local, node = self.queue, self.local, self.node
+        reader, settings, wake = self.reader, self.settings, self.wake
         self._synced_below = queue.next_id  # a row id
 
         consumers = self.consumers = ConsumerTable(queue)
@@ -138,8 +133,8 @@ class QueueLeader:
             or self.scheduler.targeting.is_searching
             or self.queue.sessions
             or self.settlements.has_callers
-            or self.sessions.closings.has_callers
-            or self.dead_letters.has_callers
+            or self.sessions.closings.callers
+            or self.dead_letters.waiters
         )
 
     # --- requests --------------------------------------------------------------------------------
@@ -167,7 +162,7 @@ class QueueLeader:
         outcomes = self.settlements.add(request, consumer if renews_credit else None)
         is_credit_needed = consumer is not None and not (renews_credit and consumer.records_left)
         if self.scheduler.is_caught_up and not is_credit_needed:
-            self._wake_later()
+            self.wake_later()
         elif consumer is not None and renews_credit:
             self.settlements.acks.add(consumer.number)
         else:
@@ -241,7 +236,7 @@ class QueueLeader:
                 self.consumers.give(row_id, lease.session, applied_index)
             elif row_id in queue.dead_letters:
                 self.settlements.reclaims.note_dead_letters(queue.dead_letters[row_id])
-                self._on_dead_letters(self)
+                self.node.on_dead_letters(self)
 
     def changed(self) -> None:
         """Must follow a command that changes the queue outside a turn, such as a seek. It may have
@@ -298,7 +293,7 @@ class QueueLeader:
         self.planner.add_to(turn, now, settings, batch, index=index, requeues=requeues)
         if self.scheduler.targeting.is_searching:
             # A request takes many iterations of the loop, and would wait for a slice in each.
-            self._wake_later()
+            self.wake_later()
         self.sessions.add_to(turn, batch)
         self.settlements.add_to(turn, settings, batch, requeues=requeues)
         self.dead_letters.add_to(turn, settings)

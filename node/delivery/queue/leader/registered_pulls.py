@@ -42,20 +42,15 @@ class RegisteredPull:
     tasks: TaskGroup
 
 
-@dataclass(slots=True, eq=False)
-class PullConsumer:
-    """Holds the consumer of a pull, and an event that is set whenever it has changed."""
+class PullConsumer(AttachedConsumer):
+    """Represents a pull on its leader. It has no link, and sets `changed` instead."""
 
-    consumer: AttachedConsumer
-    changed: asyncio.Event
-
-    @classmethod
-    def of(
-        cls, request: pb.PullPartitionRequest, partition: int, wake: Callable[[], None]
-    ) -> PullConsumer:
-        changed, place = asyncio.Event(), pb.AttachPartition(partition=partition)
-        consumer = AttachedConsumer(request.consumer, place, lambda _: changed.set(), wake)
-        return cls(consumer, changed)
+    def __init__(
+        self, request: pb.PullPartitionRequest, partition: int, wake: Callable[[], None]
+    ) -> None:
+        changed = self.changed = asyncio.Event()
+        place = pb.AttachPartition(partition=partition)
+        super().__init__(request.consumer, place, lambda _: changed.set(), wake)
 
 
 class RegisteredPulls(LeaderPart):
@@ -97,10 +92,10 @@ class RegisteredPulls(LeaderPart):
             if loop.time() >= pull.until or self._is_in_use(session_id):
                 continue
             request = pull.request
-            served = PullConsumer.of(request, pull.partition, self._wake)
-            self._sessions.attach(served.consumer)
-            self._supply.pulls.add(served.consumer)
-            served.consumer.allow(pb.Allow(records=request.records_max, bytes=request.bytes_max))
+            served = PullConsumer(request, pull.partition, self._wake)
+            self._sessions.attach(served)
+            self._supply.pulls.add(served)
+            served.allow(pb.Allow(records=request.records_max, bytes=request.bytes_max))
             timer = loop.call_later(COLLECT_S, self._release_uncollected, session_id)
             self._served[session_id] = pull, served, timer
             pull.notify()
@@ -135,9 +130,9 @@ class RegisteredPulls(LeaderPart):
     def _release_uncollected(self, session_id: str) -> None:
         pull, served, timer = self._served.pop(session_id)
         timer.cancel()
-        self._supply.pulls.remove(served.consumer)
-        if self._consumers.get(session_id) is served.consumer:  # Otherwise nothing is left to it.
-            self._sessions.detach(served.consumer)
+        self._supply.pulls.remove(served)
+        if self._consumers.get(session_id) is served:  # Otherwise nothing is left to it.
+            self._sessions.detach(served)
             with suppress(TaskGroupClosing):
                 pull.tasks.start(self._release_quietly(session_id), name="uncollected pull")
                 self._releases[session_id] = asyncio.Event()

@@ -61,7 +61,7 @@ class DispatcherRegistry:
         settings_of: SettingsOf,
         random: RandomSource,
         tasks: TaskGroup,
-        on_dead_letters: Callable[[LocalReplica, QueueLeader], None],
+        on_dead_letters: Callable[[QueueLeader], None],
     ) -> None:
         self._router = router
         self._tasks = tasks

@@ -21,8 +21,8 @@ from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.lease_ahead import (
     PROMPT_S,
     PROMPT_STREAK,
-    TickTimer,
     may_lease_ahead,
+    schedule_tick,
 )
 from node.delivery.queue.scheduling.reserve import ACK_LINGER_S, RESERVE_RECORDS_MAX, Reserve
 from node.partition.offset_bits import first_bit
@@ -48,7 +48,7 @@ class LeaseReserves(LeaderPart):
         self._releasing: list[Reserve] = []  # those that the latest turn releases
         self._inherited_below = self._queue.next_id  # a lease id
         self._loop = asyncio.get_running_loop()
-        self._timer = TickTimer(weakly(self._tick))
+        self._timer = Timer()
         self._linger_timer = Timer()
 
     @property
@@ -188,7 +188,7 @@ class LeaseReserves(LeaderPart):
     def _reserve_of(self, number: int) -> Reserve:
         if number not in self._reserves:
             self._reserves[number] = Reserve(number)
-            self._timer.start()
+            schedule_tick(self._timer, weakly(self._tick))
         return self._reserves[number]
 
     def _consumer_of(self, reserve: Reserve) -> AttachedConsumer | None:
@@ -236,7 +236,7 @@ class LeaseReserves(LeaderPart):
                 if consumer is not None:
                     consumer.reserve = None
         if self._reserves:
-            self._timer.start()
+            schedule_tick(self._timer, weakly(self._tick))
 
     # --- turns -----------------------------------------------------------------------------------
 

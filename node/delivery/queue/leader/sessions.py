@@ -297,12 +297,8 @@ class SessionClosings(LeaderPart):
         super().__init__(context)
         self.pending: dict[int, SessionEnd] = {}  # by session number
         self.timeouts = SessionTimeouts(context.queue)
-        self._callers: list[tuple[int, asyncio.Future[bool]]] = []
+        self.callers: list[tuple[int, asyncio.Future[bool]]] = []
         self._error: Exception | None = None  # set once the leader has ended
-
-    @property
-    def has_callers(self) -> bool:
-        return bool(self._callers)
 
     def close(self, session_id: str) -> asyncio.Future[bool]:
         """Returns whether the session existed, once its end is durable."""
@@ -313,7 +309,7 @@ class SessionClosings(LeaderPart):
             result.set_result(False)
         else:
             self.pending[number] = SessionEnd.CLOSED
-            self._callers.append((number, result))
+            self.callers.append((number, result))
             self._wake()
         return result
 
@@ -330,17 +326,17 @@ class SessionClosings(LeaderPart):
             del self.pending[number]
             self.timeouts.forget(number)
             self._wake()  # Another consumer may be the active one now.
-        for number, result in self._callers:
+        for number, result in self.callers:
             if number not in sessions and not result.done():
                 result.set_result(True)
-        self._callers = [caller for caller in self._callers if not caller[1].done()]
+        self.callers = [caller for caller in self.callers if not caller[1].done()]
 
     def end(self, error: Exception) -> None:
         self._error = error
-        for _, result in self._callers:
+        for _, result in self.callers:
             if not result.done():
                 result.set_exception(error)
-        self._callers = []
+        self.callers = []
 
 
 class SessionTimeouts:

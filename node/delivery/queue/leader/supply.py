@@ -109,11 +109,8 @@ class SupplyReporter(LeaderPart):
         insort(self._waits, wait, key=lambda one: one.since_ms)
         self.watch(self.review_soon)
         try:
-            async with asyncio.timeout(timeout_s):
-                await woken
-            return True
-        except TimeoutError:
-            return False
+            await wait_at_most(timeout_s, woken)
+            return not woken.cancelled()
         finally:
             self._waits.remove(wait)
             if not self._waits:

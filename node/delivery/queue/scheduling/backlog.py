@@ -14,20 +14,24 @@ from collections.abc import Iterable, Sequence
 
 from node.base.background.weak import weakly
 from node.base.work.budget import ROW_US
+from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.classification import Classifier
 from node.delivery.queue.scheduling.delay import DelayPolicy
 from node.delivery.queue.scheduling.expiry import ExpiryPolicy
 from node.delivery.queue.scheduling.key_order import KeyOrderPolicy
-from node.delivery.queue.scheduling.oversized import OversizedRecords
-from node.delivery.queue.scheduling.ready_rows import EligibilityPolicy, ReadyRows
+from node.delivery.queue.scheduling.ready_rows import EligibilityPolicy, Invalidate, ReadyRows
 from node.delivery.queue.scheduling.ttl_review import TtlReview
 from node.delivery.queue.targeting.available import AvailableRows
 from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.groups import MessageGroups
+from node.log.read.request import ReceiveLimits
+from node.partition.offset_bits import offsets_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
 from node.store.metadata.topics.subscription_settings import QueueSettings
+
+_Record = tuple[int, int]  # row, and place in it
 
 
 class BacklogIndex:
@@ -38,13 +42,9 @@ class BacklogIndex:
     """
 
     def __init__(
-        self,
-        queue: Queue,
-        reader: BatchReader,
-        settings: QueueSettings,
-        groups: GroupKeys,
-        waived_below: int,
+        self, queue: Queue, reader: BatchReader, groups: GroupKeys, waived_below: int
     ) -> None:
+        settings = groups.settings
         self._waived_below = waived_below
         self._queue = queue
         self._budget = reader.budget
@@ -71,8 +71,6 @@ class BacklogIndex:
         if settings.ordered_by_key:
             self.key_order = KeyOrderPolicy(queue, reader, self.delay, self._stale.setdefault)
             self._policies.append(self.key_order)
-            for lease_id in (*queue.leases, *queue.prepared):
-                self.key_order.track_lease(lease_id)
 
     def configure(self, settings: QueueSettings) -> None:
         self.classifier.configure(settings)
@@ -208,7 +206,7 @@ class BacklogIndex:
             if row_id in queue.waiting:
                 self._changed[row_id] = None
             elif self.key_order is not None:
-                self.key_order.track_lease(row_id)
+                self.key_order.new_leases.append(row_id)
             elif self.groups is not None:
                 self.groups.track_held(row_id)
         self._next_id = queue.next_id
@@ -265,3 +263,67 @@ class BacklogIndex:
             return 0
         bits = row.bits & self.delay.eligible(row_id, row) & self.expiry.eligible(row_id, row)
         return bits if self.key_order is None else bits & self.key_order.eligible(row_id, row)
+
+
+class OversizedRecords:
+    """Remembers which receive limits each record exceeded. See EligibilityPolicy.
+
+    Measuring a record means reading its batch. It is therefore offered again only when a consumer
+    with other limits has credit for it.
+    """
+
+    def __init__(self, invalidate: Invalidate) -> None:
+        self._invalidate = invalidate
+        self._withheld: dict[frozenset[ReceiveLimits], OrderedDict[_Record, None]] = {}
+        self._withheld_bits: dict[int, int] = {}  # by row
+        # By row and place. This outlasts a new offer, or two consumers would reject it in turns.
+        self._exceeded: dict[int, dict[int, frozenset[ReceiveLimits]]] = {}
+
+    def __len__(self) -> int:
+        return sum(map(len, self._withheld.values()))
+
+    def track(self, row_id: int, row: Waiting | None) -> None:
+        if row_id not in self._exceeded:
+            return
+        for place in offsets_of(0, self._withheld_bits[row_id] & ~(row.bits if row else 0)):
+            self._release(row_id, place)
+        if row is None:
+            del self._exceeded[row_id], self._withheld_bits[row_id]
+
+    def eligible(self, row_id: int, _row: Waiting, /) -> int:
+        return ~self._withheld_bits.get(row_id, 0)
+
+    def add(self, row_id: int, place: int, consumers: Iterable[AttachedConsumer]) -> None:
+        """Withholds a record that none of these consumers can receive."""
+        exceeded = self._exceeded.setdefault(row_id, {})
+        tried = exceeded.get(place, frozenset()).union(consumer.limits for consumer in consumers)
+        exceeded[place] = tried
+        self._withheld.setdefault(tried, OrderedDict())[row_id, place] = None
+        self._withheld_bits[row_id] = self._withheld_bits.get(row_id, 0) | 1 << place
+
+    def has_exceeded(self, row_id: int, place: int, limits: ReceiveLimits) -> bool:
+        return limits in self._exceeded.get(row_id, {}).get(place, ())
+
+    def has_any_for(self, limits: ReceiveLimits) -> bool:
+        return any(limits not in tried for tried in self._withheld)
+
+    def offer(self, consumers: Iterable[AttachedConsumer]) -> None:
+        """Releases as many records as consumers with untried limits have credit for."""
+        for tried, records in list(self._withheld.items()):
+            credit = sum(one.records_left for one in consumers if one.limits not in tried)
+            for _ in range(min(credit, len(records))):
+                self._release(*next(iter(records)))
+
+    def clear(self) -> None:
+        """Releases all records, so that a new consumer receives them or a notice about them."""
+        for row_id in self._exceeded:
+            self._invalidate(row_id)
+        self._withheld, self._withheld_bits, self._exceeded = {}, {}, {}
+
+    def _release(self, row_id: int, place: int) -> None:
+        tried = self._exceeded[row_id][place]
+        del self._withheld[tried][row_id, place]
+        if not self._withheld[tried]:
+            del self._withheld[tried]
+        self._withheld_bits[row_id] ^= 1 << place
+        self._invalidate(row_id)

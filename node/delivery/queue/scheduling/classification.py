@@ -349,10 +349,8 @@ class Classifier:
         """Returns the wanted bits from place `first` on, and how many records were examined."""
         reader, settings, wanted = self._reader, self._settings, run_bits(0, count)
         if row_features(stored) & ADDRESSED:  # a redriven batch bypasses its subscription's filters
-            addressee = reader.store.machine.mirror.addressee(
-                reader.columns(stored).subscription_id
-            )
-            is_own = addressee == self._queue.subscription_id
+            named = reader.columns(stored).subscription_id
+            is_own = reader.store.machine.mirror.addressee(named) == self._queue.subscription_id
             return wanted if is_own else 0, count
         if skipped := self._skipped_by_group(stored, first):
             return 0, min(count, skipped)

@@ -84,7 +84,7 @@ class KeyOrderPolicy:
         self._leases: dict[int, _IndexedLease] = {}
         self._held: dict[int, dict[int, int]] = {}  # by key: lease ids by offset, never empty
         self._horizon = 0  # the index is complete below this offset
-        self._new_leases: deque[int] = deque()
+        self.new_leases = deque((*queue.leases, *queue.prepared))  # The owner adds later ones.
         self._new_rows: list[tuple[int, int]] = []  # heap of first unindexed offset and row
         self._former_heads: dict[int, int] = {}  # keys by offset, which save new leases a read
         self._changed_keys: deque[int] = deque()  # these may have a new head
@@ -92,7 +92,7 @@ class KeyOrderPolicy:
 
     @property
     def has_work(self) -> bool:
-        return bool(self._new_leases or self._new_rows or self._changed_keys or self._postponed)
+        return bool(self.new_leases or self._new_rows or self._changed_keys or self._postponed)
 
     @property
     def is_indexing(self) -> bool:
@@ -106,9 +106,6 @@ class KeyOrderPolicy:
         """Returns whether more records should be classified."""
         groups_max = KEY_GROUPS_MAX if is_starved else KEY_GROUPS_MAX // 5
         return not self.is_indexing and self.group_count < groups_max
-
-    def track_lease(self, lease_id: int) -> None:
-        self._new_leases.append(lease_id)
 
     def track(self, row_id: int, row: Waiting | None) -> None:
         indexed = self._rows.get(row_id)
@@ -145,7 +142,7 @@ class KeyOrderPolicy:
 
     def holders(self, key: int) -> set[int] | None:
         """Returns the leases that hold records of the key, or None if some are not indexed."""
-        if self._new_leases:
+        if self.new_leases:
             return None
         return {one for one in self._held.get(key, {}).values() if self._queue.held_row(one)}
 
@@ -182,11 +179,11 @@ class KeyOrderPolicy:
         self._horizon = 0
         self._sync_leases()
         has_time = budget.time_slice()
-        while self._new_leases:
+        while self.new_leases:
             if not has_time():
                 return  # any key may still turn out to be leased
-            self._index_lease(self._new_leases[0])
-            self._new_leases.popleft()
+            self._index_lease(self.new_leases[0])
+            self.new_leases.popleft()
         held, former = self._held, self._former_heads.items()
         self._changed_keys += [key for offset, key in former if offset not in held.get(key, ())]
         self._former_heads.clear()

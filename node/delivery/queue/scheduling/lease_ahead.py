@@ -10,7 +10,9 @@ import asyncio
 import math
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 
+from node.base.background.timing import Timer
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.v1 import wire_pb2 as wire
 from quorumq.v1.records_pb2 import Record
@@ -71,31 +73,19 @@ class WaitingTime:
         return is_stale
 
 
-class TickTimer:
-    """Calls `tick` once, one tick after `start`."""
+def schedule_tick(timer: Timer, tick: Callable[[], None]) -> None:
+    """Calls `tick` after TICK_S, unless the timer is already running."""
+    if timer.pending is None:
+        late_at = asyncio.get_running_loop().time() + 1.5 * TICK_S
+        timer.start(TICK_S, partial(_tick_unless_late, timer, tick, late_at))
 
-    def __init__(self, tick: Callable[[], None]) -> None:
-        self._tick = tick
-        self._handle: asyncio.TimerHandle | None = None
 
-    def start(self) -> None:
-        if self._handle is None:
-            loop = asyncio.get_running_loop()
-            self._handle = loop.call_later(TICK_S, self._fired, loop.time() + 1.5 * TICK_S)
-
-    def cancel(self) -> None:
-        if self._handle is not None:
-            self._handle.cancel()
-            self._handle = None
-
-    def _fired(self, late_at: float | None) -> None:
-        loop = asyncio.get_running_loop()
-        if late_at is not None and loop.time() > late_at:
-            # This node has stalled, and has yet to read what its consumers sent meanwhile.
-            self._handle = loop.call_later(TICK_S / 2, self._fired, None)
-        else:
-            self._handle = None
-            self._tick()
+def _tick_unless_late(timer: Timer, tick: Callable[[], None], late_at: float) -> None:
+    if asyncio.get_running_loop().time() > late_at:
+        # This node has stalled, and has yet to read what its consumers sent meanwhile.
+        timer.start(TICK_S / 2, tick)
+    else:
+        tick()
 
 
 def may_lease_ahead(settings: QueueSettings) -> bool:

@@ -144,7 +144,7 @@ class LeaseScheduler:
             isolation.waive()  # A suspect must stay with its group.
         self._epoch = self._current_epoch()
         # A seek replaces it.
-        self.backlog = BacklogIndex(queue, reader, settings, self.groups, isolation.waived_below)
+        self.backlog = BacklogIndex(queue, reader, self.groups, isolation.waived_below)
         self.targeting = Targeting(queue, reader, self.backlog, self.groups, is_owner=is_owner)
         self._appends = PendingAppends()
 
@@ -210,9 +210,9 @@ class LeaseScheduler:
         the consumers' credit leaves. The entry may requeue the records of `returning` leases.
         """
         backlog = self._current_backlog(settings)
-        late_acks, targeting = late_acks or {}, self.targeting
+        targeting = self.targeting
         leases: LeaseBuilder | None = None
-        plan = self._begin_turn(consumers, late_acks, index)
+        plan = self._begin_turn(consumers, late_acks or {}, index)
         try:
             is_synced = backlog.sync_from_state(
                 now_ms, settled, can_promote=self._can_promote(), returning=returning
@@ -223,14 +223,14 @@ class LeaseScheduler:
             if is_synced and not is_reclaiming and self._review_ttl(now_ms):
                 plan.is_partial = True
             elif is_synced and not is_reclaiming:
-                for row_id, bits in late_acks.items():
+                for row_id, bits in plan.late_acks.items():
                     backlog.withhold(row_id, bits)
                 if settings.rules is not None and (due := backlog.delay.take_newly_due()):
                     self._promised = consumers.credit_up_to(self._promised + due)
                 if targeting.is_selecting:
                     targeting.search()
-                leases = self._lease_builder(consumers, settings, index, self._available_records())
-                leases.leased_rows = plan.leased_rows
+                leases = self._lease_builder(consumers, index, self._available_records())
+                leases.leased_rows = plan.leased_rows  # Later steps of the turn read them.
                 self._free_capacity(leases, settings, settled)
                 self._fill_plan(leases, now_ms, settings, deque(reserves))
             plan.is_partial |= bool(plan.sorted) or backlog.has_work or is_reclaiming
@@ -275,8 +275,7 @@ class LeaseScheduler:
         if not review or machine.machine_version < features.POLICIES or not self._can_sort_rows():
             return False
         self.plan.has_more_work = True
-        review.begin_turn()
-        if has_turn := review.has_turn:
+        if has_turn := review.claim_turn():
             self.plan.sorted += review.next_sortings(now_ms)
         return has_turn
 
@@ -358,7 +357,7 @@ class LeaseScheduler:
             self._appends.is_caught_up = False
         else:
             terms = self._terms_of(append, highest, settings) if lowest == highest else None
-            grants = self._grant(consumers, append, terms, settings, index)
+            grants = self._grant(consumers, append, terms, index)
         if settings.rules is not None and needs_classification(append.features, settings):
             waiting = append.record_count - sum(grants[4::5])
             self._promised = consumers.credit_up_to(self._promised + waiting)
@@ -375,12 +374,7 @@ class LeaseScheduler:
         return terms if has_terms or terms == NO_TERMS else None
 
     def _grant(
-        self,
-        consumers: ConsumerSelector,
-        append: Append,
-        terms: LeaseTerms | None,
-        settings: QueueSettings,
-        index: int,
+        self, consumers: ConsumerSelector, append: Append, terms: LeaseTerms | None, index: int
     ) -> list[int]:
         """Notes the Append as pending, and leases its records if no older ones wait."""
         appends, budget = self._appends, self._reader.budget
@@ -391,7 +385,7 @@ class LeaseScheduler:
         proposed = ProposedAppend(index, append.record_count, len(append.batch), terms, size)
         grants: list[int] = []
         if appends.is_caught_up and not budget.is_exhausted and not self.backlog.has_work:
-            leases = self._lease_builder(consumers, settings, index, append.record_count)
+            leases = self._lease_builder(consumers, index, append.record_count)
             proposed.granted_records = proposed.lease(leases, 0, 0)
             budget.spend(LEASE_US * leases.count)
             for session, lease_ms, _, first, count in zip(*[iter(leases.granted)] * 5, strict=True):
@@ -413,7 +407,7 @@ class LeaseScheduler:
         if (epoch := self._current_epoch()) != self._epoch:
             outdated, waived_below = self.backlog, self.isolation.waived_below
             self._epoch = epoch
-            self.backlog = BacklogIndex(self._queue, self._reader, settings, groups, waived_below)
+            self.backlog = BacklogIndex(self._queue, self._reader, groups, waived_below)
             self.targeting.follow(self.backlog)
             outdated.classifier.close()
         self.backlog.configure(settings)
@@ -424,15 +418,14 @@ class LeaseScheduler:
         return self._queue.seeks, version, self.isolation.waived_below, self.groups.are_seen
 
     def _lease_builder(
-        self, consumers: ConsumerSelector, settings: QueueSettings, index: int, available: int
+        self, consumers: ConsumerSelector, index: int, available: int
     ) -> LeaseBuilder:
+        settings = self.groups.settings
         self.sizes.read_bytes = 0
         leased = self._queue.leased_records + consumers.proposed_records
         is_paused = self._queue.is_backpressured or self.is_held
         capacity = 0 if is_paused else settings.leased_records_max - leased
-        return LeaseBuilder(
-            consumers, self.sizes, settings, index=index, capacity=capacity, available=available
-        )
+        return LeaseBuilder(consumers, self.sizes, settings, index, capacity, available)
 
     def _free_capacity(
         self, leases: LeaseBuilder, settings: QueueSettings, settled: Sequence[int]
@@ -707,9 +700,8 @@ class LeaseScheduler:
             if stored.base_offset > position or self.backlog.classifier.detect_need_for(stored):
                 break
             offered = run_bits(0, stored.next_offset - position)
-            count = leases.lease_reserves(
-                reserves, stored, 0, position, offered, priority
-            ).bit_count()
+            leased = leases.lease_reserves(reserves, stored, 0, position, offered, priority)
+            count = leased.bit_count()
             position += count
             self.plan.plain_records -= count
             if position < stored.next_offset or not reserves:

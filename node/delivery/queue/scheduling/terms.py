@@ -28,11 +28,9 @@ def priority_max(settings: QueueSettings) -> int:
     """Returns the highest priority that the queue distinguishes."""
     if settings.ordered_by_key:
         return 0
-    return (
-        settings.rules.priority_max
-        if settings.rules and settings.is_declared
-        else ADAPTED_PRIORITY_MAX
-    )
+    if settings.rules and settings.is_declared:
+        return settings.rules.priority_max
+    return ADAPTED_PRIORITY_MAX
 
 
 def priority_range(batch_features: int, columns: bytes, settings: QueueSettings) -> tuple[int, int]:

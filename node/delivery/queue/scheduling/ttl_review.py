@@ -93,12 +93,9 @@ class TtlReview:
             self._pending.setdefault(row_id, (_ALL_BITS, _Scope.SHORTEN))
             self._may_find_expired = True
 
-    def begin_turn(self) -> None:
+    def claim_turn(self) -> bool:
+        """Counts a turn, and returns whether it goes to the review instead of leasing."""
         self._turns += 1
-
-    @property
-    def has_turn(self) -> bool:
-        """Whether the current turn goes to the review instead of leasing."""
         return self._may_find_expired or self._turns % _REVIEW_EVERY == 0
 
     def next_sortings(self, now_ms: int) -> list[Sorting]:

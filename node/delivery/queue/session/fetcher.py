@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, NamedTuple, TypeVar
 
-from cluster.tasks import TaskGroup, TaskGroupClosing
+from cluster.tasks import TaskGroupClosing
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
@@ -51,10 +51,8 @@ from node.delivery.queue.session.pull import (
     sessions_of,
 )
 from node.delivery.queue.session.settlements import RANGES_MAX, SettlementForwarder, SettlementPlan
-from node.delivery.queue.session.supply_feed import DemandPools
 from node.log.read.request import MESSAGE_BYTES_MAX
 from node.partition.queues.turn import SettlementOutcome
-from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
@@ -71,17 +69,6 @@ _JOINS = 100  # pools in one iteration of the event loop
 _REFILLS_MAX = 8  # in a row. Then the fetches that wait for a full queue get their turn.
 _NODE_IN_SESSION = re.compile(r"[^/]*/@([0-9]{1,18})\.")
 _SUCCESSES = bytes((SettlementOutcome.SETTLED, SettlementOutcome.ALREADY_SETTLED))
-
-
-class FetchServices(NamedTuple):
-    """Holds what all fetchers of a node share."""
-
-    router: PartitionRouter
-    pools: DemandPools
-    pulls: PullService
-    settling: SettlementForwarder
-    leasing: asyncio.Semaphore
-    tasks: TaskGroup
 
 
 @dataclass(slots=True, eq=False)
@@ -176,6 +163,7 @@ class _QueueWaiter:
 _Waiters = dict[str, _QueueWaiter]  # by subscription id
 
 
+@dataclass(eq=False)
 class QueueFetcher:
     """Belongs to one connection, and serves one request at a time.
 
@@ -183,12 +171,16 @@ class QueueFetcher:
     earlier fetchers of that name hold there, since their node may have failed.
     """
 
-    def __init__(self, services: FetchServices, caller: str, nonce: str, name: str) -> None:
-        self._services = services
-        self._caller = sessions_of(caller)
-        self._prefix = f"{self._caller}@{services.router.node_id}.{nonce}."
-        self._name = name
-        self._pulls = 0  # Each pull has a session, whose id is the prefix and this count.
+    pulls: PullService
+    settling: SettlementForwarder
+    leasing: asyncio.Semaphore  # All fetchers of the node share it.
+    caller: str
+    nonce: str
+    name: str
+
+    def __post_init__(self) -> None:
+        self._prefix = f"{sessions_of(self.caller)}@{self.pulls.router.node_id}.{self.nonce}."
+        self._pull_count = 0  # Each pull has a session, whose id is the prefix and this count.
         self._first_queue = 0  # It rotates, so that a queue with a backlog starves no other.
         self._holding: dict[FetchSource, None] = {}  # those that may have unsettled records
         self._found: dict[FetchSource, None] = {}  # those in which a probe has found records
@@ -203,7 +195,7 @@ class QueueFetcher:
 
     def leader_of(self, source: FetchSource) -> int:
         """Returns the node that leads the partition, or 0."""
-        leadership = self._services.router.leadership(source.group_id)
+        leadership = self.pulls.router.leadership(source.group_id)
         return leadership[0] if leadership else 0
 
     # --- fetching --------------------------------------------------------------------------------
@@ -229,7 +221,7 @@ class QueueFetcher:
                 self._start_probes(waiters, now)
             until = now + max(wait_s, _FIRST_PROBE_S if self._probing else 0)
             while (claims := await self._await_claims(waiters, records, until)).records:
-                async with self._services.leasing:
+                async with self.leasing:
                     claims.records = {one: n for one, n in claims.records.items() if may_lease(one)}
                     if leased := await self._pull_claimed(claims, limits, waiters):
                         yield leased
@@ -253,7 +245,7 @@ class QueueFetcher:
         waiters = _Waiters()
         async for subscription_id, wanted in PacedItems(queues[first:] + queues[:first], _JOINS):
             topic = next(iter(wanted.values())).topic
-            pool = self._services.pools.join(topic, subscription_id, list(wanted))
+            pool = self.pulls.pools.join(topic, subscription_id, list(wanted))
             waiter = _QueueWaiter(self._prefix, joined.enter_context(pool), wanted)
             waiters[subscription_id] = waiter
         return waiters
@@ -301,7 +293,7 @@ class QueueFetcher:
             refills_left = source.refills_left - 1 if reason is _PullReason.REFILL else _REFILLS_MAX
             source.refills_left = 0
             try:
-                answer = await self._services.pulls.lease(source.group_id, request, deadline)
+                answer = await self.pulls.lease(source.group_id, request, deadline)
             except RequestRefused as refused:
                 source.fail(refused)
                 return
@@ -336,13 +328,13 @@ class QueueFetcher:
         self, source: FetchSource, reason: _PullReason, claims: _Claims, limits: FetchLimits
     ) -> own.PullPartitionRequest:
         """Returns the request for one partition's share of the limits."""
-        self._pulls += 1
+        self._pull_count += 1
         partitions = len(claims.records)
         return own.PullPartitionRequest(
             consumer=own.OpenConsumer(
                 subscription_id=source.subscription_id,
-                session_id=f"{self._prefix}{self._pulls}",
-                consumer_name=self._name,
+                session_id=f"{self._prefix}{self._pull_count}",
+                consumer_name=self.name,
                 lease_ms=source.lease_ms,
                 message_bytes_max=MESSAGE_BYTES_MAX,
                 isolates_last_attempts=True,
@@ -381,7 +373,7 @@ class QueueFetcher:
             self._probing = self._start(self._probe_all(due), "probe")
 
     async def _probe_all(self, sources: list[FetchSource]) -> None:
-        router = self._services.router
+        router = self.pulls.router
         try:
             await ask_all(
                 sources, self._probe, comes_last=lambda one: router.is_leaderless(one.group_id)
@@ -394,12 +386,10 @@ class QueueFetcher:
         request = own.PullLookRequest(
             subscription_id=source.subscription_id,
             session_id=self._prefix,
-            caller="" if source.is_taken_over else self._caller,
+            caller="" if source.is_taken_over else sessions_of(self.caller),
         )
         try:
-            answer = await self._services.pulls.take_over(
-                source.group_id, request, Deadline(_PROBE_S)
-            )
+            answer = await self.pulls.take_over(source.group_id, request, Deadline(_PROBE_S))
         except RequestRefused as refused:
             source.fail(refused)
             return
@@ -440,7 +430,7 @@ class QueueFetcher:
         request = await in_turns(settle_request(source.subscription_id, source.lease_ms, taken))
         request.is_interrupted = is_interrupted
         plan = SettlementPlan.of_request(source.partition, request, lambda _plan: None)
-        await self._services.settling.forward(source.topic, plan, Deadline(_SETTLE_S))
+        await self.settling.forward(source.topic, plan, Deadline(_SETTLE_S))
         if plan.error is not None or request.extended:
             renewed_until = asyncio.get_running_loop().time() + source.lease_ms / 1000
             for run, disposal in taken:
@@ -470,7 +460,7 @@ class QueueFetcher:
     def _start(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T] | None:
         """Starts a background task, or returns None if the node is stopping."""
         with suppress(TaskGroupClosing):
-            return self._services.tasks.start(work, name=f"fetcher's {name}")
+            return self.pulls.tasks.start(work, name=f"fetcher's {name}")
         return None
 
 

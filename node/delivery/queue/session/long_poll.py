@@ -11,6 +11,7 @@ import asyncio
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 
 from node.delivery.queue.session.demand import DemandPool
 from node.v1 import consume_pb2 as pb
@@ -21,28 +22,24 @@ _WAIT_S_MIN = 0.5
 _MARGIN_S = 0.1  # The leader stops serving a poll this long before its end.
 
 
+@dataclass(eq=False)
 class LongPoll:
     """Waits until the pool offers it records, or until `wake` names a partition to try.
 
-    It uses the `registrar` only while it has a single partition. Several leaders could serve it at
+    It has a `registrar` only while it has a single partition. Several leaders could serve it at
     once, and records would be overtaken while they are being released.
     """
 
-    def __init__(
-        self,
-        pool: DemandPool,
-        request: pb.PullPartitionRequest,
-        partitions: Iterable[int],
-        registrar: PollRegistrar | None,
-    ) -> None:
-        self.request = request
+    pool: DemandPool
+    request: pb.PullPartitionRequest
+    partitions: frozenset[int]
+    registrar: PollRegistrar | None
+
+    def __post_init__(self) -> None:
         self.registered_at: int | None = None  # the partition whose leader may know it
-        self.session_id = request.consumer.session_id
+        self.session_id = self.request.consumer.session_id
         self.priority = 0
-        self.is_selective = bool(request.consumer.selector)
-        self.partitions = frozenset(partitions)
-        self._pool = pool
-        self._registrar = registrar if len(self.partitions) == 1 else None
+        self.is_selective = bool(self.request.consumer.selector)
         self._first_partition = min(self.partitions)
         self._candidates: dict[int, bool] = {}  # by partition: whether the pool offered it
         self._woken = asyncio.Event()
@@ -51,26 +48,26 @@ class LongPoll:
     @property
     def is_covered(self) -> bool:
         """Returns whether the leaders of all its partitions send supply reports."""
-        return self.partitions <= self._pool.reporting
+        return self.partitions <= self.pool.reporting
 
     async def while_covered(self) -> None:
         """Returns when a leader of its partitions does not send supply reports."""
         while self.is_covered:
-            await self._pool.report_lost.wait()
+            await self.pool.report_lost.wait()
 
     def add_partitions(self, partitions: Iterable[int]) -> None:
         self.partitions = self.partitions.union(partitions)
-        if self._registrar is not None:
-            self._registrar.remove(self, self._first_partition)
+        if self.registrar is not None:
+            self.registrar.remove(self, self._first_partition)
             if not self.withdraw():
                 self.wake(self._first_partition, is_offered=True)
-            self._registrar = None
+            self.registrar = None
         if self._is_waiting and not self._candidates:
-            self._pool.add(self)
+            self.pool.add(self)
 
     def withdraw(self) -> bool:
         """Must follow its last attempt. Returns False if a leader may keep leases for it."""
-        return self._registrar is None or self._registrar.withdraw(self)
+        return self.registrar is None or self.registrar.withdraw(self)
 
     def offer(self, partition: int, records: int, ways: int) -> int:
         self.wake(partition, is_offered=True)
@@ -81,7 +78,7 @@ class LongPoll:
         return True
 
     def wake(self, partition: int, *, is_offered: bool = False) -> None:
-        self._pool.remove(self)
+        self.pool.remove(self)
         self._candidates[partition] = is_offered
         self._woken.set()
 
@@ -92,19 +89,19 @@ class LongPoll:
         if not self._candidates:
             self._woken.clear()
             self._is_waiting = True
-            self._pool.add(self)
-            if self._registrar is not None and not self._candidates:
+            self.pool.add(self)
+            if self.registrar is not None and not self._candidates:
                 self.withdraw()
-                self._registrar.add(self, self._first_partition, until)
+                self.registrar.add(self, self._first_partition, until)
             try:
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
                         await self._woken.wait()
             finally:
                 self._is_waiting = False
-                self._pool.remove(self)
-                if self._registrar is not None:
-                    self._registrar.remove(self, self._first_partition)
+                self.pool.remove(self)
+                if self.registrar is not None:
+                    self.registrar.remove(self, self._first_partition)
         partition = next(iter(self._candidates), None)
         return None if partition is None else (partition, self._candidates.pop(partition))
 

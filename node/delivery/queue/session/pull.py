@@ -32,7 +32,7 @@ from node.delivery.queue.leader.registered_pulls import COLLECT_S, PullConsumer
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.leader.settle_calls import release_request
 from node.delivery.queue.receipts import receipts_of
-from node.delivery.queue.scheduling.attached import OPENING, AttachedConsumer, limits_of
+from node.delivery.queue.scheduling.attached import OPENING, limits_of
 from node.delivery.queue.session.demand import LOW_PRIORITY_EVERY
 from node.delivery.queue.session.long_poll import LongPoll
 from node.delivery.queue.session.supply_feed import DemandPools
@@ -224,10 +224,9 @@ class PullService:
                 return leased
         request.is_direct = False
         with self.pools.join(search.topic, subscription_id, search.partitions) as pool:
-            registrar = (
-                self.pools.registrar(subscription_id) if self._may_register(request) else None
-            )
-            poll = LongPoll(pool, request, search.partitions, registrar)
+            may_register = len(search.partitions) == 1 and self._may_register(request)
+            registrar = self.pools.registrar(subscription_id) if may_register else None
+            poll = LongPoll(pool, request, frozenset(search.partitions), registrar)
             try:
                 return await self._wait(search, poll, until)
             finally:
@@ -381,7 +380,7 @@ class PullService:
         if request.HasField("selective") and not holds:
             return await _probe_selectively(leader, request)
         if not holds:
-            await _refresh_supply(local, leader)
+            await _refresh_supply(leader)
             leader.planner.check_store()
         if request.wait_ms and not holds:
             leader.lifetime.waiting_pulls += 1
@@ -442,16 +441,16 @@ class PullService:
             await leader.idle_mark.record_use()
         served = await leader.registered_pulls.collect(request)
         is_repeat = leader.sessions.may_hold_records(session_id)
-        if not (served or is_repeat or await _may_find_records(local, leader, request)):
+        if not (served or is_repeat or await _may_find_records(leader, request)):
             return own.PullPartitionResponse()
-        pull = served or _attach(local, leader, request)
-        consumer, answer = pull.consumer, own.PullPartitionResponse()
+        consumer = served or _attach(leader, request)
+        answer = own.PullPartitionResponse()
         try:
             if served:
-                await _await_grants(consumer, pull.changed)
+                await _await_grants(consumer)
             else:
-                await _obtain_leases(leader, pull, request, is_repeat=is_repeat)
-            attached = AttachedPartition(local, leader, consumer)
+                await _obtain_leases(leader, consumer, request, is_repeat=is_repeat)
+            attached = AttachedPartition(leader, consumer)
             await self._take_deliveries(attached, answer, has_receipts=not request.omits_receipts)
             for offset in consumer.skipped:
                 skipped = record_skipped(consumer.limits, local.partition, offset)
@@ -557,38 +556,33 @@ async def _extend(leader: QueueLeader, lease_ids: Iterable[int], lease_ms: int) 
     await outcomes
 
 
-def _attach(
-    local: LocalReplica, leader: QueueLeader, request: own.PullPartitionRequest
-) -> PullConsumer:
-    pull = PullConsumer.of(request, local.partition, leader.wake)
+def _attach(leader: QueueLeader, request: own.PullPartitionRequest) -> PullConsumer:
+    pull = PullConsumer(request, leader.local.partition, leader.wake)
     if request.consumer.key_runs:
         # Otherwise a run would end before the newest records of its key.
         leader.scheduler.is_classifying_all = True
-    leader.attach(pull.consumer)
-    leader.supply.pulls.add(pull.consumer)
+    leader.attach(pull)
+    leader.supply.pulls.add(pull)
     return pull
 
 
 async def _obtain_leases(
-    leader: QueueLeader, pull: PullConsumer, request: own.PullPartitionRequest, *, is_repeat: bool
+    leader: QueueLeader, consumer: PullConsumer, request: own.PullPartitionRequest, is_repeat: bool
 ) -> None:
     """Finds the leases of an earlier attempt, or else asks for new ones."""
-    consumer = pull.consumer
     if is_repeat:  # grants to the first attempt may still be in flight
         await leader.settle(own.SettleRequest(), consumer)
     if not consumer.unsent:
         consumer.allow(own.Allow(records=request.records_max, bytes=request.bytes_max))
-        await _await_grants(consumer, pull.changed)
+        await _await_grants(consumer)
     elif request.restart_leases:
         await _extend(leader, consumer.unsent, request.consumer.lease_ms)
 
 
-async def _may_find_records(
-    local: LocalReplica, leader: QueueLeader, request: own.PullPartitionRequest
-) -> bool:
+async def _may_find_records(leader: QueueLeader, request: own.PullPartitionRequest) -> bool:
     """Returns whether a new pull is worth a session, which costs log entries."""
     if request.is_direct:
-        await _refresh_supply(local, leader)
+        await _refresh_supply(leader)
         leader.planner.check_store()
         return _has_records(leader)
     return not (leader.sessions.choose_active() or (request.is_offered and leader.supply.is_taken))
@@ -630,10 +624,10 @@ async def _probe_selectively(
         return own.PullLookResponse(has_records=has_records(), priority=-head[0] if head else 0)
 
 
-async def _refresh_supply(local: LocalReplica, leader: QueueLeader) -> None:
+async def _refresh_supply(leader: QueueLeader) -> None:
     """Lets the leader classify new and due records, which it does only lazily for an idle queue."""
     await leader.planner.refresh_hold()
-    supply, due_ms = leader.supply, leader.next_due_ms(local.store.stamp())
+    supply, due_ms = leader.supply, leader.next_due_ms(leader.local.store.stamp())
     if supply.current.records and not (leader.is_idle or supply.current.is_partial):
         return
     expiry = leader.lease_expiry
@@ -650,7 +644,7 @@ async def _refresh_supply(local: LocalReplica, leader: QueueLeader) -> None:
                         break
 
 
-async def _await_grants(consumer: AttachedConsumer, changed: asyncio.Event) -> None:
+async def _await_grants(consumer: PullConsumer) -> None:
     """Returns when the consumer's leases are committed, or the leader has nothing for it."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_GRANT_S):
@@ -659,9 +653,9 @@ async def _await_grants(consumer: AttachedConsumer, changed: asyncio.Event) -> N
             ):
                 if not (consumer.has_credit or consumer.is_in_flight):
                     break  # It was granted records of an Append that stored nothing.
-                changed.clear()
-                await changed.wait()
+                consumer.changed.clear()
+                await consumer.changed.wait()
     consumer.allow(own.Allow())
     while (consumer.is_in_flight or consumer.phase is OPENING) and not consumer.detached:
-        changed.clear()
-        await changed.wait()
+        consumer.changed.clear()
+        await consumer.changed.wait()

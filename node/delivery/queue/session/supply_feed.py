@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from cluster.api import Leadership
 from cluster.tasks import TaskGroup
-from node.base.background.timing import QUICK_RETRY_S, Timer
+from node.base.background.timing import QUICK_RETRY_S, Timer, wait_at_most
 from node.delivery.queue.session.demand import DemandPool
 from node.delivery.queue.session.long_poll import PollRegistrar
 from node.delivery.queue.session.node_link import LinkStream, NodeLink
@@ -44,9 +44,7 @@ class DemandPools:
         feed = self._feeds.get(subscription_id)
         if feed is None:
             feed = _SupplyFeed(self, subscription_id)
-            self.tasks.start(
-                self._run(topic, subscription_id, feed), name=f"supply {subscription_id}"
-            )
+            self.tasks.start(self._run(topic, feed), name=f"supply {subscription_id}")
             self._feeds[subscription_id] = feed
             self._of_first_group.setdefault(topic.group_ids[0], {})[feed] = None
         feed.add(topic, partitions)
@@ -76,13 +74,13 @@ class DemandPools:
             feed.next_probe_at = now + _PROBE_S
         return is_due
 
-    async def _run(self, topic: Topic, subscription_id: str, feed: _SupplyFeed) -> None:
+    async def _run(self, topic: Topic, feed: _SupplyFeed) -> None:
         async with TaskGroup("supply") as links:
             links.start(feed.follow_growth(topic), name="growth")
             try:
                 await feed.run(links)
             finally:
-                del self._feeds[subscription_id]
+                del self._feeds[feed.subscription_id]
                 first = topic.group_ids[0]
                 del self._of_first_group[first][feed]
                 if not self._of_first_group[first]:
@@ -111,7 +109,7 @@ class _SupplyFeed:
         self.next_probe_at = 0.0  # loop time
         self.changed = asyncio.Event()
         self._pools = pools
-        self._subscription_id = subscription_id
+        self.subscription_id = subscription_id
         self._watched: dict[int, Leadership] = {}  # by partition
         self._links: dict[int, NodeLink] = {}  # by node
         self._claim_timer = Timer()
@@ -136,12 +134,9 @@ class _SupplyFeed:
                 for group_id, partition in self.partitions.items():
                     self._watch(group_id, partition, links)
                 await asyncio.sleep(QUICK_RETRY_S)
-                try:
-                    async with asyncio.timeout(None if self.users else _LINGER_S):
-                        await self.changed.wait()
-                except TimeoutError:
-                    if not self.users:
-                        return
+                await wait_at_most(None if self.users else _LINGER_S, self.changed.wait())
+                if not (self.users or self.changed.is_set()):
+                    return
         finally:
             self._claim_timer.cancel()
 
@@ -160,7 +155,7 @@ class _SupplyFeed:
             link = self._links[node_id] = NodeLink(
                 node_id, self._pools.open_link(node_id), self._received, self._ended, links
             )
-            link.send(open=pb.OpenConsumer(subscription_id=self._subscription_id))
+            link.send(open=pb.OpenConsumer(subscription_id=self.subscription_id))
         self._links[node_id].send(watch=pb.WatchSupply(partition=partition, group_id=group_id))
 
     async def _received(self, link: NodeLink, response: pb.ConsumeLinkResponse) -> None:

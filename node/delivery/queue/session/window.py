@@ -150,17 +150,15 @@ class CreditWindow:
         self, credit: PartitionCredit, records: int, size: int, *, volunteers: bool = False
     ) -> None:
         credit.number += 1
-        partition = credit.state.partition
-        self.send(
-            pb.Allow(
-                partition=partition,
-                records=records,
-                bytes=size,
-                number=credit.number,
-                isolation=credit.confirmed_isolation,
-                volunteers=volunteers,
-            )
+        allow = pb.Allow(
+            partition=credit.state.partition,
+            records=records,
+            bytes=size,
+            number=credit.number,
+            isolation=credit.confirmed_isolation,
+            volunteers=volunteers,
         )
+        self.send(allow)
 
     def _count(self, credit: PartitionCredit, sign: int) -> None:
         """Adds a partition's amounts to the window's sums, or subtracts them if `sign` is -1."""

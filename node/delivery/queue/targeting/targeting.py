@@ -40,7 +40,6 @@ from node.log.read.request import ReceiveLimits
 from node.partition.offset_bits import first_bit, lowest, run_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting, below
-from node.store.storage.record_index import RecordRow
 
 SELECTORS_MAX = 1_024
 _SHARED_OFFSETS_MAX = 64
@@ -79,7 +78,8 @@ class Targeting:
         self._offered: dict[AttachedConsumer, None] = {}
         self._running: list[SelectorScan] = []  # in this turn
         self._steps = 0
-        self._moving: list[int] = []  # the shared sessions that the first group has found
+        # No group begins while there are any, because the first to move would get them all.
+        self.moving: list[int] = []  # the shared sessions that the first group has found
         self._moving_until = 0.0
         self._scanned_at: float | None = None  # None while no scan needs the available records
         self.follow(self.backlog)
@@ -110,7 +110,7 @@ class Targeting:
             backlog.publish_to(available, self.groups)
 
     def _end_sharing(self) -> None:
-        self._moving = [n for n, one in self._consumers.items() if one.session.avoids_groups]
+        self.moving = [n for n, one in self._consumers.items() if one.session.avoids_groups]
         self._moving_until = asyncio.get_running_loop().time() + _MOVE_S
         for consumer in self._consumers.values():
             consumer.note_groups()
@@ -118,16 +118,11 @@ class Targeting:
     def _follow_moves(self) -> bool:
         """Shortens the wait once all consumers have moved, and returns whether it is over."""
         now = asyncio.get_running_loop().time()
-        if not any(map(self.is_owner, self._moving)):
+        if not any(map(self.is_owner, self.moving)):
             self._moving_until = min(self._moving_until, now + _CREDIT_S)
             if all(one.records_left for one in self._consumers.values() if one.is_active):
                 return True
         return now >= self._moving_until
-
-    @property
-    def awaits_moves(self) -> bool:
-        """Whether no group may begin, because the first consumer to move would get them all."""
-        return bool(self._moving)
 
     @property
     def is_in_use(self) -> bool:
@@ -230,8 +225,8 @@ class Targeting:
     def begin_turn(self) -> None:
         """Finds the active scans, and discards those that have been idle too long."""
         self.is_searching = False
-        if self._moving and self._follow_moves():
-            self._moving = []
+        if self.moving and self._follow_moves():
+            self.moving = []
         if self._scanned_at is None:
             return
         now, self._running, kept = asyncio.get_running_loop().time(), [], 0
@@ -397,7 +392,7 @@ class Targeting:
 
             def may_begin() -> bool:
                 nonlocal owner
-                if self._moving:
+                if self.moving:
                     return False
                 owner = self._with_fewest_groups(consumer, leases.consumers, groups)
                 return owner is consumer
@@ -423,7 +418,7 @@ class Targeting:
                 backlog.ready.take(row_id, leased)
             backlog.withhold(row_id, leased)
         else:
-            self._set_aside(consumer, leases, stored, row_id, first_bit(offered))
+            self._set_aside(consumer, leases, row_id, first_bit(offered))
         return True
 
     def _with_fewest_groups(
@@ -457,17 +452,13 @@ class Targeting:
         return bits
 
     def _set_aside(
-        self,
-        consumer: AttachedConsumer,
-        leases: LeaseBuilder,
-        stored: RecordRow,
-        row_id: int,
-        place: int,
+        self, consumer: AttachedConsumer, leases: LeaseBuilder, row_id: int, place: int
     ) -> None:
         """Deals with a record that is too large for the consumer."""
         row, backlog = self._available.rows[row_id], self.backlog
         scan = self._scan_of.get(consumer.number)
         offset = row.base_offset + place
+        stored = self.reader.find(offset)
         is_held_up = self.groups is not None and self.groups.hold_up(stored, offset)
         if is_held_up or scan is not None:
             consumer.skip(offset)
