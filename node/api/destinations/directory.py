@@ -179,19 +179,14 @@ class DestinationDirectory:
         """Yields the matching queues, without those that serve another destination."""
         for name in _matching(self._names_in(namespace, _start_of(pattern)).queues, pattern):
             queue = self.queue(namespace, name)
-            if queue is not None and is_live(
-                self._catalog, self._catalog.topic_by_id(queue.topic_id)
-            ):
+            if queue is not None and self._is_live(queue):
                 yield queue
 
     def has_name_beginning(self, namespace: str, start: str) -> bool:
         """Returns whether the name of a topic or of a replicated queue begins like this."""
         self._forget_outdated()
         if (namespace, start) not in self._beginnings:
-            catalog, prefixes = self._catalog, key_prefixes(namespace, start)
-            topics = (_topic_name(key) for one in prefixes for key in topic_names(catalog, one))
-            queues = (self._queue_name(key) for one in prefixes for key in queue_keys(catalog, one))
-            names = islice(chain(topics, queues), survey.SURVEYED_MAX)
+            names = islice(chain(*self._candidates(namespace, start)), survey.SURVEYED_MAX)
             self._beginnings[namespace, start] = any(n and n.startswith(start) for n in names)
         return self._beginnings[namespace, start]
 
@@ -234,9 +229,10 @@ class DestinationDirectory:
         """A copied subscriber gets no members, and a subscriber gets none on a copy."""
         topic = self.topic(namespace_of(subscriber.key), name)
         is_copy = topic is not None and not is_live(self._catalog, topic)
-        return not is_copy and is_live(
-            self._catalog, self._catalog.topic_by_id(subscriber.topic_id)
-        )
+        return not is_copy and self._is_live(subscriber)
+
+    def _is_live(self, queue: NamedQueue) -> bool:
+        return is_live(self._catalog, self._catalog.topic_by_id(queue.topic_id))
 
     def _forget_outdated(self) -> None:
         cached = len(self._names) + len(self._beginnings)
@@ -254,13 +250,17 @@ class DestinationDirectory:
                 most = survey.SURVEYED_MAX
                 text = f"more than {most} destinations begin with {start!r}; use a longer beginning"
                 raise RequestRefused("QUOTA", text, limit=("destinations_per_pattern", most))
-            catalog, prefixes = self._catalog, key_prefixes(namespace, start)
-            topics = (_topic_name(key) for one in prefixes for key in topic_names(catalog, one))
-            keys = (key for one in prefixes for key in queue_keys(catalog, one))
-            names = self._names[namespace, start] = _Names(
-                sorted(set(topics) - {""}), sorted(filter(None, map(self._queue_name, keys)))
-            )
+            topics, queues = self._candidates(namespace, start)
+            names = _Names(sorted(set(topics) - {""}), sorted(filter(None, queues)))
+            self._names[namespace, start] = names
         return names
+
+    def _candidates(self, namespace: str, start: str) -> tuple[Iterator[str], Iterator[str]]:
+        """Returns the names of topics and of queues that may begin like this. Some are empty."""
+        prefixes = key_prefixes(namespace, start)
+        topics = (key for one in prefixes for key in topic_names(self._catalog, one))
+        queues = (key for one in prefixes for key in queue_keys(self._catalog, one))
+        return map(_topic_name, topics), map(self._queue_name, queues)
 
     def _is_crowded(self, namespace: str, start: str) -> bool:
         """Returns whether too many shared topics begin like this. That is checked again only after

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 
 from node.api.access.admission import Admission
@@ -26,51 +27,37 @@ from node.store.metadata.security.model import is_user_principal
 from node.v1.authors_pb2 import Authorship
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class MqttAccess:
     """The synchronous methods run for every message. The coroutines raise RequestRefused."""
 
-    __slots__ = (
-        "_admission",
-        "_quotas",
-        "_rights",
-        "_router",
-        "_usage",
-        "client_id",
-        "context",
-        "is_denying",
-        "namespace",
-    )
+    admission: Admission
+    usage: NamespaceUsage
+    router: MqttRouter
+    context: RequestContext
+    client_id: str
+    namespace: str = field(init=False)
+    rights: ChannelRights = field(init=False)
+    is_denying: bool = False  # The latest message for the client has lacked its right.
 
-    def __init__(
-        self,
-        admission: Admission,
-        usage: NamespaceUsage,
-        router: MqttRouter,
-        context: RequestContext,
-        client_id: str,
-    ) -> None:
-        self.context = context
-        self.namespace = context.namespace
-        self.client_id = client_id
-        self.is_denying = False  # The latest message for the client has lacked its right.
-        self._rights = ChannelRights(admission, context, MQTT_PREFIX, self.namespace, client_id)
-        self._quotas = admission.quotas
-        self._admission = admission
-        self._router = router
-        self._usage = usage
+    def __post_init__(self) -> None:
+        self.namespace = self.context.namespace
+        self.rights = ChannelRights(
+            self.admission, self.context, MQTT_PREFIX, self.namespace, self.client_id
+        )
 
     def renew(self, context: RequestContext) -> None:
-        self.context = self._rights.context = context
+        self.context = self.rights.context = context
 
     async def check_connect(self, request: ConnectRequest) -> ConnectRequest:
         """Returns the request to carry out. The will is checked here so that the client learns of a
         denial, and again when due."""
-        certificate = self.context.origin().certificate if self._admission.is_enabled else None
+        certificate = self.context.origin().certificate if self.admission.is_enabled else None
         if certificate and certificate.mqtt_client_id not in ("", self.client_id):
             refused = denied(f"the certificate is for the client id {certificate.mqtt_client_id!r}")
-            self._admission.record_denial("MqttConnect", self.context, refused)
+            self.admission.record_denial("MqttConnect", self.context, refused)
             raise refused
-        await self._rights.require_connect("MqttConnect")
+        await self.rights.require_connect("MqttConnect")
         if request.will is not None:
             if self._is_discarded(request.will.message):
                 return request._replace(will=None)
@@ -81,24 +68,21 @@ class MqttAccess:
         """Returns whether the message is the state of a Mosquitto bridge that lacks the right to
         it. A bridge reports that unasked, and could never connect if it were an error."""
         is_state = message.topic == f"{system_topics.PREFIX}connection/{self.client_id}/state"
-        return is_state and not self._rights.may_publish(message.topic)
-
-    def may_subscribe(self, topic_filter: str) -> bool:
-        return self._rights.may_subscribe(topic_filter)
+        return is_state and not self.rights.may_publish(message.topic)
 
     def watch(self, changed: Callable[[], None]) -> None:
         """Calls `changed` whenever the rights may have changed, until `unwatch`."""
-        self._admission.watchers[changed] = None
+        self.admission.watchers[changed] = None
 
     def unwatch(self, changed: Callable[[], None]) -> None:
-        self._admission.watchers.pop(changed, None)
+        self.admission.watchers.pop(changed, None)
 
     def may_receive(self, topic: str) -> bool:
-        self.is_denying = not self._rights.may_receive(topic)
+        self.is_denying = not self.rights.may_receive(topic)
         return not self.is_denying
 
     async def check_subscribe(self, topic_filter: str) -> None:
-        await self._rights.require(Action.CONSUME, topic_filter, "MqttSubscribe")
+        await self.rights.require(Action.CONSUME, topic_filter, "MqttSubscribe")
 
     def admit_quickly(self, message: MqttMessage) -> bool:
         """Charges a published message. Returns False if only `admit` can decide on it."""
@@ -107,10 +91,10 @@ class MqttAccess:
         if self.context.authorizer is None:
             return True
         principal = self.context.principal
-        is_allowed = self._rights.may_publish(message.topic) and not self._directs_reply(message)
-        if not is_allowed or self._quotas.wait_s(principal, Traffic.PRODUCE):
+        is_allowed = self.rights.may_publish(message.topic) and not self._directs_reply(message)
+        if not is_allowed or self.admission.quotas.wait_s(principal, Traffic.PRODUCE):
             return False
-        self._quotas.charge(principal, Traffic.PRODUCE, _size(message))
+        self.admission.quotas.charge(principal, Traffic.PRODUCE, _size(message))
         return True
 
     async def admit(self, message: MqttMessage) -> bool:
@@ -120,7 +104,8 @@ class MqttAccess:
         await self.require_publishing(message, "MqttPublish")
         if (refused := self._storage_refusal(message)) is not None:
             raise refused
-        for pause_s in self._quotas.pauses(self.context.principal, Traffic.PRODUCE, _size(message)):
+        quotas = self.admission.quotas
+        for pause_s in quotas.pauses(self.context.principal, Traffic.PRODUCE, _size(message)):
             await asyncio.sleep(pause_s)
             await self.require_publishing(message, "MqttPublish")
         return True
@@ -129,31 +114,31 @@ class MqttAccess:
         """Charges the stored copies beyond the first, which admission has covered."""
         if copies > 1:
             size = (copies - 1) * _size(message)
-            self._quotas.charge(self.context.principal, Traffic.PRODUCE, size)
+            self.admission.quotas.charge(self.context.principal, Traffic.PRODUCE, size)
 
     async def require_publishing(self, message: MqttMessage, operation: str) -> None:
         if message.topic in system_topics.TOPICS:
             raise denied(f"only the broker publishes at {message.topic}")
-        await self._rights.require(Action.PRODUCE, message.topic, operation)
+        await self.rights.require(Action.PRODUCE, message.topic, operation)
         if self.context.authorizer is not None and self._directs_reply(message):
             address = MqttMessage(message.topic, response_topic=message.response_topic)
             record = common_record(address).SerializeToString()
-            rule = partial(self._admission.reply_rule.check_record, record)
+            rule = partial(self.admission.reply_rule.check_record, record)
             ticket = Ticket(operation, self.context, self.context.origin())
-            await self._admission.authorize(ticket, f"{self.namespace}/", rule)
+            await self.admission.authorize(ticket, f"{self.namespace}/", rule)
 
     def _directs_reply(self, message: MqttMessage) -> bool:
         """Returns whether the response topic needs a right of its own. Behind a mapping, a
         responder of another protocol takes it for the name of a queue or an exchange."""
-        return message.response_topic is not None and self._router.topics.are_needed(
+        return message.response_topic is not None and self.router.topics.are_needed(
             self.namespace, message._replace(retain=False)
         )
 
     def _storage_refusal(self, message: MqttMessage) -> RequestRefused | None:
         """A full namespace still takes what it will not store, and what frees space."""
-        namespace, router = self.namespace, self._router
+        namespace, router = self.namespace, self.router
         try:
-            self._usage.check(f"{namespace}/")
+            self.usage.check(f"{namespace}/")
         except RequestRefused as refused:
             is_deletion = message.retain and not message.payload
             may_be_queued = router.matcher.may_match(namespace, message)
@@ -164,11 +149,11 @@ class MqttAccess:
     def delivery_pause_s(self) -> float:
         if self.context.authorizer is None:
             return 0.0
-        return self._quotas.wait_s(self.context.principal, Traffic.CONSUME)
+        return self.admission.quotas.wait_s(self.context.principal, Traffic.CONSUME)
 
     def charge_delivery(self, message: MqttMessage) -> None:
         if self.context.authorizer is not None:
-            self._quotas.charge(self.context.principal, Traffic.CONSUME, _size(message))
+            self.admission.quotas.charge(self.context.principal, Traffic.CONSUME, _size(message))
 
 
 async def admit_will(
@@ -185,9 +170,8 @@ async def admit_will(
             return
         stored.author.name = will.owner
         stored.author.method = AuthMethod.PASSWORD
-    await (
-        admission.refresh_rights()
-    )  # The revocation that ended the connection may not be here yet.
+    # The revocation that ended the connection may not be here yet.
+    await admission.refresh_rights()
     context = author_context(admission, stored.author, stored.user_number)
     context.namespace = will.namespace
     access = MqttAccess(admission, usage, router, context, will.client_id)

@@ -127,11 +127,8 @@ class RetainedFeed:
             subscription = wanted.subscription_of(message)
             if self._is_wanted(subscription) and self.access.may_receive(message.topic):
                 copy = _copy(message, subscription)
-                if (
-                    session
-                    and (copy.qos or session.window.has_backlog)
-                    and copy.topic > stored_until
-                ):
+                needs_storing = session and (copy.qos or session.window.has_backlog)
+                if needs_storing and copy.topic > stored_until:
                     stored.append(copy)
                 elif not (session and copy.qos):
                     self.deliveries.add_retained(copy)

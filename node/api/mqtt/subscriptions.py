@@ -54,7 +54,7 @@ class _Share:
     def deliver(self, message: MqttMessage, receipt: Any) -> bool:
         access = self._owner.access
         if not access.may_receive(message.topic):
-            if access.may_subscribe(self.options.filter):
+            if access.rights.may_subscribe(self.options.filter):
                 return False  # It does not match the filter, so it was sent straight to the queue.
             # The other members must still get it.
             self.member.detach()
@@ -99,7 +99,7 @@ class Subscriptions:
         for one in self.parts.subscriptions.of(self.session.queue):
             await pace.spend(_LEVEL_US * _levels(one.filter))
             self._memory.take(memory_of(one.filter))
-            if _is_shared(one) and self.access.may_subscribe(one.filter):
+            if _is_shared(one) and self.access.rights.may_subscribe(one.filter):
                 await self._join(one)
             elif _is_shared(one):
                 self._withheld += (one.filter,)
@@ -109,7 +109,7 @@ class Subscriptions:
 
     def _review_withheld(self) -> None:
         """Ends the connection when it may use such a share again. The next one joins it."""
-        if any(map(self.access.may_subscribe, self.withheld_shares)):
+        if any(map(self.access.rights.may_subscribe, self.withheld_shares)):
             self.access.unwatch(self._review_withheld)
             self.lose(RequestRefused("NO_LEADER", "reconnect to resume a shared subscription"))
 
@@ -123,7 +123,7 @@ class Subscriptions:
         if not fits or levels > _EARLY_LEVELS_MAX or self.session is not None:
             return
         for one in requests:
-            if not _is_shared(one) and self.access.may_subscribe(one.filter):
+            if not _is_shared(one) and self.access.rights.may_subscribe(one.filter):
                 self._listen(0, options := _options_of(one))
                 self._listen(1, options)
 
@@ -152,9 +152,7 @@ class Subscriptions:
                 await self._leave(one.filter)
         self._memory.give(sum(memory_of(one) for one in admitted if one not in self.by_filter))
         await self.parts.live.announced()
-        await self._send_figures(
-            [one for one in unread if one.filter in self._system_subscriptions]
-        )
+        await self._send_figures(unread)
         if unread:
             self._feed = self._feed or RetainedFeed(
                 self.parts, self.access, self.deliveries, self.session, self.lose
@@ -197,9 +195,9 @@ class Subscriptions:
             text = f"a session can have at most {most} subscriptions (mqtt_subscriptions_max)"
             raise RequestRefused("QUOTA", text, retriable=False)
 
-    async def _send_figures(self, wanted: list[MqttSubscription]) -> None:
+    async def _send_figures(self, new: list[MqttSubscription]) -> None:
         """New subscriptions get the present figures as retained messages."""
-        if not wanted:
+        if not (wanted := [one for one in new if one.filter in self._system_subscriptions]):
             return
         for topic, payload in (await self.parts.system.current()).items():
             self._send_figure(MqttMessage(topic, payload), wanted, is_retained=True)

@@ -93,7 +93,7 @@ async def test_a_repeat_completes_a_deletion_also_of_sessions_from_before_the_up
             await site.user(user, f"produce {ALL}")
             await (await site.resume(user, user)).disconnect()
     with monkeypatch.context() as patch, refused("OUTCOME_UNKNOWN", "ann is disabled"):
-        patch.setattr(site.cluster.nodes[1].services.mqtt.sessions.users, "_ask_owner", fail)
+        patch.setattr(site.cluster.nodes[1].services.mqtt.sessions.users, "ask_owner", fail)
         await delete(site, "ann")
     assert await refusal(site.resume("ann", "ann"))
     assert (await delete(site, "ann"), await sessions(site)) == (1, ["bob"])

@@ -61,31 +61,24 @@ class CoordinatorOperations:
     change: PartitionOperation[pb.MqttClaimChanges, pb.MqttClaimsChanged]
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Claim:
     """Is one connection's right to a client id. Each later claim has a higher `epoch`."""
 
-    __slots__ = (
-        *("_lease", "_on_lost", "_serial", "_state", "_will_delay_ms"),
-        *("epoch", "has_will", "loss"),
-    )
-
-    def __init__(
-        self, lease: NodeLease, serial: int, on_lost: Callable[[Loss], None], will_delay_ms: int
-    ) -> None:
-        self.epoch = 0
-        self.has_will = True  # Once this is cleared, no release publishes the will.
-        self.loss = Loss.CUT_OFF  # This is the reason once it is not held.
-        self._lease = lease
-        self._serial = serial
-        self._on_lost = on_lost
-        self._will_delay_ms = will_delay_ms
-        self._state = _State.UNSENT
+    lease: NodeLease
+    serial: int
+    on_lost: Callable[[Loss], None]
+    will_delay_ms: int
+    epoch: int = 0
+    has_will: bool = True  # Once this is cleared, no release publishes the will.
+    loss: Loss = Loss.CUT_OFF  # This is the reason once it is not held.
+    _state: _State = _State.UNSENT
 
     @property
     def is_held(self) -> bool:
         """This also reads the clock, because a process that was paused may handle input before
         the timer that ends its lease."""
-        return self._state is _State.HELD and self._lease.is_valid
+        return self._state is _State.HELD and self.lease.is_valid
 
     def release(
         self, *, with_will: bool, will_delay_ms: int | None = None, is_abandoned: bool = False
@@ -94,18 +87,18 @@ class Claim:
         `is_abandoned`, the coordinator closes the session, because the connection could not."""
         state, self._state = self._state, _State.RELEASED
         if state is not _State.RELEASED:
-            delay_ms = self._will_delay_ms if will_delay_ms is None else will_delay_ms
+            delay_ms = self.will_delay_ms if will_delay_ms is None else will_delay_ms
             change = pb.MqttClaimChange(
-                serial=self._serial,
+                serial=self.serial,
                 with_will=with_will and self.has_will,
                 will_delay_ms=delay_ms,
                 is_abandoned=is_abandoned,
             )
-            self._lease.forget(change, was_sent=state is not _State.UNSENT)
+            self.lease.forget(change, was_sent=state is not _State.UNSENT)
 
     def _lose(self, loss: Loss) -> None:
         self._state, self.loss = _State.LOST, loss
-        self._on_lost(loss)
+        self.on_lost(loss)
 
 
 class NodeLease:
@@ -242,7 +235,7 @@ class NodeLease:
                 claim.epoch = epoch
             else:
                 claim._state = _State.LOST
-            self._answer(claim._serial, None)
+            self._answer(claim.serial, None)
         elif claim._state is _State.HELD and not epoch:
             self._loop.call_later(
                 HANDOVER_S, partial(claim.release, with_will=True, is_abandoned=True)

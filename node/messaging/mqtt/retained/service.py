@@ -71,29 +71,24 @@ def topic_route(topic: Topic, partition: int | None = None) -> Route:
     )
 
 
+@dataclass(eq=False, repr=False)
 class RetainedMessages:
     """Exists on every node. It checks no rights, and its methods raise RequestRefused."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        routing: RoutingCore,
-        *,
-        plan_topic: TopicPlanner,
-        now_ms: Callable[[], int],
-        tasks: TaskGroup,
-    ) -> None:
-        self._router = router
-        self._catalog = router.catalog
-        self._access = access
-        self._routing = routing
-        self._plan_topic = plan_topic
-        self._leader = RetainedLeader(router, now_ms)
+    router: PartitionRouter
+    access: CatalogAccess
+    routing: RoutingCore
+    plan_topic: TopicPlanner
+    now_ms: Callable[[], int]
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
+        self._catalog = self.router.catalog
+        self._leader = RetainedLeader(self.router, self.now_ms)
         self.close = self._leader.close
         self._destinations: dict[str, _Destination] = {}  # by namespace
         self._preparing = WeakValueDictionary[str, asyncio.Lock]()
-        self._checks = KeyedTasks(tasks, "retained messages")
+        self._checks = KeyedTasks(self.tasks, "retained messages")
 
     @property
     def names_max(self) -> int:
@@ -127,7 +122,7 @@ class RetainedMessages:
     async def delete(self, namespace: str, names: list[str], deadline: Deadline) -> None:
         """Subscribers do not learn of it."""
         copies = [await self.copy(namespace, MqttMessage(name), deadline) for name in names]
-        for failure in await self._routing.copies.store(copies, deadline) if copies else ():
+        for failure in await self.routing.copies.store(copies, deadline) if copies else ():
             if failure is not None:
                 raise failure
 
@@ -147,14 +142,14 @@ class RetainedMessages:
         """
         name = f"{namespace}/{RETAINED_TOPIC}"
         if self._catalog.topic_by_name(name) is None:
-            await self._routing.barrier.catch_up(deadline)
+            await self.routing.barrier.catch_up(deadline)
         if (topic := self._catalog.topic_by_name(name)) is not None:
             request = ReadRetainedRequest(
                 topic_filter=topic_filter, after=after, count_max=count_max, names=names
             )
             with ignoring("TOPIC_NOT_FOUND"):
                 page = await self._read(topic, request, deadline)
-                messages = await self._routing.work.run(_messages(page))
+                messages = await self.routing.work.run(_messages(page))
                 return RetainedMessagePage(messages, page.next_after, page.message_count)
         return RetainedMessagePage([], "", 0)
 
@@ -165,16 +160,16 @@ class RetainedMessages:
 
     async def _prepare(self, namespace: str, deadline: Deadline) -> _Destination:
         name = f"{namespace}/{RETAINED_TOPIC}"
-        await self._router.ensure_cluster_version(features.MQTT)
+        await self.router.ensure_cluster_version(features.MQTT)
         if self._catalog.topic_by_name(name) is None:
             with ignoring("ALREADY_EXISTS"):
-                plan = partial(self._plan_topic, name, _CONFIG)
-                await self._access.command(plan, TopicCreated, deadline)
-        topic = await self._router.topic(name, None, deadline)
+                plan = partial(self.plan_topic, name, _CONFIG)
+                await self.access.command(plan, TopicCreated, deadline)
+        topic = await self.router.topic(name, None, deadline)
         if topic.partitions > 1:
             text = f"topic {name} cannot hold retained messages, because it has several partitions"
             raise RequestRefused("OPERATION_CONFLICT", text)
-        await self._routing.barrier.spread()  # No node then concludes that there are none.
+        await self.routing.barrier.spread()  # No node then concludes that there are none.
         destination = self._destinations[namespace] = _Destination(topic, topic_route(topic))
         return destination
 
@@ -204,7 +199,7 @@ class RetainedMessages:
     async def _read(
         self, topic: Topic, request: ReadRetainedRequest, deadline: Deadline
     ) -> RetainedPage:
-        return await self._router.ask(topic.group_ids[0], self._leader.read, request, deadline)
+        return await self.router.ask(topic.group_ids[0], self._leader.read, request, deadline)
 
 
 def _messages(page: RetainedPage) -> Steps[list[MqttMessage]]:

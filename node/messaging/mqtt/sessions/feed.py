@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 
 from cluster.tasks import TaskGroupClosing
 from node.base.background.timing import RETRY_S, SLOW_RETRY_S
@@ -24,6 +25,7 @@ def buffered_size(record: bytes) -> int:
     return len(record) + _RECORD_BYTES
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class RecordFeed:
     """Has the unsettled records below `_next` that the connection has not taken, in order.
 
@@ -31,28 +33,18 @@ class RecordFeed:
     is called when there are more records, and `failed` when there will be none.
     """
 
-    __slots__ = (
-        *("_arrived", "_bytes", "_context", "_epoch", "_failed", "_group_id", "_is_behind"),
-        *("_is_fetching", "_is_open", "_next", "problem", "records"),
-    )
-
-    def __init__(
-        self,
-        context: SessionContext,
-        group_id: int,
-        epoch: int,
-        arrived: Callable[[], None],
-        failed: Callable[[RequestRefused], None],
-    ) -> None:
-        self.records: list[tuple[int, bytes]] = []
-        self.problem = ""  # why the latest fetch has failed
-        self._context = context
-        self._group_id = group_id
-        self._epoch = epoch
-        self._arrived = arrived
-        self._failed = failed
-        self._next = self._bytes = 0
-        self._is_open = self._is_behind = self._is_fetching = False
+    context: SessionContext
+    group_id: int
+    epoch: int
+    arrived: Callable[[], None]
+    failed: Callable[[RequestRefused], None]
+    records: list[tuple[int, bytes]] = field(default_factory=list)
+    problem: str = ""  # why the latest fetch has failed
+    _next: int = 0
+    _bytes: int = 0
+    _is_open: bool = False
+    _is_behind: bool = False
+    _is_fetching: bool = False
 
     def open(self) -> None:
         self._is_open = True
@@ -71,7 +63,7 @@ class RecordFeed:
         self._is_behind = True
 
     def close(self) -> None:
-        self._is_open, self._arrived = False, ignore
+        self._is_open, self.arrived = False, ignore
         self.records.clear()
         self.free(self._bytes)
 
@@ -79,7 +71,7 @@ class RecordFeed:
         """Stops counting records that were taken from `records`."""
         size = min(size, self._bytes)
         self._bytes -= size
-        self._context.buffered_bytes -= size
+        self.context.buffered_bytes -= size
 
     def push(self, pushed: pb.MqttRecords) -> bool:
         """Returns False if the leader is to wait for a fetch."""
@@ -88,14 +80,14 @@ class RecordFeed:
         else:
             self._is_behind = True
         is_behind = self._is_behind  # A fetch that begins now resets it.
-        self._arrived()
+        self.arrived()
         return not is_behind
 
     def refill(self, room: int) -> None:
         """Follows each round of deliveries. `room` is how many more the client would take."""
         if not self._is_open:
             return
-        is_node_full = self._context.buffered_bytes > NODE_BUFFER_BYTES_MAX
+        is_node_full = self.context.buffered_bytes > NODE_BUFFER_BYTES_MAX
         if is_node_full and self.records and not room:
             self._next, self._is_behind = self.records[0][0], True
             self.free(sum(buffered_size(record) for _, record in self.records))
@@ -104,7 +96,7 @@ class RecordFeed:
         if self._is_behind and is_wanted and not self._is_fetching:
             fetching = self._fetch(room if is_node_full else RECORDS_MAX)
             with suppress(TaskGroupClosing):
-                self._context.tasks.start(fetching, name="session fetch")
+                self.context.tasks.start(fetching, name="session fetch")
                 self._is_fetching = True
 
     def _accept(self, read: pb.MqttRecords) -> None:
@@ -115,27 +107,27 @@ class RecordFeed:
             self.records += new
             size = sum(len(record) for _, record in new) + _RECORD_BYTES * len(new)
             self._bytes += size
-            self._context.buffered_bytes += size
+            self.context.buffered_bytes += size
 
     async def _fetch(self, records_max: int) -> None:
-        router, operation = self._context.router, self._context.calls.fetch
+        router, operation = self.context.router, self.context.calls.fetch
         try:
-            async with self._context.turn(self._group_id):
+            async with self.context.turn(self.group_id):
                 if not self._is_open:
                     return
                 self._is_behind = False
-                request = pb.MqttFetch(epoch=self._epoch, first=self._next, records_max=records_max)
-                read = await router.ask(self._group_id, operation, request, Deadline(HOLD_S))
+                request = pb.MqttFetch(epoch=self.epoch, first=self._next, records_max=records_max)
+                read = await router.ask(self.group_id, operation, request, Deadline(HOLD_S))
             self.problem = ""
             if self._is_open:
                 self._accept(read)
         except RequestRefused as refused:
             if not refused.is_temporary:
-                self._failed(refused)
+                self.failed(refused)
                 return
             self._is_behind = True
             self.problem = refused.error.message
             await asyncio.sleep(RETRY_S if refused.error.retriable else SLOW_RETRY_S)
         finally:
             self._is_fetching = False
-        self._arrived()
+        self.arrived()

@@ -12,7 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 from typing import Protocol
@@ -76,40 +76,27 @@ class _InFlight:
     is_repeat: bool = False  # An earlier connection has held it.
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class InFlightWindow:
     """Delivers in the order of offsets, and never has two messages with one packet id in flight."""
 
-    __slots__ = (
-        *(
-            "_context",
-            "_maybe_sent_below",
-            "_flights",
-            "_inherited",
-            "_is_scheduled",
-            "_is_sending",
-        ),
-        *("_catch_up", "_group_id", "_receiver", "_waiting", "_writer", "feed"),
-    )
+    context: SessionContext
+    group_id: int
+    epoch: int
+    receiver: SessionReceiver
+    writer: ProgressWriter
+    feed: RecordFeed = field(init=False)
+    _flights: dict[int, _InFlight] = field(default_factory=dict)  # by packet id
+    # These are the packet ids of earlier connections, by offset.
+    _inherited: dict[int, int] = field(default_factory=dict)
+    _catch_up: CatchUp | None = None
+    _waiting: deque[tuple[_InFlight, MqttMessage, int]] | None = None  # with their sizes
+    _maybe_sent_below: int = 0
+    _is_sending: bool = False
+    _is_scheduled: bool = False
 
-    def __init__(
-        self,
-        context: SessionContext,
-        group_id: int,
-        epoch: int,
-        receiver: SessionReceiver,
-        writer: ProgressWriter,
-    ) -> None:
-        self.feed = RecordFeed(context, group_id, epoch, self.wake, writer.end)
-        self._context = context
-        self._receiver = receiver
-        self._writer = writer
-        self._flights: dict[int, _InFlight] = {}  # by packet id
-        self._inherited: dict[int, int] = {}  # the packet ids of earlier connections, by offset
-        self._group_id = group_id
-        self._catch_up: CatchUp | None = None
-        self._waiting: deque[tuple[_InFlight, MqttMessage, int]] | None = None  # with their sizes
-        self._maybe_sent_below = 0
-        self._is_sending = self._is_scheduled = False
+    def __post_init__(self) -> None:
+        self.feed = RecordFeed(self.context, self.group_id, self.epoch, self.wake, self.writer.end)
 
     def resume(self, status: pb.MqttSessionStatus) -> None:
         state = status.state
@@ -129,10 +116,8 @@ class InFlightWindow:
 
     def catch_up(self) -> None:
         """Defers live messages from now on, until the backlog has been sent."""
-        release = self._receiver.release_live
-        self._catch_up = self._catch_up or CatchUp(
-            self._context, self._group_id, release, self.wake
-        )
+        release = self.receiver.release_live
+        self._catch_up = self._catch_up or CatchUp(self.context, self.group_id, release, self.wake)
         self.feed.expect_records()
         self.wake()
 
@@ -155,7 +140,7 @@ class InFlightWindow:
     def wait_reason(self) -> str:
         if self.feed.problem:
             return f"its session's queue cannot be read: {self.feed.problem}"
-        if self._writer.is_behind or (self._waiting and self._waiting[0][0].step is _Step.HOLDING):
+        if self.writer.is_behind or (self._waiting and self._waiting[0][0].step is _Step.HOLDING):
             return "its session's queue has yet to store the latest deliveries"
         return ""
 
@@ -163,7 +148,7 @@ class InFlightWindow:
         self._is_sending = True
         for packet_id, flight in list(self._flights.items()):
             if flight.step is _Step.RELEASED:
-                self._receiver.pubrel(packet_id)
+                self.receiver.pubrel(packet_id)
         self.wake()
 
     def stop(self) -> None:
@@ -186,7 +171,7 @@ class InFlightWindow:
         if flight is None or not _may_be_answered(flight):
             return False
         self._finish(packet_id, flight)
-        report = self._writer.later()
+        report = self.writer.later()
         report.held.pop(flight.offset, None)
         report.settled.append(flight.offset)
         self.wake()
@@ -198,7 +183,7 @@ class InFlightWindow:
         if (flight := self._flights.get(packet_id)) is None:
             return False
         if flight.step is _Step.RELEASED:
-            self._receiver.pubrel(packet_id)
+            self.receiver.pubrel(packet_id)
         elif _may_be_answered(flight):
             self._release(packet_id, flight)
         return flight.step in (_Step.RELEASING, _Step.RELEASED)
@@ -208,14 +193,14 @@ class InFlightWindow:
         if flight is None or flight.step is not _Step.RELEASED:
             return False
         self._finish(packet_id, flight)
-        self._writer.later().completed.append(packet_id)
+        self.writer.later().completed.append(packet_id)
         self.wake()
         return True
 
     def _release(self, packet_id: int, flight: _InFlight) -> None:
         """Reports a message of QoS 2 as received, and sends PUBREL once that is stored."""
         flight.step = _Step.RELEASING
-        report = self._writer.now(partial(self._released, packet_id, flight))
+        report = self.writer.now(partial(self._released, packet_id, flight))
         report.held.pop(flight.offset, None)
         report.settled.append(flight.offset)
         report.released.append(packet_id)
@@ -225,7 +210,7 @@ class InFlightWindow:
     def _released(self, packet_id: int, flight: _InFlight) -> None:
         flight.step = _Step.RELEASED
         if self._is_sending:
-            self._receiver.pubrel(packet_id)
+            self.receiver.pubrel(packet_id)
 
     def _finish(self, packet_id: int, flight: _InFlight) -> None:
         self._flights.pop(packet_id, None)
@@ -237,8 +222,8 @@ class InFlightWindow:
         """Sends messages while the client has room, and then lets the feed read more."""
         self._is_scheduled = False
         records = self.feed.records
-        room = self._receiver.room
-        now_ms = self._context.wall_ms()
+        room = self.receiver.room
+        now_ms = self.context.wall_ms()
         for _ in range(_MESSAGES_PER_TURN):
             if not self._is_sending:
                 return
@@ -272,8 +257,8 @@ class InFlightWindow:
                 self._release_vanished(offset)
             if len(self._flights) >= IN_FLIGHT_MAX or not (packet_id := self._free_id(offset)):
                 return False
-            if self._writer.is_behind:
-                self._writer.now(self.wake)
+            if self.writer.is_behind:
+                self.writer.now(self.wake)
                 return False
         self.feed.records.pop(0)
         message = message_of(Record.FromString(data))
@@ -293,11 +278,11 @@ class InFlightWindow:
         could not store a spare id, it returns None, and may end the connection."""
         if (packet_id := packet_id_of(offset)) not in self._flights:
             return packet_id
-        if self._context.router.catalog.counters.machine_version >= features.SPARE_PACKET_IDS:
+        if self.context.router.catalog.counters.machine_version >= features.SPARE_PACKET_IDS:
             return next(one for one in SPARE_IDS if one not in self._flights)
         if not self._flights[packet_id].is_repeat:  # A new connection gets time to answer it.
             text = f"the client has not acknowledged packet {packet_id}, whose id is needed again"
-            self._receiver.lost(RequestRefused("QUOTA", text))
+            self.receiver.lost(RequestRefused("QUOTA", text))
         return None
 
     def _release_vanished(self, below: int) -> None:
@@ -312,12 +297,12 @@ class InFlightWindow:
     ) -> _InFlight:
         flight = self._flights[packet_id] = _InFlight(offset, packet_id, _Step.READY)
         if is_spare := packet_id in SPARE_IDS:
-            self._writer.later().spare_ids[offset] = packet_id
+            self.writer.later().spare_ids[offset] = packet_id
         if is_spare or (message.qos == 2 and not message.has_expired(now_ms)):
             flight.step = _Step.HOLDING
-            self._writer.now(partial(self._held, flight))
+            self.writer.now(partial(self._held, flight))
         # The queue's cursor cannot pass a record that no report has named.
-        self._writer.later().held[offset] = None
+        self.writer.later().held[offset] = None
         return flight
 
     def _held(self, flight: _InFlight) -> None:
@@ -336,7 +321,7 @@ class InFlightWindow:
         is_sent = (
             not is_expired
             and is_topic_name(message.topic)
-            and self._receiver.deliver(message, packet_id if qos else 0, is_duplicate)
+            and self.receiver.deliver(message, packet_id if qos else 0, is_duplicate)
         )
         if is_sent and qos:
             flight.step = _Step.SENT
@@ -344,7 +329,7 @@ class InFlightWindow:
             self._release(packet_id, flight)  # The client may remember the packet id.
         else:
             self._finish(packet_id, flight)
-            report = self._writer.later()
+            report = self.writer.later()
             report.held.pop(offset, None)
             (report.expired if is_expired else report.settled).append(offset)
             if not (is_sent or is_expired):

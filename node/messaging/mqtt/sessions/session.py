@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 
 from node.base.background.timing import wait_at_most
@@ -21,51 +22,42 @@ from node.v1 import mqtt_sessions_pb2 as pb
 _CLOSE_S = 5.0  # The closing report is repeated in the background afterwards.
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class PersistentSession:
     """Serves one connection. While it is idle, it has no task, no timer and no loaded partition.
 
     `window` sends the stored messages to the client, and `inbox` stores those of QoS 2 from it.
     """
 
-    __slots__ = (
-        *("_context", "_ended", "_epoch", "_expiry_s", "_inbox", "_is_closing", "_is_started"),
-        *("_on_end", "window", "_receipts", "_receiver", "_why", "_writer"),
-        *("_inbox_state", "unclean_epoch", "is_present", "queue"),
-    )
+    context: SessionContext
+    queue: NamedQueue
+    group_id: int
+    epoch: int
+    receiver: SessionReceiver
+    receipts: ReceiptStore
+    on_end: Callable[[], None]
+    window: InFlightWindow = field(init=False)
+    is_present: bool = False  # It existed before this connection.
+    unclean_epoch: int = 0  # of the latest connection that has ended without a report
+    _writer: ProgressWriter = field(init=False)
+    _inbox: Inbox | None = None  # Most clients never publish at QoS 2.
+    _inbox_state: bytes = b""  # serialized, which takes less memory until `inbox` needs it
+    _expiry_s: int = 0
+    _is_started: bool = False
+    _is_closing: bool = False
+    _why: RequestRefused | None = None
+    _ended: asyncio.Event | None = None
 
-    def __init__(
-        self,
-        context: SessionContext,
-        queue: NamedQueue,
-        group_id: int,
-        epoch: int,
-        receiver: SessionReceiver,
-        *,
-        receipts: ReceiptStore,
-        on_end: Callable[[], None],
-    ) -> None:
-        self.queue = queue
-        self.is_present = False  # It existed before this connection.
-        self.unclean_epoch = 0  # of the latest connection that has ended without a report
-        self._context = context
-        self._epoch = epoch
-        self._receiver = receiver
-        self._receipts = receipts
-        self._on_end = on_end
-        self._writer = ProgressWriter(context, group_id, epoch, self._end)
-        self.window = InFlightWindow(context, group_id, epoch, receiver, self._writer)
-        self._inbox: Inbox | None = None  # Most clients never publish at QoS 2.
-        self._inbox_state = b""  # serialized, which takes less memory until `inbox` needs it
-        self._expiry_s = 0
-        self._is_started = self._is_closing = False
-        self._why: RequestRefused | None = None
-        self._ended: asyncio.Event | None = None
+    def __post_init__(self) -> None:
+        address = self.context, self.group_id, self.epoch
+        self._writer = ProgressWriter(*address, self._end)
+        self.window = InFlightWindow(*address, self.receiver, self._writer)
 
     def start(self) -> None:
         """Begins to send, first what earlier connections have left unacknowledged."""
         self._is_started = True
         if self._why is not None:
-            asyncio.get_running_loop().call_soon(self._receiver.lost, self._why)
+            asyncio.get_running_loop().call_soon(self.receiver.lost, self._why)
         elif not self._is_closing:
             self.window.start()
 
@@ -73,8 +65,8 @@ class PersistentSession:
         """Stores messages for this session alone, before later live ones. Raises RequestRefused."""
         queue, records = self.queue, list(map(record_of, messages))
         encoded = [record.SerializeToString() for record in records]
-        await self._context.publisher.room(self._context.router.catalog.topic_by_id(queue.topic_id))
-        for outcome in await self._context.publisher.publish(
+        await self.context.publisher.room(self.context.router.catalog.topic_by_id(queue.topic_id))
+        for outcome in await self.context.publisher.publish(
             queue.topic, queue.topic_id, records, encoded, BrokerCall()
         ):
             if isinstance(outcome, RequestRefused):
@@ -121,9 +113,9 @@ class PersistentSession:
     def inbox(self) -> Inbox:
         if self._inbox is None:
             state = pb.MqttSessionState.FromString(self._inbox_state)
-            state.epoch, self._inbox_state = self._epoch, b""
+            state.epoch, self._inbox_state = self.epoch, b""
             self._inbox = Inbox(
-                self._context, self._receipts, self._writer, self.queue.topic_id, state
+                self.context, self.receipts, self._writer, self.queue.topic_id, state
             )
             if self._writer.has_ended:
                 self._inbox.fail(self._why or _closed())
@@ -134,11 +126,11 @@ class PersistentSession:
         self.window.stop()
         if self._inbox is not None:
             self._inbox.fail(why or _closed())
-        self._on_end()
+        self.on_end()
         if self._ended is not None:
             self._ended.set()
         if why is not None and self._is_started and not self._is_closing:
-            self._receiver.lost(why)
+            self.receiver.lost(why)
 
 
 def _closed() -> RequestRefused:

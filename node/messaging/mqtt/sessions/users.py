@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 
 from cluster import features
 from cluster.tasks import TaskGroup
@@ -29,29 +30,24 @@ from node.store.metadata.topics.model import namespace_of
 _RECORDING_MAX = 8  # All clients return at once after an upgrade.
 
 
+@dataclass(eq=False, repr=False)
 class UserSessions:
     """Finds the sessions of a user. `ask_owner` asks a session's leader who owns it. The coroutines
     raise RequestRefused."""
 
-    def __init__(
-        self,
-        catalog: TopicCatalog,
-        declarations: QueueDeclarations,
-        *,
-        ask_owner: Callable[[NamedQueue], Awaitable[str]],
-        delete: Callable[[NamedQueue], Awaitable[None]],
-        tasks: TaskGroup,
-    ) -> None:
-        self._catalog = catalog
-        self._declarations = declarations
-        self._ask_owner = ask_owner
-        self._delete = delete
-        self._recording = KeyedTasks(tasks, "record session owner")
+    catalog: TopicCatalog
+    declarations: QueueDeclarations
+    ask_owner: Callable[[NamedQueue], Awaitable[str]]
+    delete: Callable[[NamedQueue], Awaitable[None]]
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
+        self._recording = KeyedTasks(self.tasks, "record session owner")
         self._turns = asyncio.Semaphore(_RECORDING_MAX)
 
     @property
     def records_owners(self) -> bool:
-        return self._catalog.counters.machine_version >= features.SESSION_USERS
+        return self.catalog.counters.machine_version >= features.SESSION_USERS
 
     def note_owner(self, queue: NamedQueue, owner: str) -> None:
         """Corrects the attribute in the background, so that resuming needs no controller."""
@@ -68,10 +64,10 @@ class UserSessions:
             with ignoring("TOPIC_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND"):
                 queue = self._live_session(key)
                 if queue is not None and await self._belongs_to(queue, user):
-                    await self._delete(queue)
+                    await self.delete(queue)
                     deleted += 1
 
-        index = self._catalog.filters
+        index = self.catalog.filters
         await for_each(index.sessions_of(user), visit, AT_ONCE_MAX)
         recorded = index.count_sessions(None)
         keys = await self._all_keys()
@@ -80,23 +76,23 @@ class UserSessions:
         return deleted
 
     async def _all_keys(self) -> list[str]:
-        catalog = self._catalog
+        catalog = self.catalog
         namespaces = {*catalog.shared.namespaces(), *map(namespace_of, catalog.sorted_names())}
         prefixes = [f"{namespace}/{SESSION_PREFIX}" for namespace in sorted(namespaces)]
         return [key async for key in scan_queue_keys(catalog, prefixes)]
 
     def _live_session(self, key: str) -> NamedQueue | None:
         """A copy of a session is not the user's, even if its owner has the same name."""
-        queue = self._declarations.directory.get(key)
+        queue = self.declarations.directory.get(key)
         if queue is None or client_id_of(queue) is None:
             return None
-        topic = self._catalog.topic_by_id(queue.topic_id)
-        return queue if is_live(self._catalog, topic) else None
+        topic = self.catalog.topic_by_id(queue.topic_id)
+        return queue if is_live(self.catalog, topic) else None
 
     async def _belongs_to(self, queue: NamedQueue, user: str) -> bool:
         if OWNER_ATTRIBUTE in queue.attributes:
             return queue.attributes[OWNER_ATTRIBUTE] == owner_attribute(user)
-        owner = await self._ask_owner(queue)
+        owner = await self.ask_owner(queue)
         if owner != user and self.records_owners:
             await self._record(queue, owner)
         return owner == user
@@ -110,4 +106,4 @@ class UserSessions:
         def derive(old: bytes) -> bytes:  # A user may have taken an anonymous session meanwhile.
             return old if old and not owner else owner_attribute(owner)
 
-        await self._declarations.set_attribute(queue, OWNER_ATTRIBUTE, derive, BrokerCall())
+        await self.declarations.set_attribute(queue, OWNER_ATTRIBUTE, derive, BrokerCall())

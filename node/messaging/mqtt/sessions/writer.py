@@ -60,34 +60,24 @@ class Report:
         )
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class ProgressWriter:
     """Keeps one report in flight, and repeats it until it is stored or refused for good.
 
     `ended` is called once, after the closing report or with the reason why no more can follow.
     """
 
-    __slots__ = (
-        *("_closes_by", "_context", "_ended", "_epoch", "_group_id", "_is_due", "_is_running"),
-        *("_next", "_sequence", "_timer", "has_ended"),
-    )
-
-    def __init__(
-        self,
-        context: SessionContext,
-        group_id: int,
-        epoch: int,
-        ended: Callable[[RequestRefused | None], None],
-    ) -> None:
-        self.has_ended = False
-        self._context = context
-        self._group_id = group_id
-        self._epoch = epoch
-        self._ended = ended
-        self._next: Report | None = None
-        self._sequence = 0
-        self._timer: asyncio.TimerHandle | None = None
-        self._is_due = self._is_running = False
-        self._closes_by: Deadline | None = None
+    context: SessionContext
+    group_id: int
+    epoch: int
+    ended: Callable[[RequestRefused | None], None]
+    has_ended: bool = False
+    _next: Report | None = None
+    _sequence: int = 0
+    _timer: asyncio.TimerHandle | None = None
+    _is_due: bool = False
+    _is_running: bool = False
+    _closes_by: Deadline | None = None
 
     def later(self) -> Report:
         """Returns the next report, which is sent within LINGER_S or behind the one in flight."""
@@ -124,14 +114,14 @@ class ProgressWriter:
             self.has_ended = True
             if self._timer is not None:
                 self._timer.cancel()
-            ended, self._ended = self._ended, ignore
+            ended, self.ended = self.ended, ignore
             ended(why)
 
     def _send(self) -> None:
         self._is_due = True
         if not (self._is_running or self.has_ended):
             with suppress(TaskGroupClosing):
-                self._context.tasks.start(self._run(), name="session progress")
+                self.context.tasks.start(self._run(), name="session progress")
                 self._is_running = True
 
     async def _run(self) -> None:
@@ -153,12 +143,12 @@ class ProgressWriter:
 
     async def _store(self, report: Report) -> None:
         self._sequence += 1
-        change = pb.MqttSessionChange(epoch=self._epoch, progress=report.encode(self._sequence))
-        router, operation = self._context.router, self._context.calls.change
+        change = pb.MqttSessionChange(epoch=self.epoch, progress=report.encode(self._sequence))
+        router, operation = self.context.router, self.context.calls.change
         while not self.has_ended:
             try:
-                async with self._context.turn(self._group_id):
-                    await router.ask(self._group_id, operation, change, Deadline(HOLD_S))
+                async with self.context.turn(self.group_id):
+                    await router.ask(self.group_id, operation, change, Deadline(HOLD_S))
                 return
             except RequestRefused as refused:
                 is_late = self._closes_by is not None and not self._closes_by.left_s()

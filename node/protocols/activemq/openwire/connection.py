@@ -136,9 +136,8 @@ class OpenWireConnection(ClientConnection):
         if self._conversation is None:
             raise MalformedFrame("a message precedes the ConnectionInfo")
         command_id, wants_response = COMMAND_HEAD.unpack_from(beginning)
-        self._conversation.producing.refuse_large(
-            beginning, size, command_id if wants_response else None
-        )
+        asked = command_id if wants_response else None
+        self._conversation.producing.refuse_large(beginning, size, asked)
 
     def _execute(self, command: c.Structure, asked: Asked) -> None:
         if not isinstance(command, c.WireCommand):
@@ -185,7 +184,7 @@ class OpenWireConnection(ClientConnection):
             if self._conversation is None:
                 await self._log_in(info)
                 client = self._destinations.connect(
-                    peer.connection_id, self.login.new_context, self._on_client_lost
+                    peer.connection_id, self.login.new_context, lambda lost: self.close(lost.text)
                 )
                 self._conversation = Conversation(self, client, peer)
                 await self._conversation.start()
@@ -220,9 +219,6 @@ class OpenWireConnection(ClientConnection):
         self.intake.discard()
         if not self.is_lost and self._finishing is None:
             self.set_deadline(_REFUSED_LINGER_S, partial(self.hang_up, error.text))
-
-    def _on_client_lost(self, error: DestinationError) -> None:
-        self.close(error.text)
 
     # --- what the parts use
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 from node.api.queues.consuming import Disposition
@@ -50,23 +51,19 @@ _HELD_PER_WORK = 64
 _Key = tuple[int, int]
 
 
+@dataclass(eq=False, repr=False)
 class Consuming:
     """Holds the consumers of a connection. It calls `claim_client_id` before it uses a durable
     subscription."""
 
-    def __init__(
-        self,
-        link: Link,
-        client: Client,
-        peer: Peer,
-        transactions: Transactions,
-        claim_client_id: Callable[[], Awaitable[None]],
-    ) -> None:
+    link: Link
+    client: Client
+    peer: Peer
+    transactions: Transactions
+    claim_client_id: Callable[[], Awaitable[None]]
+
+    def __post_init__(self) -> None:
         self.consumers: dict[_Key, WireConsumer] = {}
-        self._link = link
-        self._client = client
-        self._peer = peer
-        self._transactions, self._claim_client_id = transactions, claim_client_id
         self._advisories: dict[_Key, TemporaryAdvisories] = {}
         self._heads = HeadCache(read_ack_head)
         self._with_more_room: dict[WireConsumer, None] = {}
@@ -79,12 +76,12 @@ class Consuming:
         try:
             consumer = await self._open(info)
         except Exception as failure:
-            self._link.fail(asked, error_of(failure))
+            self.link.fail(asked, error_of(failure))
             return
         if consumer is None or asked is None or not consumer.prefetch or info.is_browser:
-            self._link.answer(asked)
+            self.link.answer(asked)
         else:
-            self._link.run_concurrently(asked, consumer.start)
+            self.link.run_concurrently(asked, consumer.start)
 
     async def _open(self, info: c.OpenConsumer) -> WireConsumer | None:
         """Accepts a consumer that exists, which a client repeats if it fails over meanwhile."""
@@ -97,14 +94,14 @@ class Consuming:
             if len(self._advisories) >= WATCHERS_MAX:
                 raise over_limit(f"a connection may have {WATCHERS_MAX} consumers of advisories")
             assert info.consumer is not None
-            watcher = TemporaryAdvisories(self._link, self._client, info.consumer, kinds)
+            watcher = TemporaryAdvisories(self.link, self.client, info.consumer, kinds)
             self._advisories[key] = watcher
             return None
         selector = whole_text(info.selector, JavaException.INVALID_SELECTOR, "the selector")
         name = whole_text(info.subscription_name, JavaException.INVALID_DESTINATION, "the name")
         options = SubscribeOptions(
             destination=destination,
-            name=f"{self._peer.connection_id}:{key[0]}:{key[1]}",
+            name=f"{self.peer.connection_id}:{key[0]}:{key[1]}",
             selector=selector.strip(),
             is_exclusive=info.is_exclusive,
             priority=info.priority,
@@ -113,11 +110,11 @@ class Consuming:
             is_browser=info.is_browser,
         )
         if options.durable_name:
-            await self._claim_client_id()
+            await self.claim_client_id()
         await self.catch_up()
-        held = HeldMessages(self._peer.has_reconnected)
-        consumer = WireConsumer(self._link, info, held, self._advisories.values())
-        consumer.subscription = await self._client.subscribe(options, consumer)
+        held = HeldMessages(self.peer.has_reconnected)
+        consumer = WireConsumer(self.link, info, held, self._advisories.values())
+        consumer.subscription = await self.client.subscribe(options, consumer)
         self.consumers[key] = consumer
         self._with_more_room[consumer] = None
         return consumer
@@ -187,26 +184,26 @@ class Consuming:
         consumer = self.consumers.get(key)
         if ack_type == _REDELIVERED or key in self._advisories:
             # As in ActiveMQ, only the client counts the redeliveries that it makes by itself.
-            self._link.answer(asked)
+            self.link.answer(asked)
             return
         if ack_type == _DELIVERED:
             if consumer is not None and (tag := consumer.held.find(last)) is not None:
                 is_duplicate = first is None and head.transaction is None
-                if is_duplicate and self._peer.has_reconnected:
+                if is_duplicate and self.peer.has_reconnected:
                     consumer.held.mark_recognized(tag)
                 else:
                     consumer.held.mark_consumed(tag)
                 self._with_more_room[consumer] = None
-            self._link.answer(asked)
+            self.link.answer(asked)
             return
         transaction = None
         if head.transaction is not None and not (consumer and consumer.info.is_browser):
-            transaction = self._transactions.find(head.transaction)
+            transaction = self.transactions.find(head.transaction)
         count = 1 if ack_type == _INDIVIDUAL else count
         settled = 0
         if consumer is not None:
             if count != 1:
-                self._link.charge(len(consumer.held) // _HELD_PER_WORK)
+                self.link.charge(len(consumer.held) // _HELD_PER_WORK)
             tags = consumer.held.covered(first, last, count)
             settled = self._settle(consumer, tags, ack_type, transaction, cause)
         self._conclude(asked, transaction, is_complete=settled == count)
@@ -244,16 +241,16 @@ class Consuming:
         if transaction is not None:
             if not is_complete:
                 transaction.refuse_acks()
-            self._link.answer(asked)
+            self.link.answer(asked)
         elif asked is not None:
             if not is_complete:
                 text = "unmatched acknowledgement: the consumer no longer holds the message"
                 raise illegal_state(text)
-            self._link.run_concurrently(asked, self._flush)
+            self.link.run_concurrently(asked, self._flush)
 
     async def _flush(self) -> None:
         self._settle_runs()
-        if (waiting := self._client.flush()) is not None:
+        if (waiting := self.client.flush()) is not None:
             await waiting
 
 

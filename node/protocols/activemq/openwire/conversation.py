@@ -19,7 +19,10 @@ _GENERATED_CLIENT_ID = re.compile(r"ID:.+-\d+-\d{13}-\d+:\d+")
 
 
 class Conversation:
-    """Keeps nothing for a session, whose only effect is that its consumers close with it."""
+    """Dispatches each command to the producers, consumers or transactions of a connection.
+
+    It keeps nothing for a session, whose only effect is that its consumers close with it.
+    """
 
     def __init__(self, link: Link, client: Client, peer: Peer) -> None:
         self.client, self.peer = client, peer
@@ -27,7 +30,6 @@ class Conversation:
         self.producing = Producing(link, client, peer, self.transactions)
         self.consuming = Consuming(link, client, peer, self.transactions, self._claim_client_id)
         self._link = link
-        self._has_client_id = False
 
     async def start(self) -> None:
         """Claims the client id, unless the library has generated it. A claim involves the whole
@@ -77,20 +79,18 @@ class Conversation:
             self.producing.remove_session(target.value)
 
     async def _claim_client_id(self) -> None:
-        if self.peer.client_id and not self._has_client_id:
+        if self.peer.client_id and not self.client.client_id:
             await self.client.claim_client_id(self.peer.client_id)
-            self._has_client_id = True
 
     async def _change_destination(self, command: c.DestinationInfo) -> None:
         destination = required_destination(command.destination)
-        if command.change == c.DestinationChange.ADD:
-            if destination.is_temporary:
-                await self.client.create_temporary(destination)
-            else:
-                await self.client.prepare_producer(destination)
-        else:
+        if command.change != c.DestinationChange.ADD:
             await self.consuming.catch_up()
             await self.client.delete_destination(destination)
+        elif destination.is_temporary:
+            await self.client.create_temporary(destination)
+        else:
+            await self.client.prepare_producer(destination)
 
     async def _unsubscribe(self, command: c.RemoveSubscriptionInfo) -> None:
         await self._claim_client_id()

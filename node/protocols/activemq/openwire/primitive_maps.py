@@ -158,9 +158,9 @@ def map_steps(data: bytes) -> Steps[dict[str, PropertyValue]]:
 
 def _big_string(data: bytes) -> Steps[str]:
     try:
-        return (
-            data.decode() if data.isascii() else "".join((yield from converted(data, decode_java)))
-        )
+        if data.isascii():
+            return data.decode()
+        return "".join((yield from converted(data, decode_java)))
     except ValueError:
         raise MalformedFrame("a string is not in Java's UTF-8") from None
 

@@ -123,20 +123,7 @@ class Fetcher:
         if any(copy.is_busy for copy in self._copies):
             wait_ms = _BUSY_MS
         topics = [
-            _Topic(
-                topic=topic.name,
-                topic_id=topic.uuid,
-                partitions=[
-                    _Topic.FetchPartition(
-                        partition=copy.index,
-                        current_leader_epoch=topic.leaders[copy.index][1],
-                        fetch_offset=copy.position,
-                        last_fetched_epoch=copy.note.epoch,
-                        partition_max_bytes=_PARTITION_BYTES_MAX,
-                    )
-                    for copy in copies
-                ],
-            )
+            _Topic(topic=topic.name, topic_id=topic.uuid, partitions=list(map(_wanted, copies)))
             for topic, copies in groupby(ready, lambda copy: copy.topic)
         ]
         return FetchRequest(
@@ -147,6 +134,17 @@ class Fetcher:
             topics=topics,
             forgotten_topics_data=[],
         )
+
+
+def _wanted(copy: PartitionCopy) -> Any:
+    """Returns one partition's part of a fetch request."""
+    return _Topic.FetchPartition(
+        partition=copy.index,
+        current_leader_epoch=copy.topic.leaders[copy.index][1],
+        fetch_offset=copy.position,
+        last_fetched_epoch=copy.note.epoch,
+        partition_max_bytes=_PARTITION_BYTES_MAX,
+    )
 
 
 class Notes(ExitStack):
