@@ -65,7 +65,6 @@ def _completion(names: _Names) -> Callable[[click.Context, click.Parameter, str]
 
 @_completion
 async def complete_topic(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
-
     prefix = "" if "/" in incomplete else "default/"
     found = await client.admin.list_topics(limit=_NAMES_MAX)
     if len(found) == _NAMES_MAX and incomplete:
@@ -83,7 +82,6 @@ async def complete_topic(ctx: click.Context, client: Client, incomplete: str) ->
 
 @_completion
 async def complete_subscription(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
-
     topic = ctx.params.get("topic")
     stored = topic_candidates(topic)[0] if isinstance(topic, str) else ""
     found = await client.admin.list_subscriptions(stored, limit=None if stored else _NAMES_MAX)
@@ -92,14 +90,12 @@ async def complete_subscription(ctx: click.Context, client: Client, incomplete: 
 
 @_completion
 async def complete_group(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
-
     found = await client.admin.list_consumer_groups(name_contains=incomplete)
     return [group.name for group in found]
 
 
 @_completion
 async def complete_transaction(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
-
     return [one.transaction_id for one in (await client.admin.list_transactions()).transactions]
 
 
@@ -107,7 +103,6 @@ async def complete_transaction(ctx: click.Context, client: Client, incomplete: s
 async def complete_transactional_id(
     ctx: click.Context, client: Client, incomplete: str
 ) -> list[str]:
-
     found = await client.admin.list_transactions(prefix=incomplete, include_idle=True)
     namespace = _namespace(ctx)
     return [one.transactional_id for one in found.transactions if one.namespace == namespace]
@@ -121,14 +116,12 @@ def _as_typed(name: str) -> str:
 
 @_completion
 async def complete_exchange(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
-
     found = await client.routing.list_exchanges(namespace=_namespace(ctx), prefix=incomplete)
     return [exchange.name for exchange in found if exchange.name]
 
 
 @_completion
 async def complete_queue(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
-
     found = await client.routing.list_queues(
         namespace=_namespace(ctx), prefix=incomplete, limit=_NAMES_MAX
     )
@@ -137,7 +130,6 @@ async def complete_queue(ctx: click.Context, client: Client, incomplete: str) ->
 
 @_completion
 async def complete_schedule(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
-
     found = await client.schedules.list_schedules(namespace=_namespace(ctx), prefix=incomplete)
     return [schedule.schedule_id for schedule in found]
 
@@ -149,7 +141,6 @@ async def complete_mirror(_ctx: click.Context, client: Client, _incomplete: str)
 
 @_completion
 async def complete_policy(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
-
     found = await client.policies.list_policies(namespace=_namespace(ctx))
     return [one.name for one in found if one.is_operator or not ctx.params.get("is_operator")]
 
@@ -161,5 +152,4 @@ def _namespace(ctx: click.Context) -> str:
 
 @_completion
 async def complete_user(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
-
     return [user.name for user in await client.security.list_users()]

@@ -101,9 +101,8 @@ class AdminTopics:
             created_id = await self._create(make, deadline)
             topic = catalog.topic_by_name(name)
             if topic is None:
-                raise RequestRefused(
-                    "TOPIC_NOT_FOUND", f"topic {name} was deleted while it was created"
-                )
+                text = f"topic {name} was deleted while it was created"
+                raise RequestRefused("TOPIC_NOT_FOUND", text)
         existed = topic.topic_id != created_id
         if existed:
             _refuse_other_settings(topic, config, topic_factor(self.access.catalog, topic))
@@ -159,9 +158,8 @@ class AdminTopics:
         """Raises RequestRefused QUOTA."""
         full = full_limit(self.access.catalog, command)
         if full is not None:
-            raise RequestRefused(
-                "QUOTA", f"the cluster can have {full[1]} {full[0]} at most", limit=full
-            )
+            text = f"the cluster can have {full[1]} {full[0]} at most"
+            raise RequestRefused("QUOTA", text, limit=full)
         return topic_info(
             Topic(
                 number=0,

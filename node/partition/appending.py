@@ -213,11 +213,8 @@ def _answer_without_storing(
             return answer
     expected = append.expected_next_offset
     if expected is not None and expected != machine.next_offset:
-        return c.CommandRefused(
-            c.Reason.EXPECTED_OFFSET,
-            f"the next offset is {machine.next_offset}, not {expected}",
-            next_offset=machine.next_offset,
-        )
+        text = f"the next offset is {machine.next_offset}, not {expected}"
+        return c.CommandRefused(c.Reason.EXPECTED_OFFSET, text, next_offset=machine.next_offset)
     return None
 
 

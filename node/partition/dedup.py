@@ -69,11 +69,8 @@ class DedupWindow:
     ) -> c.Appended | c.CommandRefused | None:
         """Returns the reply to the record, or None if its id is new and `appended` may follow."""
         if settings.dedup_window_count == 0:
-            return c.CommandRefused(
-                c.Reason.FEATURE_NOT_ENABLED,
-                "dedup_window_count of the topic is 0",
-                feature="dedup_id",
-            )
+            text = "dedup_window_count of the topic is 0"
+            return c.CommandRefused(c.Reason.FEATURE_NOT_ENABLED, text, feature="dedup_id")
         known = self.find(dedup_id, settings, log_time_ms)
         if known is not None:
             return known
@@ -82,9 +79,8 @@ class DedupWindow:
         self._drop(settings, log_time_ms, room=self.count)
         if self.count < settings.dedup_window_count:
             return None
-        return c.CommandRefused(
-            c.Reason.DEDUP_FULL, f"{self.count} dedup ids are remembered, the topic's maximum"
-        )
+        text = f"{self.count} dedup ids are remembered, the topic's maximum"
+        return c.CommandRefused(c.Reason.DEDUP_FULL, text)
 
     def find(self, dedup_id: bytes, settings: c.Settings, log_time_ms: int) -> c.Appended | None:
         """Returns the reply to the first record with this id, if that is still in the window."""

@@ -345,16 +345,11 @@ def _refusal_of_unmarked(
     commit: PositionCommit, generation: int, next_offset: int
 ) -> CommandRefused | None:
     if commit.generation is not None and commit.generation != generation:
-        return CommandRefused(
-            Reason.STALE_GENERATION,
-            f"generation {commit.generation} is not the present one, {generation}",
-        )
+        text = f"generation {commit.generation} is not the present one, {generation}"
+        return CommandRefused(Reason.STALE_GENERATION, text)
     if commit.position > next_offset:
-        return CommandRefused(
-            Reason.OFFSET_OUT_OF_RANGE,
-            f"position {commit.position} is beyond the next offset, {next_offset}",
-            latest_offset=next_offset,
-        )
+        text = f"position {commit.position} is beyond the next offset, {next_offset}"
+        return CommandRefused(Reason.OFFSET_OUT_OF_RANGE, text, latest_offset=next_offset)
     return None
 
 

@@ -567,6 +567,7 @@ def _announcement(config: NodeConfig, incarnation: str, *, is_retiring: bool) ->
 
 
 def broker_options(config: NodeConfig) -> BrokerOptions:
+    """Copies no setting by name, because Raft has an `inflight_bytes_max` with another meaning."""
     return BrokerOptions(
         raft=RaftOptions(
             election_ticks=config.election_ticks,

@@ -82,9 +82,8 @@ class AdminOperations:
         except ValueError as error:
             raise bad_request("peer_endpoint", f"what answers at {endpoint} is {error}") from error
         if announced.parent_id:
-            raise bad_request(
-                "peer_endpoint", f"{endpoint} is a worker of node {announced.parent_id}"
-            )
+            text = f"{endpoint} is a worker of node {announced.parent_id}"
+            raise bad_request("peer_endpoint", text)
         if announced.node_id != request.node_id:
             raise bad_request("peer_endpoint", f"{endpoint} is node {announced.node_id}")
         return announced
@@ -94,9 +93,8 @@ class AdminOperations:
         id. A silent member may be the same node with a new disk."""
         workers = self.access.catalog.workers_of(member.node_id)
         if any(self.cluster.is_alive(worker.node_id) for worker in workers):
-            raise RequestRefused(
-                "ALREADY_EXISTS", f"node {member.node_id} is at {member.peer_endpoint} and alive"
-            )
+            text = f"node {member.node_id} is at {member.peer_endpoint} and alive"
+            raise RequestRefused("ALREADY_EXISTS", text)
 
     async def drain_node(self, request: pb.DrainNodeRequest, call: Call) -> pb.DrainNodeResponse:
         deadline = Deadline.of(call)
@@ -303,9 +301,8 @@ class AdminOperations:
         """Raises RequestRefused OPERATION_NOT_FOUND."""
         row = self.access.catalog.operation(operation_id)
         if row is None:
-            raise RequestRefused(
-                "OPERATION_NOT_FOUND", f"there is no operation {operation_id[:100]!r}"
-            )
+            text = f"there is no operation {operation_id[:100]!r}"
+            raise RequestRefused("OPERATION_NOT_FOUND", text)
         return row
 
     async def list_operations(
@@ -313,9 +310,8 @@ class AdminOperations:
     ) -> pb.ListOperationsResponse:
         size, after = page_size(request.page_size), after_of(request.page_token)
         if after is not None and not after.isdecimal():
-            raise bad_request(
-                "page_token", f"{request.page_token!r} is no page token of ListOperations"
-            )
+            text = f"{request.page_token!r} is no page token of ListOperations"
+            raise bad_request("page_token", text)
         await self.access.fresh(Deadline.of(call))
         catalog = self.access.catalog
         rows = catalog.running_operations() if request.running_only else catalog.operations()

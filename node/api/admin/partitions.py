@@ -88,9 +88,8 @@ class AdminPartitions:
         deadline = Deadline.of(call)
         queries = request.queries
         if not 1 <= len(queries) <= OFFSET_QUERIES_MAX:
-            raise bad_request(
-                "queries", f"{len(queries)} given, 1 to {OFFSET_QUERIES_MAX} are allowed"
-            )
+            text = f"{len(queries)} given, 1 to {OFFSET_QUERIES_MAX} are allowed"
+            raise bad_request("queries", text)
         check_queries(queries, request.by)
         topic_id = request.topic_id if request.HasField("topic_id") else None
         topic = await self.router.topic(request.topic, topic_id, deadline)

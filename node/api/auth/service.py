@@ -227,9 +227,8 @@ class SecurityAdmin:
 
 async def _verifiers(password: str) -> tuple[str, str]:
     if not PASSWORD_BYTES_MIN <= len(password.encode()) <= PASSWORD_BYTES_MAX:
-        raise bad_request(
-            "password", f"must have {PASSWORD_BYTES_MIN} to {PASSWORD_BYTES_MAX} bytes"
-        )
+        text = f"must have {PASSWORD_BYTES_MIN} to {PASSWORD_BYTES_MAX} bytes"
+        raise bad_request("password", text)
     return await asyncio.to_thread(scram.verifiers, password)
 
 

@@ -89,9 +89,8 @@ def _check_network(config: Settings) -> None:
     ):
         host = getattr(config, name).rsplit(":", 1)[0]
         if host in WILDCARD_HOSTS:
-            raise ConfigError(
-                name, f"{getattr(config, name)} is no address that others can reach: set {name}"
-            )
+            text = f"{getattr(config, name)} is no address that others can reach: set {name}"
+            raise ConfigError(name, text)
 
 
 def _check_peers(config: Settings) -> None:
@@ -99,9 +98,8 @@ def _check_peers(config: Settings) -> None:
         raise ConfigError("peers", f"this node, {config.node_id}, is not among them")
     own = config.peers[config.node_id]
     if own != config.peer_advertise:
-        raise ConfigError(
-            "peer_advertise", f"{config.peer_advertise} is not {own}, its entry in peers"
-        )
+        text = f"{config.peer_advertise} is not {own}, its entry in peers"
+        raise ConfigError("peer_advertise", text)
     seen: dict[str, int] = {}
     for node_id, endpoint in config.peers.items():
         if endpoint in seen:
@@ -116,9 +114,8 @@ def _check_peers(config: Settings) -> None:
 def _check_sizes(config: Settings) -> None:
     low, high = config.connection_inflight_bytes_max, config.inflight_bytes_max
     if low > high:
-        raise ConfigError(
-            "connection_inflight_bytes_max", f"{low} is above inflight_bytes_max, {high}"
-        )
+        text = f"{low} is above inflight_bytes_max, {high}"
+        raise ConfigError("connection_inflight_bytes_max", text)
     if config.mqtt_packet_bytes_max > (most := default_of("mqtt_packet_bytes_max")):
         raise ConfigError("mqtt_packet_bytes_max", f"is above {most}, the limit of a record")
     if config.heartbeat_ticks * 2 > config.election_ticks:

@@ -238,10 +238,8 @@ def _expand(opened: wire.OpaqueRecordBatch, uncompressed_bytes_max: int) -> None
         opened.codec = opened.uncompressed_bytes = 0
         opened.features &= ~FEATURES["compression"]
     if opened.records.records and len(opened.records.records) != opened.record_count:
-        raise BatchRefused(
-            Reason.MALFORMED_BATCH,
-            f"record_count is {opened.record_count}, there are {len(opened.records.records)}",
-        )
+        text = f"record_count is {opened.record_count}, there are {len(opened.records.records)}"
+        raise BatchRefused(Reason.MALFORMED_BATCH, text)
 
 
 def select_records(opened: wire.OpaqueRecordBatch, places: Sequence[int]) -> bytes:

@@ -318,10 +318,8 @@ class _RecordCheck:
         if count and (text_bytes > limits.record_bytes_max or count < self.append.record_count):
             sizes = list(map(len, records))
             if max(sizes) > limits.record_bytes_max:
-                raise BatchRefused(
-                    Reason.RECORD_TOO_LARGE,
-                    f"a record has {max(sizes)} bytes, {limits.record_bytes_max} are allowed",
-                )
+                text = f"a record has {max(sizes)} bytes, {limits.record_bytes_max} are allowed"
+                raise BatchRefused(Reason.RECORD_TOO_LARGE, text)
             self.record_bytes += sum(sizes)
             is_last = self.count + count == self.append.record_count
             if is_last and self.record_bytes > limits.batch_bytes_max:

@@ -130,9 +130,8 @@ def ignoring(*reasons: str) -> Iterator[None]:
 
 
 def bad_request(field: str, description: str) -> RequestRefused:
-    return RequestRefused(
-        "BAD_REQUEST", f"{field}: {description}", violations=[(field, description)]
-    )
+    text = f"{field}: {description}"
+    return RequestRefused("BAD_REQUEST", text, violations=[(field, description)])
 
 
 def throttled(message: str, wait_s: float, limit: tuple[str, int] | None = None) -> RequestRefused:

@@ -17,11 +17,8 @@ def refuse_unknown_fields(message: Message, field: str) -> None:
     """Raises FEATURE_NOT_ENABLED for a setting of a newer version, which must not be ignored."""
     if unknown := UnknownFieldSet(message):
         number = unknown[0].field_number
-        raise RequestRefused(
-            "FEATURE_NOT_ENABLED",
-            f"field {number} of {message.DESCRIPTOR.name} is not known to this node",
-            feature=f"{field}.{number}",
-        )
+        text = f"field {number} of {message.DESCRIPTOR.name} is not known to this node"
+        raise RequestRefused("FEATURE_NOT_ENABLED", text, feature=f"{field}.{number}")
 
 
 def merged(old: M, new: M, mask: FieldMask | None) -> M:

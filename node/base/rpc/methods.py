@@ -19,30 +19,24 @@ _MESSAGING = "/quorumq.v1.MessagingService/"
 _INTERNAL = "/node.v1.Internal/"
 
 
-def _received(path: str, kind: Kind, request: type[Any], response: type[Any]) -> Method[Any, Any]:
-    """Declares a method whose requests are decoded as ReceivedProduce."""
-    decode = received_call if kind is Kind.UNARY else received_message
-    return replace(method(path, kind, request, response), decode_request=decode)
+def _produce_stream(service: str, request: type[Any]) -> Method[Any, Any]:
+    path = service + "ProduceStream"
+    plain = method(path, Kind.BIDI_STREAM, request, wire.ProduceStreamResponse)
+    return replace(plain, decode_request=received_message)
 
 
-PRODUCE = _received(_MESSAGING + "Produce", Kind.UNARY, wire.ProduceRequest, wire.ProduceResponse)
-PRODUCE_STREAM = _received(
-    _MESSAGING + "ProduceStream",
-    Kind.BIDI_STREAM,
-    wire.ProduceStreamRequest,
-    wire.ProduceStreamResponse,
+# The requests of the three produce methods are decoded as ReceivedProduce.
+_PLAIN: Method[Any, Any] = method(
+    _MESSAGING + "Produce", Kind.UNARY, wire.ProduceRequest, wire.ProduceResponse
 )
+PRODUCE = replace(_PLAIN, decode_request=received_call)
+PRODUCE_STREAM = _produce_stream(_MESSAGING, wire.ProduceStreamRequest)
 READ = method(_MESSAGING + "Read", Kind.SERVER_STREAM, pb.ReadRequest, wire.ReadResponse)
 CONSUME = method(_MESSAGING + "Consume", Kind.BIDI_STREAM, pb.ConsumeRequest, wire.ConsumeResponse)
 PULL = method(_MESSAGING + "Pull", Kind.UNARY, pb.PullRequest, wire.PullResponse)
 
 # A node never forwards these requests again, so they cannot loop.
-FORWARDED_PRODUCE = _received(
-    _INTERNAL + "ProduceStream",
-    Kind.BIDI_STREAM,
-    forward.ForwardedProduce,
-    wire.ProduceStreamResponse,
-)
+FORWARDED_PRODUCE = _produce_stream(_INTERNAL, forward.ForwardedProduce)
 FORWARDED_READ = method(_INTERNAL + "Read", Kind.SERVER_STREAM, pb.ReadRequest, wire.ReadResponse)
 FORWARDED_CONSUME = method(
     _INTERNAL + "Consume",

@@ -41,13 +41,7 @@ _COLUMNS = (
 @contains_option
 @limit_option("--limit", default=100, help="List at most this many.")
 def command(
-    queue: str | None,
-    namespace: str | None,
-    mqtt: bool,
-    since: int | None,
-    contains: str,
-    limit: int,
-    **filters: Any,
+    queue: str | None, namespace: str | None, mqtt: bool, limit: int, **filters: Any
 ) -> None:
     """Show what removed messages or changed their limits, newest first.
 
@@ -60,6 +54,7 @@ def command(
         namespace, filters["queue"] = queue_place(queue, namespace or "default")
     if mqtt:
         filters["scope"] = pb.EVENT_SCOPE_MQTT
+    since, contains = filters.pop("since"), filters.pop("contains")
     if since is not None:
         filters["since_ms"] = max(0, int(time.time() * 1000) - since)
     filters |= {"namespace": namespace, "all_namespaces": not namespace, "name_contains": contains}

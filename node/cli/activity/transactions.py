@@ -61,19 +61,16 @@ def command() -> None:
 @command.command("list")
 @click.option(
     "--older-than",
+    "older_than_ms",
     type=Milliseconds(0, 2**63 - 1),
     default=0,
     help="List only transactions that began at least this long ago, such as 30s.",
 )
 @option.text("--prefix", help="List only transactional ids with this prefix.")
 @option.flag("--all", "include_idle", help="Also list idle transactional ids.")
-def list_transactions(older_than: int, prefix: str, include_idle: bool) -> None:
+def list_transactions(**given: Any) -> None:
     """List the transactions that have not ended in all their partitions, oldest first."""
-    found = run(
-        lambda client: client.admin.list_transactions(
-            prefix=prefix, older_than_ms=older_than, include_idle=include_idle
-        ),
-    )
+    found = run(lambda client: client.admin.list_transactions(**given))
     rows = sorted(map(_as_dict, found.transactions), key=lambda row: -row.get("age_ms", -1))
     for row in rows:
         del row["participants"]  # Only a description has them.

@@ -58,7 +58,5 @@ class _Output(io.FileIO):
             os.dup2(os.open(os.devnull, os.O_WRONLY), self.fileno())
             if isinstance(error, BrokenPipeError):
                 raise OutputClosed from None
-            raise failures.CommandFailed(
-                "OUTPUT_FAILED",
-                f"standard output cannot be written, and is not complete: {error.strerror}",
-            ) from None
+            text = f"standard output cannot be written, and is not complete: {error.strerror}"
+            raise failures.CommandFailed("OUTPUT_FAILED", text) from None

@@ -205,14 +205,12 @@ def _death_notes(record: Record) -> dict[str, Any]:
     help="Stop at the end of the page that reaches this many records.",
 )
 @option.text("--page-token", help="Continue the summary that printed this token.")
-def summary(dead_letter_topic: str, max_records: int, page_token: str) -> None:
+def summary(dead_letter_topic: str, **paging: Any) -> None:
     """Count unsettled dead letters by source and failure reason."""
 
     async def work(client: Client) -> pb.SummarizeDeadLettersResponse:
         await _warn_of_delays(client, dead_letter_topic)
-        return await client.admin.summarize_dead_letters(
-            dead_letter_topic, max_records=max_records, page_token=page_token
-        )
+        return await client.admin.summarize_dead_letters(dead_letter_topic, **paging)
 
     response = session.run(work)
     output = session.current_output()

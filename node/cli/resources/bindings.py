@@ -80,9 +80,8 @@ def delete(source: str, **given: Any) -> None:
     """Remove the binding that `create` added with the same arguments."""
     wanted = _binding(given)
     if not change(lambda client: client.routing.unbind(source, **wanted)):
-        raise failures.CommandFailed(
-            "BINDING_NOT_FOUND", "there is no such binding; see `quorumq binding list`"
-        )
+        text = "there is no such binding; see `quorumq binding list`"
+        raise failures.CommandFailed("BINDING_NOT_FOUND", text)
 
 
 def _binding(given: dict[str, Any]) -> dict[str, Any]:

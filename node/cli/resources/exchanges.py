@@ -111,9 +111,8 @@ def delete(name: str, yes: bool, **given: Any) -> None:
     confirm(yes, "deleting an exchange", f"Delete exchange {name} and its bindings?")
 
     if not change(lambda client: client.routing.delete_exchange(name, **given)):
-        raise failures.CommandFailed(
-            "EXCHANGE_NOT_FOUND", f"there is no exchange {name} in {given['namespace']}"
-        )
+        text = f"there is no exchange {name} in {given['namespace']}"
+        raise failures.CommandFailed("EXCHANGE_NOT_FOUND", text)
 
 
 def _show(exchange: pb.ExchangeInfo, effective: EffectiveSettings) -> None:

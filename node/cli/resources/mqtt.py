@@ -76,13 +76,9 @@ def command() -> None:
 @numbers.limit_option(
     "--limit", default=1_000, help="List at most this many, and warn if there are more."
 )
-def list_sessions(namespace: str, prefix: str, limit: int) -> None:
+def list_sessions(limit: int, **given: Any) -> None:
     """List the persistent sessions, with their backlogs and subscriptions."""
-    found = run(
-        lambda client: client.mqtt.list_sessions(
-            namespace=namespace, prefix=prefix, limit=limit + 1
-        )
-    )
+    found = run(lambda client: client.mqtt.list_sessions(limit=limit + 1, **given))
     current_output().messages(limited(found, limit), _SESSION_COLUMNS, _session_row)
 
 

@@ -176,20 +176,13 @@ def create(name: str, policy: tuple[str, ...], no_policy: bool, **given: Any) ->
 @contains_option
 @limit_option
 @sort_option
-def list_queues(
-    namespace: str | None, prefix: str, contains: str, limit: int, order: ListOrder | None
-) -> None:
+def list_queues(contains: str, limit: int, order: ListOrder | None, **scope: Any) -> None:
     """List queues with their sizes and their numbers of messages and consumers."""
     figures = ListFigures()
 
     async def work(client: Client) -> list[pb.QueueInfo]:
         found = await client.routing.list_queues(
-            namespace=namespace,
-            prefix=prefix,
-            with_counts=True,
-            name_contains=contains,
-            limit=limit + 1,
-            order=order,
+            with_counts=True, name_contains=contains, limit=limit + 1, order=order, **scope
         )
         await figures.load(client, (queue.topic for queue in found[:limit]))
         return found
@@ -258,9 +251,8 @@ def delete(name: str, yes: bool, **given: Any) -> None:
     with _suggesting_force():
         deleted = change(lambda client: client.routing.delete_queue(name, **given))
     if not deleted.existed:
-        raise failures.CommandFailed(
-            "SUBSCRIPTION_NOT_FOUND", f"there is no queue {name} in {given['namespace']}"
-        )
+        text = f"there is no queue {name} in {given['namespace']}"
+        raise failures.CommandFailed("SUBSCRIPTION_NOT_FOUND", text)
     current_output().one({"deleted_messages": deleted.deleted_messages})
 
 

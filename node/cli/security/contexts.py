@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from node.cli.framework import context_file, failures
+from node.cli.framework import context_file, failures, option
 from node.cli.framework.context_file import NamedContext
 from node.cli.framework.global_options import complete_context
 from node.cli.framework.groups import CommandGroup
@@ -45,13 +45,12 @@ def command() -> None:
     type=click.Choice(["token", "password"]),
     help="Save this secret in the context, reading it from a prompt or standard input.",
 )
-@click.option(
+@option.repeated(
     "--unset",
-    multiple=True,
     type=click.Choice([name.replace("_", "-") for name in VARIABLES]),
     help="Remove this setting. May be repeated.",
 )
-@click.option("--use", is_flag=True, help="Also make it the current context.")
+@option.flag("--use", help="Also make it the current context.")
 def set_context(name: str, store: str | None, unset: tuple[str, ...], use: bool) -> None:
     """Create or change a context.
 
@@ -63,7 +62,7 @@ def set_context(name: str, store: str | None, unset: tuple[str, ...], use: bool)
         raise click.BadParameter("use 1 to 200 characters of A-Za-z0-9._@-", param_hint="NAME")
     settings = current_settings()
     given = {**settings.security, **({store: ask_secret(store)} if store else {})}
-    removed: dict[str, Any] = {option.replace("-", "_"): None for option in unset}
+    removed: dict[str, Any] = {key.replace("-", "_"): None for key in unset}
     with context_file.editing() as contexts:
         old = contexts.by_name.get(name, NamedContext((), ConnectOptions()))
         if settings.servers is None and not old.servers:
@@ -83,7 +82,7 @@ def set_context(name: str, store: str | None, unset: tuple[str, ...], use: bool)
 
 @command.command("use")
 @click.argument("name", required=False, shell_complete=complete_context)
-@click.option("--none", is_flag=True, help="Stop using a context by default.")
+@option.flag("--none", help="Stop using a context by default.")
 def use_context(name: str | None, none: bool) -> None:
     """Make a context the current one."""
     if none == (name is not None):
@@ -147,5 +146,5 @@ def _row(name: str, context: NamedContext, current: str | None) -> dict[str, Any
         "servers": list(context.servers),
         "tls": options.uses_tls,
         "credentials": credentials,
-        **{option: value for option, value in options.given().items() if option not in hidden},
+        **{key: value for key, value in options.given().items() if key not in hidden},
     }

@@ -53,22 +53,14 @@ def command() -> None:
     "--access-key",
     help="Create an access key for AWS SDKs. Its id is the token id. The nodes store its secret.",
 )
-def create(
-    owner: str,
-    description: str,
-    ttl_ms: int | None,
-    secret_file: Path | None,
-    access_key: bool,
-) -> None:
+def create(owner: str, ttl_ms: int | None, secret_file: Path | None, **given: Any) -> None:
     """Create a token with the rights of USER, by default the caller.
 
     The secret is shown only once.
     """
 
     async def work(client: Client) -> dict[str, Any]:
-        created = await client.security.create_token(
-            owner, description=description, ttl_ms=ttl_ms or 0, access_key=access_key
-        )
+        created = await client.security.create_token(owner, ttl_ms=ttl_ms or 0, **given)
         if secret_file is None:
             return {**_row(created.token), "secret": created.secret}
         try:

@@ -79,9 +79,8 @@ class PositionService:
     ) -> tuple[Topic, Subscription]:
         """Validates a commit, and returns what it names."""
         if not 1 <= len(request.positions) <= POSITIONS_MAX:
-            raise bad_request(
-                "positions", f"{len(request.positions)} given, 1 to {POSITIONS_MAX} are allowed"
-            )
+            text = f"{len(request.positions)} given, 1 to {POSITIONS_MAX} are allowed"
+            raise bad_request("positions", text)
         for number, position in enumerate(request.positions):
             _check_position(f"positions[{number}]", position)
         _check_unique("positions", (position.partition for position in request.positions))
@@ -129,9 +128,8 @@ class PositionService:
         wanted = request.subscription_id if request.HasField("subscription_id") else None
         found = await self._access.known_subscription(topic, name, wanted, deadline)
         if found.kind is not SubscriptionKind.STREAM:
-            raise bad_request(
-                "subscription", f"{name} is of kind QUEUE: only a STREAM has positions"
-            )
+            text = f"{name} is of kind QUEUE: only a STREAM has positions"
+            raise bad_request("subscription", text)
         return await self._router.with_partition(topic, highest, deadline), found
 
 
@@ -176,9 +174,8 @@ def _check_position(field: str, position: pb.CommitPosition) -> None:
     check_number(f"{field}.generation", position.generation)
     size = len(position.metadata.encode())
     if size > POSITION_METADATA_BYTES_MAX:
-        raise bad_request(
-            f"{field}.metadata", f"has {size} bytes, {POSITION_METADATA_BYTES_MAX} are allowed"
-        )
+        text = f"has {size} bytes, {POSITION_METADATA_BYTES_MAX} are allowed"
+        raise bad_request(f"{field}.metadata", text)
 
 
 def _check_unique(field: str, partitions: Iterable[int]) -> None:

@@ -53,10 +53,8 @@ def check_message_bytes(value: int) -> int:
     if not value:
         return MESSAGE_BYTES
     if not MESSAGE_BYTES_MIN <= value <= MESSAGE_BYTES_MAX:
-        raise bad_request(
-            "max_message_bytes",
-            f"{value} is not within {MESSAGE_BYTES_MIN} to {MESSAGE_BYTES_MAX}, or 0",
-        )
+        text = f"{value} is not within {MESSAGE_BYTES_MIN} to {MESSAGE_BYTES_MAX}, or 0"
+        raise bad_request("max_message_bytes", text)
     return value
 
 

@@ -102,13 +102,9 @@ class ReadService:
 
     def _refuse_if_full(self) -> None:
         if self._node.draining.is_set():
-            raise RequestRefused(
-                "NODE_DRAINING", "the node is shutting down: read through another one"
-            )
+            text = "the node is shutting down: read through another one"
+            raise RequestRefused("NODE_DRAINING", text)
         if self._counters.read_streams_now >= self._streams_max:
             self._counters.throttled_requests += 1
-            raise RequestRefused(
-                "THROTTLED",
-                f"the limit of {self._streams_max} Read streams is reached",
-                retry_after_ms=1_000,
-            )
+            text = f"the limit of {self._streams_max} Read streams is reached"
+            raise RequestRefused("THROTTLED", text, retry_after_ms=1_000)

@@ -84,11 +84,8 @@ class Queues:
         queue = self.get(subscription_id)
         if queue is None:
             if len(self._queues) >= count_max:
-                return CommandRefused(
-                    Reason.QUOTA,
-                    f"the partition has {count_max} queue subscriptions, the most possible",
-                    limit=("queues_per_partition", count_max),
-                )
+                text = f"the partition has {count_max} queue subscriptions, the most possible"
+                return CommandRefused(Reason.QUOTA, text, limit=("queues_per_partition", count_max))
             queue = self._queues[index] = Queue(index, subscription_id, position, self.context)
             if exclusive is not None:
                 queue.sessions.presence[queue.open_session(exclusive)] = SessionPresence(1, True)

@@ -169,17 +169,12 @@ class GrpcAdapter:
         # Rejects a call that is addressed to another cluster. The header is optional.
         for name, expected in context.invocation_metadata() or ():
             if name == CLUSTER_ID_HEADER and expected and expected != self.cluster_id:
-                raise RequestRefused(
-                    "WRONG_CLUSTER",
-                    f"this node belongs to cluster {self.cluster_id}, not to {expected!s}",
-                )
+                text = f"this node belongs to cluster {self.cluster_id}, not to {expected!s}"
+                raise RequestRefused("WRONG_CLUSTER", text)
         if self._counters.calls_now > self._calls_max:
             self._counters.throttled_requests += 1
-            raise RequestRefused(
-                "THROTTLED",
-                f"the limit of {self._calls_max} concurrent calls is reached",
-                retry_after_ms=1_000,
-            )
+            text = f"the limit of {self._calls_max} concurrent calls is reached"
+            raise RequestRefused("THROTTLED", text, retry_after_ms=1_000)
 
     def _status_of(self, failure: Exception) -> CallFailed:
         """Returns a new exception, which holds no reference to the handler's frames."""

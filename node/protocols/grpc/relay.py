@@ -67,9 +67,8 @@ class ClientRelay:
         """Describes the connection on which a call arrived. Raises RequestRefused."""
         origin = self._origins.get(call.peer())
         if origin is None:
-            raise RequestRefused(
-                "UNAUTHENTICATED", "the call is not from an open client connection"
-            )
+            text = "the call is not from an open client connection"
+            raise RequestRefused("UNAUTHENTICATED", text)
         return origin
 
     def transport_of(self, peer: str) -> asyncio.Transport | None:

@@ -29,6 +29,10 @@ def _array(items: JsonObject, most: int = 0) -> JsonObject:
     return {"type": "array", "items": items} | ({"minItems": 1, "maxItems": most} if most else {})
 
 
+def _one_of(*schemas: JsonObject) -> JsonObject:
+    return {"oneOf": list(schemas)}
+
+
 def described(schema: JsonObject, description: str) -> JsonObject:
     return schema | {"description": description}
 
@@ -105,14 +109,12 @@ DATA_SCHEMAS: dict[str, JsonObject] = {
     ),
     "ProduceResponse": _response(
         results=_array(
-            {
-                "oneOf": [
-                    _response(
-                        partition=PARTITION, offset=COUNT, append_time_ms=COUNT, duplicate=_BOOLEAN
-                    ),
-                    _PARTITION_ERROR,
-                ]
-            }
+            _one_of(
+                _response(
+                    partition=PARTITION, offset=COUNT, append_time_ms=COUNT, duplicate=_BOOLEAN
+                ),
+                _PARTITION_ERROR,
+            )
         )
     ),
     "ReadResponse": _response(
@@ -142,20 +144,15 @@ DATA_SCHEMAS: dict[str, JsonObject] = {
     ),
     "SettleResponse": _response(
         results=_array(
-            {
-                "oneOf": [
-                    _response(receipt=TEXT, outcome={"type": "string", "enum": _OUTCOMES}),
-                    _response(receipt=TEXT, error=_ERROR),
-                ]
-            }
+            _one_of(
+                _response(receipt=TEXT, outcome={"type": "string", "enum": _OUTCOMES}),
+                _response(receipt=TEXT, error=_ERROR),
+            )
         )
     ),
-    "LoginRequest": {
-        "oneOf": [
-            _request(("user", "password"), user=TEXT, password=TEXT),
-            _request(("token",), token=TEXT),
-        ]
-    },
+    "LoginRequest": _one_of(
+        _request(("user", "password"), user=TEXT, password=TEXT), _request(("token",), token=TEXT)
+    ),
     "BrowserSession": _response(
         auth_required=_BOOLEAN,
         auth_mode={"type": "string", "enum": [mode.value for mode in AuthMode]},
