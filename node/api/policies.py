@@ -18,21 +18,11 @@ from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.transient.queue import ExclusiveQueue
 from node.messaging.routing.topology import no_exchange
 from node.store.metadata.partition_router import full_name, require_topic
-from node.store.metadata.policies.exemptions import (
-    exclusive_warnings,
-    queue_warnings,
-    topic_warnings,
-)
+from node.store.metadata.policies import exemptions, topics
 from node.store.metadata.policies.matching import Matched, PolicySet
 from node.store.metadata.policies.precedence import Settings
 from node.store.metadata.policies.queues import exclusive_values, subscription_values
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
-from node.store.metadata.policies.topics import (
-    attainable_values,
-    exchange_subject,
-    exchange_values,
-    topic_values,
-)
 from node.store.metadata.topics.model import SubscriptionKind, namespace_of
 from quorumq.v1 import policies_pb2 as pb
 
@@ -107,8 +97,8 @@ class PolicyApi:
             return self._of_topic(_topic_name(request, namespace), request.subscription, policies)
         if (exchange := self._catalog.exchange(namespace, request.exchange)) is None:
             raise no_exchange(namespace, request.exchange)
-        matched = policies.matching(exchange_subject(self._catalog, exchange))
-        return _response(exchange_values(exchange, matched), matched)
+        matched = policies.matching(topics.exchange_subject(self._catalog, exchange))
+        return _response(topics.exchange_values(exchange, matched), matched)
 
     async def _of_queue(
         self, key: str, policies: PolicySet, context: RequestContext
@@ -123,7 +113,7 @@ class PolicyApi:
             raise RequestRefused("NO_LEADER", f"the node that holds queue {key} does not answer")
         matched = policies.matching(queue.target.subject(self._catalog, info.config))
         return _response(
-            exclusive_values(info.config, matched), matched, exclusive_warnings(matched)
+            exclusive_values(info.config, matched), matched, exemptions.exclusive_warnings(matched)
         )
 
     def _of_topic(
@@ -133,8 +123,10 @@ class PolicyApi:
         catalog = self._catalog
         topic = require_topic(catalog, name, None)
         matched = policies.matching(subject := topic_subject(catalog, topic))
-        settings = attainable_values(catalog, topic, topic_values(topic, subject, matched))
-        warnings = list(topic_warnings(catalog, topic, subject, matched))
+        settings = topics.attainable_values(
+            catalog, topic, topics.topic_values(topic, subject, matched)
+        )
+        warnings = list(exemptions.topic_warnings(catalog, topic, subject, matched))
         if subscription:
             row = catalog.subscription_by_name(topic.number, subscription)
             if row is None or row.kind is not SubscriptionKind.QUEUE:
@@ -142,7 +134,7 @@ class PolicyApi:
                 raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
             matched = policies.matching(queue_subject(catalog, row))
             settings |= subscription_values(catalog, row, matched)
-            warnings += queue_warnings(catalog, row, matched)
+            warnings += exemptions.queue_warnings(catalog, row, matched)
         return _response(settings, matched, warnings)
 
 

@@ -10,18 +10,8 @@ from dataclasses import replace
 
 from cluster import features
 from node.partition import commands as c
+from node.partition.accounts import balance, removals
 from node.partition.accounts.account import Cause
-from node.partition.accounts.balance import (
-    stable_position,
-    start_queue_account,
-    start_stream_account,
-)
-from node.partition.accounts.removals import (
-    QueueRemoval,
-    count_stream_move,
-    note_deletion,
-    removing,
-)
 from node.partition.commands.mirrors import is_mirrors_own
 from node.partition.offset_bits import offsets_of, ranges_of
 from node.partition.partition import Partition
@@ -56,7 +46,7 @@ def open_queue(machine: Partition, index: int, command: c.OpenQueue) -> c.Reply:
     )
     queue = machine.queues.get(command.subscription_id)
     if queue is not None and queue.account is None:
-        start_queue_account(machine, queue)
+        balance.start_queue_account(machine, queue)
     return reply
 
 
@@ -65,7 +55,7 @@ def seek(machine: Partition, command: c.SeekQueue) -> c.Reply:
     if queue is None:
         return _UNKNOWN_QUEUE
     position = _clamp_position(machine, command.position)
-    removal = QueueRemoval(machine, queue)
+    removal = removals.QueueRemoval(machine, queue)
     held = machine.mqtt.unsettled_records(queue, position)
     passed = queue.seek(position)
     if is_mirrors_own(command):
@@ -81,7 +71,7 @@ def purge(machine: Partition, command: c.PurgeQueue) -> c.Reply:
         return _UNKNOWN_QUEUE
     position = _clamp_position(machine, command.position)
     pending = queue.pending_records(machine.stable_offset)
-    with removing(machine, queue, Cause.PURGE):
+    with removals.removing(machine, queue, Cause.PURGE):
         if command.spares_leases and machine.machine_version >= features.DECLARED_QUEUES:
             queue.purge_ready(position)
         else:
@@ -106,9 +96,9 @@ def redrive(machine: Partition, command: c.Redrive | c.EndRedrive) -> c.Reply:
     if bits and machine.machine_version >= features.LEASE_OPTIONS:
         cause = Cause.PURGE if isinstance(command, c.Redrive) else Cause.REDRIVE
         offsets, departed = offsets_of(base_offset, bits), list(ranges_of(base_offset, bits))
-        note_deletion(machine, cause, departed)
+        removals.note_deletion(machine, cause, departed)
         for queue in machine.queues:
-            with removing(machine, queue, cause, departed):
+            with removals.removing(machine, queue, cause, departed):
                 queue.remove_departed(offsets, next_offset=machine.stable_offset)
     return reply
 
@@ -125,7 +115,7 @@ def cancel(machine: Partition, command: c.CancelRecords) -> c.Reply:
             f" {c.CANCELLED_MAX} that can be",
             limit=("cancelled_records_per_queue", c.CANCELLED_MAX),
         )
-    removal = QueueRemoval(machine, queue)
+    removal = removals.QueueRemoval(machine, queue)
     outcomes = queue.cancel(command.offsets, next_offset=machine.stable_offset)
     results = zip(command.offsets, outcomes, strict=True)
     cancelled = ((n, n + 1) for n, outcome in results if outcome == SettlementOutcome.SETTLED)
@@ -158,7 +148,7 @@ def drop_subscriptions(machine: Partition, subscription_ids: tuple[str, ...]) ->
 def commit_positions(machine: Partition, command: c.CommitPositions) -> c.PositionsCommitted:
     results = []
     for commit in command.commits:
-        before = stable_position(machine, commit.subscription_id)
+        before = balance.stable_position(machine, commit.subscription_id)
         result = machine.positions.commit(
             commit,
             next_offset=machine.next_offset,
@@ -167,7 +157,7 @@ def commit_positions(machine: Partition, command: c.CommitPositions) -> c.Positi
         )
         is_ordinary = machine.first_offset < before <= commit.position and not commit.cause
         if not is_ordinary:  # An ordinary commit is counted later.
-            count_stream_move(machine, commit.subscription_id, before, commit.cause)
+            removals.count_stream_move(machine, commit.subscription_id, before, commit.cause)
         results.append(result)
     return c.PositionsCommitted(tuple(results))
 
@@ -179,5 +169,5 @@ def assign_partition(machine: Partition, command: c.AssignPartition) -> c.Reply:
         log_time_ms=machine.log_time_ms,
         count_max=machine.positions_max,
     )
-    start_stream_account(machine, command.subscription_id)
+    balance.start_stream_account(machine, command.subscription_id)
     return reply

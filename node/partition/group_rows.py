@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import zlib
 
+from node.partition import state
 from node.partition.buckets import BucketTable
-from node.partition.state import (
-    VERSION_BYTE,
-    FrozenSegment,
-    SegmentReader,
-)
 from node.v1 import group_rows_pb2 as pb
 
 _HEAD = b"groups/head"
@@ -48,7 +44,7 @@ class GroupRowTable(BucketTable[_Place, bytes]):
         self._is_head_changed = True
         return self.epoch
 
-    def freeze(self) -> list[FrozenSegment]:
+    def freeze(self) -> list[state.FrozenSegment]:
         frozen = super().freeze()
         if self._is_head_changed and self.epoch:
             head = _encode(pb.GroupRows(epoch=self.epoch, sequence=self._sequence))
@@ -62,7 +58,7 @@ class GroupRowTable(BucketTable[_Place, bytes]):
 
     def restore(self, name: bytes, data: bytes) -> None:
         if name == _HEAD:
-            head = SegmentReader(name, data).message(pb.GroupRows)
+            head = state.SegmentReader(name, data).message(pb.GroupRows)
             self.epoch, self._sequence = head.epoch, head.sequence
             return
         super().restore(name, data)
@@ -83,7 +79,7 @@ class GroupRowTable(BucketTable[_Place, bytes]):
 
 
 def _encode(message: pb.GroupRows) -> bytes:
-    return VERSION_BYTE + message.SerializeToString(deterministic=True)
+    return state.VERSION_BYTE + message.SerializeToString(deterministic=True)
 
 
 def _encode_rows(rows: dict[_Place, bytes]) -> bytes:
@@ -94,5 +90,5 @@ def _encode_rows(rows: dict[_Place, bytes]) -> bytes:
 
 
 def _decode_rows(name: bytes, data: bytes) -> dict[_Place, bytes]:
-    rows = SegmentReader(name, data).message(pb.GroupRows).rows
+    rows = state.SegmentReader(name, data).message(pb.GroupRows).rows
     return {(row.key, row.number): row.value for row in rows}

@@ -5,13 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
+from node.api.access import dead_letter_rights
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.authors import authorship_of
-from node.api.access.dead_letter_rights import (
-    REDRIVE_ANYWHERE,
-    REDRIVE_DESTINATION,
-    redrive_source_rights,
-)
 from node.api.access.rules import (
     ADMIN_CLUSTER,
     ALTER_CLUSTER,
@@ -149,7 +145,7 @@ class AdminApi:
             AccessRule(None, "source_topic"),
             _redrive_topic_rule,
             AccessRule(None, "allowed_topics"),
-            REDRIVE_DESTINATION,
+            dead_letter_rights.REDRIVE_DESTINATION,
         )
 
     def _add_monitoring_calls(self, service: AdminService, admission: Admission) -> None:
@@ -218,7 +214,7 @@ class AdminApi:
         sources: list[str] = []
         if self._admission.is_enabled and _is_open(request):
             with AS_REFUSALS, await self._admission.admit("Redrive", context):
-                if not context.has(REDRIVE_ANYWHERE):
+                if not context.has(dead_letter_rights.REDRIVE_ANYWHERE):
                     await self._catch_up(Deadline(FRESH_S))
                     name = request.dead_letter_topic or request.selection.dead_letter_topic
                     name = context.qualify(name)
@@ -231,13 +227,13 @@ class AdminApi:
         self, sources: list[str], request: pb.RedriveRequest, context: RequestContext
     ) -> Iterator[Permission]:
         """Confines a redrive without a source to the topics that use its dead-letter topic."""
-        if _is_open(request) and not context.has(REDRIVE_ANYWHERE):
+        if _is_open(request) and not context.has(dead_letter_rights.REDRIVE_ANYWHERE):
             if not all(map(context.may_list, sources)):  # The denial must not name such a topic.
                 who = context.principal.name
                 name = request.dead_letter_topic or request.selection.dead_letter_topic
                 raise denied(f"{who} lacks the right 'produce' on a source of {name}")
             request.allowed_topics.extend(sources)
-        yield from redrive_source_rights(request, context)
+        yield from dead_letter_rights.redrive_source_rights(request, context)
 
     def _operation_rule(
         self,

@@ -12,27 +12,15 @@ from node.api.auth.channel_rules import resource_fault
 from node.api.auth.permissions import ALL_TOPICS, ANONYMOUS, ROOT_NAME, Action
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.rpc.field_masks import refuse_unknown_fields
+from node.store.metadata.security import model
 from node.store.metadata.security.commands import ChangeQuota, SetVerifiers
-from node.store.metadata.security.model import (
-    CHANNEL_PREFIXES,
-    CONFIG_ACTIONS,
-    CONSUMER_GROUP_PREFIX,
-    DEFAULT_PRINCIPAL,
-    NAMESPACE_LIMITS,
-    PRINCIPAL_LIMITS,
-    TRANSACTIONAL_ID_PREFIX,
-    AclRule,
-    StoredQuota,
-    StoredToken,
-    StoredUser,
-)
 from node.store.metadata.topics.model import NUMBER_MAX, is_short_name, is_topic_name
 from node.store.metadata.topics.names import NAME_BYTES_MAX
 from quorumq.v1 import security_pb2 as pb
 
 ENTRIES_MAX = 100
 _SUBSCRIPTION_ACTIONS = (Action.CONSUME, Action.DESCRIBE, Action.ADMIN)
-_GROUP_ACTIONS = (*_SUBSCRIPTION_ACTIONS, Action.DELETE, *CONFIG_ACTIONS)
+_GROUP_ACTIONS = (*_SUBSCRIPTION_ACTIONS, Action.DELETE, *model.CONFIG_ACTIONS)
 _CLUSTER_ACTIONS = (Action.IDEMPOTENT_WRITE, Action.CLUSTER_ACTION)
 _RECORD_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.DELETE)
 _USER_NAME = re.compile(r"[A-Za-z0-9._@-]{1,200}")
@@ -59,7 +47,7 @@ def _check_principal(field: str, name: str, kinds: Sequence[str]) -> None:
         raise bad_request(field, f"{name[:200]!r} is neither a user name nor {forms}")
 
 
-def user_info(user: StoredUser) -> pb.UserInfo:
+def user_info(user: model.StoredUser) -> pb.UserInfo:
     return pb.UserInfo(
         name=user.name,
         has_password=bool(user.password_id),
@@ -69,7 +57,7 @@ def user_info(user: StoredUser) -> pb.UserInfo:
     )
 
 
-def token_info(token: StoredToken) -> pb.TokenInfo:
+def token_info(token: model.StoredToken) -> pb.TokenInfo:
     return pb.TokenInfo(
         token_id=token.token_id,
         user=token.user,
@@ -80,7 +68,7 @@ def token_info(token: StoredToken) -> pb.TokenInfo:
     )
 
 
-def acl_rules(entries: Sequence[pb.AclEntry]) -> tuple[AclRule, ...]:
+def acl_rules(entries: Sequence[pb.AclEntry]) -> tuple[model.AclRule, ...]:
     """Returns the distinct rules of a request. Raises RequestRefused."""
     if not 1 <= len(entries) <= ENTRIES_MAX:
         raise bad_request("entries", f"{len(entries)} given, 1 to {ENTRIES_MAX} are allowed")
@@ -88,16 +76,16 @@ def acl_rules(entries: Sequence[pb.AclEntry]) -> tuple[AclRule, ...]:
     return tuple(dict.fromkeys(rules))
 
 
-def _acl_rule(entry: pb.AclEntry, field: str) -> AclRule:
+def _acl_rule(entry: pb.AclEntry, field: str) -> model.AclRule:
     # A field of a later version may narrow the entry, so ignoring it would grant too much.
     refuse_unknown_fields(entry, field)
-    if entry.principal != DEFAULT_PRINCIPAL:
+    if entry.principal != model.DEFAULT_PRINCIPAL:
         _check_principal(f"{field}.principal", entry.principal, ("oidc", "group"))
     if int(entry.action) not in tuple(Action):
         raise bad_request(f"{field}.action", "must be an action, such as produce or consume")
-    is_on_groups = entry.topic.startswith(CONSUMER_GROUP_PREFIX)
-    is_on_ids = entry.topic.startswith(TRANSACTIONAL_ID_PREFIX)
-    is_on_channels = entry.topic.startswith(CHANNEL_PREFIXES)
+    is_on_groups = entry.topic.startswith(model.CONSUMER_GROUP_PREFIX)
+    is_on_ids = entry.topic.startswith(model.TRANSACTIONAL_ID_PREFIX)
+    is_on_channels = entry.topic.startswith(model.CHANNEL_PREFIXES)
     is_complete = entry.cluster or is_on_groups or is_on_ids or is_on_channels
     topic = entry.topic if is_complete or "/" in entry.topic else f"default/{entry.topic}"
     _check_action(entry, field, is_on_groups=is_on_groups)
@@ -107,7 +95,7 @@ def _acl_rule(entry: pb.AclEntry, field: str) -> AclRule:
     elif not entry.topic:
         raise bad_request(f"{field}.topic", "is required unless cluster is set")
     elif is_on_groups:
-        if not 1 <= len(topic.removeprefix(CONSUMER_GROUP_PREFIX).encode()) <= NAME_BYTES_MAX:
+        if not 1 <= len(topic.removeprefix(model.CONSUMER_GROUP_PREFIX).encode()) <= NAME_BYTES_MAX:
             raise bad_request(f"{field}.topic", f"a group name has 1 to {NAME_BYTES_MAX} bytes")
     elif is_on_ids:
         _check_transactional_id(entry, field)
@@ -120,7 +108,7 @@ def _acl_rule(entry: pb.AclEntry, field: str) -> AclRule:
         )
     if entry.subscription and not is_short_name(entry.subscription):
         raise bad_request(f"{field}.subscription", "is not a subscription name")
-    return AclRule(
+    return model.AclRule(
         principal=entry.principal,
         action=Action(entry.action),
         topic=topic,
@@ -130,7 +118,11 @@ def _acl_rule(entry: pb.AclEntry, field: str) -> AclRule:
 
 
 def _check_transactional_id(entry: pb.AclEntry, field: str) -> None:
-    if not 1 <= len(entry.topic.removeprefix(TRANSACTIONAL_ID_PREFIX).encode()) <= NAME_BYTES_MAX:
+    if (
+        not 1
+        <= len(entry.topic.removeprefix(model.TRANSACTIONAL_ID_PREFIX).encode())
+        <= NAME_BYTES_MAX
+    ):
         raise bad_request(f"{field}.topic", f"a transactional id has 1 to {NAME_BYTES_MAX} bytes")
     if entry.subscription:
         raise bad_request(f"{field}.subscription", "cannot be combined with a transactional id")
@@ -165,7 +157,7 @@ def _check_action(entry: pb.AclEntry, field: str, *, is_on_groups: bool) -> None
         raise bad_request(f"{field}.action", text)
 
 
-def acl_entry(rule: AclRule) -> pb.AclEntry:
+def acl_entry(rule: model.AclRule) -> pb.AclEntry:
     return pb.AclEntry(
         principal=rule.principal,
         action=f"ACL_ACTION_{rule.action.name}",
@@ -176,7 +168,7 @@ def acl_entry(rule: AclRule) -> pb.AclEntry:
     )
 
 
-def acl_entries(rules: Sequence[AclRule], *, deny: bool) -> list[pb.AclEntry]:
+def acl_entries(rules: Sequence[model.AclRule], *, deny: bool) -> list[pb.AclEntry]:
     """Returns the entries that deny, or the others."""
     return [acl_entry(rule) for rule in rules if rule.is_deny == deny]
 
@@ -188,32 +180,35 @@ def quota_change(quota: pb.Quota) -> ChangeQuota:
         raise bad_request("quota", "must name either a principal or a namespace")
     if quota.namespace and not is_short_name(quota.namespace):
         raise RequestRefused("BAD_NAME", f"{quota.namespace[:200]!r} is not a namespace")
-    if quota.principal not in ("", DEFAULT_PRINCIPAL):
+    if quota.principal not in ("", model.DEFAULT_PRINCIPAL):
         _check_principal("quota.principal", quota.principal, ("oidc",))
-    allowed = NAMESPACE_LIMITS if quota.namespace else PRINCIPAL_LIMITS
+    allowed = model.NAMESPACE_LIMITS if quota.namespace else model.PRINCIPAL_LIMITS
     limits = {f.name: value for f, value in quota.ListFields() if isinstance(value, int)}
     for name, value in limits.items():
         if name not in allowed:
             kind = "namespace" if quota.namespace else "principal"
             raise bad_request(f"quota.{name}", f"is not a limit of a {kind}")
         check_within(f"quota.{name}", value, 0, NUMBER_MAX)
-    stored = StoredQuota(principal=quota.principal, namespace=quota.namespace, **limits)
+    stored = model.StoredQuota(principal=quota.principal, namespace=quota.namespace, **limits)
     return ChangeQuota(quota=stored, limits=tuple(limits))
 
 
-def quota_message(quota: StoredQuota) -> pb.Quota:
-    limits = {name: getattr(quota, name) or None for name in (*PRINCIPAL_LIMITS, *NAMESPACE_LIMITS)}
+def quota_message(quota: model.StoredQuota) -> pb.Quota:
+    limits = {
+        name: getattr(quota, name) or None
+        for name in (*model.PRINCIPAL_LIMITS, *model.NAMESPACE_LIMITS)
+    }
     return pb.Quota(principal=quota.principal, namespace=quota.namespace, **limits)
 
 
-def scram_iterations(user: StoredUser | None) -> dict[str, int]:
+def scram_iterations(user: model.StoredUser | None) -> dict[str, int]:
     """Returns the iterations of each mechanism for which the user has a verifier."""
     stored = {scram.SHA_256: user.scram_sha256, scram.SHA_512: user.scram_sha512} if user else {}
     return {mechanism: scram.iterations_of(one) for mechanism, one in stored.items() if one}
 
 
 def verifier_change(
-    name: str, user: StoredUser | None, credentials: Mapping[str, scram.SaltedPassword | None]
+    name: str, user: model.StoredUser | None, credentials: Mapping[str, scram.SaltedPassword | None]
 ) -> SetVerifiers:
     """Returns the command for credentials by mechanism, where None deletes one. Raises
     RequestRefused."""

@@ -20,11 +20,7 @@ from node.store.metadata.objects.model import MQTT_INBOUND_KIND, QUEUE_KIND
 from node.store.metadata.objects.mqtt_mappings import MappingDirectory, TargetMappings, translated
 from node.store.metadata.routing.model import ExchangeKind, StoredBinding
 from node.store.metadata.security.model import MQTT_TOPIC_PREFIX
-from node.store.metadata.topics.model import (
-    SESSION_QUEUE_PREFIX,
-    SHARE_QUEUE_PREFIX,
-    Topic,
-)
+from node.store.metadata.topics import model
 from node.v1.mqtt_topics_pb2 import MappedFilter
 
 _RESULTS_MAX = 10_000
@@ -157,7 +153,7 @@ class RoutedDenies:
                 yield _Step(alias, None, step.is_outbound)
         if (own := outbound.get(topic.topic_id)) is not None and own.exchange:
             yield _Step(Place(own.namespace, own.exchange, True), None, step.is_outbound)
-        if place.name.startswith((SESSION_QUEUE_PREFIX, SHARE_QUEUE_PREFIX)):
+        if place.name.startswith((model.SESSION_QUEUE_PREFIX, model.SHARE_QUEUE_PREFIX)):
             for topic_id, target in outbound.items():
                 if target.namespace == place.namespace and (read := catalog.topic_by_id(topic_id)):
                     yield _Step(topic_place(read.name), None, True)
@@ -188,7 +184,7 @@ class RoutedDenies:
                     matching = (one for one in target.filters if overlaps(denied, one.topic_filter))
                     yield from ((target, (one, denied)) for one in matching)
 
-    def _bindings_to(self, place: Place, topic: Topic | None) -> Iterable[StoredBinding]:
+    def _bindings_to(self, place: Place, topic: model.Topic | None) -> Iterable[StoredBinding]:
         catalog = self._catalog
         if place.is_exchange:
             return catalog.bindings_to_exchange(place.namespace, place.name).values()

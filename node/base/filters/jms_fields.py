@@ -36,16 +36,10 @@ from node.base.filters.java_values import (
     UntypedText,
 )
 from node.base.filters.selector import Values
+from node.base.records import ingest
 from node.base.records.deaths import deaths_of
 from node.base.records.groups import GROUP_HEADER, group_of
 from node.base.records.groups import JMS_PROTOCOL as JMS_PROTOCOL
-from node.base.records.ingest import (
-    HEADER_NAME_BYTES_MAX,
-    HEADERS_MAX,
-    NUMBER_MAX,
-    PRIORITY_MAX,
-    RESERVED_PREFIX,
-)
 from node.base.records.wire_fields import fields_of
 from node.partition.queues.turn import CLIENT_EXPIRED
 from node.v1.jms_record_pb2 import JmsRecordDetails
@@ -56,7 +50,7 @@ DEFAULT_PRIORITY = 4
 FAILURE_CAUSE = "dlqDeliveryFailureCause"
 EXPIRED_CAUSE = CLIENT_EXPIRED
 # The broker appends headers of its own. Further properties are stored in the protocol data.
-_PROPERTY_HEADERS_MAX = HEADERS_MAX - 100
+_PROPERTY_HEADERS_MAX = ingest.HEADERS_MAX - 100
 _CACHED_DETAILS_BYTES_MAX = 512
 # A value with more halves of surrogate pairs is binary. Where a text is needed, this much of a
 # binary value is shown.
@@ -131,7 +125,7 @@ def write_fields(record: pb.Record, fields: JmsFields) -> None:
     `record.priority` afterwards without affecting JMSPriority.
     """
     details = JmsRecordDetails(
-        priority=min(max(fields.priority, 0), PRIORITY_MAX),
+        priority=min(max(fields.priority, 0), ingest.PRIORITY_MAX),
         is_non_persistent=not fields.is_persistent,
         group_sequence=fields.group_sequence,
         destination=fields.destination,
@@ -154,9 +148,9 @@ def write_fields(record: pb.Record, fields: JmsFields) -> None:
     if fields.group_id is not None:
         record.key = _encoded(fields.group_id)
     if fields.timestamp_ms > 0:
-        record.timestamp_ms = min(fields.timestamp_ms, NUMBER_MAX)
+        record.timestamp_ms = min(fields.timestamp_ms, ingest.NUMBER_MAX)
     if fields.expires_at_ms > 0:
-        record.expires_at_ms = min(fields.expires_at_ms, NUMBER_MAX)
+        record.expires_at_ms = min(fields.expires_at_ms, ingest.NUMBER_MAX)
     record.priority = details.priority
     record.protocol_data = JMS_PROTOCOL + details.SerializeToString()
 
@@ -263,7 +257,7 @@ def _well_known_text(
 
 
 def _priority(record: pb.Record, details: _Details | None) -> int:
-    return min(record.priority, PRIORITY_MAX) if details is None else details.priority
+    return min(record.priority, ingest.PRIORITY_MAX) if details is None else details.priority
 
 
 def _group_id(group: bytes | None) -> str | None:
@@ -327,7 +321,7 @@ def _parsed_details(data: bytes) -> _Details | None:
     for header in stored.hidden_properties:
         hidden.setdefault(header.name, _value_of(header))
     return _Details(
-        min(stored.priority, PRIORITY_MAX),
+        min(stored.priority, ingest.PRIORITY_MAX),
         not stored.is_non_persistent,
         stored.group_sequence,
         stored.destination,
@@ -347,8 +341,8 @@ _cached_details = lru_cache(maxsize=256)(_parsed_details)
 
 
 def _is_ordinary(name: str) -> bool:
-    fits = 0 < len(name.encode()) <= HEADER_NAME_BYTES_MAX
-    return fits and not name.startswith(RESERVED_PREFIX) and name not in _WELL_KNOWN
+    fits = 0 < len(name.encode()) <= ingest.HEADER_NAME_BYTES_MAX
+    return fits and not name.startswith(ingest.RESERVED_PREFIX) and name not in _WELL_KNOWN
 
 
 def _typed_bytes(value: PropertyValue) -> tuple[pb.HeaderType, bytes | None]:

@@ -25,13 +25,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from node.base.records.groups import GROUP_HEADER_BYTES, GROUPED, JMS_PROTOCOL
 from node.base.records.runs import QUICK_BYTES, Run, envelope_and_records, runs_of
 from node.base.work.steps import Steps, completed
-from node.partition.commands import (
-    DEDUP_ID_BYTES_MAX,
-    PRODUCER_STATE_BYTES_MAX,
-    UNSTAMPED,
-    Append,
-    Reason,
-)
+from node.partition import commands as c
 from node.v1 import command_pb2 as command
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2
@@ -110,13 +104,13 @@ M = TypeVar("M", bound=Message)
 # two parsed copies of a large batch alive at once make malloc return memory and fetch it again.
 Opaque = Callable[[], wire.OpaqueRecordList]
 # Holds the command that stores a valid batch, and the dedup ids of its records.
-Ingested = tuple[Append, Sequence[bytes]]
+Ingested = tuple[c.Append, Sequence[bytes]]
 
 
 class BatchRefused(Exception):
     """Reports a batch that was not stored. `feature` names an unsupported feature, if any."""
 
-    def __init__(self, reason: Reason, message: str, *, feature: str = "") -> None:
+    def __init__(self, reason: c.Reason, message: str, *, feature: str = "") -> None:
         super().__init__(f"{reason}: {message}")
         self.reason = reason
         self.message = message
@@ -158,7 +152,7 @@ def ingest_steps(
     merged, text = yield from _opened(batch)
     features = _check_envelope(merged, limits, has_producer=has_producer)
     count, state = merged.record_count, merged.producer_state
-    append = Append(UNSTAMPED, batch, count, producer_state=state, features=features)
+    append = c.Append(c.UNSTAMPED, batch, count, producer_state=state, features=features)
     check = _RecordCheck(append, limits, allows_protocol_data)
     records, opaque = merged.records, partial(_opaque_records, batch)
     if merged.HasField("compressed"):
@@ -262,7 +256,7 @@ def _step_us(text: bytes | memoryview) -> int:
 class _RecordCheck:
     """Checks the records of a batch run by run, and notes in `append` what they have."""
 
-    append: Append
+    append: c.Append
     limits: BatchLimits
     allows_protocol_data: bool
     dedup_ids: list[bytes] = field(default_factory=list)
@@ -319,7 +313,7 @@ class _RecordCheck:
             sizes = list(map(len, records))
             if max(sizes) > limits.record_bytes_max:
                 text = f"a record has {max(sizes)} bytes, {limits.record_bytes_max} are allowed"
-                raise BatchRefused(Reason.RECORD_TOO_LARGE, text)
+                raise BatchRefused(c.Reason.RECORD_TOO_LARGE, text)
             self.record_bytes += sum(sizes)
             is_last = self.count + count == self.append.record_count
             if is_last and self.record_bytes > limits.batch_bytes_max:
@@ -335,7 +329,7 @@ class _RecordCheck:
             _check_text(content.subject, SUBJECT_BYTES_MAX, "subject")
             append.features |= _required("subject", limits)
         if has_ids := any(content.dedup_id):
-            _check_text(content.dedup_id, DEDUP_ID_BYTES_MAX, "dedup_id")
+            _check_text(content.dedup_id, c.DEDUP_ID_BYTES_MAX, "dedup_id")
             append.features |= _required("dedup_id", limits)
         is_adapted = has_protocol_data or not limits.checks_headers
         append.features |= _schedule_features(content, limits, is_adapted=is_adapted)
@@ -423,15 +417,15 @@ def parse(kind: type[M], data: bytes | memoryview) -> M:
 
 
 def _malformed(message: str) -> BatchRefused:
-    return BatchRefused(Reason.MALFORMED_BATCH, message)
+    return BatchRefused(c.Reason.MALFORMED_BATCH, message)
 
 
 def _too_large(message: str) -> BatchRefused:
-    return BatchRefused(Reason.BATCH_TOO_LARGE, message)
+    return BatchRefused(c.Reason.BATCH_TOO_LARGE, message)
 
 
 def _not_enabled(feature: str, message: str) -> BatchRefused:
-    return BatchRefused(Reason.FEATURE_NOT_ENABLED, message, feature=feature)
+    return BatchRefused(c.Reason.FEATURE_NOT_ENABLED, message, feature=feature)
 
 
 def _required(feature: str, limits: BatchLimits) -> int:
@@ -455,7 +449,7 @@ def _check_envelope(
             raise _not_enabled(name, f"{name} is not enabled for this topic")
     body = batch.WhichOneof("body")
     if body is None or batch.record_count == 0:
-        raise BatchRefused(Reason.EMPTY_BATCH, "the batch holds no record")
+        raise BatchRefused(c.Reason.EMPTY_BATCH, "the batch holds no record")
     if batch.record_count > RECORDS_MAX:
         raise _too_large(f"{batch.record_count} records in a batch, {RECORDS_MAX} are allowed")
     if body == "compressed":
@@ -463,10 +457,10 @@ def _check_envelope(
     check_layout(batch)
     if batch.producer_state:
         features |= _required("producer_state", limits)
-        if len(batch.producer_state) > PRODUCER_STATE_BYTES_MAX:
+        if len(batch.producer_state) > c.PRODUCER_STATE_BYTES_MAX:
             raise _malformed(f"producer_state has {len(batch.producer_state)} bytes")
         if not has_producer:
-            raise BatchRefused(Reason.BAD_REQUEST, "producer_state without producer identity")
+            raise BatchRefused(c.Reason.BAD_REQUEST, "producer_state without producer identity")
     return features
 
 

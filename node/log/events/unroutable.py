@@ -7,13 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from node.base.counters import NodeCounters
-from node.store.metadata.events.model import (
-    RECENT_KEYS_MAX,
-    UNROUTABLE,
-    EventResource,
-    Scope,
-    StoredEvent,
-)
+from node.store.metadata.events import model
 from node.store.metadata.routing.model import StoredExchange
 
 _KEY_CHARACTERS_MAX = 255
@@ -33,17 +27,17 @@ class UnroutableMessages:
     def __init__(self, counters: NodeCounters, on_first: Callable[[], None]) -> None:
         self._counters = counters
         self._on_first = on_first
-        self._tallies: dict[tuple[Scope, str, str, int], _Tally] = {}
+        self._tallies: dict[tuple[model.Scope, str, str, int], _Tally] = {}
 
     def at_exchange(self, exchange: StoredExchange, key: str | None) -> None:
         self._counters.unroutable_messages += 1
-        self._add((Scope.EXCHANGE, exchange.namespace, exchange.name, exchange.number), key)
+        self._add((model.Scope.EXCHANGE, exchange.namespace, exchange.name, exchange.number), key)
 
     def in_mqtt(self, namespace: str, topic: str) -> None:
         self._counters.mqtt_unroutable_messages += 1
-        self._add((Scope.MQTT, namespace, "", 0), topic)
+        self._add((model.Scope.MQTT, namespace, "", 0), topic)
 
-    def _add(self, place: tuple[Scope, str, str, int], key: str | None) -> None:
+    def _add(self, place: tuple[model.Scope, str, str, int], key: str | None) -> None:
         if place not in self._tallies:
             self._tallies[place] = _Tally()
             self._on_first()
@@ -52,19 +46,21 @@ class UnroutableMessages:
         if key is not None:
             tally.keys.append(key)
 
-    def take(self) -> Iterator[StoredEvent]:
+    def take(self) -> Iterator[model.StoredEvent]:
         tallies, self._tallies = self._tallies, {}
         for (scope, namespace, name, number), tally in tallies.items():
-            if scope is Scope.EXCHANGE:
+            if scope is model.Scope.EXCHANGE:
                 self._counters.count_unroutable(f"{namespace}/{name}", tally.messages)
             # A shortened MQTT topic could escape the deny entry that hides the whole one.
             keys = [key for key in reversed(tally.keys) if len(key) <= _KEY_CHARACTERS_MAX]
-            yield StoredEvent(
-                UNROUTABLE,
-                EventResource(scope, namespace, name),
+            yield model.StoredEvent(
+                model.UNROUTABLE,
+                model.EventResource(scope, namespace, name),
                 str(number),
                 messages=tally.messages,
-                detail="no queue matched" if scope is Scope.EXCHANGE else "nobody had subscribed",
+                detail="no queue matched"
+                if scope is model.Scope.EXCHANGE
+                else "nobody had subscribed",
                 is_continuous=True,
-                recent_keys=tuple(dict.fromkeys(keys))[:RECENT_KEYS_MAX],
+                recent_keys=tuple(dict.fromkeys(keys))[: model.RECENT_KEYS_MAX],
             )

@@ -9,13 +9,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, of_reply
 from node.base.rpc.fan_out import ask_all
 from node.log.read.offsets import check_number
-from node.partition.commands import (
-    POSITION_METADATA_BYTES_MAX,
-    CommitPositions,
-    PositionCommit,
-    PositionCommitted,
-    PositionsCommitted,
-)
+from node.partition import commands as c
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.group_records import refuse_active_group
@@ -133,9 +127,9 @@ class PositionService:
         return await self._router.with_partition(topic, highest, deadline), found
 
 
-def commit_of(subscription_id: str, position: pb.CommitPosition) -> PositionCommit:
+def commit_of(subscription_id: str, position: pb.CommitPosition) -> c.PositionCommit:
     generation = position.generation if position.HasField("generation") else None
-    return PositionCommit(subscription_id, position.position, generation, position.metadata)
+    return c.PositionCommit(subscription_id, position.position, generation, position.metadata)
 
 
 async def _commit_here(local: LocalReplica, request: pb.CommitRequest) -> pb.CommitResponse:
@@ -144,12 +138,12 @@ async def _commit_here(local: LocalReplica, request: pb.CommitRequest) -> pb.Com
     done_below = local.store.machine.done_below(request.subscription_id)
     if any(commit.position < done_below for commit in commits):
         local.moves_back()
-    reply = await propose(local, CommitPositions(local.store.stamp(), commits))
-    assert isinstance(reply, PositionsCommitted), f"{reply}"
+    reply = await propose(local, c.CommitPositions(local.store.stamp(), commits))
+    assert isinstance(reply, c.PositionsCommitted), f"{reply}"
     return pb.CommitResponse(
         results=[
             pb.CommitResult(partition=local.partition, position=result.position)
-            if isinstance(result, PositionCommitted)
+            if isinstance(result, c.PositionCommitted)
             else pb.CommitResult(partition=local.partition, error=of_reply(result).error)
             for result in reply.results
         ]
@@ -173,8 +167,8 @@ def _check_position(field: str, position: pb.CommitPosition) -> None:
     check_number(f"{field}.position", position.position)
     check_number(f"{field}.generation", position.generation)
     size = len(position.metadata.encode())
-    if size > POSITION_METADATA_BYTES_MAX:
-        text = f"has {size} bytes, {POSITION_METADATA_BYTES_MAX} are allowed"
+    if size > c.POSITION_METADATA_BYTES_MAX:
+        text = f"has {size} bytes, {c.POSITION_METADATA_BYTES_MAX} are allowed"
         raise bad_request(f"{field}.metadata", text)
 
 

@@ -14,19 +14,7 @@ from node.base.work.runners import PacedItems
 from node.messaging.policies.impact import SHARED_QUESTIONS_MAX, Estimate, ImpactEstimator
 from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.policies.matching import (
-    MATCHED_PER_TURN,
-    PolicySet,
-    Subject,
-    policies_of,
-)
-from node.store.metadata.policies.precedence import (
-    DEAD_LETTER_FIELDS,
-    OWN,
-    Settings,
-    values_of,
-    with_source,
-)
+from node.store.metadata.policies import matching, precedence
 from node.store.metadata.policies.queues import exclusive_values, subscription_values
 from node.store.metadata.policies.subjects import queue_kind, queue_subject
 from node.store.metadata.policies.topics import effective_settings
@@ -65,17 +53,19 @@ class ArrivalEstimator:
     ) -> pb.PolicyImpact:
         """Takes `count` hidden or read-only topics, and returns what they lose once active.
         With `expected`, only what other policies remove is counted."""
-        policies = policies_of(self._catalog)
-        before = None if expected is None else PolicySet(expected)
+        policies = matching.policies_of(self._catalog)
+        before = None if expected is None else matching.PolicySet(expected)
         estimate = self._estimator.begin(before, policies, is_passive=True)
         if before is not None:
-            others = PolicySet(one for one in policies.policies if one not in before.policies)
+            others = matching.PolicySet(
+                one for one in policies.policies if one not in before.policies
+            )
             # Even a harmless policy can displace the one that keeps a queue's dead letters.
-            may_displace = bool(others) and before.sets(*DEAD_LETTER_FIELDS)
-            if not (may_displace or others.sets(*REMOVING_FIELDS, *DEAD_LETTER_FIELDS)):
+            may_displace = bool(others) and before.sets(*precedence.DEAD_LETTER_FIELDS)
+            if not (may_displace or others.sets(*REMOVING_FIELDS, *precedence.DEAD_LETTER_FIELDS)):
                 return estimate.impact
         listing, shared_questions = Deadline(deadline.left_s() / 2), 0
-        async for number in PacedItems(numbers, MATCHED_PER_TURN):
+        async for number in PacedItems(numbers, matching.MATCHED_PER_TURN):
             if shared_questions >= SHARED_QUESTIONS_MAX or not listing.left_s():
                 break
             count -= 1
@@ -91,8 +81,8 @@ class ArrivalEstimator:
     async def of_ended_drain(self, numbers: Iterable[int], deadline: Deadline) -> pb.PolicyImpact:
         """Takes the subscriptions that a drain has kept from expiring."""
         catalog = self._catalog
-        estimate = self._estimator.begin(None, policies_of(catalog))
-        async for row in PacedItems(map(catalog.subscription, numbers), MATCHED_PER_TURN):
+        estimate = self._estimator.begin(None, matching.policies_of(catalog))
+        async for row in PacedItems(map(catalog.subscription, numbers), matching.MATCHED_PER_TURN):
             if row is None or (topic := catalog.topic(row.topic)) is None:
                 continue
             expiry = self._values(row).get("idle_expiry_ms")
@@ -109,8 +99,8 @@ class ArrivalEstimator:
     async def of_backlogs(self, namespace: str, backlogs: Iterable[Backlog]) -> pb.PolicyImpact:
         """Returns what would be removed here, although the source would keep it, if nobody consumed
         the messages. Length limits remove nothing, because a drain waits for room."""
-        estimate = self._estimator.begin(None, policies_of(self._catalog))
-        async for backlog in PacedItems(backlogs, MATCHED_PER_TURN):
+        estimate = self._estimator.begin(None, matching.policies_of(self._catalog))
+        async for backlog in PacedItems(backlogs, matching.MATCHED_PER_TURN):
             resource = pb.ResourceImpact(queue=backlog.name, is_partial=not backlog.messages)
             is_kept = self._add_limits(estimate, resource, namespace, backlog)
             if not resource.settings:
@@ -130,11 +120,13 @@ class ArrivalEstimator:
     ) -> bool:
         """Adds the settings that remove messages, and returns whether those become dead letters."""
         catalog, config = self._catalog, backlog.config
-        there = with_source(values_of(config, (_TTL, *DEAD_LETTER_FIELDS)), OWN)
+        there = precedence.with_source(
+            precedence.values_of(config, (_TTL, *precedence.DEAD_LETTER_FIELDS)), precedence.OWN
+        )
         key = f"{namespace}/{escape(backlog.name)}"
         row = self._estimator.subscription_of(key)
         if row is None or (topic := catalog.topic(row.topic)) is None:
-            subject = Subject(namespace, backlog.name, queue_kind(config))
+            subject = matching.Subject(namespace, backlog.name, queue_kind(config))
             here = exclusive_values(config, estimate.after.matching(subject))
             if _is_sooner(here, there):
                 resource.settings.append(_TTL)
@@ -161,12 +153,12 @@ class ArrivalEstimator:
             names.append("retention_ms")
         return names
 
-    def _values(self, row: Subscription) -> Settings:
-        matched = policies_of(self._catalog).matching(queue_subject(self._catalog, row))
+    def _values(self, row: Subscription) -> precedence.Settings:
+        matched = matching.policies_of(self._catalog).matching(queue_subject(self._catalog, row))
         return subscription_values(self._catalog, row, matched)
 
 
-def _is_sooner(here: Settings, there: Settings) -> bool:
+def _is_sooner(here: precedence.Settings, there: precedence.Settings) -> bool:
     """Returns whether messages expire sooner in this cluster than at their source."""
     return _TTL in here and (_TTL not in there or here[_TTL].value < there[_TTL].value)
 

@@ -11,12 +11,8 @@ from contextlib import contextmanager
 from itertools import islice
 
 from cluster import features
+from node.partition.accounts import balance
 from node.partition.accounts.account import Account, Cause, Range, with_total
-from node.partition.accounts.balance import (
-    remaining_records,
-    stable_position,
-    start_stream_account,
-)
 from node.partition.accounts.table import POOL_ID
 from node.partition.partition import Partition
 from node.partition.queues.queue import Queue
@@ -35,12 +31,12 @@ class QueueRemoval:
     def __init__(self, machine: Partition, queue: Queue) -> None:
         self.queue = queue
         self._machine = machine
-        self._records = remaining_records(machine, queue)
+        self._records = balance.remaining_records(machine, queue)
         self._settled = queue.settled.copy()
 
     def count(self, cause: Cause, ranges: Iterable[Range] | None = None) -> None:
         """Counts what the queue has lost within sorted ranges, by default the settled ones."""
-        if records := self._records - remaining_records(self._machine, self.queue):
+        if records := self._records - balance.remaining_records(self._machine, self.queue):
             self._count(cause, records, ranges)
 
     def count_move(self, cause: Cause, skipped_records: int) -> None:
@@ -48,14 +44,14 @@ class QueueRemoval:
         if (account := self.queue.account) is None:
             return
         kept = self._records - skipped_records
-        account.replayed += max(0, remaining_records(self._machine, self.queue) - kept)
+        account.replayed += max(0, balance.remaining_records(self._machine, self.queue) - kept)
         _forget_from(self._machine, account, self.queue.cursor, len(self.queue.cancelled))
         self._count(cause, skipped_records, None)
 
     def count_consumed(self) -> None:
         """Counts a move by which a mirror follows the consumers of another broker."""
         if (account := self.queue.account) is not None:
-            records = self._records - remaining_records(self._machine, self.queue)
+            records = self._records - balance.remaining_records(self._machine, self.queue)
             account.acknowledged += max(0, records)
             account.replayed += max(0, -records)
 
@@ -92,7 +88,7 @@ class Deletion:
         self._streams: dict[int, list[tuple[str, Account]]] = {}
         for subscription_id, known in () if machine.accounts.is_empty else machine.accounts.items():
             if known.counted_below < end and known.pooled_at is None:
-                position = stable_position(machine, subscription_id)
+                position = balance.stable_position(machine, subscription_id)
                 account = _count_commits(machine, subscription_id, position)
                 if position < end:
                     position = max(position, machine.first_offset)
@@ -180,9 +176,9 @@ def count_stream_move(
     """Counts a commit, given the `stable_position` before it. Without a cause, the records that it
     has passed were consumed, and are counted later."""
     if (known := machine.accounts.get(subscription_id)) is None:
-        start_stream_account(machine, subscription_id)
+        balance.start_stream_account(machine, subscription_id)
         return
-    position, now_ms = stable_position(machine, subscription_id), machine.wall_time_ms
+    position, now_ms = balance.stable_position(machine, subscription_id), machine.wall_time_ms
     if position >= before and not cause:
         if known.pooled_at is not None:
             machine.accounts.edit(subscription_id)

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from node.api.auth.options import AuthMode
 from node.api.records import HEADERS_MAX, PRIORITY_MAX
+from node.protocols.http import record_format
 from node.protocols.http.json_input import NUMBER_MAX, UINT32_MAX, JsonObject
 from node.protocols.http.producing import PRODUCE_RECORDS_MAX
 from node.protocols.http.proto_schemas import BASE64, integer_schema, schema_reference
 from node.protocols.http.queues import ACTIONS, PULL_NUMBERS, RECEIPTS_MAX
-from node.protocols.http.record_format import (
-    ASSIGNED_FIELDS,
-    ENCODINGS,
-    HEADER_TYPES,
-)
 
 
 def _request(required: tuple[str, ...] = (), /, **properties: JsonObject) -> JsonObject:
@@ -42,7 +38,7 @@ COUNT = integer_schema(0, NUMBER_MAX)
 PARTITION = integer_schema(0, UINT32_MAX)
 ENCODING: JsonObject = {
     "type": "string",
-    "enum": list(ENCODINGS),
+    "enum": list(record_format.ENCODINGS),
     "default": "text",
     "description": "With `text`, only keys and values that are not UTF-8 are returned in base64.",
 }
@@ -56,7 +52,7 @@ _HEADER = {
     "name": TEXT,
     "value": described(_HEADER_VALUE, "An INT64 beyond 2^53, NaN and infinities are strings."),
     "value_base64": described(BASE64, "Replaces `value`."),
-    "type": {"type": "string", "enum": list(HEADER_TYPES)},
+    "type": {"type": "string", "enum": list(record_format.HEADER_TYPES)},
 }
 _NEW_HEADERS: JsonObject = {
     "anyOf": [
@@ -87,7 +83,7 @@ DATA_SCHEMAS: dict[str, JsonObject] = {
         headers=_NEW_HEADERS,
         delay_ms=described(COUNT, "Replaces `deliver_at_ms`, counting from the append."),
         ttl_ms=described(COUNT, "Replaces `expires_at_ms`, counting from the append."),
-        **{name: {"description": "Ignored."} for name in ASSIGNED_FIELDS},
+        **{name: {"description": "Ignored."} for name in record_format.ASSIGNED_FIELDS},
     )
     | {"anyOf": [{"required": ["value"]}, {"required": ["value_base64"]}]},
     "StoredRecord": _response(

@@ -4,16 +4,8 @@ from __future__ import annotations
 
 from google.protobuf.descriptor import FieldDescriptor
 
+from node.protocols.http import proto_json
 from node.protocols.http.json_input import JsonObject
-from node.protocols.http.proto_json import (
-    FIELD_MASK,
-    FLOATS,
-    INTEGER_RANGES,
-    LIST_ITEMS_MAX,
-    AnyDescriptor,
-    enum_names,
-    is_map,
-)
 
 BASE64: JsonObject = {"type": "string", "format": "byte", "contentEncoding": "base64"}
 
@@ -36,7 +28,7 @@ class ProtoSchemas:
     def __init__(self) -> None:
         self.by_name: dict[str, JsonObject] = {}
 
-    def message(self, descriptor: AnyDescriptor, *, is_input: bool) -> JsonObject:
+    def message(self, descriptor: proto_json.AnyDescriptor, *, is_input: bool) -> JsonObject:
         """Returns a reference to the message's schema."""
         name = _schema_name(descriptor)
         if is_input and not name.endswith("Request"):
@@ -47,7 +39,7 @@ class ProtoSchemas:
             schema.update(self._members(descriptor, is_input))
         return schema_reference(name)
 
-    def _members(self, descriptor: AnyDescriptor, is_input: bool) -> JsonObject:
+    def _members(self, descriptor: proto_json.AnyDescriptor, is_input: bool) -> JsonObject:
         fields = descriptor.fields
         members: JsonObject = {"properties": {f.name: self._field(f, is_input) for f in fields}}
         if is_input:
@@ -61,32 +53,37 @@ class ProtoSchemas:
             )
         return members
 
-    def _field(self, field: AnyDescriptor, is_input: bool) -> JsonObject:
-        if is_map(field):
+    def _field(self, field: proto_json.AnyDescriptor, is_input: bool) -> JsonObject:
+        if proto_json.is_map(field):
             values = self._item(field.message_type.fields_by_name["value"], is_input)
             return {"type": "object", "additionalProperties": values}
         item = self._item(field, is_input)
         if not field.is_repeated:
             return item
-        return {"type": "array", "items": item} | ({"maxItems": LIST_ITEMS_MAX} if is_input else {})
+        return {"type": "array", "items": item} | (
+            {"maxItems": proto_json.LIST_ITEMS_MAX} if is_input else {}
+        )
 
-    def _item(self, field: AnyDescriptor, is_input: bool) -> JsonObject:
+    def _item(self, field: proto_json.AnyDescriptor, is_input: bool) -> JsonObject:
         if field.message_type is not None:
-            if field.message_type.full_name == FIELD_MASK:
+            if field.message_type.full_name == proto_json.FIELD_MASK:
                 return {"type": "string", "description": "Field names, separated by commas."}
             return self.message(field.message_type, is_input=is_input)
         if field.enum_type is not None:
             name = _schema_name(field.enum_type)
-            self.by_name[name] = {"type": "string", "enum": [*enum_names(field.enum_type).values()]}
+            self.by_name[name] = {
+                "type": "string",
+                "enum": [*proto_json.enum_names(field.enum_type).values()],
+            }
             return schema_reference(name)
-        if field.cpp_type in INTEGER_RANGES:
-            return integer_schema(*INTEGER_RANGES[field.cpp_type])
-        if field.cpp_type in FLOATS:
+        if field.cpp_type in proto_json.INTEGER_RANGES:
+            return integer_schema(*proto_json.INTEGER_RANGES[field.cpp_type])
+        if field.cpp_type in proto_json.FLOATS:
             return {"anyOf": [{"type": "number"}, {"enum": ["NaN", "Infinity", "-Infinity"]}]}
         if field.type == FieldDescriptor.TYPE_BYTES:
             return BASE64
         return {"type": "boolean" if field.type == FieldDescriptor.TYPE_BOOL else "string"}
 
 
-def _schema_name(descriptor: AnyDescriptor) -> str:
+def _schema_name(descriptor: proto_json.AnyDescriptor) -> str:
     return str(descriptor.full_name).removeprefix("quorumq.v1.")

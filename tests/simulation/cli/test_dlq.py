@@ -114,7 +114,7 @@ def test_only_the_queues_of_a_retry_cycle_cause_a_warning(capsys):
 )
 def test_confirmations(monkeypatch, discard, is_delayed, is_terminal, question):
     asked = []
-    monkeypatch.setattr(dlq, "run", lambda *_: is_delayed)
+    monkeypatch.setattr(dlq.session, "run", lambda *_: is_delayed)
     monkeypatch.setattr("sys.stdin.isatty", lambda: is_terminal)
     monkeypatch.setattr(click, "confirm", lambda text, **_: asked.append(text))
     dlq._confirm_move("work", discard=discard, yes=False)

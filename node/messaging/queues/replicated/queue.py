@@ -24,19 +24,8 @@ from node.store.metadata.partition_router import PartitionOperation, PartitionRo
 from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.subjects import queue_subject
+from node.store.metadata.topics import queue_settings, subscription_settings
 from node.store.metadata.topics.model import namespace_of
-from node.store.metadata.topics.queue_settings import (
-    config_of,
-    refuse_lifetime,
-    refuse_other_config,
-    subscription_config_of,
-)
-from node.store.metadata.topics.subscription_settings import (
-    QueueSettings,
-    bad_config,
-    effective_config,
-    uses_selection,
-)
 from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.channel import Q, R
 from quorumq.v1 import queues_pb2 as pb
@@ -68,7 +57,7 @@ class ReplicatedServices:
         self, key: str, name: str, spec: QueueSpec, call: Call
     ) -> ReplicatedQueue | None:
         """Returns None if another caller has taken the key. Otherwise `confirm` must follow."""
-        if uses_selection(spec.subscription_config):
+        if subscription_settings.uses_selection(spec.subscription_config):
             await self.router.ensure_cluster_version(features.MESSAGE_GROUPS)
         if spec.config is not None:
             await self.router.ensure_cluster_version(features.DECLARED_QUEUES)
@@ -76,8 +65,8 @@ class ReplicatedServices:
             if topic is not None:
                 _refuse_other_partitions(name, topic.partitions, spec)
             if (spec.topic_config.partitions if topic is None else topic.partitions) > 1:
-                refuse_lifetime(spec.config, "config")
-                refuse_lifetime(spec.subscription_config.policy, "policy")
+                queue_settings.refuse_lifetime(spec.config, "config")
+                queue_settings.refuse_lifetime(spec.subscription_config.policy, "policy")
         row = await self.declarations.declare(
             key, name, spec, call, counts_next=spec.config is not None
         )
@@ -104,7 +93,7 @@ class ReplicatedQueue:
 
     @property
     def shows_delivery_count(self) -> bool:
-        config = effective_config(self._row.subscription_config)
+        config = subscription_settings.effective_config(self._row.subscription_config)
         return config.shows_delivery_count or config.HasField("delivery_limit")
 
     def ack_timeout_ms(self) -> int:
@@ -115,7 +104,7 @@ class ReplicatedQueue:
         settings = self._settings_in_force()
         return settings is not None and settings.keeps_dead_letters
 
-    def _settings_in_force(self) -> QueueSettings | None:
+    def _settings_in_force(self) -> subscription_settings.QueueSettings | None:
         catalog = self._services.router.catalog
         row = catalog.subscription_by_id(self._row.subscription_id)
         return None if row is None else settings_with_policies(catalog, row)
@@ -130,7 +119,7 @@ class ReplicatedQueue:
         info = pb.QueueInfo(
             name=self.name,
             namespace=namespace_of(self.key),
-            config=config_of(config),
+            config=queue_settings.config_of(config),
             policy=config.policy if config.HasField("policy") else None,
             topic=self._row.topic,
             subscription=self.subscription,
@@ -317,10 +306,10 @@ def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
 
 def _refuse_other(queue: NamedQueue, asked: pb.QueueConfig) -> None:
     """Raises ALREADY_EXISTS unless the queue has the settings that a declaration asks for."""
-    current = deepcopy(config_of(queue.subscription_config))
+    current = deepcopy(queue_settings.config_of(queue.subscription_config))
     if not queue.subscription_config.HasField("declared"):
         current.durable = asked.durable  # Its creator had no such choice.
-    refuse_other_config(queue.name, asked=asked, current=current)
+    queue_settings.refuse_other_config(queue.name, asked=asked, current=current)
 
 
 def _refuse_other_partitions(name: str, current: int, spec: QueueSpec) -> None:
@@ -340,11 +329,15 @@ def _policy_change(
         if queue.subscription_id != declared.subscription_id:
             raise RequestRefused("OPERATION_CONFLICT", "the queue was replaced", retriable=True)
         if not queue.subscription_config.HasField("declared"):
-            raise bad_config("policy", "needs a queue that DeclareQueue has created")
+            raise subscription_settings.bad_config(
+                "policy", "needs a queue that DeclareQueue has created"
+            )
         if queue.partitions > 1:
-            refuse_lifetime(policy, "policy")
+            queue_settings.refuse_lifetime(policy, "policy")
         return QueueChange(
-            subscription_config=subscription_config_of(queue.subscription_config.declared, policy),
+            subscription_config=queue_settings.subscription_config_of(
+                queue.subscription_config.declared, policy
+            ),
             subscription_fields=("policy", "failed_attempts_max"),
         )
 

@@ -12,12 +12,7 @@ from functools import cache, partial
 from node.api.topics.topology import Topic
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.work.steps import slices
-from node.protocols.amqp.arguments import (
-    declared_arguments,
-    policy_definition,
-    queue_config,
-    queue_type,
-)
+from node.protocols.amqp import arguments
 from node.protocols.amqp.declarations import RESERVED_PREFIX, rabbitmq_texts, reserved_text
 from node.protocols.amqp.errors import access_refused, not_found
 from node.protocols.amqp.vhosts import vhost_of
@@ -68,7 +63,7 @@ async def declare_queue(call: ManagementCall) -> JsonReply:
     if name.startswith(RESERVED_PREFIX):
         raise access_refused(reserved_text("queue", name))
     with rabbitmq_texts("queue", name, call.namespace):
-        config = queue_config(
+        config = arguments.queue_config(
             call.arguments(), durable=call.flag("durable"), auto_delete=call.flag("auto_delete")
         )
         request = pb.DeclareQueueRequest(name=name, namespace=call.namespace, config=config)
@@ -160,17 +155,17 @@ async def _definitions(call: ManagementCall, infos: Sequence[pb.QueueInfo]) -> _
 
 def _settings(info: pb.QueueInfo, definitions: _Definitions) -> JsonObject:
     # There is no `delivery_limit`: NServiceBus would answer any value with a new policy.
-    own = policy_definition(info.policy)
+    own = arguments.policy_definition(info.policy)
     own_name = own_policy_identity("queue", info.name)[0] if own else None
     definition = own | definitions(info.namespace, info.policy_name, info.operator_policy_name)
     item = {
         "name": info.name,
         "vhost": vhost_of(info.namespace),
-        "type": queue_type(info.config),
+        "type": arguments.queue_type(info.config),
         "durable": info.config.durable,
         "auto_delete": info.config.auto_delete,
         "exclusive": info.HasField("exclusive_node_id"),
-        "arguments": declared_arguments(info.config),
+        "arguments": arguments.declared_arguments(info.config),
         "policy": info.policy_name or own_name,
         "operator_policy": info.operator_policy_name or None,
         "effective_policy_definition": definition,
