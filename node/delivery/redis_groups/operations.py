@@ -135,10 +135,8 @@ class RedisGroupLeader:
         response.result.CopyFrom(result)
         if step.kind in _READS and not step.just_id:
             offsets = result.entries.offsets[:]
-            is_cut = (
-                step.kind == _Step.KIND_READ_NEW and WINDOW_BATCHES <= len(offsets) < step.count
-            )
-            response.has_more = is_cut and count_readable(leader)[0] > 0
+            if step.kind == _Step.KIND_READ_NEW and WINDOW_BATCHES <= len(offsets) < step.count:
+                response.has_more = count_readable(leader)[0] > 0
             if early is None or not early.take(offsets, response.bodies):
                 response.bodies.SetInParent()
                 with suppress(NotCached):  # The caller asks for the rest.

@@ -146,9 +146,8 @@ def _work_fraction(local: LocalReplica, leader: QueueLeader, step: pb.GroupStep)
             return count / READ_ENTRIES_MAX
     work = count / entries_max(step, len(local.store.machine.queues))
     if group is not None and step.kind != _Step.KIND_ACK:
-        if step.kind in _SCANS or (
-            step.kind == _Step.KIND_READ_NEW and step.HasField("min_idle_ms")
-        ):
+        is_claiming_read = step.kind == _Step.KIND_READ_NEW and step.HasField("min_idle_ms")
+        if is_claiming_read or step.kind in _SCANS:
             work += group.pending.count / _SCANNED_ENTRIES_MAX
         is_crowded = len(group.consumers) + _COMMAND_STEPS_MAX > SESSIONS_MAX
         if is_crowded and group.consumers.get(step.consumer) is None:

@@ -12,6 +12,7 @@ from bisect import insort
 from collections import deque
 from collections.abc import Awaitable, Sequence
 from copy import deepcopy
+from dataclasses import dataclass
 from itertools import count
 from typing import NamedTuple, TypeVar
 
@@ -81,24 +82,21 @@ class StepReply(NamedTuple):
     encoded: list[bytes] | None = None  # The caller's PageEncoder has already made this of `pages`.
 
 
+@dataclass(eq=False, repr=False)
 class RedisGroupService:
     """Numbers the steps of this process, so that each takes effect once however often it is sent.
     Methods raise RequestRefused."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        find: FindQueue,
-        random: RandomSource,
-        tasks: TaskGroup,
-    ) -> None:
-        self.router = router
-        self.access = access
-        self._operations = RedisGroupLeader(router, find, tasks)
-        self._blocked = Coalescer(tasks, "blocked readers", self._wait_at_leader)
-        self.consumers = ConnectedConsumers(self._report_consumers, tasks)
-        self._random = random
+    router: PartitionRouter
+    access: CatalogAccess
+    _find: FindQueue
+    _random: RandomSource
+    _tasks: TaskGroup
+
+    def __post_init__(self) -> None:
+        self._operations = RedisGroupLeader(self.router, self._find, self._tasks)
+        self._blocked = Coalescer(self._tasks, "blocked readers", self._wait_at_leader)
+        self.consumers = ConnectedConsumers(self._report_consumers, self._tasks)
         self._caller = 0
         self._sequences = count(1)
         self._awaited: dict[Group, dict[int, None]] = {}  # sequences, in rising order

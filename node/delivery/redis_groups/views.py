@@ -21,7 +21,6 @@ from node.partition.redis_groups.ids import add_entry
 from node.store.replica.local import LocalReplica
 from node.v1 import pending_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.messaging_pb2 import DeliveryRange
 
 SESSION_PREFIX = "redis:"
 _FIRST_LEASE_ID = 1 << 52
@@ -71,19 +70,13 @@ def leases(queue: Queue, partition: int, session_id: str, after: int) -> Iterato
 
 def _lease_info(group: StreamGroup, partition: int, entries: list[Pending]) -> pb.LeaseInfo:
     runs = groupby(enumerate(entries), lambda one: (one[1].offset - one[0], one[1].deliveries))
-    return pb.LeaseInfo(
-        partition=partition,
-        lease_id=lease_id_of(entries[0]),
-        session_id=holder_of(group, entries[0].consumer),
-        ranges=[
-            DeliveryRange(
-                first=run[0].offset,
-                last=run[-1].offset,
-                delivery_count=history_of(run[0]).delivery_count,
-            )
-            for run in ([entry for _, entry in similar] for _, similar in runs)
-        ],
-    )
+    holder = holder_of(group, entries[0].consumer)
+    info = pb.LeaseInfo(partition=partition, lease_id=lease_id_of(entries[0]), session_id=holder)
+    for _, numbered in runs:  # Each has consecutive offsets and one number of deliveries.
+        run = [entry for _, entry in numbered]
+        count = history_of(run[0]).delivery_count
+        info.ranges.add(first=run[0].offset, last=run[-1].offset, delivery_count=count)
+    return info
 
 
 def lease_id_of(entry: Pending) -> int:

@@ -45,12 +45,9 @@ _COMPRESSION_RATIO = 8  # an estimate
 def add_stream_facts(leader: QueueLeader, message: pb.StreamFacts) -> None:
     facts = index.facts(leader.reader.store, leader.reader.lookup, needs_first_id=False)
     message.length, message.entries_added = facts.length, facts.entries_added
-    for field, entry_id in (
-        (message.first_id, facts.first_id),
-        (message.last_id, facts.last_id),
-        (message.max_deleted_id, facts.max_deleted_id),
-    ):
-        field.ms, field.seq = divmod(entry_id, 1 << 64)
+    message.first_id.ms, message.first_id.seq = divmod(facts.first_id, 1 << 64)
+    message.last_id.ms, message.last_id.seq = divmod(facts.last_id, 1 << 64)
+    message.max_deleted_id.ms, message.max_deleted_id.seq = divmod(facts.max_deleted_id, 1 << 64)
 
 
 def entry_bytes(row: RecordRow) -> int:

@@ -70,7 +70,7 @@ class StreamExpiry:
         self._timers: dict[int, asyncio.TimerHandle] = {}  # by group
         self._removing: set[int] = set()
         self._deletions = asyncio.Semaphore(_DELETIONS_AT_ONCE)
-        self._cluster.calls.serve(_AWAIT_REMOVALS, self._await_removals_here)
+        self._calls.serve(_AWAIT_REMOVALS, self._await_removals_here)
         self._router.guard(("entries.", "pending."), self._refuse_if_due)
         self._router.watch_led(self._review)
         self._router.instances.rests.append(_time_to_deadline_ms)

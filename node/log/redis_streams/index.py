@@ -86,6 +86,7 @@ def offset_after(store: PartitionStore, entry_id: int, near: int = 0) -> int:
     if entry_id <= 0:  # No entry has so low an id.
         return min(low, high)
     middle = low if near else high - 1
+    # The search takes growing steps from `near`, or back from the end, and then bisects.
     # Records below `low` have no higher id, and `found` is the first record from `high` on.
     while low < high:
         live = machine.live_offset(middle)

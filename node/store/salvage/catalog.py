@@ -88,9 +88,7 @@ class SalvagedCatalog:
         self.catalog.pages.attach(self._pages)
         self._write_pages()
         self.catalog.pages.reset()
-        pages = CatalogPages(
-            self.catalog, self._pages, self._report, same_checkpoint=same_checkpoint
-        )
+        pages = CatalogPages(self.catalog, self._pages, self._report, same_checkpoint)
         had_right_counters = pages.mend()
         if self._pages.changes or not had_right_counters:
             self.is_rebuilt = True

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import dataclass, replace
 from math import inf
 
 from cluster.controller.model import identity
@@ -57,7 +57,6 @@ class CatalogPages:
     _catalog: TopicCatalog
     _pages: StoredPages
     _report: Callable[[str, str], None]
-    _: KW_ONLY
     same_checkpoint: bool
 
     def __post_init__(self) -> None:
@@ -138,7 +137,7 @@ class CatalogPages:
             pages.ensure(reference, number)
         self._subscriptions += len(rows.subscriptions)
         self._queue_keys += len(references) - len(rows.subscriptions)
-        if self._end == inf:
+        if not self.same_checkpoint:
             self._skip_numbers(rows)
 
     def _skip_numbers(self, rows: SharedRows) -> None:

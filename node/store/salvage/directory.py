@@ -10,6 +10,7 @@ import shutil
 import threading
 from dataclasses import dataclass, replace
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 
 from cluster.interfaces import Engine, LostDurableData, StorageError
@@ -30,6 +31,7 @@ _log = logging.getLogger(__name__)
 
 _BATCH_BYTES = 4 << 20
 _FILE_FINDINGS_MAX = 10
+_node_of = attrgetter("node_id", "incarnation", "cluster_id")
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,10 +170,7 @@ def _in_place(path: Path, node_id: int, dry_run: bool, keyring: Keyring | None) 
     salvage = build(aside or path, path / SALVAGED, node_id=node_id, keyring=keyring)
     if not (reason or salvage.findings):
         known = _readable_identity(path) or FolderIdentity(0, "")
-        mine = salvage.identity
-        if (known.node_id, known.incarnation, known.cluster_id) != (
-            (mine.node_id, mine.incarnation, mine.cluster_id)
-        ):
+        if _node_of(known) != _node_of(salvage.identity):
             reason = "identity.json is damaged or missing"
     if reason and not salvage.findings:
         salvage = replace(salvage, findings=[reason])

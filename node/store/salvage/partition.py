@@ -269,11 +269,8 @@ class _Replay:
 
     def __post_init__(self) -> None:
         self._live_offset: Callable[[int], int] = lambda offset: offset
-        self._term = (
-            self._stored.checkpoint.term
-            if self._stored.checkpoint and self.machine.applied_index
-            else 0
-        )
+        checkpoint = self._stored.checkpoint
+        self._term = checkpoint.term if checkpoint and self.machine.applied_index else 0
         self._has_gap = False
         self._knows_offset = True  # No lost entry lies between the last row and this point.
         self._restored_rows = self._rejected_batches = 0  # since the last surviving row
@@ -313,9 +310,8 @@ class _Replay:
             else:
                 # The ends of old transactions were deleted, as were the batches of aborted ones.
                 if entry.index < self._stored.first_index:
-                    self._loss.has_guessed_outcomes |= (
-                        bool(command.transaction) and not command.commits
-                    )
+                    if command.transaction and not command.commits:
+                        self._loss.has_guessed_outcomes = True
                     command = replace(command, transaction=None, commits=False, producer=None)
                 self._append(entry, command, row, next_offset if row is None else row.base_offset)
                 repeat_expiry_rules(machine, command)
@@ -364,9 +360,8 @@ class _Replay:
     def _align(self, offset: int) -> None:
         """Moves to the offset of a surviving row. The rows that were restored since the previous
         one are certainly right if they fill the space between the two."""
-        is_filled = (
-            self.machine.next_offset <= offset <= self._live_offset(self.machine.next_offset)
-        )
+        reached = self.machine.next_offset
+        is_filled = reached <= offset <= self._live_offset(reached)
         if self._restored_rows and (self._rejected_batches or not is_filled):
             self._loss.guessed_offsets.append((self._restored_from, offset))
         self._restored_rows = self._rejected_batches = 0
@@ -377,9 +372,8 @@ class _Replay:
         """Applies a command other than an append, unless lost entries could change its meaning."""
         if self._has_gap and isinstance(command, c.StageInputs):
             command = replace(command, acks=())
-        is_omitted = (self._has_gap and isinstance(command, _NEED_EVERY_ENTRY)) or (
-            not self._knows_offset and isinstance(command, _NEED_OFFSETS)
-        )
+        is_omitted = self._has_gap and isinstance(command, _NEED_EVERY_ENTRY)
+        is_omitted |= not self._knows_offset and isinstance(command, _NEED_OFFSETS)
         if isinstance(command, c.ChangeEntries) and concerns_only_expiry(command.data):
             is_omitted = False
         if command is None or is_omitted:
@@ -438,13 +432,7 @@ def _standalone(append: c.Append) -> c.Append:
 def _unchecked(append: c.Append, number: int) -> c.Append:
     """Returns an append that keeps its transaction, but is not checked for repeats."""
     producer = append.producer if append.transaction else None
-    return replace(
-        append,
-        producer=producer
-        and replace(producer, base_sequence=number, rules=c.SequenceRules.BATCH_NUMBERS),
-        dedup_id=b"",
-        dedup_ids=(),
-        origin=None,
-        expected_next_offset=None,
-        partition_epoch=0,
-    )
+    if producer:
+        producer = replace(producer, base_sequence=number, rules=c.SequenceRules.BATCH_NUMBERS)
+    repeatable = replace(append, producer=producer, dedup_id=b"", dedup_ids=(), origin=None)
+    return replace(repeatable, expected_next_offset=None, partition_epoch=0)

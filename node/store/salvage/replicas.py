@@ -139,10 +139,8 @@ class Replicas:
         shared = [group_id for group_id in unknown if is_shared_group(engine, group_id)]
         pool = catalog.shared_groups()
         for group_id in (*(pool.group_ids if pool else ()), *shared) if unknown else ():
-            numbers = StoredSharedGroup(
-                engine, group_id, catalog.counters.machine_version
-            ).numbers()
-            salvaged.skip_topic_numbers(max(numbers, default=0))
+            group = StoredSharedGroup(engine, group_id, catalog.counters.machine_version)
+            salvaged.skip_topic_numbers(max(group.numbers(), default=0))
         for group_id in unknown:
             batch = engine.new_batch()
             if group_id >= FIRST_INSTANCE_ID:

@@ -338,12 +338,9 @@ class CheckpointStore:
             if (row := reader.get(key)) is None:
                 raise ValueError("it is missing")
             return unseal(row)
-        except ValueError as error:
-            raise CorruptCheckpoint(
-                f"checkpoint of group {self._group_id}, row {key[8:]!r}: {error}"
-            ) from error
-        except CorruptRow as error:
-            raise CorruptCheckpoint(f"checkpoint of group {self._group_id}: {error}") from error
+        except (CorruptRow, ValueError) as error:
+            place = f"checkpoint of group {self._group_id}, row {key[8:]!r}"
+            raise CorruptCheckpoint(f"{place}: {error}") from error
 
 
 def check_page(name: bytes, row: bytes) -> None:
@@ -362,15 +359,9 @@ def _encode(manifest: _Manifest) -> bytes:
     meta = manifest.meta
     assert meta is not None
     configuration = meta.configuration.encode()
-    header = _META.pack(
-        _VERSION,
-        manifest.generation,
-        meta.index,
-        meta.term,
-        meta.live_index,
-        len(configuration),
-        len(manifest.segments),
-    )
+    position = meta.index, meta.term, meta.live_index
+    lengths = len(configuration), len(manifest.segments)
+    header = _META.pack(_VERSION, manifest.generation, *position, *lengths)
     segments = [_SEGMENT.pack(g, len(name)) + name for name, g in manifest.segments.items()]
     return seal(header + configuration + b"".join(segments))
 

@@ -17,7 +17,6 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 from cluster.interfaces import CorruptRow, StorageError
@@ -75,7 +74,7 @@ class Conversion:
         await self._seal_values()
         await self._await_space(0)
         await self._engine.compact_range(b"", END, rewritten_bytes_max=0)
-        await self._replace_files(on_progress=self._show_replaced)
+        await self._replace_files()
         await asyncio.to_thread(self._erase_info_logs)
         self.progress = 1.0
 
@@ -101,13 +100,8 @@ class Conversion:
         await asyncio.sleep((time.perf_counter() - began_at) * _PAUSE_FACTOR)
         await poll_until(lambda: self._engine.pressure < _PRESSURE_MAX, _POLL_S)
 
-    async def _replace_files(
-        self,
-        *,
-        until_spare_bytes: int | None = None,
-        on_progress: Callable[[float], None] = lambda _: None,
-    ) -> None:
-        """Compacts until the present files are gone, or until there is enough space."""
+    async def _replace_files(self, *, until_spare_bytes: int | None = None) -> None:
+        """Compacts until there is enough space or, in phase 3, until the present files are gone."""
         old = await asyncio.to_thread(self._files)
         total_bytes, delays = sum(old.values()), 0
         while old and (until_spare_bytes is None or self._spare_bytes() < until_spare_bytes):
@@ -122,10 +116,9 @@ class Conversion:
                 delays += 1
             present = await asyncio.to_thread(self._files)
             old = {one: size for one, size in old.items() if one in present}
-            on_progress(1 - sum(old.values()) / max(1, total_bytes))
-
-    def _show_replaced(self, share: float) -> None:
-        self.progress = min(0.99, _SEALING_SHARE + share * (1 - _SEALING_SHARE))
+            if until_spare_bytes is None:
+                share = 1 - sum(old.values()) / max(1, total_bytes)
+                self.progress = min(0.99, _SEALING_SHARE + share * (1 - _SEALING_SHARE))
 
     def _spare_bytes(self) -> int:
         engine = self._engine

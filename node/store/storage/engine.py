@@ -131,6 +131,7 @@ class RocksEngine:
         sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
         self._flusher = Flusher(lambda: self._database.flush_wal(True), mark, self._attempt)
         self.flushes = self._flusher.statistics
+        self.flush_running_s = self._flusher.running_s
 
     @classmethod
     def create(
@@ -341,10 +342,6 @@ class RocksEngine:
             return shutil.disk_usage(self._path).free
         except OSError as error:
             raise StorageError(f"cannot ask for the room on {self._path}: {error}") from error
-
-    def flush_running_s(self) -> float:
-        """Returns the age of the running flush, or 0 if there is none."""
-        return self._flusher.running_s()
 
     def figure(self, name: str) -> int:
         """Returns an integer property of RocksDB, or 0 if it has no value."""

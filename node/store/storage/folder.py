@@ -28,7 +28,7 @@ import secrets
 import shlex
 import shutil
 import time
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -109,6 +109,7 @@ class FolderIdentity:
         return self.ready and self.format_version >= FORMAT_ENCRYPTED
 
 
+@dataclass(eq=False, repr=False)
 class DataFolder:
     """Represents an open data folder. `lost_durable_data` is normally None. If the data was set
     aside since the folder was opened, it gives the reason in one line.
@@ -116,24 +117,16 @@ class DataFolder:
     All rows go through `engine`. In an encrypted folder, it seals them for `database`.
     """
 
-    def __init__(
-        self,
-        path: Path,
-        lock: int,
-        limits: FolderLimits,
-        settings: EngineSettings,
-        keyring: Keyring | None,
-    ) -> None:
-        self.path = path
-        self.keyring = keyring
-        self.data_key: DataKey | None = None
-        self.lost_durable_data: str | None = None
-        self._lock = lock
-        self._limits = limits
-        self._settings = settings
-        self._identity: FolderIdentity
-        self.database: RocksEngine
-        self.engine: Engine
+    path: Path
+    _lock: int
+    _limits: FolderLimits
+    _settings: EngineSettings
+    keyring: Keyring | None
+    data_key: DataKey | None = None
+    lost_durable_data: str | None = None
+    _identity: FolderIdentity = field(init=False)
+    database: RocksEngine = field(init=False)
+    engine: Engine = field(init=False)
 
     @classmethod
     def open(

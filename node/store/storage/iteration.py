@@ -123,15 +123,11 @@ def _seek_after(
     iterator: RawIterator, begin: bytes, excluded: bytes | None, *, reverse: bool
 ) -> None:
     """Seeks to the row after `excluded` in the scan's direction, or to `begin` if it is None."""
-    if reverse:
-        assert excluded is not None
-        iterator.seek_for_prev(excluded)
-        if iterator.valid() and iterator.key() == excluded:
-            iterator.prev()
-        return
-    iterator.seek(begin if excluded is None else excluded)
-    if excluded is not None and iterator.valid() and iterator.key() == excluded:
-        iterator.next()
+    seek = iterator.seek_for_prev if reverse else iterator.seek
+    step = iterator.prev if reverse else iterator.next
+    seek(begin if excluded is None else excluded)
+    if iterator.valid() and iterator.key() == excluded:
+        step()
 
 
 def read_error(error: Exception, what: str) -> StorageError:
