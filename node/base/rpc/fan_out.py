@@ -53,7 +53,9 @@ async def ask_each(items: Sequence[T], ask: Callable[[T], Awaitable[R]]) -> list
     return answers
 
 
-async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[None]], at_once: int) -> None:
+async def for_each(
+    items: Iterable[T], work: Callable[[T], Awaitable[object]], at_once: int
+) -> None:
     """Works on a bounded number of items at a time, and stops at the first failure."""
     remaining = iter(items)
 

@@ -85,13 +85,12 @@ class SharedExporter:
         self, request: pb.ExportTopicsRequest, call: Call
     ) -> pb.ExportTopicsResponse:
         _check_count(len(request.numbers) + len(request.names))
+        keys: list[int | str] = [*request.numbers, *request.names]
         await self._access.current(Deadline.of(call))
         catalog = self._catalog
         response = pb.ExportTopicsResponse()
         size = 0
-        async for key in PacedItems[int | str](
-            [*request.numbers, *request.names], _TOPICS_PER_STEP
-        ):
+        async for key in PacedItems(keys, _TOPICS_PER_STEP):
             if isinstance(key, int):
                 topic = catalog.topic(key)
             else:

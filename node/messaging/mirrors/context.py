@@ -31,6 +31,7 @@ from node.store.replica.local import LocalReplica
 from node.store.storage.disk_watch import DiskRoom
 from quorumq.channel import Q, R
 
+_TOPICS_PER_PAGE = 256
 OWN_STAMP = MirroredStamp(0, 0)  # for a command that does not come from the source's log
 
 
@@ -91,6 +92,13 @@ class MirrorContext:
         while numbers := self.catalog.shared_copies(mirror, slot, size, after):
             yield numbers
             after = numbers[-1]
+
+    def copies(self, mirror: int) -> Iterator[int]:
+        """Yields the numbers of a mirror's topics."""
+        yield from (topic.number for topic in self.catalog.dedicated_copies(mirror))
+        for slot in range(len(self.shared_group_ids)):
+            for numbers in self.shared_copy_pages(mirror, slot, _TOPICS_PER_PAGE):
+                yield from numbers
 
     def followed_groups(self, mirror: int) -> list[int]:
         """Returns the Raft groups that hold the topics of a mirror."""

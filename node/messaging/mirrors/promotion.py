@@ -8,9 +8,7 @@ the next begins, and a later leader of the controller may repeat it.
 
 from __future__ import annotations
 
-import asyncio
 import re
-from collections.abc import Iterable
 from dataclasses import replace
 
 from cluster import features
@@ -26,7 +24,6 @@ from node.store.metadata.mirrors.commands import ReleaseTopics
 from node.store.metadata.mirrors.model import MirrorPhase, StoredMirror
 from node.store.metadata.mirrors.selection import selection_of
 from node.store.metadata.partition_router import LeaderNotReady
-from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.shared_store import SharedStore
 from node.v1 import mirror_feed_pb2 as pb
@@ -94,26 +91,17 @@ class Promoter:
         theirs, own = map(MirrorConfig.FromString, (outgoing.config, row.config))
         if (theirs.namespaces, theirs.pattern) == (own.namespaces, own.pattern):
             return True
-        catalog, handed = self._catalog, selection_of(outgoing.config)
-
-        def has_any(topics: Iterable[Topic | None]) -> bool:
-            return any(handed.has_topic(replace(one, mirror=0)) for one in topics if one)
-
-        for slot in range(len(self._context.shared_group_ids)):
-            for numbers in self._context.shared_copy_pages(row.number, slot, 8 * _TOPICS_PER_STEP):
-                if has_any(map(catalog.topic, numbers)):
-                    return True
-                await asyncio.sleep(0)
-        return has_any(catalog.dedicated_copies(row.number))
+        handed = selection_of(outgoing.config)
+        async for number in PacedItems(self._context.copies(row.number), 8 * _TOPICS_PER_STEP):
+            topic = self._catalog.topic(number)
+            if topic is not None and handed.has_topic(replace(topic, mirror=0)):
+                return True
+        return False
 
     async def _release(self, row: StoredMirror, group_ids: list[int], numbers: list[int]) -> None:
         step = pb.PromotionStep(mirror=row.number, catalog_version=self._catalog.version)
         step.topics.extend(numbers)
-
-        async def promote(group_id: int) -> None:
-            await self._context.ask(group_id, self._promote, step)
-
-        await for_each(group_ids, promote, _AT_ONCE)
+        await for_each(group_ids, lambda one: self._context.ask(one, self._promote, step), _AT_ONCE)
         await self._context.submit(ReleaseTopics(mirror=row.number, numbers=tuple(numbers)))
 
     # --- on the leaders of the groups ------------------------------------------------------------

@@ -6,7 +6,7 @@ because it would leave its source read-only.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from cluster import features
 from node.base.impact_text import described_loss
@@ -24,7 +24,6 @@ from quorumq.v1.mirrors_pb2 import MirrorNote, MirrorPromotion
 from quorumq.v1.policies_pb2 import Policy, PolicyImpact
 
 _ESTIMATE_S = 4.0  # A partition without a leader must not delay a failover for long.
-_TOPICS_PER_PAGE = 256
 STUCK_MS = 30_000  # An election or a restart at either site takes less.
 
 
@@ -39,7 +38,8 @@ async def promotion_impact(
         return None
     if drained := drained_subscriptions(row.position):
         return await context.arrivals.of_ended_drain(sorted(drained), deadline)
-    return await context.arrivals.of_copies(_copies(context, row), row.topics, deadline, expected)
+    copies = context.copies(row.number)
+    return await context.arrivals.of_copies(copies, row.topics, deadline, expected)
 
 
 async def refuse_loss_of_last_copy(
@@ -73,14 +73,6 @@ def _copied_policies(catalog: TopicCatalog, mirror: StoredMirror) -> list[Policy
         for policy in policies_of(catalog).policies
         if catalog.is_copied(mirror.number, catalog.object_by_name(*identity_of(policy)))
     ]
-
-
-def _copies(context: MirrorContext, row: StoredMirror) -> Iterator[int]:
-    """Yields the numbers of the mirror's topics."""
-    yield from (topic.number for topic in context.catalog.dedicated_copies(row.number))
-    for slot in range(len(context.shared_group_ids)):
-        for numbers in context.shared_copy_pages(row.number, slot, _TOPICS_PER_PAGE):
-            yield from numbers
 
 
 class PromotionWatch:

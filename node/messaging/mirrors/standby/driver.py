@@ -187,9 +187,7 @@ class _CatalogCopier:
             final_version = 1
         else:
             if run.row.peer_cluster_id.startswith(ONLY_SHOWN):  # It has been upgraded.
-                cluster_id = await _stored_id(self._link, source)
-                await run.context.change(run.row, peer_cluster_id=cluster_id)
-                await _restarted()
+                await _revise(run, peer_cluster_id=await _stored_id(self._link, source))
             final_version = await self._copy_changes()
         try:
             await self._drain(final_version)
@@ -213,8 +211,7 @@ class _CatalogCopier:
             if not run.row.is_replacing:
                 text = "a forced recovery of this cluster has lost changes of the mirror"
                 raise SourceError(f"{text}; {_REMEDY}")
-            await run.context.change(run.row)  # This is repeated until the revision has caught up.
-            await _restarted()
+            await _revise(run)  # This is repeated until the revision has caught up.
         while True:
             await self._copy_catalog()
             if run.is_draining:
@@ -251,6 +248,10 @@ class _CatalogCopier:
             await self._replacement.survey()
             self._position.needs_survey = False
             await self._store_position()
+        await self._end_round()
+
+    async def _end_round(self) -> None:
+        """Follows a complete copy of the catalog, after which all conflicts are known."""
         if self._run.row.is_replacing:
             await self._replacement.replace()
             await _restarted()
@@ -336,15 +337,11 @@ class _CatalogCopier:
                 await run.copy_rows(_ordered(rows), None, last.next_producer_id)
                 copied = present
             run.whole.problem, run.whole.behind_since_ms = "", asked_at_ms
-            if run.row.is_replacing:
-                await self._replacement.replace()
-                await _restarted()
-            run.whole.is_copying = False
+            await self._end_round()
             if run.is_draining:
                 return
             if (await _identified(run, self._link)).machine_version >= features.MIRRORS:
-                await run.context.change(run.row)
-                await _restarted()
+                await _revise(run)
 
     async def _drain(self, final_version: int) -> None:
         """Returns when every follower has the last entry of its log. Raises PromotionStuck."""
@@ -392,6 +389,12 @@ async def _stored_id(link: SourceLink, source: ExportCatalogResponse) -> str:
     if shown(cluster_id) != source.cluster_id:
         raise SourceError("its addresses lead to different clusters")
     return cluster_id
+
+
+async def _revise(run: MirrorRun, **values: str) -> NoReturn:
+    """Gives the mirror a new revision, which starts another run."""
+    await run.context.change(run.row, **values)
+    await _restarted()
 
 
 async def _restarted() -> NoReturn:
