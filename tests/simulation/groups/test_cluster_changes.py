@@ -73,6 +73,14 @@ async def test_nodes_with_a_kafka_port_coordinate_for_a_leader_without_one(clust
     first = await coordinator_for(cluster, node_id=leader)
     assert cluster.nodes[leader].broker.router.led_here(shard_of(cluster))
     assert first == coordinator_of(cluster) != leader
+    # A term ends when its node forgets the leader, and does not resume when it learns of it again.
+    node, shard = cluster.nodes[first], shard_of(cluster)
+    term = await node.services.api.groups._coordinator.term_of(member.group)
+    known = node.broker.router.leadership(shard)
+    node.broker.cluster.forget_leader(shard, known)
+    await cluster.until(lambda: node.broker.router.leadership(shard) == known, "the same leader")
+    assert not term.store.is_current
+    await staying(member, asyncio.sleep(3))
     stale = SimulatedMember(cluster)
     stale.node_id, stale.claim = first, member.claim
     cluster.network.isolate(first, cluster.nodes)

@@ -61,7 +61,7 @@ def test_a_large_group_is_saved_loaded_and_expired_in_steps(monkeypatch):
         term = await api_of(cluster).groups._coordinator.term_of("billing")
         with term.open("billing") as group:
             for number in range(1, MEMBERS):
-                group.machine.update(request_of(number), NAMES, term.now_ms, term.room)
+                group.machine.update(request_of(number), NAMES, term.now_ms, term.room())
             await group.save(Deadline(5))
         await cluster.nodes[1].crash()
         cluster.nodes[1].start()
@@ -73,7 +73,10 @@ def test_a_large_group_is_saved_loaded_and_expired_in_steps(monkeypatch):
         while not loaded:  # noqa: ASYNC110
             await asyncio.sleep(0)
         abandoned.cancel()
-        requests = beat(cluster, request_of(0, first.epoch)), observer.describe(), observer.listed()
+        description = observer.api.describe_epochs(
+            "billing", ConsumerGroupMachine, observer.context()
+        )
+        requests = beat(cluster, request_of(0, first.epoch)), description, observer.listed()
         answer, described, listed = await asyncio.gather(*requests)
         assert (answer.member_id, len(described.members), listed) == ("m0", MEMBERS, ["billing"])
         assert MEMBERS <= sum(loaded) < 1.25 * MEMBERS
