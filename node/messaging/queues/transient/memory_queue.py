@@ -155,11 +155,14 @@ class _Counts:
 class _Timers:
     """Holds what a queue has scheduled on the event loop."""
 
+    loop: asyncio.AbstractEventLoop
+    delayed: DelayedMessages
     idle: asyncio.TimerHandle | None = None  # This deletes the unused queue.
     expiry: asyncio.TimerHandle | None = None  # This expires the head, at `expiry_at`.
     expiry_at: float = inf
     retrying: dict[HeldMessage, asyncio.TimerHandle] = field(default_factory=dict)
     is_resume_due: bool = False
+    resumed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def cancel(self) -> None:
         """Leaves a resumption scheduled, because a closed queue still sends its dead letters."""
@@ -167,6 +170,7 @@ class _Timers:
             if timer is not None:
                 timer.cancel()
         self.retrying.clear()
+        self.delayed.clear()
 
 
 class InMemoryQueue:
@@ -190,12 +194,9 @@ class InMemoryQueue:
         self.unsettled_count = 0
         self._host = host
         self._counts = _Counts(since_ms=host.wall_ms())
-        self._loop = asyncio.get_running_loop()
         self._ready = ReadyMessages()
-        self._delayed = DelayedMessages(self._put_due)
         self._spilled = SpillAccount(target.name)
         self._dead_letters: deque[tuple[HeldMessage, pb.DeathReason]] = deque()
-        self._resumed = asyncio.Event()
         self._consumers = ReceiverRotation(is_single_active=config.single_active_consumer)
         # Once there is one, it serves all consumers, and `_consumers` wakes none.
         self._targeted: TargetedConsumers | None = None
@@ -203,7 +204,7 @@ class InMemoryQueue:
         self._has_exclusive_consumer = False
         self._limits = _limits_of(config)
         self._reserved = Reservation(0, 0, 0)
-        self._timers = _Timers()
+        self._timers = _Timers(asyncio.get_running_loop(), DelayedMessages(self._put_due))
 
     def configure(self, config: pb.QueueConfig, retry_delays_ms: tuple[int, int]) -> None:
         """Takes the settings that policies give to the queue.
@@ -213,7 +214,7 @@ class InMemoryQueue:
         is_same = config == self.config and retry_delays_ms == self._limits.retry_delays_ms
         if self.is_closed or is_same:
             return
-        now = self._loop.time()
+        now = self._timers.loop.time()
         limits = _limits_of(config, retry_delays_ms)
         if limits.ttl_ms != self._limits.ttl_ms:
             self._ready.limit_expiry(now + limits.ttl_ms / 1000)
@@ -230,7 +231,7 @@ class InMemoryQueue:
 
     @property
     def delayed_count(self) -> int:
-        return len(self._delayed) + len(self._timers.retrying)
+        return len(self._timers.delayed) + len(self._timers.retrying)
 
     @property
     def consumer_count(self) -> int:
@@ -299,7 +300,7 @@ class InMemoryQueue:
 
         A committed message has had a reservation, and is accepted even if its room is gone.
         """
-        now, record = self._loop.time(), Record.FromString(data)
+        now, record = self._timers.loop.time(), Record.FromString(data)
         if self._is_wanted is not None and not self._is_wanted(record):
             self._counts.filtered += 1
             return None
@@ -361,7 +362,7 @@ class InMemoryQueue:
             self._timers.idle = None
         if self.config.idle_expiry_ms and not self._consumers and not self.is_closed:
             idle_s = self.config.idle_expiry_ms / 1000
-            self._timers.idle = self._loop.call_later(idle_s, self._end_idle)
+            self._timers.idle = self._timers.loop.call_later(idle_s, self._end_idle)
 
     def _end_idle(self) -> None:
         """A delayed message keeps the queue, and restarts the idle time when it is due."""
@@ -380,7 +381,6 @@ class InMemoryQueue:
         self._timers.cancel()
         self._ready.clear()
         self._targeted = self._ready.on_push = None
-        self._delayed.clear()
         self.unsettled_count = 0
         self._resume()
         self._host.queue_closed(self)
@@ -425,7 +425,7 @@ class InMemoryQueue:
         if self._targeted is not None:
             self._targeted.remove(receiver)
         if self._consumers:
-            self._advance(self._loop.time())
+            self._advance(self._timers.loop.time())
         elif self.config.auto_delete:
             self.close(Ending.AUTO_DELETE)
         else:
@@ -434,17 +434,17 @@ class InMemoryQueue:
     def wake(self, receiver: PushReceiver) -> None:
         (self._targeted or self._consumers).wake(receiver)
         if self._ready:
-            self._advance(self._loop.time())
+            self._advance(self._timers.loop.time())
 
     async def take(self) -> tuple[SourcedMessage | None, int]:
         self.touch()
         while not self.is_closed:
-            now = self._loop.time()
+            now = self._timers.loop.time()
             if (message := self._take_head(now)) is not None or not self._ready:
                 self._advance(now)
                 return message, len(self._ready)
-            self._resumed.clear()
-            await self._resumed.wait()
+            self._timers.resumed.clear()
+            await self._timers.resumed.wait()
         raise self._deleted()
 
     async def browse(self) -> AsyncIterator[SourcedMessage]:
@@ -458,9 +458,9 @@ class InMemoryQueue:
                 data, page = span.data, span.page
                 if page is not None:
                     while page.entries is None and page.live and not page.is_lost:
-                        self._resumed.clear()
+                        self._timers.resumed.clear()
                         self._load(page)
-                        await self._resumed.wait()
+                        await self._timers.resumed.wait()
                     if page.entries is None:
                         break
                     data = page.entries[span.first_index + step][0]
@@ -508,18 +508,18 @@ class InMemoryQueue:
                 self._drop(message, pb.DEATH_REASON_DELIVERY_LIMIT)
             elif first_ms:
                 delay_ms = backoff_ms(message.deliveries - 1, first_ms, longest_ms)
-                timer = self._loop.call_later(delay_ms / 1000, self._retry, message)
+                timer = self._timers.loop.call_later(delay_ms / 1000, self._retry, message)
                 self._timers.retrying[message] = timer
             else:
                 self._ready.push(message)
         if disposition in (Disposition.REQUEUE, Disposition.RETURN) or self._targeted is not None:
-            self._advance(self._loop.time())
+            self._advance(self._timers.loop.time())
 
     def _retry(self, message: HeldMessage) -> None:
         del self._timers.retrying[message]
         self.touch()
         self._ready.push(message)
-        self._advance(self._loop.time())
+        self._advance(self._timers.loop.time())
 
     def enlist(
         self, receipts: Sequence[HeldMessage], disposition: Disposition
@@ -546,7 +546,7 @@ class InMemoryQueue:
             return self._no_memory()
         self._charge(size)
         self._counts.received += 1
-        self._delayed.add(data, due_at, is_committed)
+        self._timers.delayed.add(data, due_at, is_committed)
         return None
 
     def _no_memory(self) -> RequestRefused:
@@ -665,27 +665,27 @@ class InMemoryQueue:
 
         if not self._timers.is_resume_due:
             self._timers.is_resume_due = True
-            self._loop.call_later(delay_s, resume)
+            self._timers.loop.call_later(delay_s, resume)
 
     def _resume(self) -> None:
         """Continues what has been waiting. A closed queue still sends its dead letters."""
         self._send_dead_letters()
         if not self.is_closed:
-            self._advance(self._loop.time())
+            self._advance(self._timers.loop.time())
         elif not self._dead_letters:
             self._charge(-self.used_bytes)
             self._host.spill.release_all(self._spilled)
-        self._resumed.set()
+        self._timers.resumed.set()
 
     def _schedule_expiry(self, at: float) -> None:
         if self._timers.expiry is not None:
             self._timers.expiry.cancel()
-        self._timers.expiry = self._loop.call_at(at, self._expire)
+        self._timers.expiry = self._timers.loop.call_at(at, self._expire)
         self._timers.expiry_at = at
 
     def _expire(self) -> None:
         # A timer may run slightly before its time.
-        now = max(self._loop.time(), self._timers.expiry_at)
+        now = max(self._timers.loop.time(), self._timers.expiry_at)
         self._timers.expiry, self._timers.expiry_at = None, inf
         self._advance(now)
 
