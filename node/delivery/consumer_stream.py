@@ -65,7 +65,7 @@ class ConsumerStream:
     def __post_init__(self) -> None:
         # Half of a lease may be over when this node is lost, and the consumer notices that after
         # two intervals. The last sixth is for going to another node.
-        self._interval_ms = min(
+        self.interval_ms = min(
             max(self.hold_ms, SESSION_TIMEOUT_MS_MIN) // 6, HEARTBEAT_INTERVAL_MS_MAX
         )
         self._failing: dict[int, bool] = {}  # partitions with an error; True for a warning
@@ -135,19 +135,6 @@ class ConsumerStream:
         else:
             self.send(settled=settled)
 
-    def send_opened(self, consumer: own.OpenConsumer, topic_id: str, node_id: int) -> None:
-        self.send(
-            opened=pb.Opened(
-                session_id=consumer.session_id,
-                topic_id=topic_id,
-                subscription_id=consumer.subscription_id,
-                session_timeout_ms=consumer.session_timeout_ms,
-                node_id=node_id,
-                heartbeat_interval_ms=self._interval_ms,
-                sent_at_ms=self.wall_ms(),
-            )
-        )
-
     def send_status(self, partition: int, error: Error | None = None) -> None:
         """Reports a partition's error, or without one that it has recovered."""
         if error is None:
@@ -200,7 +187,7 @@ class ConsumerStream:
         was_leaderless = False
         while True:
             self._is_silent = True
-            await asyncio.sleep(self._interval_ms / 2000)
+            await asyncio.sleep(self.interval_ms / 2000)
             is_leaderless = all(map(self.lacks_leader, self.partitions))
             # Two checks in a row rule out an ordinary election.
             if was_leaderless and is_leaderless:
@@ -260,7 +247,16 @@ class ConsumerSession(ABC):
 
     async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
         """Returns when the consumer ends its side. Raises RequestRefused if the session is lost."""
-        self._stream.send_opened(self._consumer, self._topic.topic_id, self._router.node_id)
+        opened = pb.Opened(
+            session_id=self._consumer.session_id,
+            topic_id=self._topic.topic_id,
+            subscription_id=self._consumer.subscription_id,
+            session_timeout_ms=self._consumer.session_timeout_ms,
+            node_id=self._router.node_id,
+            heartbeat_interval_ms=self._stream.interval_ms,
+            sent_at_ms=self._stream.wall_ms(),
+        )
+        self._stream.send(opened=opened)
         async with self._tasks as tasks:
             self._start(tasks, requests)
             tasks.start(self._stream.follow_draining(), name="draining")

@@ -138,7 +138,15 @@ class RedriveCoordinator:
         redriver = self.redriver
         step = redriver.selective_step if wanted.HasField("selection") else redriver.step
         while not is_done and (left > progress.here or not wanted.max_records):
-            if not self._is_mine(row, topic) or await self._end_if_denied(row, topic, progress):
+            if not self._is_mine(row, topic):
+                return False
+            present = self.access.catalog.topic(topic.number) or topic  # It may have been renamed.
+            try:
+                self.admit(present.name, row.arguments)
+            except RequestRefused as refused:
+                progress.stuck = refused.error
+                text = f"the remaining dead letters stay where they are: {refused.error.message}"
+                await self._end(row, progress, text)
                 return False
             began_at, before = loop.time(), progress.here
             count = min(_STEP_RECORDS, rate or _STEP_RECORDS)
@@ -168,17 +176,6 @@ class RedriveCoordinator:
                 moved = min(progress.here - before, count)  # It may include a predecessor's moves.
                 await asyncio.sleep(moved / rate - (loop.time() - began_at))
         return True
-
-    async def _end_if_denied(self, row: Operation, topic: Topic, progress: _Progress) -> bool:
-        present = self.access.catalog.topic(topic.number) or topic  # It may have been renamed.
-        try:
-            self.admit(present.name, row.arguments)
-        except RequestRefused as refused:
-            progress.stuck = refused.error
-            text = f"the remaining dead letters stay where they are: {refused.error.message}"
-            await self._end(row, progress, text)
-            return True
-        return False
 
     async def _report(self, row: Operation, progress: _Progress, *, is_last: bool = False) -> None:
         now = asyncio.get_running_loop().time()

@@ -144,12 +144,7 @@ class ReplicatedSources:
         )
         settings = partial(self.settings_of, subscription_id)
         source = ReplicatedSource(
-            names,
-            settings,
-            count_ready,
-            self.wall_ms,
-            priority=kind.priority,
-            is_private=is_private,
+            names, settings, count_ready, self.wall_ms, kind.priority, is_private
         )
         request = pb.OpenSession(
             topic=queue.topic,

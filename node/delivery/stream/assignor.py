@@ -74,14 +74,12 @@ class ConsumerGroup:
     def pass_time(self, elapsed_ms: int) -> None:
         """Reassigns the partitions of silent members shortly before their sessions expire, so that
         the next owners are already waiting."""
-        lost = []
-        for session_id, member in self.members.items():
+        before = len(self.members)
+        for session_id, member in list(self.members.items()):
             member.silent_ms += elapsed_ms
             if member.silent_ms > member.timeout_ms - EARLY_MS:
-                lost.append(session_id)
-        for session_id in lost:
-            del self.members[session_id]
-        if lost:
+                del self.members[session_id]
+        if len(self.members) < before:
             self._rebalance()
 
     def _adopt_owned(self, newcomer: SharingConsumer) -> None:

@@ -102,7 +102,10 @@ class ConsumerViews:
         if read_only_refusal(self.router.catalog, local.topic) is not None:
             return pb.ListSessionsResponse()  # No consumer is connected to this cluster.
         if (known := local.store.machine.queues.get(request.subscription)) is None:
-            return self._stream_sessions(local, request)
+            merged: dict[str, pb.SessionInfo] = {}
+            for one in self.owners.sessions(local, request.subscription):
+                merge_session(merged.setdefault(one.session_id, one), one)
+            return _page(merged.values(), request)
         if known.group is not None:
             await in_turns(known.group.pending.update_counts())
         leader = self.find(local.group_id, request.subscription)[1]
@@ -125,20 +128,7 @@ class ConsumerViews:
                 silent_ms=silent_ms,
                 session_timeout_ms=session.timeout_ms,
             )
-        others = named.sessions(local, queue)
-        found = chain(response.sessions, (s for s in others if s.session_id > request.page_token))
-        chosen = nsmallest(request.page_size, found, key=lambda session: session.session_id)
-        return pb.ListSessionsResponse(sessions=chosen)
-
-    def _stream_sessions(
-        self, local: LocalReplica, request: pb.ListSessionsRequest
-    ) -> pb.ListSessionsResponse:
-        found: dict[str, pb.SessionInfo] = {}
-        for session in self.owners.sessions(local, request.subscription):
-            if session.session_id > request.page_token:
-                merge_session(found.setdefault(session.session_id, session), session)
-        chosen = nsmallest(request.page_size, found)
-        return pb.ListSessionsResponse(sessions=[found[session_id] for session_id in chosen])
+        return _page(chain(response.sessions, named.sessions(local, queue)), request)
 
     async def _kick(self, local: LocalReplica, request: own.KickRequest) -> pb.KickSessionResponse:
         """Ends a session, or only finds it if the request has no message. Raises RequestRefused
@@ -206,6 +196,14 @@ def _leases(
             remaining_ms=max(0, lease.expires_at_ms - now_ms) if lease.expires_at_ms else None,
         )
     yield from named.leases(queue, local.partition, session_id, after)
+
+
+def _page(
+    found: Iterable[pb.SessionInfo], asked: pb.ListSessionsRequest
+) -> pb.ListSessionsResponse:
+    later = (session for session in found if session.session_id > asked.page_token)
+    chosen = nsmallest(asked.page_size, later, key=lambda session: session.session_id)
+    return pb.ListSessionsResponse(sessions=chosen)
 
 
 def _sessions_by_id(queue: Queue, session_id: str) -> dict[str, int]:

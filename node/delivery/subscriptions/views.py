@@ -86,9 +86,9 @@ class SubscriptionViews:
             )
             local.moves_back()
             await propose(local, open_queue)
-            return progress_of(local, subscription_id)
-        await self._router.ensure_machine_version(local, accounts_version(catalog))
-        await _commit(local, subscription_id, position, mark=mark)
+        else:
+            await self._router.ensure_machine_version(local, accounts_version(catalog))
+            await _commit(local, subscription_id, position, mark=mark)
         return progress_of(local, subscription_id)
 
     async def _inherited_use(

@@ -164,9 +164,8 @@ class Dispatcher:
         if not all(one.is_unused and not one.queue.dead_letters for one in leaders.busy.values()):
             return 0
         times = [one.lifetime.time_to_work_ms() for one in leaders.with_rules.values()]
-        times += (
-            ms for one in leaders.by_number.values() if (ms := one.next_due_ms(now)) is not None
-        )
+        due = (one.next_due_ms(now) for one in leaders.by_number.values())
+        times += (due_ms for due_ms in due if due_ms is not None)
         return max(0, min(times, default=inf))
 
     def report_damage(self) -> None:

@@ -195,9 +195,8 @@ class LeaderLink:
 
         if (attached := self._attached.get(partition)) is not None:
             self._pending_acks += 1
-            attached.leader.settle(
-                request, attached.consumer, renews_credit=renews_credit
-            ).add_done_callback(ended)
+            result = attached.leader.settle(request, attached.consumer, renews_credit=renews_credit)
+            result.add_done_callback(ended)
             self._was_renewed = bool(attached.consumer.unsent)
         return attached is not None and self._was_renewed
 

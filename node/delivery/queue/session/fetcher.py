@@ -441,7 +441,7 @@ class QueueFetcher:
             self._holding[source] = None
         return plan.error or (_not_held() if plan.outcomes.strip(_SUCCESSES) else None)
 
-    def close(self, *, is_interrupted: bool) -> asyncio.Task[None] | None:
+    def close(self, *, is_interrupted: bool) -> asyncio.Task[Any] | None:
         """Starts to release what it holds. Leases that this fails to end expire later. With
         `is_interrupted`, the node is stopping, and the releases are no failed attempts."""
         if self._probing is not None:
@@ -452,10 +452,7 @@ class QueueFetcher:
             taken = [(run, Disposal.RELEASE) for run in source.held]
             await self._forward(source, taken, is_interrupted=is_interrupted)
 
-        async def release_all() -> None:
-            await ask_all(holding, release)
-
-        return self._start(release_all(), "release") if holding else None
+        return self._start(ask_all(holding, release), "release") if holding else None
 
     def _start(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T] | None:
         """Starts a background task, or returns None if the node is stopping."""

@@ -1,9 +1,9 @@
 """Keeps the records of a message group with one session.
 
 Waiting records are not indexed in advance. A consumer examines those that are next in its lane
-(lane.py), and *diverts* the ones whose group it may not take. They then leave the ready records and
-appear in the lane of the group's session, or in none while the group is blocked. When a group is
-freed, its diverted records become ready again.
+(available.py), and *diverts* the ones whose group it may not take. They then leave the ready
+records and appear in the lane of the group's session, or in none while the group is blocked. When a
+group is freed, its diverted records become ready again.
 
 Groups are identified by the CRC-32 of their key. Keys with the same checksum share a consumer.
 `bits` always selects records of one row, where bit 0 is the row's `base_offset`.
@@ -20,9 +20,8 @@ from typing import NamedTuple
 from node.base.work.budget import RECORD_US, ROW_US, WorkBudget
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.ready_rows import Invalidate
-from node.delivery.queue.targeting.available import AvailableRows
+from node.delivery.queue.targeting.available import AvailableRows, Lane
 from node.delivery.queue.targeting.group_keys import GroupKeys
-from node.delivery.queue.targeting.lane import Lane
 from node.delivery.selectors import closes_group
 from node.partition.offset_bits import lowest, offsets_of
 from node.partition.queues.queue import Queue

@@ -13,9 +13,8 @@ from node.base.filters.selector import Values, compile_selector, compiling_us
 from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.targeting.available import AvailableRows
+from node.delivery.queue.targeting.available import AvailableRows, Head, Lane
 from node.delivery.queue.targeting.equality_index import IndexedSelector
-from node.delivery.queue.targeting.lane import Head, Lane
 from node.partition.offset_bits import lowest, offsets_of
 from node.partition.queues.rows import Waiting, below
 from node.store.replica.fetching import until_miss

@@ -31,10 +31,9 @@ from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.lease_builder import LeaseBuilder
-from node.delivery.queue.targeting.available import AvailableRows
+from node.delivery.queue.targeting.available import AvailableRows, FairLane, Head, Lane
 from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.groups import MessageGroups
-from node.delivery.queue.targeting.lane import FairLane, Head, Lane
 from node.delivery.queue.targeting.scan import SelectorScan, records_from
 from node.log.read.request import ReceiveLimits
 from node.partition.offset_bits import first_bit, lowest, run_bits
