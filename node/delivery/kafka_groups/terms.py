@@ -60,6 +60,7 @@ _MACHINES = {one.group_type: one for one in (GroupMachine, ConsumerGroupMachine,
 _TICK_S = 0.1
 
 
+@dataclass(eq=False, repr=False)
 class CoordinatorTerm:
     """Loads groups on demand, runs their timeouts, and ends with its `store`.
 
@@ -68,32 +69,22 @@ class CoordinatorTerm:
     add. `wake` makes sure that `tick` is called, and that waiting requests end with the term.
     """
 
-    def __init__(
-        self,
-        store: GroupStore,
-        objects: CatalogObjects,
-        offsets: GroupOffsets,
-        tasks: TaskGroup,
-        *,
-        wall_ms: int,
-        room: Callable[[], int],
-        wake: Callable[[], None],
-    ) -> None:
+    store: GroupStore
+    _objects: CatalogObjects
+    _offsets: GroupOffsets
+    _tasks: TaskGroup
+    _sequence: int
+    room: Callable[[], int]
+    wake: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self.now_ms = 0
-        self.epoch = store.epoch
-        self.store = store
+        self.epoch = self.store.epoch
         self.used_bytes = 0
         self.is_loaded = False  # whether every group with members has been opened
-        self.wake = wake
-        self.room = room
-        self._objects = objects
-        self._offsets = offsets
-        self._tasks = tasks
         self._groups: dict[str, HostedGroup] = {}
         self._loads = asyncio.Lock()
         self._loading: str | None = None  # the key of the group that holds that lock
-        # A forced recovery can repeat an epoch, but must not repeat its sequences.
-        self._sequence = wall_ms << 16
 
     def next_sequence(self) -> int:
         self._sequence += 1
@@ -286,14 +277,10 @@ class CoordinatorTerms:
 
     def _add(self, shard: int, store: GroupStore) -> CoordinatorTerm:
         store.check()
+        # A forced recovery can repeat an epoch, but must not repeat its sequences.
+        sequence = self._cluster.platform.clock.wall_ms() << 16
         term = self._terms[shard] = CoordinatorTerm(
-            store,
-            self._objects,
-            self._offsets,
-            self._tasks,
-            wall_ms=self._cluster.platform.clock.wall_ms(),
-            room=self._room,
-            wake=self._wake,
+            store, self._objects, self._offsets, self._tasks, sequence, self._room, self._wake
         )
         return term
 

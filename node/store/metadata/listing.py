@@ -12,6 +12,7 @@ import re
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from heapq import merge
 from itertools import groupby, islice, takewhile
@@ -87,6 +88,7 @@ def rows_of(catalog: TopicTables, topic: Topic) -> SharedRows:
     )
 
 
+@dataclass(eq=False, repr=False)
 class Scan(AsyncIterator[T], Generic[T]):
     """Reads a listing a few items at a time, and yields to the event loop between the reads.
 
@@ -95,15 +97,12 @@ class Scan(AsyncIterator[T], Generic[T]):
     resume.
     """
 
-    def __init__(
-        self, read: Callable[[str], Iterator[T]], key: Callable[[T], str], after: str, per_turn: int
-    ) -> None:
-        self.after = after
-        self._read = read
-        self._key = key
-        self._per_turn = per_turn
-        self._items: deque[T] | None = None
-        self._has_more = True
+    _read: Callable[[str], Iterator[T]]
+    _key: Callable[[T], str]
+    after: str
+    _per_turn: int
+    _items: deque[T] | None = None
+    _has_more: bool = True
 
     async def __anext__(self) -> T:
         if not self._items and self._has_more:

@@ -114,6 +114,7 @@ class PartitionRouter:
         self.instances = Instances(cluster, catalog, replicas)
         self._leaderships = Leaderships(cluster, catalog)
         # Services reach these methods through the router.
+        self.is_deleted = catalog.is_group_deleted
         self.led = replicas.led
         self.replicas = replicas.all
         self.leadership = self._leaderships.of
@@ -142,10 +143,8 @@ class PartitionRouter:
         if partition < topic.partitions or not is_possible:
             return topic
         topic = self.catalog.topic(topic.number) or topic
-        if (
-            partition >= topic.partitions
-            and self.catalog.counters.machine_version >= features.GROWTH
-        ):
+        may_grow = self.catalog.counters.machine_version >= features.GROWTH
+        if may_grow and partition >= topic.partitions:
             await self._refresh(deadline, f"partition {partition} of {topic.name}")
         return self.catalog.topic(topic.number) or topic
 
@@ -345,10 +344,6 @@ class PartitionRouter:
         except TimeoutError:
             raise RequestRefused("NO_LEADER", "the partition has no leader") from None
         return known
-
-    def is_deleted(self, group_id: int) -> bool:
-        """Returns whether the partition's topic was deleted."""
-        return self.catalog.is_group_deleted(group_id)
 
     def watch_led(self, changed: Callable[[int], None]) -> None:
         """Calls `changed` whenever a partition may have joined or left those that `led` returns."""

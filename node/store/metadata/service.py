@@ -105,10 +105,8 @@ def growth_messages(topic: Topic) -> list[PartitionGrowth]:
 
 def _describe_missing(name: str, *, is_fresh: bool) -> pb.TopicMetadata:
     full = full_name(name)
-    if is_fresh:
-        error = RequestRefused("TOPIC_NOT_FOUND", f"there is no topic {full}").error
-    else:
-        error = RequestRefused(
-            "NO_LEADER", f"topic {full} is not known here, and the controller has no leader"
-        ).error
-    return pb.TopicMetadata(name=full, error=error)
+    refused = RequestRefused("TOPIC_NOT_FOUND", f"there is no topic {full}")
+    if not is_fresh:
+        text = f"topic {full} is not known here, and the controller has no leader"
+        refused = RequestRefused("NO_LEADER", text)
+    return pb.TopicMetadata(name=full, error=refused.error)

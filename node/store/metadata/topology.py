@@ -53,6 +53,7 @@ class Topology:
         self._router = router
         self._access = access
         self._catalog = access.catalog
+        self.catch_up = access.fresh
 
     @property
     def cluster_id(self) -> str:
@@ -63,12 +64,8 @@ class Topology:
         """Returns the node that leads the catalog, or 0."""
         return self._leader(CONTROLLER_GROUP_ID)
 
-    async def catch_up(self, deadline: Deadline) -> bool:
-        """Waits briefly for changes made through other nodes. Returns whether all are known."""
-        return await self._access.fresh(deadline)
-
     async def await_current(self, call: Call) -> None:
-        """Waits until all of those changes are known. Raises RequestRefused NO_LEADER."""
+        """Waits until changes made through other nodes are known. Raises NO_LEADER."""
         await self._access.current(Deadline.of(call))
 
     def listeners(self, protocol: str) -> list[NodeListener]:
