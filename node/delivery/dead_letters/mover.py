@@ -100,15 +100,15 @@ class DeadLetterMover:
     def __post_init__(self) -> None:
         self._moving = KeyedTasks(self.tasks, "dead letters")
 
-    def move(self, local: LocalReplica, leader: QueueLeader) -> None:
+    def move(self, leader: QueueLeader) -> None:
         """Starts moving the queue's dead letters, until none are left or its leader ends."""
-        self._moving.start(leader, self._move_all, local, leader)
+        self._moving.start(leader, self._move_all, leader)
 
-    async def _move_all(self, local: LocalReplica, leader: QueueLeader) -> None:
+    async def _move_all(self, leader: QueueLeader) -> None:
         failures, fetcher = 0, Fetcher()
         while leader.queue.dead_letters and not leader.has_ended:
             try:
-                if moved := await self._move_batch(local, leader):
+                if moved := await self._move_batch(leader):
                     await leader.dead_letters.record_moved(*moved)
                 failures = 0
             except NotCached as miss:
@@ -117,13 +117,13 @@ class DeadLetterMover:
                     await fetcher.fetch(miss)
                     failures = 0
             except (CorruptRow, CorruptEntry) as error:
-                await self.router.repair(local, error)
+                await self.router.repair(leader.local, error)
                 failures += 1
             except RequestRefused as refused:
                 if not failures:
                     logger.warning(
                         "group %d: dead letters of subscription %s wait: %s",
-                        local.group_id,
+                        leader.local.group_id,
                         leader.queue.subscription_id,
                         refused,
                     )
@@ -134,12 +134,12 @@ class DeadLetterMover:
             if failures >= _STUCK_FAILURES:
                 leader.dead_letters.forget_former_exchange()
 
-    async def _move_batch(self, local: LocalReplica, leader: QueueLeader) -> _Moved | None:
+    async def _move_batch(self, leader: QueueLeader) -> _Moved | None:
         """Moves one batch, if there is any. Raises RequestRefused."""
         settings, queue, target = leader.dead_letters.settings_for_next(), leader.queue, None
         is_routed = settings.rules is not None and settings.rules.dead_letter_exchange is not None
         if is_routed or settings.dead_letter_topic:
-            self._refuse_if_inert(local, leader)
+            self._refuse_if_inert(leader)
         if settings.dead_letter_topic and not is_routed:
             target = await self.router.topic(settings.dead_letter_topic, None, Deadline(_ASK_S))
         # The row is read after the lookup, during which its records may have been trimmed.
@@ -150,29 +150,32 @@ class DeadLetterMover:
             below = min(queue.next_dead_letter, row.first_number + DEAD_LETTERS_MAX)
             self.counters.plain_dead_letters += below - row.first_number
             return _Moved(below, (row.first_number, below))
-        source = self.router.catalog.topic(local.topic)
+        source = self.router.catalog.topic(leader.local.topic)
         if source is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the topic of the dead letters was deleted")
-        topic_id = numbered_by(self.router, local, source)
+        topic_id = numbered_by(self.router, leader.local, source)
         origin = DeadLetterOrigin(
-            topic_id, local.partition, queue.subscription_id, row.first_number
+            topic_id, leader.local.partition, queue.subscription_id, row.first_number
         )
-        batch = _next_batch(local, queue)
+        batch = _next_batch(leader.local, queue)
         if (served := held_for(self.router.catalog, source.name)) is not None:
             return _Moved(await self._to_served_topic(served, origin, batch))
         if target is None:
-            return await self._through_exchange(local, leader, source, origin, batch)
+            return await self._through_exchange(leader, source, origin, batch)
         if subscription := self.router.catalog.subscription_by_id(queue.subscription_id):
             self.admit(subscription.name, source.name, target.name)
         # A repeat is recognized only by the same partition, so added ones are not used.
-        partition = TargetPartition(target.group_ids[local.partition % target.initial_partitions])
-        records = self._with_headers(leader, source, local, batch)
+        partition = TargetPartition(
+            target.group_ids[leader.local.partition % target.initial_partitions]
+        )
+        name = subscription.name if subscription else ""
+        records = _with_headers(source.name, leader.local.partition, name, batch)
         below = (await self.store.store(partition, origin, batch_of(records))).next_number
         self.counters.plain_dead_letters += max(0, below - origin.number)
         return _Moved(below)
 
     async def _to_served_topic(
-        self, name: str, origin: DeadLetterOrigin, batch: Sequence[_GivenUp]
+        self, name: str, origin: DeadLetterOrigin, batch: list[_GivenUp]
     ) -> int:
         """Moves the due records of a holding queue, which arrive as ordinary messages."""
         topic, letters = await self.router.topic(name, None, Deadline(_ASK_S)), []
@@ -189,21 +192,15 @@ class DeadLetterMover:
         return origin.number + len(letters)
 
     async def _through_exchange(
-        self,
-        local: LocalReplica,
-        leader: QueueLeader,
-        source: Topic,
-        origin: DeadLetterOrigin,
-        batch: Sequence[_GivenUp],
+        self, leader: QueueLeader, source: Topic, origin: DeadLetterOrigin, batch: list[_GivenUp]
     ) -> _Moved:
         """Adds a death to each record, and routes it through the queue's dead-letter exchange."""
-        settings, machine = leader.dead_letters.settings_for_next(), local.store.machine
+        settings, machine = leader.dead_letters.settings_for_next(), leader.local.store.machine
         rules, names = settings.rules, self.exchanges.names_of(origin.subscription_id)
         subscription = self.router.catalog.subscription_by_id(origin.subscription_id)
         if names is None or subscription is None or not rules or rules.dead_letter_exchange is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
         self._check_restored(names[0], source)
-        is_upgraded = machine.machine_version >= features.ROUTED_LETTERS
         unnumbered = machine.origins.unnumbered(machine.machine_version, leader.queue)
         letters = []
         for number, (row, offset, data) in enumerate(batch[: unnumbered or None], origin.number):
@@ -212,7 +209,7 @@ class DeadLetterMover:
             place = queues_pb2.DeathOrigin(
                 topic=source.name,
                 subscription=subscription.name,
-                partition=local.partition,
+                partition=origin.partition,
                 offset=offset,
                 failed_attempts=row.history.failed_attempts,
                 at_ms=row.given_up_at_ms,
@@ -226,15 +223,15 @@ class DeadLetterMover:
                 )
             if len(letters) % _DEATHS_PER_STEP == 0:
                 await self.exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
-        plan = RoutePlan(names[0], rules.dead_letter_exchange, letters)
-        await self.exchanges.route(
-            plan, origin, uses_publisher=unnumbered > 0, is_upgraded=is_upgraded
-        )
+        plan = RoutePlan(self.router.catalog, names[0], rules.dead_letter_exchange, letters)
+        plan.is_upgraded = machine.machine_version >= features.ROUTED_LETTERS
+        plan.uses_publisher = unnumbered > 0
+        await self.exchanges.route(plan, origin)
         discarded = ranges_of(origin.number, run_bits(0, len(letters)) & ~plan.stored)
         return _Moved(origin.number + len(letters), tuple(chain.from_iterable(discarded)))
 
-    def _refuse_if_inert(self, local: LocalReplica, leader: QueueLeader) -> None:
-        topic = self.router.catalog.topic(local.topic)
+    def _refuse_if_inert(self, leader: QueueLeader) -> None:
+        topic = self.router.catalog.topic(leader.local.topic)
         if topic is not None and is_inert(topic):
             leader.dead_letters.forget_former_exchange()  # It may be removed before the activation.
             text = f"{topic.name} is an inert copy; see `quorumq topic activate`"
@@ -249,39 +246,36 @@ class DeadLetterMover:
             if other.is_hidden and restore_of(other) == restore_of(source):
                 raise RequestRefused("OPERATION_CONFLICT", f"{other.name} is not restored yet")
 
-    def _with_headers(
-        self, leader: QueueLeader, source: Topic, local: LocalReplica, batch: Sequence[_GivenUp]
-    ) -> list[bytes]:
-        """Returns as many records as one command holds, as the dead-letter topic stores them."""
-        found: list[bytes] = []
-        size, last_row, common = 0, None, b""
-        for row, offset, data in batch:
-            if row is not last_row:
-                last_row, common = row, self._headers(leader, source, local, row) + row.headers
-            record = without_oldest_deaths(data) + common + encoded([("offset", offset)])
-            size += len(record)
-            if found and size > BATCH_BYTES:
-                break
-            found.append(record)
-        return found
 
-    def _headers(
-        self, leader: QueueLeader, source: Topic, local: LocalReplica, row: DeadLetters
-    ) -> bytes:
-        """Returns the headers that all records of the row share."""
-        subscription = self.router.catalog.subscription_by_id(leader.queue.subscription_id)
-        return encoded(
-            [
-                ("reason", row.reason),
-                ("topic", source.name),
-                ("partition", local.partition),
-                ("subscription", "" if subscription is None else subscription.name),
-                ("attempts", row.history.failed_attempts),
-                ("first-at-ms", row.history.failed_at_ms or row.given_up_at_ms),
-                ("last-at-ms", row.given_up_at_ms),
-                *(("history", _attempt_text(attempt)) for attempt in row.history.attempts),
-            ]
-        )
+def _with_headers(topic: str, partition: int, queue: str, batch: list[_GivenUp]) -> list[bytes]:
+    """Returns as many records as one command holds, as the dead-letter topic stores them."""
+    found: list[bytes] = []
+    size, last_row, common = 0, None, b""
+    for row, offset, data in batch:
+        if row is not last_row:
+            last_row, common = row, _headers(topic, partition, queue, row) + row.headers
+        record = without_oldest_deaths(data) + common + encoded([("offset", offset)])
+        size += len(record)
+        if found and size > BATCH_BYTES:
+            break
+        found.append(record)
+    return found
+
+
+def _headers(topic: str, partition: int, queue: str, row: DeadLetters) -> bytes:
+    """Returns the headers that all records of the row share."""
+    return encoded(
+        [
+            ("reason", row.reason),
+            ("topic", topic),
+            ("partition", partition),
+            ("subscription", queue),
+            ("attempts", row.history.failed_attempts),
+            ("first-at-ms", row.history.failed_at_ms or row.given_up_at_ms),
+            ("last-at-ms", row.given_up_at_ms),
+            *(("history", _attempt_text(attempt)) for attempt in row.history.attempts),
+        ]
+    )
 
 
 def _death_reason(row: DeadLetters, settings: QueueSettings) -> queues_pb2.DeathReason:

@@ -91,7 +91,7 @@ class HeartbeatHandler:
             is_same = profile.subscription == known.profile.subscription
             if is_same and known.checked_version == self.membership.catalog.version:
                 if profile is not known.profile:
-                    self._existing().update(request, known.topics, term.now_ms, term.room)
+                    self._existing().update(request, known.topics, term.now_ms, term.room())
                 return
         else:
             profile = request.applied_to(MemberProfile())
@@ -101,7 +101,7 @@ class HeartbeatHandler:
             text = "the member may not consume one of the topics that it names"
             raise GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED, text)
         if not is_same or known is None or known.checked_version is None:
-            await term.confirm(Deadline(STEP_S))  # The member may know of newer topics.
+            await term.store.confirm(Deadline(STEP_S))  # The member may know of newer topics.
         version = self.membership.catalog.version
         topics = await self._resolve(profile)
         if not is_same:
@@ -134,7 +134,7 @@ class HeartbeatHandler:
         if wanted and not topics:
             raise next(iter((read_only | refusals).values()))
         machine = await self._machine_to_update()
-        member = machine.update(self.request, topics, term.now_ms, term.room)
+        member = machine.update(self.request, topics, term.now_ms, term.room())
         group.use(topics)
         term.count(group)
         if opened:
@@ -155,7 +155,7 @@ class HeartbeatHandler:
 
     async def _machine_to_update(self) -> EpochGroup:
         """Returns the group's machine. A join first converts a classic group with members."""
-        self.term.check()
+        self.term.store.check()
         if self.request.epoch != JOIN_EPOCH:
             return self._existing()
         async with self.group.converting:
@@ -165,7 +165,7 @@ class HeartbeatHandler:
                     text = "the classic members are changing"
                     raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS, text)
                 self.group.convert(upgraded)
-        self.term.check()
+        self.term.store.check()
         return self.group.machine_to_join(self.machine_type, self.term.now_ms)
 
     def _admit(self) -> EpochMember | None:

@@ -12,6 +12,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 
 from cluster.api import Cluster
@@ -59,6 +60,7 @@ _MACHINES = {one.group_type: one for one in (GroupMachine, ConsumerGroupMachine,
 _TICK_S = 0.1
 
 
+@dataclass(eq=False, repr=False)
 class CoordinatorTerm:
     """Loads groups on demand, runs their timeouts, and ends with its `store`.
 
@@ -67,47 +69,22 @@ class CoordinatorTerm:
     add. `wake` makes sure that `tick` is called, and that waiting requests end with the term.
     """
 
-    def __init__(
-        self,
-        store: GroupStore,
-        objects: CatalogObjects,
-        offsets: GroupOffsets,
-        tasks: TaskGroup,
-        *,
-        wall_ms: int,
-        room: Callable[[], int],
-        wake: Callable[[], None],
-    ) -> None:
+    store: GroupStore
+    _objects: CatalogObjects
+    _offsets: GroupOffsets
+    _tasks: TaskGroup
+    _sequence: int
+    room: Callable[[], int]
+    wake: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self.now_ms = 0
-        self.epoch = store.epoch
-        self.store = store
+        self.epoch = self.store.epoch
         self.used_bytes = 0
         self.is_loaded = False  # whether every group with members has been opened
-        self.wake = wake
-        self._room = room
-        self._objects = objects
-        self._offsets = offsets
-        self._tasks = tasks
         self._groups: dict[str, HostedGroup] = {}
         self._loads = asyncio.Lock()
         self._loading: str | None = None  # the key of the group that holds that lock
-        # A forced recovery can repeat an epoch, but must not repeat its sequences.
-        self._sequence = wall_ms << 16
-
-    @property
-    def is_current(self) -> bool:
-        return self.store.is_current
-
-    @property
-    def room(self) -> int:
-        return self._room()
-
-    def check(self) -> None:
-        self.store.check()
-
-    async def confirm(self, deadline: Deadline) -> None:
-        """Returns when a majority has confirmed that no later coordinator existed at this call."""
-        await self.store.confirm(deadline)
 
     def next_sequence(self) -> int:
         self._sequence += 1
@@ -118,7 +95,11 @@ class CoordinatorTerm:
         if key in self._groups or key not in self.store.keys:
             return
         async with self._loads:
-            if self.is_current and key not in self._groups and (record := self.store.record(key)):
+            if (
+                self.store.is_current
+                and key not in self._groups
+                and (record := self.store.record(key))
+            ):
                 self._loading = key
                 try:
                     machine = await in_turns(loading_steps(record, self.now_ms))
@@ -129,7 +110,7 @@ class CoordinatorTerm:
     @contextmanager
     def open(self, key: str, name: str = "") -> Iterator[HostedGroup]:
         """Keeps a group in memory, even one that does not exist yet."""
-        self.check()
+        self.store.check()
         if key == self._loading:
             raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
         if (group := self._groups.get(key)) is None:
@@ -183,7 +164,7 @@ class CoordinatorTerm:
 
     def _hosts(self, group: HostedGroup) -> bool:
         """During a pause, the group may have been dropped, or the term may have ended."""
-        return self._groups.get(group.key) is group and self.is_current
+        return self._groups.get(group.key) is group and self.store.is_current
 
     async def _expire(self, group: HostedGroup, pace: WorkPace) -> None:
         """After a failover, the members of all groups may time out in the same tick."""
@@ -200,7 +181,7 @@ class CoordinatorTerm:
         if not group.users and group.machine.is_idle and (group.is_saved or not group.exists):
             self.used_bytes -= group.counted_bytes
             self._groups.pop(group.key, None)
-        elif self.is_current:
+        elif self.store.is_current:
             self.wake()
 
     async def _save(self, group: HostedGroup) -> None:
@@ -221,34 +202,27 @@ def loading_steps(record: GroupRecord, now_ms: int) -> Steps[Machine]:
     return machine(record, now_ms)
 
 
+@dataclass(eq=False, repr=False)
 class CoordinatorTerms:
     """Has at most one term for each shard. The terms share one timer and one memory budget."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        objects: CatalogObjects,
-        offsets: GroupOffsets,
-        locator: CoordinatorLocator,
-        tasks: TaskGroup,
-    ) -> None:
-        self._cluster = cluster
-        self._router = router
-        self._access = access
-        self._objects = objects
-        self._offsets = offsets
-        self._locator = locator
-        self._tasks = tasks
-        self._partitions = GroupPartitions(router, locator)
+    _cluster: Cluster
+    _router: PartitionRouter
+    _access: CatalogAccess
+    _objects: CatalogObjects
+    _offsets: GroupOffsets
+    _locator: CoordinatorLocator
+    _tasks: TaskGroup
+
+    def __post_init__(self) -> None:
+        self._partitions = GroupPartitions(self._router, self._locator)
         self._terms: dict[int, CoordinatorTerm] = {}
         self._beginning: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._is_ticking = False
 
     def current(self) -> dict[int, CoordinatorTerm]:
         """Returns the terms by shard, and drops those that have ended."""
-        for shard in [shard for shard, term in self._terms.items() if not term.is_current]:
+        for shard in [shard for shard, term in self._terms.items() if not term.store.is_current]:
             self.end(shard)
         return dict(self._terms)
 
@@ -258,7 +232,7 @@ class CoordinatorTerms:
 
     async def at(self, shard: int) -> CoordinatorTerm:
         """Raises GroupRefused unless this node coordinates the groups of the shard."""
-        if (term := self._terms.get(shard)) is not None and term.is_current:
+        if (term := self._terms.get(shard)) is not None and term.store.is_current:
             return term
         self.end(shard)
         if shard == CONTROLLER_GROUP_ID:
@@ -303,14 +277,10 @@ class CoordinatorTerms:
 
     def _add(self, shard: int, store: GroupStore) -> CoordinatorTerm:
         store.check()
+        # A forced recovery can repeat an epoch, but must not repeat its sequences.
+        sequence = self._cluster.platform.clock.wall_ms() << 16
         term = self._terms[shard] = CoordinatorTerm(
-            store,
-            self._objects,
-            self._offsets,
-            self._tasks,
-            wall_ms=self._cluster.platform.clock.wall_ms(),
-            room=self._room,
-            wake=self._wake,
+            store, self._objects, self._offsets, self._tasks, sequence, self._room, self._wake
         )
         return term
 

@@ -25,7 +25,7 @@ from node.delivery.queue.coverage import PacedFilter, precedes_start
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.lifetime import abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
-from node.delivery.queue.leader.viewing import view_queue
+from node.delivery.queue.leader.registry import view_queue
 from node.delivery.redis_groups.early_read import EarlyRead
 from node.delivery.redis_groups.proposer import StepProposer
 from node.delivery.redis_groups.reports import describe_group, pending_page
@@ -135,10 +135,8 @@ class RedisGroupLeader:
         response.result.CopyFrom(result)
         if step.kind in _READS and not step.just_id:
             offsets = result.entries.offsets[:]
-            is_cut = (
-                step.kind == _Step.KIND_READ_NEW and WINDOW_BATCHES <= len(offsets) < step.count
-            )
-            response.has_more = is_cut and count_readable(leader)[0] > 0
+            if step.kind == _Step.KIND_READ_NEW and WINDOW_BATCHES <= len(offsets) < step.count:
+                response.has_more = count_readable(leader)[0] > 0
             if early is None or not early.take(offsets, response.bodies):
                 response.bodies.SetInParent()
                 with suppress(NotCached):  # The caller asks for the rest.

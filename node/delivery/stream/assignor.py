@@ -74,24 +74,22 @@ class ConsumerGroup:
     def pass_time(self, elapsed_ms: int) -> None:
         """Reassigns the partitions of silent members shortly before their sessions expire, so that
         the next owners are already waiting."""
-        lost = []
-        for session_id, member in self.members.items():
+        before = len(self.members)
+        for session_id, member in list(self.members.items()):
             member.silent_ms += elapsed_ms
             if member.silent_ms > member.timeout_ms - EARLY_MS:
-                lost.append(session_id)
-        for session_id in lost:
-            del self.members[session_id]
-        if lost:
+                del self.members[session_id]
+        if len(self.members) < before:
             self._rebalance()
 
     def _adopt_owned(self, newcomer: SharingConsumer) -> None:
         """Assigns a new member what it owns, unless another member also claims to own it."""
         for partition in sorted(newcomer.owned):
             holder = next((one for one in self.members.values() if partition in one.share), None)
-            if holder is None or partition not in holder.owned:
-                if holder is not None:
-                    del holder.share[partition]
+            if holder is None:
                 newcomer.share[partition] = None
+            elif partition not in holder.owned:
+                newcomer.share[partition] = holder.share.pop(partition)
 
     def _rebalance(self) -> None:
         held: dict[int, None] = {}

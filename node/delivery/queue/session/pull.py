@@ -32,7 +32,7 @@ from node.delivery.queue.leader.registered_pulls import COLLECT_S, PullConsumer
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.leader.settle_calls import release_request
 from node.delivery.queue.receipts import receipts_of
-from node.delivery.queue.scheduling.attached import OPENING, AttachedConsumer, limits_of
+from node.delivery.queue.scheduling.attached import OPENING, limits_of
 from node.delivery.queue.session.demand import LOW_PRIORITY_EVERY
 from node.delivery.queue.session.long_poll import LongPoll
 from node.delivery.queue.session.supply_feed import DemandPools
@@ -171,7 +171,7 @@ class PullService:
         deadline = Deadline.of(call, wait_ms=pull.wait_ms)
         # Leaders answer when the wait is over. Without time for that they would seem to be gone.
         answer_by = deadline.at - min(_LATE_S, deadline.left_s() / 2)
-        wait_until = min(asyncio.get_running_loop().time() + pull.wait_ms / 1000, answer_by)
+        until = min(asyncio.get_running_loop().time() + pull.wait_ms / 1000, answer_by)
         # The hash spreads pulls over the partitions, and gives a repeat the same order.
         draw, start = divmod(zlib.crc32(request.consumer.session_id.encode()), len(partitions))
         rules = settings.rules
@@ -191,26 +191,22 @@ class PullService:
             follows_growth=not pull.partitions,
             has_idle_expiry=rules is not None and rules.idle_expiry_ms is not None,
         )
+        leased = own.PullPartitionResponse()
         try:
-            leased = await self._lease(search, request, wait_until)
-        except (asyncio.CancelledError, RequestRefused):
-            self._give_up(search)
-            raise
-        if not leased.deliveries:
-            self._give_up(search)
-        statuses = [
-            wire.PartitionStatus(partition=partition, error=refused.error)
-            for partition, refused in sorted(search.errors.items())
-        ]
-        response = wire.PullResponse(
-            session_id=session_id, records_skipped=leased.records_skipped, statuses=statuses
-        )
+            leased = await self._lease(search, request, until)
+        finally:
+            # No repeat will come for what the pull may have been leased.
+            if search.is_single_attempt and search.leasing_group_id and not leased.deliveries:
+                self._start_release(search.leasing_group_id, search.probe)
+        response = wire.PullResponse(session_id=session_id, records_skipped=leased.records_skipped)
+        for partition, refused in sorted(search.errors.items()):
+            response.statuses.add(partition=partition, error=refused.error)
         for delivery in leased.deliveries:  # The constructor would serialize and parse each.
             response.deliveries.add().CopyFrom(delivery)
         return response
 
     async def _lease(
-        self, search: _Search, request: own.PullPartitionRequest, wait_until: float
+        self, search: _Search, request: own.PullPartitionRequest, until: float
     ) -> own.PullPartitionResponse:
         """Tries the partitions once, unless they are known to be empty, and then waits."""
         # With one partition there is nothing to choose, so the probe would only cost a round trip.
@@ -221,19 +217,18 @@ class PullService:
         )
         loop, subscription_id = asyncio.get_running_loop(), search.probe.subscription_id
         # A report on a record that was just stored must have time to arrive.
-        may_rely = search.relies_on_reports and wait_until - loop.time() > 2 * _LATE_S
+        may_rely = search.relies_on_reports and until - loop.time() > 2 * _LATE_S
         if not may_rely or self.pools.take_probe(subscription_id, search.partitions):
             leased = await self._try_once(search, request)
-            if leased.deliveries or leased.records_skipped or loop.time() >= wait_until:
+            if leased.deliveries or leased.records_skipped or loop.time() >= until:
                 return leased
         request.is_direct = False
         with self.pools.join(search.topic, subscription_id, search.partitions) as pool:
-            registrar = (
-                self.pools.registrar(subscription_id) if self._may_register(request) else None
-            )
-            poll = LongPoll(pool, request, search.partitions, registrar)
+            may_register = len(search.partitions) == 1 and self._may_register(request)
+            registrar = self.pools.registrar(subscription_id) if may_register else None
+            poll = LongPoll(pool, request, frozenset(search.partitions), registrar)
             try:
-                return await self._wait(search, poll, wait_until)
+                return await self._wait(search, poll, until)
             finally:
                 if not poll.withdraw():
                     search.leasing_group_id = search.topic.group_ids[search.partitions[0]]
@@ -269,11 +264,6 @@ class PullService:
         if not leased.deliveries:
             search.leasing_group_id = 0
         return leased
-
-    def _give_up(self, search: _Search) -> None:
-        """Releases what a pull may have been leased, if no repeat will come for it."""
-        if search.is_single_attempt and search.leasing_group_id:
-            self._start_release(search.leasing_group_id, search.probe)
 
     def _start_release(self, group_id: int, pull: own.PullLookRequest | own.OpenConsumer) -> None:
         request = own.CloseSessionRequest(
@@ -390,7 +380,7 @@ class PullService:
         if request.HasField("selective") and not holds:
             return await _probe_selectively(leader, request)
         if not holds:
-            await _refresh_supply(local, leader)
+            await _refresh_supply(leader)
             leader.planner.check_store()
         if request.wait_ms and not holds:
             leader.lifetime.waiting_pulls += 1
@@ -431,13 +421,12 @@ class PullService:
         """Releases the leases of the caller's other sessions, and then serves the probe. The
         consumer has survived whatever ended them, so no attempt fails."""
         _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
-        queue, settle = leader.queue, own.SettleRequest(is_interrupted=True)
+        queue, leases = leader.queue, list[int]()
         for number in leader.consumers.sessions_of(request.caller):
             if not queue.sessions[number].session_id.startswith(request.session_id):
-                for lease_id in queue.leases_of[number]:
-                    settle.returned.extend((lease_id, 0, 0, 0, 0))
-        if settle.returned:
-            await leader.settle(settle)
+                leases += queue.leases_of[number]
+        if leases:
+            await leader.settle(release_request(leases, is_interrupted=True))
         return await self._probe_here(local, request)
 
     async def _pull_here(
@@ -452,16 +441,16 @@ class PullService:
             await leader.idle_mark.record_use()
         served = await leader.registered_pulls.collect(request)
         is_repeat = leader.sessions.may_hold_records(session_id)
-        if not (served or is_repeat or await _may_find_records(local, leader, request)):
+        if not (served or is_repeat or await _may_find_records(leader, request)):
             return own.PullPartitionResponse()
-        pull = served or _attach(local, leader, request)
-        consumer, answer = pull.consumer, own.PullPartitionResponse()
+        consumer = served or _attach(leader, request)
+        answer = own.PullPartitionResponse()
         try:
             if served:
-                await _await_grants(consumer, pull.changed)
+                await _await_grants(consumer)
             else:
-                await _obtain_leases(leader, pull, request, is_repeat=is_repeat)
-            attached = AttachedPartition(local, leader, consumer)
+                await _obtain_leases(leader, consumer, request, is_repeat=is_repeat)
+            attached = AttachedPartition(leader, consumer)
             await self._take_deliveries(attached, answer, has_receipts=not request.omits_receipts)
             for offset in consumer.skipped:
                 skipped = record_skipped(consumer.limits, local.partition, offset)
@@ -567,47 +556,42 @@ async def _extend(leader: QueueLeader, lease_ids: Iterable[int], lease_ms: int) 
     await outcomes
 
 
-def _attach(
-    local: LocalReplica, leader: QueueLeader, request: own.PullPartitionRequest
-) -> PullConsumer:
-    pull = PullConsumer.of(request, local.partition, leader.wake)
+def _attach(leader: QueueLeader, request: own.PullPartitionRequest) -> PullConsumer:
+    pull = PullConsumer(request, leader.local.partition, leader.wake)
     if request.consumer.key_runs:
         # Otherwise a run would end before the newest records of its key.
         leader.scheduler.is_classifying_all = True
-    leader.attach(pull.consumer)
-    leader.supply.pulls.add(pull.consumer)
+    leader.attach(pull)
+    leader.supply.pulls.add(pull)
     return pull
 
 
 async def _obtain_leases(
-    leader: QueueLeader, pull: PullConsumer, request: own.PullPartitionRequest, *, is_repeat: bool
+    leader: QueueLeader, consumer: PullConsumer, request: own.PullPartitionRequest, is_repeat: bool
 ) -> None:
     """Finds the leases of an earlier attempt, or else asks for new ones."""
-    consumer = pull.consumer
     if is_repeat:  # grants to the first attempt may still be in flight
         await leader.settle(own.SettleRequest(), consumer)
     if not consumer.unsent:
         consumer.allow(own.Allow(records=request.records_max, bytes=request.bytes_max))
-        await _await_grants(consumer, pull.changed)
+        await _await_grants(consumer)
     elif request.restart_leases:
         await _extend(leader, consumer.unsent, request.consumer.lease_ms)
 
 
-async def _may_find_records(
-    local: LocalReplica, leader: QueueLeader, request: own.PullPartitionRequest
-) -> bool:
+async def _may_find_records(leader: QueueLeader, request: own.PullPartitionRequest) -> bool:
     """Returns whether a new pull is worth a session, which costs log entries."""
     if request.is_direct:
-        await _refresh_supply(local, leader)
+        await _refresh_supply(leader)
         leader.planner.check_store()
         return _has_records(leader)
-    return not (leader.sessions.is_reserved() or (request.is_offered and leader.supply.is_taken))
+    return not (leader.sessions.choose_active() or (request.is_offered and leader.supply.is_taken))
 
 
 def _has_records(leader: QueueLeader) -> bool:
     """Returns whether a new pull might be leased something."""
     has_supply = leader.supply.current.records > 0 or leader.planner.has_records
-    return has_supply and not leader.sessions.is_reserved()
+    return has_supply and not leader.sessions.choose_active()
 
 
 async def _probe_selectively(
@@ -619,7 +603,7 @@ async def _probe_selectively(
     with targeting.searching(consumer.selector, limits_of(consumer)) as scan:
 
         def has_records() -> bool:
-            can_lease = leader.scheduler.plan.capacity > 0 and not leader.sessions.is_reserved()
+            can_lease = leader.scheduler.plan.capacity > 0 and not leader.sessions.choose_active()
             return can_lease and scan.has_match
 
         leader.lifetime.waiting_pulls += 1
@@ -640,10 +624,10 @@ async def _probe_selectively(
         return own.PullLookResponse(has_records=has_records(), priority=-head[0] if head else 0)
 
 
-async def _refresh_supply(local: LocalReplica, leader: QueueLeader) -> None:
+async def _refresh_supply(leader: QueueLeader) -> None:
     """Lets the leader classify new and due records, which it does only lazily for an idle queue."""
     await leader.planner.refresh_hold()
-    supply, due_ms = leader.supply, leader.next_due_ms(local.store.stamp())
+    supply, due_ms = leader.supply, leader.next_due_ms(leader.local.store.stamp())
     if supply.current.records and not (leader.is_idle or supply.current.is_partial):
         return
     expiry = leader.lease_expiry
@@ -660,7 +644,7 @@ async def _refresh_supply(local: LocalReplica, leader: QueueLeader) -> None:
                         break
 
 
-async def _await_grants(consumer: AttachedConsumer, changed: asyncio.Event) -> None:
+async def _await_grants(consumer: PullConsumer) -> None:
     """Returns when the consumer's leases are committed, or the leader has nothing for it."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_GRANT_S):
@@ -669,9 +653,9 @@ async def _await_grants(consumer: AttachedConsumer, changed: asyncio.Event) -> N
             ):
                 if not (consumer.has_credit or consumer.is_in_flight):
                     break  # It was granted records of an Append that stored nothing.
-                changed.clear()
-                await changed.wait()
+                consumer.changed.clear()
+                await consumer.changed.wait()
     consumer.allow(own.Allow())
     while (consumer.is_in_flight or consumer.phase is OPENING) and not consumer.detached:
-        changed.clear()
-        await changed.wait()
+        consumer.changed.clear()
+        await consumer.changed.wait()
