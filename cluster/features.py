@@ -120,3 +120,5 @@ AUTHORS: Final = 23  # A share group's dead-letter topic depends on the rights o
 REMOTE_OWNERS: Final = 23  # The catalog tells the owner of the remote store from its copies.
 REDRIVE_ROOM: Final = 23  # A redrive asks how much a queue can take without discarding.
 PARKED_BACKLOGS: Final = 23  # A shared group knows the backlogs of its parked instances.
+
+PARKED_APPENDS: Final = 24  # One entry appends to many instances, which can stay parked.

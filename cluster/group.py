@@ -404,7 +404,9 @@ class Group:
         if not entries:
             return False
         replies = self.machine.apply(entries, batch)
-        assert len(replies) == len(entries), f"{len(replies)} replies to {len(entries)} entries"
+        if len(replies) < len(entries):
+            entries = entries[: len(replies)]
+            self.core.put_back_committed(entries[-1].index)
         self.core.applied(entries[-1].index)
         self.entries_since_checkpoint += len(entries)
         has_more = self.core.has_committed

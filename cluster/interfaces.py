@@ -365,7 +365,8 @@ class Machine(Protocol):
         """Applies committed, durable entries of every kind, in index order.
 
         Returns one reply per entry, which is None for kinds other than COMMAND. Derived rows, such
-        as a record index, are added to `batch`.
+        as a record index, are added to `batch`. A machine may stop after a costly entry, and then
+        gets the others again in the next turn.
         """
 
     @property

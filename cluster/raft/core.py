@@ -410,6 +410,11 @@ class RaftCore(RaftState):
         self._emitted_commit_index = committed[-1].index
         return committed
 
+    def put_back_committed(self, index: int) -> None:
+        """Makes `take_committed` return the entries above `index` again."""
+        assert self.log.applied_index <= index <= self._emitted_commit_index, f"{index} is not out"
+        self._emitted_commit_index = index
+
     def synced(self, ready: Ready) -> None:
         """Reports that `ready` and all earlier ones are durable.
 

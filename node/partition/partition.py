@@ -47,11 +47,37 @@ from node.partition.time_corrections import TimeCorrections
 from node.partition.transactions import Transactions
 
 _SEGMENTS_PER_STEP = 32
-_CORE = b"core"
+CORE = b"core"
 # format; machine_version; next and first offset; log and wall time; bytes stored ever; highest
 # expired producer id; first and next dedup number; the settings in their order
 _CORE_LAYOUT = struct.Struct("<BIQQQQQQQQQIBQQ")
 _settings_of = attrgetter(*c.Settings.__match_args__)
+# The attribute of each table, by the first part of its segment names.
+TABLES = {
+    b"accounts": "accounts",
+    b"compacted": "compacted",
+    b"compaction": "compaction",
+    b"coordinator": "coordinator",
+    b"dedup": "dedup",
+    b"entries": "entries",
+    b"fence": "fence",
+    b"groups": "group_rows",
+    b"holes": "holes",
+    b"idempotence": "idempotence",
+    b"idle": "idle_marks",
+    b"import": "imports",
+    b"mirror": "mirror",
+    b"mqtt": "mqtt",
+    b"origins": "origins",
+    b"positions": "positions",
+    b"producers": "producers",
+    b"queues": "queues",
+    b"redrives": "redrives",
+    b"remote": "remote",
+    b"time": "time_corrections",
+    b"transactions": "transactions",
+}
+_tables_of = attrgetter(*TABLES.values())
 
 
 class Partition:
@@ -65,6 +91,7 @@ class Partition:
     the records below it may be delivered, settled, compacted or trimmed.
     """
 
+    is_partial = False  # See partial.py.
     _stale_segments: tuple[bytes, ...] = ()  # of a state that this one has replaced
 
     def __init__(self, machine_version: int = features.MACHINE_VERSION_MIN) -> None:
@@ -202,7 +229,7 @@ class Partition:
     def freeze(self) -> FrozenPartition:
         """Returns the changes since the last freeze or restore, as of the applied index."""
         core = self._encode_core()
-        segments: list[FrozenSegment] = [(_CORE, lambda: core)]
+        segments: list[FrozenSegment] = [(CORE, lambda: core)]
         for table in self._tables().values():
             segments += table.freeze()
         if self._stale_segments:
@@ -236,30 +263,7 @@ class Partition:
 
     def _tables(self) -> dict[bytes, StateTable]:
         """Returns the tables by the first part of their segment names."""
-        return {
-            b"accounts": self.accounts,
-            b"compacted": self.compacted,
-            b"compaction": self.compaction,
-            b"coordinator": self.coordinator,
-            b"dedup": self.dedup,
-            b"entries": self.entries,
-            b"fence": self.fence,
-            b"groups": self.group_rows,
-            b"holes": self.holes,
-            b"idempotence": self.idempotence,
-            b"idle": self.idle_marks,
-            b"import": self.imports,
-            b"mirror": self.mirror,
-            b"mqtt": self.mqtt,
-            b"origins": self.origins,
-            b"positions": self.positions,
-            b"producers": self.producers,
-            b"queues": self.queues,
-            b"redrives": self.redrives,
-            b"remote": self.remote,
-            b"time": self.time_corrections,
-            b"transactions": self.transactions,
-        }
+        return dict(zip(TABLES, _tables_of(self), strict=True))
 
     @classmethod
     def restored(cls, applied_index: int, segments: Iterable[tuple[bytes, bytes]]) -> Self:
@@ -278,8 +282,8 @@ class Partition:
             if len(segments) % _SEGMENTS_PER_STEP == 0:
                 yield None
         # `core` comes first, because it says which dedup ids of the oldest block are still valid.
-        segments.sort(key=lambda segment: b"" if segment[0] == _CORE else segment[0])
-        if not segments or segments[0][0] != _CORE:
+        segments.sort(key=lambda segment: b"" if segment[0] == CORE else segment[0])
+        if not segments or segments[0][0] != CORE:
             raise UnknownFormat("a checkpoint without core segment")
         machine._decode_core(segments[0][1])
         tables = machine._tables()
@@ -293,9 +297,12 @@ class Partition:
         if not machine.dedup.is_whole():
             raise UnknownFormat("a checkpoint that lacks dedup ids")
         machine.redrives.departed.raise_to(machine.first_offset)
-        machine.letters_end = machine.next_offset
-        machine.stable_offset = machine.transactions.stable_offset(machine.visible_end)
+        machine._derive_offsets()
         yield machine
+
+    def _derive_offsets(self) -> None:
+        self.letters_end = self.next_offset
+        self.stable_offset = self.transactions.stable_offset(self.visible_end)
 
     def _encode_core(self) -> bytes:
         return _CORE_LAYOUT.pack(
@@ -306,14 +313,12 @@ class Partition:
             self.log_time_ms,
             self.wall_time_ms,
             self.stored_bytes_ever,
-            self.producers.highest_expired_id,
-            self.dedup.first,
-            self.dedup.next,
+            *self._table_bounds(),
             *_settings_of(self.settings),
         )
 
     def _decode_core(self, data: bytes) -> None:
-        check_version(_CORE, data)
+        check_version(CORE, data)
         # This check comes first, because a newer version may write a different length.
         c.check_machine_version(int.from_bytes(data[1:5], "little"))
         if len(data) != _CORE_LAYOUT.size:
@@ -326,12 +331,23 @@ class Partition:
             self.log_time_ms,
             self.wall_time_ms,
             self.stored_bytes_ever,
-            self.producers.highest_expired_id,
-            self.dedup.first,
-            self.dedup.next,
+            expired_id,
+            dedup_first,
+            dedup_next,
             *settings,
         ) = _CORE_LAYOUT.unpack(data)
-        self.queues.context.machine_version = self.machine_version
-        self.entries.is_active = self.machine_version >= features.REDIS_STREAMS
+        self._prepare_tables(expired_id, dedup_first, dedup_next)
         self.settings = c.Settings(*settings)
         self.settings.dedup_overflow = c.DedupOverflow(self.settings.dedup_overflow)
+
+    def _table_bounds(self) -> tuple[int, int, int]:
+        """Returns the numbers that the core segment stores for other tables."""
+        return self.producers.highest_expired_id, self.dedup.first, self.dedup.next
+
+    def _prepare_tables(self, expired_id: int, dedup_first: int, dedup_next: int) -> None:
+        """Gives the empty tables what the core segment says about them."""
+        self.producers.highest_expired_id = expired_id
+        self.dedup.first = dedup_first
+        self.dedup.next = dedup_next
+        self.queues.context.machine_version = self.machine_version
+        self.entries.is_active = self.machine_version >= features.REDIS_STREAMS

@@ -71,7 +71,7 @@ class Producers(BucketTable[int, KnownProducer]):
         return self._rows(producer_id % _BUCKETS).get(producer_id)
 
     def put(self, producer_id: int, known: KnownProducer) -> None:
-        """Stores a named producer from a backup."""
+        """Stores a producer that has no batches here, or a named one from a backup."""
         self._change(producer_id % _BUCKETS)[producer_id] = known._replace(is_evictable=False)
 
     def check(

@@ -89,6 +89,7 @@ from node.log.placement.tiering import TieringChecks
 from node.log.produce.fan_out_window import FanOutWindow
 from node.log.produce.links import Links
 from node.log.produce.overflow import AppendGate
+from node.log.produce.parked import ParkedAppends
 from node.log.produce.producers import ProducerService
 from node.log.produce.publisher import BatchingPublisher
 from node.log.produce.send_queue import Pace, SendContext
@@ -310,6 +311,8 @@ class Services:
             counters=self._counters,
             queue_bytes_max=options.queue_bytes_max,
             gate=self._gate,
+            has_room=self._consuming.dispatchers.has_room,
+            parked=ParkedAppends(router),
             pace=pace,
         )
         self._producing = ProduceService(sending, self._random, options.produce)

@@ -147,14 +147,15 @@ def _read_subscription(
 class InstanceReader:
     """Chooses the shared topics to monitor, and reads parked ones without keeping them loaded.
 
-    On the leader, every change of an instance or of its catalog rows loads it, so a reading is
-    valid until then or until the term ends.
+    A reading is valid until the instance gets records or is loaded, or the term ends. Every change
+    of its catalog rows loads it.
     """
 
     def __init__(self, router: PartitionRouter) -> None:
         self.router = router
         self._known: dict[int, tuple[int, PartitionReading]] = {}  # with the term, by instance id
         router.instances.led_watchers.append(self._forget)
+        router.instances.parked_watchers.append(self._forget)
 
     async def select_topics(self) -> list[Topic]:
         """Returns the surveyed topics, and forgets the readings of all others. If the shared topics

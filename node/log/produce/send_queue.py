@@ -12,8 +12,10 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from math import inf
 
 from cluster.api import Leadership, ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import Engine
@@ -24,12 +26,15 @@ from node.base.work.steps import Steps, completed
 from node.log.produce.batch import Budget, Checked, ProducedBatch, State
 from node.log.produce.links import Links
 from node.log.produce.overflow import AppendGate, overflow_of
+from node.log.produce.parked import ParkedAppends
 from node.log.produce.split_answer import SplitAnswer, combined_answer
 from node.partition import commands
 from node.partition.append_runs import run_places, sequence_at
 from node.partition.commands import Appended, AppendedInPart
 from node.store.metadata.partition_router import PartitionRouter, topic_deleted
+from node.store.metadata.shared.model import FIRST_INSTANCE_ID
 from node.store.replica import codec
+from node.store.replica.instance_group import propose_commands
 from node.store.replica.local import LocalReplica
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import wire_pb2 as wire
@@ -48,6 +53,8 @@ _SENT_BYTES_AT_ONCE = 1 << 20
 # This is how long to wait for replies from the former leader. It matters only if that node is cut
 # off: a dead node's connection breaks, and a node that hands over replies immediately.
 _FORMER_LEADER_S = 1.0
+# A parked instance is loaded for a batch that follows another this soon, since more will come.
+_BUSY_S = 0.1
 
 # These refusals prove that no earlier attempt has stored the batch either.
 _PROVES_NOT_STORED = frozenset(
@@ -66,6 +73,8 @@ class SendContext:
     counters: NodeCounters
     queue_bytes_max: int
     gate: AppendGate
+    has_room: AppendGate  # It returns False where `gate` would refuse, and dead-letters nothing.
+    parked: ParkedAppends
     pace: Pace
 
 
@@ -93,6 +102,8 @@ class SendQueue:
         self._former_leader_timer: asyncio.TimerHandle | None = None
         self._expiry: asyncio.Handle | None = None
         self._expiry_at = 0.0  # uvloop's handle of an imminent timer has no `when`.
+        # A batch that has begun before this time of the event loop loads a parked instance.
+        self._busy_until = -inf if group_id >= FIRST_INSTANCE_ID else inf
         self._loop = asyncio.get_running_loop()
 
     @property
@@ -138,9 +149,10 @@ class SendQueue:
 
         Local proposals need no timeout, because they end when the replica learns of the new leader.
         """
+        if not self._in_flight or self._sent_to[0] == self._router.node_id:
+            return False
         known, _ = self._leadership()
-        is_here = self._sent_to[0] == self._router.node_id
-        return bool(self._in_flight) and not is_here and known not in (None, self._sent_to)
+        return known not in (None, self._sent_to)
 
     def refuse_all(self, why: RequestRefused) -> None:
         """Fails all batches at shutdown. Those that may be stored get OUTCOME_UNKNOWN."""
@@ -205,7 +217,14 @@ class SendQueue:
     def _send(self, batch: ProducedBatch) -> bool:
         """Returns False if the batch has to wait. The end of that wait calls `pump` again."""
         node_id = self._router.node_id
-        leadership, local = self._leadership()
+        local = None
+        if batch.begun_at >= self._busy_until:
+            local = self._node.parked.host(self.group_id)
+        leadership: Leadership | None
+        if local is None:
+            leadership, local = self._leadership()
+        else:
+            leadership = node_id, local.store.leader_term
         if self._in_flight and (batch.is_paced or leadership != self._sent_to):
             return False
         if batch.leader_term and self._router.elected_term(self.group_id) != batch.leader_term:
@@ -245,6 +264,8 @@ class SendQueue:
         self._sent[batch] = None
         self._in_flight += 1
         self._sent_to = to
+        if batch.begun_at + _BUSY_S > self._busy_until:
+            self._busy_until = batch.begun_at + _BUSY_S
         return batch.attempt
 
     def _retry_soon(self) -> None:
@@ -258,6 +279,7 @@ class SendQueue:
     # --- proposing here --------------------------------------------------------------------------
 
     def _propose(self, local: LocalReplica, batch: ProducedBatch) -> bool:
+        """For a parked instance, `local` is the replica of its shared group."""
         try:
             self._router.refuse_if_full(local, disk_full=self._node.disk.full)
         except RequestRefused as refused:
@@ -302,6 +324,8 @@ class SendQueue:
             batch.append = replace(batch.append)  # The log may still hold the earlier attempt.
         append, term = batch.append, local.store.leader_term
         append.stamp, append.partition_epoch = local.store.stamp(), batch.partition_epoch
+        if local.store.group_id != self.group_id:
+            return self._propose_parked(local, batch, append)
         try:
             if not self._node.gate(local, append):
                 self._retry_soon()
@@ -328,6 +352,20 @@ class SendQueue:
         attempt = self._begin_attempt(batch, (self._router.node_id, term))
         future.add_done_callback(partial(self._proposed, batch, attempt))
         return True
+
+    def _propose_parked(
+        self, host: LocalReplica, batch: ProducedBatch, append: commands.Append
+    ) -> bool:
+        """Proposes an append that leaves the instance parked, or else has it loaded."""
+        topic = self._router.catalog.topic(batch.topic.number)
+        if topic is not None and (command := self._node.parked.prepare(host, topic, append)):
+            with suppress(RaftRefused):
+                future = propose_commands(host.raft, host.store, [command])
+                attempt = self._begin_attempt(batch, (self._router.node_id, host.store.leader_term))
+                future.add_done_callback(partial(self._proposed, batch, attempt))
+                return True
+        self._busy_until = batch.begun_at + _BUSY_S
+        return self._send(batch)
 
     def _split(self, batch: ProducedBatch, places: Sequence[range], data: Sequence[bytes]) -> None:
         """Replaces a batch with its parts, which succeed or fail independently."""
@@ -367,6 +405,8 @@ class SendQueue:
             return  # The batch has been answered or sent again meanwhile.
         if error is None:
             reply = future.result()
+            if type(reply) is list:  # See `propose_commands`.
+                (reply,) = reply
             if isinstance(reply, (Appended, AppendedInPart)):
                 self._stored(batch, reply)
             else:

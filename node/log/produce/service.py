@@ -31,6 +31,7 @@ from node.base.rpc.produce_request import ReceivedProduce
 from node.base.shares import Slots
 from node.base.work.steps import Steps, reporting
 from node.log.produce.batch import Budget, ProducedBatch
+from node.log.produce.group_appends import GroupAppender
 from node.log.produce.keyed_requests import KeyedRequest, KeyedRequests, KeyedShares
 from node.log.produce.send_queue import SendContext, SendQueue
 from node.log.produce.split_answer import Answer
@@ -65,6 +66,7 @@ class ProduceService:
 
     def __init__(self, node: SendContext, random: RandomSource, limits: ProduceLimits) -> None:
         self.node: Final = node
+        self.groups: Final = GroupAppender(node)
         self._router = node.router
         self._keyed = KeyedRequests(node.router, random, self._send)
         self._limits = limits

@@ -52,12 +52,14 @@ class Instances:
     - Each of `rests` returns for how many milliseconds a service has no work in an instance that
       is led here, unless it changes. It is 0 while the instance has to stay loaded.
     - `led_watchers` receive the id of an instance whose leadership here may have begun or ended.
+    - `parked_watchers` receive the id of an instance that has changed while parked and led here.
     - `on_parked` receives the group, the topic's number and the due time of each unloaded leader.
     """
 
     def __init__(self, cluster: Cluster, catalog: TopicCatalog, replicas: LocalReplicas) -> None:
         self.rests: list[Callable[[LocalReplica], float]] = []
         self.led_watchers: list[Callable[[int], None]] = []
+        self.parked_watchers: list[Callable[[int], None]] = []
         self.on_parked: Callable[[int, int, int], None] = lambda _group, _number, _due_at_ms: None
         self._cluster = cluster
         self._catalog = catalog
@@ -131,17 +133,23 @@ class Instances:
             group.end()
         elif left_s > 0.001:
             loaded.timer = self._check_later(left_s, group_id)
-        elif (rest_ms := self._rest_ms(loaded)) <= WAKE_EARLY_MS + 2_000 * BRIEF_IDLE_S:
-            # It has work now, or would be loaded again almost at once.
+        elif (due_at_ms := self.due_at_ms(self._rest_ms(loaded))) is None:
             self._set_busy(loaded, min(max(2 * pause_s, BRIEF_IDLE_S), _BUSY_PAUSE_S_MAX))
             loaded.timer = self._check_later(loaded.busy_pause_s, group_id)
         else:
             if group.is_leader:
-                time, due_at_ms = self._cluster.time, 0
-                if rest_ms != inf:
-                    due_at_ms = time.now_ms() + int(time.real_wait_ms(rest_ms)) - WAKE_EARLY_MS
                 self.on_parked(group.host.group_id, group.store.number, due_at_ms)
             group.end()
+
+    def due_at_ms(self, rest_ms: float) -> int | None:
+        """Returns the due time of an instance that has no work for so long, or 0 for never. It is
+        None if the instance has work now, or would be loaded again almost at once."""
+        if rest_ms == inf:
+            return 0
+        if rest_ms <= WAKE_EARLY_MS + 2_000 * BRIEF_IDLE_S:
+            return None
+        time = self._cluster.time
+        return time.now_ms() + int(time.real_wait_ms(rest_ms)) - WAKE_EARLY_MS
 
     def _set_busy(self, loaded: _Loaded, pause_s: float) -> None:
         self._busy_count += bool(pause_s) - bool(loaded.busy_pause_s)

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -32,10 +33,10 @@ from cluster.interfaces import (
     WriteBatch,
 )
 from cluster.pages import Pages
-from node.partition.commands import Append
-from node.partition.machine import PartitionMachine
+from node.partition.commands import Append, Command, Configure, OpenQueue, Stamp
+from node.partition.partial import PartialMachine
 from node.partition.state import FrozenPartition, UnknownFormat
-from node.store.replica import codec
+from node.store.replica.shared_entries import ADDRESS, FOR_INSTANCE
 from node.store.replica.store import PartitionStore
 from node.store.storage.finished_entries import FinishedEntries
 from node.store.storage.log_meta import seal, unseal
@@ -50,6 +51,8 @@ _RECENT_APPENDS_MAX = 256
 BATCH_OVERHEAD_BYTES = 100  # the keys, the row and the header of the command, once compressed
 _PAGES_OVERHEAD_BYTES = 100  # the key of the head, and the group's small pages about the instance
 _SEGMENT_PAGE_BYTES = 1 << 10
+
+_NEED_FEW_TABLES = frozenset((Append, Configure, OpenQueue))
 
 UNSWEPT = b"x"
 
@@ -144,21 +147,30 @@ class InstanceStore(PartitionStore):
     """Is a PartitionStore whose entries are the commands of one instance, numbered from 1.
 
     `saved` has the segments as the pages have them, with None for one that has a page of its own.
+    The machine is a PartialMachine until `complete` is called, which must precede any other use
+    than appending.
     """
 
     index: InstanceIndex
 
-    def __init__(self, number: int, head: InstanceHead, **arguments: Any) -> None:
-        super().__init__(is_only_partition=True, finished=_NO_ENTRIES, **arguments)
-        self.number = number
-        self.recoveries = head.recoveries
+    def __init__(self, number: int, head: InstanceHead, pages: Pages, **arguments: Any) -> None:
         self.saved: dict[bytes, bytes | None] = dict(zip(head.names, head.segments, strict=True))
         self.saved.update(dict.fromkeys(head.paged_names))
-        self.saved_bytes = 0  # `disk_bytes` as the stored head has it
+        read = partial(_paged_segment, number, pages)
+        machine = PartialMachine(head.applied_index, self.saved, read)
+        super().__init__(is_only_partition=True, finished=_NO_ENTRIES, machine=machine, **arguments)
+        self.number = number
+        self.recoveries = head.recoveries
+        self.saved_bytes = head.saved_bytes  # `disk_bytes` as the stored head has it
+        # While the machine is partial, appends add to this, which saves reading the index.
+        self._estimated_bytes = head.saved_bytes or _PAGES_OVERHEAD_BYTES
         self._measured = 0, 0  # the applied index, and the size of the records then
         # Where the log has the latest appends, whose cache then serves their deliveries.
-        self._recent: dict[int, tuple[int, int]] = {}  # the entry and its header's size, by index
+        self._recent: dict[int, int] = {}  # the group's index, by the instance's
         self.applied_bytes = 0  # since it was loaded
+        # While the instance is led here, these include the commands in flight.
+        self.proposed_index = 0
+        self.proposed_bytes = 0
         self.used_at_ms = 0  # monotonic time
         if self.machine.time_corrections:
             self._follow_corrections()
@@ -167,26 +179,60 @@ class InstanceStore(PartitionStore):
     def paged_names(self) -> list[bytes]:
         return [name for name, data in self.saved.items() if data is None]
 
-    def apply_command(self, entry: Entry, data: bytes | memoryview, batch: WriteBatch) -> object:
-        """Applies `data`, which is the instance's part of the group's entry."""
-        command, entry.command = entry.command or codec.decode(data), None
-        own = Entry(self.machine.applied_index + 1, entry.term, EntryKind.COMMAND, b"", 0, command)
-        self.applied_bytes += len(data)
-        self.index.command = data
-        if type(command) is Append:
-            self._recent[own.index] = entry.index, len(entry.data) - len(data)
+    @property
+    def is_partial(self) -> bool:
+        return self.machine.is_partial
+
+    def complete(self) -> None:
+        """Restores the remaining tables. Raises CorruptRow or UnknownFormat."""
+        if isinstance(self.machine, PartialMachine):
+            self.machine = self.machine.completed()
+
+    def apply_command(
+        self, entry: Entry, data: bytes | memoryview, command: Command, batch: WriteBatch
+    ) -> object:
+        """Applies a command of the group's entry. `data` is its encoded form."""
+        machine = self.machine
+        own = Entry(machine.applied_index + 1, entry.term, EntryKind.COMMAND, b"", 0, command)
+        if type(command) is Append and entry.data[0] == FOR_INSTANCE:
+            self._recent[own.index] = entry.index
             if len(self._recent) > _RECENT_APPENDS_MAX:
                 del self._recent[next(iter(self._recent))]
+        if machine.is_partial and type(command) not in _NEED_FEW_TABLES:
+            self.complete()
+        first_offset = machine.first_offset
+        stored_bytes = machine.stored_bytes_ever
+        self.index.command = data
         reply = self.apply((own,), batch)[0]
         self.index.command = b""
+        if machine.is_partial and machine.stored_bytes_ever > stored_bytes:
+            self._estimated_bytes += machine.stored_bytes_ever - stored_bytes + BATCH_OVERHEAD_BYTES
+            if machine.first_offset > first_offset:
+                self.complete()  # The estimate cannot follow a trim.
         return reply
+
+    def parked_stamp(self) -> Stamp | None:
+        """Returns the times that a command would get if the parked instance were loaded now, or
+        None if they may need a correction. Such an instance has no leases to spare."""
+        machine = self.machine
+        wall_ms = self._time.clock.wall_ms()
+        offset_ms = self._time.offset_ms()
+        if abs(offset_ms) > self._time.skew_ms_max:
+            wall_ms -= offset_ms
+            self._counters.skewed_stamps += 1
+        if wall_ms < machine.wall_time_ms - self._ahead_ms_max:
+            return None
+        log_time_ms = machine.log_time_ms + self._idle_ms(offset_ms)
+        stamp = Stamp(log_time_ms, max(wall_ms, machine.wall_time_ms))
+        corrections = machine.time_corrections
+        return None if corrections and corrections.has_refuted(stamp) else stamp
 
     def command_data(
         self, row: RecordRow, snapshot: EngineSnapshot | None = None
     ) -> bytes | memoryview | None:
-        index, header_bytes = self._recent.get(row.entry_index, (0, 0))
+        index = self._recent.get(row.entry_index)
         if index and (entry := self._log.cached(index)) is not None:
-            return memoryview(entry.data)[header_bytes:]
+            return memoryview(entry.data)[ADDRESS.size :]
         return self.stored_command(row, snapshot)
 
     def stored_command(
@@ -210,6 +256,8 @@ class InstanceStore(PartitionStore):
 
     def disk_bytes(self) -> int:
         """Estimates the space that the instance takes once it is saved."""
+        if self.machine.is_partial:
+            return self._estimated_bytes
         if self._measured[0] != self.machine.applied_index:
             with suppress(CorruptRow):
                 self._measured = self.machine.applied_index, self._record_bytes()
@@ -227,6 +275,8 @@ class InstanceStore(PartitionStore):
     def set_leader_term(self, term: int) -> None:
         if self.leader_term and not term:
             self._attention.forget(self.group_id)
+        self.proposed_index = self.machine.applied_index  # A leader has applied earlier terms.
+        self.proposed_bytes = self.applied_bytes
         super().set_leader_term(term)
         if not term:
             self._due_trims = None  # It refers to this store, which would outlive its unloading.
@@ -273,16 +323,14 @@ def save_segments(
             head.segments.append(data)
 
 
-def stored_machine(number: int, head: InstanceHead, pages: Pages) -> PartitionMachine:
-    """Restores an instance's machine. Raises CorruptRow, UnknownFormat or NewerMachineVersion."""
-    return PartitionMachine.restored(head.applied_index, stored_segments(number, head, pages))
-
-
 def stored_segments(number: int, head: InstanceHead, pages: Pages) -> list[tuple[bytes, bytes]]:
     """Raises CorruptRow or UnknownFormat."""
     segments = list(zip(head.names, head.segments, strict=True))
-    for name in head.paged_names:
-        if (data := pages.get(segment_name(number, name))) is None:
-            raise UnknownFormat(f"instance {number} lacks its segment {name!r}")
-        segments.append((name, data))
-    return segments
+    return segments + [(name, _paged_segment(number, pages, name)) for name in head.paged_names]
+
+
+def _paged_segment(number: int, pages: Pages, name: bytes) -> bytes:
+    data: bytes | None = pages.get(segment_name(number, name))
+    if data is None:
+        raise UnknownFormat(f"instance {number} lacks its segment {name!r}")
+    return data

@@ -7,12 +7,16 @@ An *instance* is the partition of a shared topic. Its commands are proposed to t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from cluster.api import Group, NotLeader, Throttled
 from cluster.interfaces import Configuration
+from node.partition.commands import Append
 from node.store.replica.instance import InstanceStore
-from node.store.replica.shared_store import SharedStore, for_instance
+from node.store.replica.shared_entries import InstanceCommand, for_instance, for_instances
+from node.store.replica.shared_store import NOTHING_PROPOSED, Proposed, SharedStore
+from node.store.replica.store import PartitionStore
+from node.v1.shared_pb2 import CopiesReceipt
 
 # An instance may fill only a part of its group's window, so that a flood leaves room for others.
 UNAPPLIED_BYTES_MAX = 4 << 20
@@ -39,9 +43,10 @@ class InstanceGroup:
         self.gate: Callable[[bytes], None] | None = None
         self._ended = ended
         self._end_reason: BaseException | None = None
-        self._proposed_term = self._proposed_index = self._proposed_bytes = 0
         shared.held[number] = self.store, self.end
         self.store.set_leader_term(shared.leader_term)
+        if (proposed := shared.proposed.get(number)) is not None:
+            self.store.proposed_index = proposed.last_index
 
     def end(self) -> None:
         """Makes the instance look like a replica that was removed from this node."""
@@ -91,8 +96,13 @@ class InstanceGroup:
     @property
     def last_index(self) -> int:
         """The index of the last command that this leader has proposed or applied."""
-        is_current = self._proposed_term == self.host.term
-        return self._proposed_index if is_current else self.applied_index
+        store = self.store
+        is_current = store.leader_term == self.host.term
+        return store.proposed_index if is_current else store.machine.applied_index
+
+    @property
+    def is_flooded(self) -> bool:
+        return self.store.proposed_bytes - self.store.applied_bytes >= UNAPPLIED_BYTES_MAX
 
     def propose(
         self, data: bytes, command: object = None, *, expected_term: int = 0
@@ -103,16 +113,13 @@ class InstanceGroup:
         if self.gate is not None:
             self.gate(data)
         store = self.store
-        if self._proposed_term != self.host.term:  # A leader has applied all earlier entries.
-            self._proposed_term, self._proposed_index = self.host.term, self.applied_index
-            self._proposed_bytes = store.applied_bytes
-        unapplied = self._proposed_bytes - store.applied_bytes
+        unapplied = store.proposed_bytes - store.applied_bytes
         if unapplied >= UNAPPLIED_BYTES_MAX and len(data) > _SMALL_BYTES_MAX:
             raise Throttled(f"{unapplied} bytes wait for a quorum, at most {UNAPPLIED_BYTES_MAX}")
         entry = for_instance(store.number, data)
         future = self.host.propose(entry, command, expected_term=expected_term)
-        self._proposed_index += 1
-        self._proposed_bytes += len(data)
+        store.proposed_index += 1
+        store.proposed_bytes += len(data)
         self.used_at = self._now()
         return future
 
@@ -123,3 +130,37 @@ class InstanceGroup:
         if self._end_reason is not None:
             raise NotLeader(str(self._end_reason))
         return self.applied_index
+
+
+def propose_commands(
+    host: Group,
+    shared: PartitionStore,
+    commands: Sequence[InstanceCommand],
+    receipt: CopiesReceipt | None = None,
+) -> asyncio.Future[object]:
+    """Proposes commands for several instances as one entry, whose reply is the list of theirs.
+
+    The caller must have checked that their topics are shared and writable. It raises the errors of
+    `Group.propose`.
+    """
+    assert isinstance(shared, SharedStore)
+    unheld: dict[int, Proposed] = {}
+    for one in commands:
+        if one.number not in shared.held:
+            earlier = unheld.get(one.number) or shared.proposed.get(one.number, NOTHING_PROPOSED)
+            index, records, size = earlier
+            if type(one.command) is Append:
+                records += one.command.record_count
+                size += len(one.command.batch)
+            index = index or shared.command_count(one.number)
+            unheld[one.number] = Proposed(index + 1, records, size)
+    decoded = [one.command for one in commands]
+    data = for_instances(commands, receipt)
+    future = host.propose(data, decoded, expected_term=shared.leader_term)
+    shared.proposed.update(unheld)
+    for one in commands:
+        if one.number not in unheld:
+            store, _ = shared.held[one.number]
+            store.proposed_index += 1
+            store.proposed_bytes += len(one.data)
+    return future

@@ -1,7 +1,7 @@
 """Adds up the stored bytes of a shared group's instances by namespace, for storage quotas.
 
-The leader logs the size of an instance when it parks it, so the sums need no scan and no loading.
-They are pages of the group:
+The leader logs the size of an instance when it parks it, and appends to a parked one add to that.
+The sums therefore need no scan and no loading. They are pages of the group:
 
     b  topic number u64   the instance's size u64, and its namespace
     l  topic number u64   the largest backlog of its subscriptions u64, for ranked lists
@@ -45,6 +45,20 @@ class InstanceSizes:
             self._pages.put(b"b" + number.to_bytes(8), page)
             self._add(old_namespace, -old_size)
             self._add(namespace, size)
+
+    def grow(self, number: int, namespace: str, size: int, backlog_records: int) -> None:
+        """Adds an append to the figures of an instance."""
+        old_namespace, old_size = self.of(number)
+        if old_namespace == namespace:
+            page = (old_size + size).to_bytes(8) + namespace.encode()
+            self._pages.put(b"b" + number.to_bytes(8), page)
+            self._add(namespace, size)
+        else:
+            self.set(number, namespace, old_size + size)
+        if backlog_records:
+            name = b"l" + number.to_bytes(8)
+            backlog_records += int.from_bytes(self._pages.get(name) or b"")
+            self._pages.put(name, backlog_records.to_bytes(8))
 
     def set_backlog(self, number: int, records: int) -> None:
         name = Figure.BACKLOG.value + number.to_bytes(8)

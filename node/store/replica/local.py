@@ -84,6 +84,11 @@ class LocalReplica:
         """The Raft replica, which is that of the shared group for an instance."""
         return self.group.host if isinstance(self.group, InstanceGroup) else self.group
 
+    @property
+    def has_unadmitted_appends(self) -> bool:
+        """Whether appends from before the instance was loaded are still in flight."""
+        return isinstance(self.group, InstanceGroup) and self.topic in self.group.shared.proposed
+
     def note_pull(self, subscription_id: str) -> None:
         """Notes a pull, which leaves no session behind once its records are settled."""
         if subscription_id not in self._pulled_at:

@@ -1,13 +1,15 @@
 """Is the state machine of a shared group, which hosts the partitions of many topics.
 
-An entry is a command for one instance, a change of several instances, or an ordinary command for
-the group's own partition, which has no records. Applying a command loads its instance, and a
-checkpoint allows it to be unloaded again. What a replica has loaded never changes a result.
+An entry has commands for instances, a change of several instances, or an ordinary command for the
+group's own partition, which has no records. Applying a command loads as much of its instance as it
+needs, and a checkpoint allows that to be unloaded again. What a replica has loaded never changes a
+result.
 
-An instance is *awake* from its first command or a wake-up until the leader *parks* it with the time
-of its next work. A new leader therefore loads only those that are awake or due. A *sealed* instance
-is moving to a group of its own, and can only be deleted. Besides the pages of instance.py and
-instance_sizes.py, the group has these:
+An instance is *awake* from a command or a wake-up until the leader *parks* it with the time of its
+next work. A command can also leave it parked, and only bring that time forward. A new leader
+therefore loads only those that are awake or due. A *sealed* instance is moving to a group of its
+own, and can only be deleted. Besides the pages of instance.py and instance_sizes.py, the group has
+these:
 
     g                                    SharedGroupState
     d  wall time u64, topic number u64   the instance is due
@@ -16,61 +18,78 @@ instance_sizes.py, the group has these:
 
 from __future__ import annotations
 
-import struct
-from array import array
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from heapq import nlargest
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
-from cluster import features
-from cluster.interfaces import CheckpointMeta, Engine, Entry, EntryKind, FrozenState, WriteBatch
+from cluster.interfaces import (
+    CheckpointMeta,
+    CorruptRow,
+    Engine,
+    Entry,
+    EntryKind,
+    FrozenState,
+    WriteBatch,
+)
 from cluster.pages import Pages
+from node.partition.commands import Command
 from node.partition.machine import PartitionMachine
 from node.partition.state import FrozenPartition
+from node.store.replica import codec
+from node.store.replica.copy_receipts import note_receipt
 from node.store.replica.instance import (
     InstanceIndex,
     InstanceStore,
     Segment,
     head_name,
     segment_name,
-    stored_machine,
     unswept_name,
 )
 from node.store.replica.instance_sizes import InstanceSizes
+from node.store.replica.shared_entries import (
+    ADDRESS,
+    CHANGES,
+    FOR_INSTANCE,
+    FOR_INSTANCES,
+    RecentIndexes,
+)
 from node.store.replica.store import PartitionStore, is_recovery
 from node.store.replica.tiered import FrozenWithPages
 from node.store.replica.transfers import RecentTransfers, marks_of
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.record_index import OFFSET_MAX
-from node.v1.shared_pb2 import InstanceChanges, InstanceHead, SharedGroupState
+from node.v1.shared_pb2 import (
+    AddressedCommand,
+    InstanceChanges,
+    InstanceCommands,
+    InstanceHead,
+    SharedGroupState,
+)
 
-_FOR_INSTANCE, _CHANGES = 1, 2  # An ordinary command begins with another byte.
-_ADDRESS = struct.Struct("<BQ")  # the first of these, and the topic's number
 STATE = b"g"
 # A checkpoint is requested after this many loads, which bounds memory and the work of a replay.
 LOADS_PER_CHECKPOINT = 128
 SPARE_INSTANCES = 64  # So many stay loaded although nothing needs them.
 _LARGE_KEPT_MS = 60_000  # As many of the largest stay this long, since they are slow to load.
-_NUMBERED_ENTRIES_MAX = 32_768
+# A small entry can have many commands, so Raft's limits on entries and bytes do not bound the work
+# of a turn or of a replay. A command counts once more for each _COMMAND_BYTES.
+COMMANDS_PER_TURN = 128
+COMMANDS_PER_CHECKPOINT = 4_096
+_COMMAND_BYTES = 16 << 10
 
 
-def for_instance(number: int, command: bytes) -> bytes:
-    """Returns the data of the entry that carries an encoded command of an instance."""
-    return _ADDRESS.pack(_FOR_INSTANCE, number) + command
+class Proposed(NamedTuple):
+    """Has an instance's last proposed index, and upper bounds of what is not yet applied."""
+
+    last_index: int = 0
+    records: int = 0
+    batch_bytes: int = 0
 
 
-def encode_changes(changes: InstanceChanges) -> bytes:
-    return _CHANGES.to_bytes() + changes.SerializeToString()
-
-
-def decode_entry(entry: Entry) -> tuple[int, bytes | memoryview] | InstanceChanges | None:
-    """Reverses `for_instance` or `encode_changes`. Returns None for any other entry."""
-    tag = entry.data[0] if entry.kind == EntryKind.COMMAND else 0
-    if tag == _FOR_INSTANCE:
-        return _ADDRESS.unpack_from(entry.data)[1], entry.data[_ADDRESS.size :]
-    return InstanceChanges.FromString(bytes(entry.data[1:])) if tag == _CHANGES else None
+NOTHING_PROPOSED = Proposed()
 
 
 class SharedStore(PartitionStore):
@@ -82,6 +101,10 @@ class SharedStore(PartitionStore):
     - `sealed` has the term in which each instance was sealed.
     - `may_create` is set by a leader whose catalog is current. With an older catalog, it could take
       a deleted instance for a new one.
+    - `proposed` has the commands in flight that the leader has proposed without holding their
+      instances, and `parking` the due times that it has yet to log.
+    - `on_parked_change` tells the leader that a command has left an instance parked. It gets the
+      number, and the due time if that has changed.
     """
 
     def __init__(
@@ -98,11 +121,16 @@ class SharedStore(PartitionStore):
         self.held: dict[int, tuple[InstanceStore, Callable[[], None]]] = {}
         self.sealed: dict[int, int] = {}
         self.may_create = False
+        self.proposed: dict[int, Proposed] = {}
+        self.parking: dict[int, int] = {}
+        self.on_parked_change: Callable[[int, int], None] = lambda _number, _due_at_ms: None
         self.pages = Pages()
         self.pages.attach(checkpoints)
         self.sizes = InstanceSizes(self.pages)
         self.transfers = RecentTransfers()
-        self._instance_indexes = array("Q")  # of the last applied entries; 0 for other kinds
+        self.recent = RecentIndexes()
+        self._unsaved_commands = 0  # of entries for several instances
+        self._written: list[InstanceStore] = []  # in this turn
         self._engine = reader
         self._checkpoints = checkpoints
         self._arguments = {
@@ -130,25 +158,26 @@ class SharedStore(PartitionStore):
     # --- cluster.interfaces.Machine --------------------------------------------------------------
 
     def apply(self, entries: Sequence[Entry], batch: WriteBatch) -> list[object]:
-        replies, applied = list[object](), list[InstanceStore]()
+        replies = list[object]()
+        turn_end = self._unsaved_commands + COMMANDS_PER_TURN
         for entry in entries:
+            if self._unsaved_commands >= turn_end:
+                break
             data = entry.data
             tag = data[0] if entry.kind == EntryKind.COMMAND else 0
-            self._instance_indexes.append(0)
-            if tag == _FOR_INSTANCE:
+            self.recent.counts.append(0)
+            if tag == FOR_INSTANCE:
                 self.machine.skip(entry.index)
-                _, number = _ADDRESS.unpack_from(data)
-                assert number not in self.sealed, f"a command for the sealed instance {number}"
-                store = self._changed[number] = self.instance(number)
-                self.awake[number] = None
-                applied.append(store)
-                marks, serial = marks_of(store.machine), store.machine.compacted.serial
-                replies.append(store.apply_command(entry, data[_ADDRESS.size :], batch))
-                self._instance_indexes[-1] = store.machine.applied_index
-                self.transfers.note(number, entry.index, marks, store.machine)
-                if store.machine.compacted.serial > serial:
-                    self._request_sweep(number, serial)
-            elif tag == _CHANGES:
+                store = self.partial_instance(ADDRESS.unpack_from(data)[1])
+                data = data[ADDRESS.size :]
+                self.awake[store.number] = None
+                store.applied_bytes += len(data)
+                command, entry.command = entry.command or codec.decode(data), None
+                replies.append(self._apply_to(store, entry, data, command, batch))
+            elif tag == FOR_INSTANCES:
+                self.machine.skip(entry.index)
+                replies.append(self._apply_commands(entry, batch))
+            elif tag == CHANGES:
                 self.machine.skip(entry.index)
                 self._change(InstanceChanges.FromString(bytes(data[1:])), entry.term, batch)
                 replies.append(None)
@@ -158,17 +187,85 @@ class SharedStore(PartitionStore):
                     self._recoveries += 1
                     for store in self._loaded.values():
                         self._follow_recoveries(store, batch)
-        for store in applied:
-            store.index.unwritten.clear()
-        if len(self._instance_indexes) > _NUMBERED_ENTRIES_MAX:
-            del self._instance_indexes[: _NUMBERED_ENTRIES_MAX // 2]
+        for store in self._written:
+            store.index.unwritten = []
+        self._written = []
+        self.recent.prune()
         self._notify_applied()
         return replies
 
-    def instance_index(self, index: int) -> int | None:
-        """Returns the index that an applied entry has in its instance, unless it is forgotten."""
-        place = len(self._instance_indexes) - 1 - (self.machine.applied_index - index)
-        return self._instance_indexes[place] if place >= 0 else None
+    def _apply_to(
+        self,
+        store: InstanceStore,
+        entry: Entry,
+        data: bytes | memoryview,
+        command: Command,
+        batch: WriteBatch,
+    ) -> object:
+        number = store.number
+        assert number not in self.sealed, f"a command for the sealed instance {number}"
+        self._changed[number] = store
+        self._written.append(store)
+        marks, serial = marks_of(store.machine), store.machine.compacted.serial
+        reply = store.apply_command(entry, data, command, batch)
+        self.recent.indexes.append(store.machine.applied_index)
+        self.recent.counts[-1] += 1
+        self.transfers.note(number, entry.index, marks, store.machine)
+        if store.machine.compacted.serial > serial:
+            self._request_sweep(number, serial)
+        return reply
+
+    def _apply_commands(self, entry: Entry, batch: WriteBatch) -> list[object]:
+        """Applies an entry for several instances, and returns the reply to each command."""
+        message = InstanceCommands.FromString(bytes(entry.data[1:]))
+        decoded, entry.command = entry.command, None
+        batches = message.batches[:]
+        replies = []
+        for place, addressed in enumerate(message.commands):
+            data = addressed.header + batches[addressed.batch_place]
+            command = decoded[place] if decoded else codec.decode(data)
+            store = self.partial_instance(addressed.number)
+            machine = store.machine
+            before = machine.first_offset, machine.next_offset, machine.stored_bytes_ever
+            replies.append(self._apply_to(store, entry, data, command, batch))
+            if addressed.stays_parked:
+                self._update_parked(store, addressed, *before)
+            else:
+                self.awake[store.number] = None
+            if (proposed := self.proposed.get(store.number)) is None:
+                store.applied_bytes += len(data)
+            elif proposed.last_index <= store.machine.applied_index:
+                del self.proposed[store.number]
+            self._unsaved_commands += 1 + len(data) // _COMMAND_BYTES
+        if message.HasField("receipt"):
+            note_receipt(self.machine, message.receipt, replies)
+        if self._unsaved_commands >= COMMANDS_PER_CHECKPOINT:
+            self.pages.request_checkpoint()
+        return replies
+
+    def _update_parked(
+        self,
+        store: InstanceStore,
+        addressed: AddressedCommand,
+        first_offset: int,
+        next_offset: int,
+        stored_bytes_ever: int,
+    ) -> None:
+        """Updates what parking has logged, given the machine's figures before the command."""
+        number, machine = store.number, store.machine
+        if size := machine.stored_bytes_ever - stored_bytes_ever:
+            records = machine.next_offset - next_offset if addressed.has_subscriptions else 0
+            self.sizes.grow(number, addressed.namespace, size, records)
+        due_at_ms = addressed.due_at_ms
+        if machine.first_offset > first_offset:  # Only the leader can measure what is left.
+            self.awake[number] = None
+            due_at_ms = machine.wall_time_ms
+        if due_at_ms and 0 < self.due_at_ms(number) <= due_at_ms:
+            due_at_ms = 0
+        if due_at_ms:
+            self._set_due(number, due_at_ms)
+        if self.leader_term:
+            self.on_parked_change(number, due_at_ms)
 
     def command_count(self, number: int) -> int:
         """Returns an instance's applied index without loading it. Raises CorruptRow."""
@@ -194,6 +291,7 @@ class SharedStore(PartitionStore):
         self._saving = self._changed
         self._changed = {}
         self._loads = 0
+        self._unsaved_commands = 0
         deleted, self._deleted = self._deleted, []
         frozen = [(store, store.machine.freeze()) for store in self._saving.values()]
         saved = self._save(deleted, frozen, state, self.machine.applied_index)
@@ -228,7 +326,7 @@ class SharedStore(PartitionStore):
         self.end_uses()
         self.pages.reset()
         self.transfers = RecentTransfers(meta.index if meta else 0)
-        del self._instance_indexes[:]
+        self.recent = RecentIndexes()
         state = SharedGroupState.FromString(self.pages.get(STATE) or b"")
         self._saved_bytes = state.saved_bytes
         self.awake, self._recoveries = dict.fromkeys(state.awake), state.recoveries
@@ -241,6 +339,8 @@ class SharedStore(PartitionStore):
     def set_leader_term(self, term: int) -> None:
         super().set_leader_term(term)
         self.may_create = False
+        self.proposed = {}
+        self.parking = {}
         for store, end_use in list(self.held.values()):
             if store.machine.applied_index:
                 store.set_leader_term(term)
@@ -255,6 +355,12 @@ class SharedStore(PartitionStore):
 
     def instance(self, number: int) -> InstanceStore:
         """Returns an instance, which is empty if it has had no command. Raises CorruptRow."""
+        store = self.partial_instance(number)
+        store.complete()
+        return store
+
+    def partial_instance(self, number: int) -> InstanceStore:
+        """Works like `instance`, but the machine may be a PartialMachine."""
         if (store := self._loaded.get(number)) is not None:
             self._loaded.move_to_end(number)
         else:
@@ -267,6 +373,19 @@ class SharedStore(PartitionStore):
             store = self._loaded[number] = self._read(number)
         store.used_at_ms = self._time.clock.monotonic_ms()
         return store
+
+    def is_parked(self, number: int) -> bool:
+        """Returns whether this replica leads with a current catalog, and the pages have the size
+        and the due time of an instance that nothing holds. An empty instance needs neither."""
+        if not self.may_create or number in self.held:
+            return False
+        if number in self.parking or number in self.sealed:
+            return False
+        if number not in self.awake:
+            return True
+        with suppress(CorruptRow):
+            return not self.exists(number)
+        return False
 
     def may_serve(self, number: int) -> bool:
         """Returns whether an instance that the catalog lists may be used. Raises CorruptRow."""
@@ -283,23 +402,17 @@ class SharedStore(PartitionStore):
         return self._checkpoints.page_key(head_name(number))
 
     def _read(self, number: int) -> InstanceStore:
-        if is_new := (data := self.pages.get(head_name(number))) is None:
-            head = InstanceHead()  # The lost replicas may have created it.
-            # The group's own version may rise between the loads on two replicas.
-            machine = PartitionMachine(features.SHARED_GROUPS)
-        else:
-            head = InstanceHead.FromString(data)
-            machine = stored_machine(number, head, self.pages)
+        data = self.pages.get(head_name(number))
+        # A new instance follows all recoveries too, since the lost replicas may have created it.
         store = InstanceStore(
             number,
-            head,
+            InstanceHead.FromString(data or b""),
+            self.pages,
             group_id=self.id_of(number),
             reader=self._engine,
-            machine=machine,
-            index=self._new_index(number, is_new=is_new),
+            index=self._new_index(number, is_new=data is None),
             **self._arguments,
         )
-        store.saved_bytes = head.saved_bytes
         if store.recoveries < self._recoveries:
             batch = self._engine.new_batch()
             self._follow_recoveries(store, batch)

@@ -240,7 +240,7 @@ class PartitionStore:
                 elif type(effect) is RecordsCompacted and self.leader_term:
                     self._counters.compacted_records += effect.records
                     self._counters.compacted_bytes += effect.stored_bytes
-        if machine.queues.context.unreported:
+        if not machine.is_partial and machine.queues.context.unreported:
             self._report_removals()
         self._counters.partition_changes += 1
         self._note_change()
@@ -424,16 +424,19 @@ class PartitionStore:
         """Returns the time since the last command, which an idle partition would otherwise lose at
         every election, and an instance at every load. Part of it may have passed without a leader,
         so it ends no lease."""
-        machine, offset_ms = self.machine, self._time.offset_ms()
-        if not machine.wall_time_ms:
-            return 0
-        # This node has usually stamped that command, and its skew would add up over many loads.
-        skew_ms = offset_ms if abs(offset_ms) <= self._time.skew_ms_max else 0
-        idle_ms = self._time.uptime_since_ms(machine.wall_time_ms - skew_ms)
+        machine = self.machine
+        idle_ms = self._idle_ms(self._time.offset_ms())
         ends_ms = (lease.expires_at_ms for one in machine.queues for lease in one.leases.values())
         if end_ms := min(filter(None, ends_ms), default=0):
             idle_ms = min(idle_ms, end_ms - machine.log_time_ms - _LEASE_LEFT_MS)
         return max(0, idle_ms)
+
+    def _idle_ms(self, offset_ms: int) -> int:
+        if not self.machine.wall_time_ms:
+            return 0
+        # This node has usually stamped that command, and its skew would add up over many loads.
+        skew_ms = offset_ms if abs(offset_ms) <= self._time.skew_ms_max else 0
+        return self._time.uptime_since_ms(self.machine.wall_time_ms - skew_ms)
 
     # --- commands that the leader proposes -------------------------------------------------------
 
@@ -604,9 +607,11 @@ class PartitionStore:
 
     def due_configure(self, settings: Settings) -> Configure | None:
         """Returns a command to apply the topic's settings, if they are newer and differ."""
+        return Configure(self.stamp(), settings) if self.lacks_settings(settings) else None
+
+    def lacks_settings(self, settings: Settings) -> bool:
         known, version = self.machine.settings, settings.version
-        is_due = version > known.version and settings != replace(known, version=version)
-        return Configure(self.stamp(), settings) if is_due else None
+        return version > known.version and settings != replace(known, version=version)
 
     def grants(self, append: Append) -> tuple[int, ...]:
         """Returns the leases to add to the next proposed append, for consumers that are waiting."""

@@ -36,12 +36,12 @@ from node.store.replica.instance import (
     unswept_name,
 )
 from node.store.replica.rows import row_bytes, row_start_bytes
-from node.store.replica.shared_store import decode_entry
+from node.store.replica.shared_entries import command_at, decode_entry
 from node.store.salvage.pages import StoredPages
 from node.store.salvage.partition import missing_records, restored, row_of
 from node.store.salvage.replica import StoredReplica
 from node.store.storage.record_index import RecordRow
-from node.v1.shared_pb2 import InstanceHead
+from node.v1.shared_pb2 import InstanceCommands, InstanceHead
 
 FIRST_VERSION = features.SHARED_GROUPS  # of the machine of a new instance
 Batch = tuple[int, int]  # The append time and the size tell a batch from nearly all others.
@@ -52,6 +52,7 @@ class Logged(NamedTuple):
 
     group_index: int
     recoveries: int
+    place: int  # among the commands of its entry
 
 
 class GroupLog(NamedTuple):
@@ -191,9 +192,9 @@ class StoredInstance:
 
     def _data(self, logged: Logged) -> bytes | memoryview:
         entry = self._log.stored.entry(logged.group_index)
-        addressed = None if entry is None else decode_entry(entry)
-        assert isinstance(addressed, tuple)
-        return addressed[1]
+        message = None if entry is None else decode_entry(entry)
+        assert isinstance(message, InstanceCommands)
+        return command_at(message, logged.place)
 
     @cached_property
     def _logged_batches(self) -> dict[Batch, list[Logged]]:

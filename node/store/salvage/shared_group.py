@@ -20,7 +20,8 @@ from node.store.metadata.topics.model import Subscription
 from node.store.replica import codec
 from node.store.replica.instance import InstanceIndex, head_name, unswept_name
 from node.store.replica.instance_sizes import Figure
-from node.store.replica.shared_store import STATE, decode_entry, due_name
+from node.store.replica.shared_entries import decode_entry
+from node.store.replica.shared_store import STATE, due_name
 from node.store.replica.store import is_recovery
 from node.store.salvage.instance import FIRST_VERSION, GroupLog, Logged, StoredInstance
 from node.store.salvage.pages import StoredPages
@@ -28,7 +29,7 @@ from node.store.salvage.partition import PartitionLoss, restored, salvage_partit
 from node.store.salvage.replica import StoredReplica
 from node.store.storage import keys
 from node.store.storage.record_index import RecordRow
-from node.v1.shared_pb2 import InstanceChanges, InstanceHead, SharedGroupState
+from node.v1.shared_pb2 import InstanceChanges, InstanceCommands, InstanceHead, SharedGroupState
 
 
 def is_shared_group(engine: Engine, group_id: int) -> bool:
@@ -88,8 +89,10 @@ class StoredSharedGroup:
             recoveries += is_recovery(entry, term)
             saved_recoveries = recoveries if entry.index <= saved else saved_recoveries
             last, term = entry.index, entry.term
-            if isinstance(command := decode_entry(entry), tuple):
-                self._logged.setdefault(command[0], []).append(Logged(last, recoveries))
+            if isinstance(command := decode_entry(entry), InstanceCommands):
+                for place, addressed in enumerate(command.commands):
+                    located = Logged(last, recoveries, place)
+                    self._logged.setdefault(addressed.number, []).append(located)
             elif command is not None:
                 self._note_changes(command, term, is_saved=last <= saved)
             elif entry.kind is EntryKind.COMMAND and last > self._machine.applied_index:
@@ -99,7 +102,7 @@ class StoredSharedGroup:
         self._state.recoveries = earlier + recoveries
         for logged in self._logged.values():
             logged[:] = [
-                Logged(one.group_index, max(0, one.recoveries + earlier)) for one in logged
+                one._replace(recoveries=max(0, one.recoveries + earlier)) for one in logged
             ]
         return GroupLog(stored, saved, max(1, last, saved), gaps, self.lacks_heads)
 

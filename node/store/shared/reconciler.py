@@ -38,7 +38,8 @@ from node.store.metadata.topics.model import Topic, namespace_of
 from node.store.replica.instance import head_name
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.progress import read_progress
-from node.store.replica.shared_store import SharedStore, encode_changes
+from node.store.replica.shared_entries import encode_changes
+from node.store.replica.shared_store import SharedStore
 from node.v1.shared_pb2 import InstanceChanges, InstanceSize
 
 _PAUSE_S = 0.1  # Changes that arrive within it share an entry.
@@ -105,7 +106,7 @@ class _Reconciler:
     ) -> None:
         assert isinstance(host.store, SharedStore)
         self.woken = asyncio.Event()
-        self.parking: dict[int, int] = {}
+        self.parking = host.store.parking
         self._cluster = cluster
         self._catalog = catalog
         self._instances = instances
@@ -119,6 +120,7 @@ class _Reconciler:
         self._to_delete: dict[int, None] = {}
         self._next_due = 0, 0  # The index has been followed up to this time and instance.
         self._unsettled: dict[int, float] = {}  # loop times
+        host.store.on_parked_change = self._parked_changed
 
     @property
     def leads(self) -> bool:
@@ -140,6 +142,13 @@ class _Reconciler:
         else:  # The catalog may lack a change whose notice is already forgotten.
             self._to_load[number] = None
         self.woken.set()
+
+    def _parked_changed(self, number: int, due_at_ms: int) -> None:
+        for changed in self._instances.parked_watchers:
+            changed(self._store.id_of(number))
+        if due_at_ms:
+            self._next_due = min(self._next_due, (due_at_ms, number))
+            self.woken.set()
 
     def _measure(self, number: int) -> None:
         """Notes the size of an instance that is about to be unloaded."""

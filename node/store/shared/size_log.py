@@ -16,7 +16,8 @@ from node.base.work.steps import slices
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import namespace_of
-from node.store.replica.shared_store import SharedStore, encode_changes
+from node.store.replica.shared_entries import encode_changes
+from node.store.replica.shared_store import SharedStore
 from node.v1.shared_pb2 import InstanceChanges, InstanceSize
 
 _INSTANCE_US = 40

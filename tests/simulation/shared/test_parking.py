@@ -5,7 +5,7 @@ import asyncio
 from cluster.api import ControllerUnavailable
 from node.store.metadata.shared import apply
 from node.store.metadata.topics.commands import DeleteTopic
-from node.store.replica.shared_store import encode_changes
+from node.store.replica.shared_entries import encode_changes
 from node.store.shared import reconciler
 from node.v1.shared_pb2 import InstanceChanges
 from tests.simulation.redis.harness import with_redis

@@ -6,7 +6,7 @@ from cluster import features
 from node.partition import commands as c
 from node.partition.machine import PartitionMachine
 from node.store.replica import codec
-from node.store.replica.shared_store import encode_changes
+from node.store.replica.shared_entries import encode_changes
 from node.v1.shared_pb2 import InstanceChanges
 
 NOW, OWN = c.Stamp(1_000, 1_000), c.MirroredStamp(0, 0)

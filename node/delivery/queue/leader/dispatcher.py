@@ -125,12 +125,18 @@ class Dispatcher:
         if self._leaders.is_adding:
             return False
         if self._leaders.with_rules:
+            if self.local.has_unadmitted_appends and self._rejects_overflow():
+                return False
             self._propose_lingering()  # It would take the Append's index.
         for leader in self._leaders.with_rules.values():
             verdict = leader.admit(append, index=self.local.group.last_index + 1)
             if verdict is not True:
                 return verdict and (leader, verdict)
         return True
+
+    def _rejects_overflow(self) -> bool:
+        all_rules = (leader.settings().rules for leader in self._leaders.with_rules.values())
+        return any(rules is not None and rules.rejects_overflow for rules in all_rules)
 
     def tick(self, elapsed_ms: int, run_ms: int) -> list[QueueLeader]:
         """Advances timeouts by the time that the event loop has run, of which `run_ms` is the

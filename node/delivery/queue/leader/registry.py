@@ -115,6 +115,10 @@ class DispatcherRegistry:
         """Asks the queues of a partition that this node leads. See `Dispatcher.admit`."""
         return not self._has_served_queues(local) or self._dispatcher(local).admit(append)
 
+    def has_room(self, local: LocalReplica, append: Append) -> bool:
+        """Returns whether the queues admit the append now. Otherwise it has had no effect."""
+        return self.admit(local, append) is True
+
     def _has_served_queues(self, local: LocalReplica) -> bool:
         return len(local.store.machine.queues) > 0 and self._context.read_only(local.topic) is None
 

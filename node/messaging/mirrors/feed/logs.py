@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from cluster import features
 from cluster.api import NotLeader
 from cluster.controller.model import number_of
-from cluster.interfaces import CorruptEntry, EntryKind
+from cluster.interfaces import CorruptEntry, Entry, EntryKind
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.work.steps import slices
@@ -20,9 +21,11 @@ from node.partition.coordinator.rows import transaction_id
 from node.store.metadata.mirrors.selection import Selection
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
-from node.store.replica.shared_store import SharedStore, decode_entry
+from node.store.replica.shared_entries import command_at, decode_entry
+from node.store.replica.shared_store import SharedStore
 from node.v1 import command_pb2
 from node.v1 import mirror_feed_pb2 as pb
+from node.v1.shared_pb2 import InstanceCommands
 
 _WAIT_S = 300.0  # This also ends the pulls that a standby has abandoned.
 _ENTRIES_MAX, _BYTES_MAX, PROBED_MAX = 1_000, 4 << 20, 256
@@ -140,17 +143,34 @@ class _Page:
         shared = store if isinstance(store, SharedStore) else None
         if first > result.end_index:
             return
-        if first < local.log.first_index or (shared and shared.instance_index(first) is None):
+        indexes = shared.recent.of_last(result.end_index - pull.after) if shared else ()
+        if first < local.log.first_index or indexes is None:
             result.lacks_entries = True
             return
         last = min(self._covered_index or result.end_index, pull.after + _ENTRIES_MAX)
-        for entry in local.log.entries(first, last, min(pull.bytes_max, _BYTES_MAX)):
+        bytes_max = min(pull.bytes_max, _BYTES_MAX)
+        entries = local.log.entries(first, last, bytes_max)
+        if shared is not None:
+            self._add_shared(entries, iter(indexes), bytes_max)
+            return
+        for entry in entries:
             result.index = entry.index
-            if shared is None:
-                is_command = entry.kind == EntryKind.COMMAND
-                self._add(entry.index, entry.data if is_command else _NO_CHANGE)
-            elif isinstance(decoded := decode_entry(entry), tuple):
-                self._add_of_instance(shared.instance_index(entry.index) or 0, *decoded)
+            is_command = entry.kind == EntryKind.COMMAND
+            self._add(entry.index, entry.data if is_command else _NO_CHANGE)
+
+    def _add_shared(self, entries: Sequence[Entry], indexes: Iterator[int], bytes_max: int) -> None:
+        """Adds each command by itself, so the limits apply to these instead of the entries."""
+        count = size = 0
+        for entry in entries:
+            self._result.index = entry.index
+            if isinstance(message := decode_entry(entry), InstanceCommands):
+                for place, addressed in enumerate(message.commands):
+                    data = command_at(message, place)
+                    self._add_of_instance(next(indexes), addressed.number, data)
+                    count += 1
+                    size += len(data)
+            if count >= _ENTRIES_MAX or size > bytes_max:
+                return
 
     def _add_of_instance(self, index: int, number: int, data: bytes | memoryview) -> None:
         if (topic := self._catalog.topic(number)) is None:

@@ -1,0 +1,251 @@
+"""Stores copies of some batches in many topics of one shared group, with one entry.
+
+A request handles only what succeeds. Its response lists the other copies without a reason, and the
+sender offers those to their topics one by one. Refusals, divided batches and the dead letters of
+full queues therefore have a single implementation, that of the send queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import cast
+
+from cluster import features
+from cluster.api import NotLeader, Throttled
+from node.base.records.ingest import BatchRefused
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import bad_request, of_reply
+from node.base.work.runners import PacedItems
+from node.base.work.steps import in_turns
+from node.log.produce.batch import ProducedBatch
+from node.log.produce.send_queue import SendContext
+from node.partition.commands import Append, Appended, AppendedInPart, CommandRefused
+from node.partition.offset_bits import bytes_of
+from node.store.metadata.partition_router import LeaderNotReady
+from node.store.metadata.shared.model import instance_id
+from node.store.metadata.topics.model import Topic
+from node.store.replica import codec
+from node.store.replica.copy_receipts import earlier_answer
+from node.store.replica.instance_group import InstanceGroup, propose_commands
+from node.store.replica.local import LocalReplica
+from node.store.replica.shared_entries import InstanceCommand
+from node.store.replica.shared_store import SharedStore
+from node.v1 import shared_pb2 as pb
+
+# Every replica applies a request in one turn of its event loop.
+COPIES_MAX = 128
+COPIED_BYTES_MAX = 4 << 20  # unless there is only one copy
+_TOPICS_PER_STEP = 32
+_LOADS_PER_STEP = 8
+
+_Reply = Appended | AppendedInPart | CommandRefused
+
+
+@dataclass(slots=True)
+class _Copy:
+    """Holds a valid copy and its place in the request. It is omitted unless it gets a `command`."""
+
+    place: int
+    number: int
+    group_id: int
+    append: Append
+    command: InstanceCommand | None = None
+
+
+class GroupAppender:
+    """Sends AppendCopiesRequests to the leaders of shared groups, and serves them there."""
+
+    def __init__(self, node: SendContext) -> None:
+        self._node = node
+        self._router = node.router
+        self._catalog = node.router.catalog
+        self._serving: set[tuple[int, int, int]] = set()  # group, term and producer id
+        self._operation = node.router.offer("shared.append_copies", self._serve, changes=True)
+
+    async def append(
+        self, host_id: int, request: pb.AppendCopiesRequest, deadline: Deadline
+    ) -> Sequence[int]:
+        """Returns the places of the copies that are not stored. Raises RequestRefused, after which
+        the sender needs another producer id."""
+        return (await self._router.ask(host_id, self._operation, request, deadline)).unstored
+
+    async def _serve(
+        self, host: LocalReplica, request: pb.AppendCopiesRequest
+    ) -> pb.AppendCopiesResponse:
+        _check_request(host, request)
+        answer = earlier_answer(host.store.machine, request.producer_id, request.sequence)
+        if answer is None:
+            await self._store_once(host, request)
+            answer = earlier_answer(host.store.machine, request.producer_id, request.sequence)
+        else:
+            await host.group.read_index()  # A deposed leader would not know the latest request.
+        if isinstance(answer, CommandRefused):
+            raise of_reply(answer)
+        assert answer is not None, "an applied request has left no receipt"
+        return pb.AppendCopiesResponse(unstored=answer)
+
+    async def _store_once(self, host: LocalReplica, request: pb.AppendCopiesRequest) -> None:
+        """Keeps repeats out until the entry is applied or lost, even if the caller leaves."""
+        term = host.store.leader_term
+        key = host.group_id, term, request.producer_id
+        if key in self._serving:
+            raise LeaderNotReady("an earlier attempt is in flight")
+        self._serving.add(key)
+        begun_at = asyncio.get_running_loop().time()
+        try:
+            await self._router.ensure_cluster_version(features.PARKED_APPENDS)
+            copies = await self._valid_copies(host, request)
+            await self._prepare(host, term, copies)
+            copies = [copy for copy in copies if copy.command is not None]
+            proposal = _propose(host, request, copies)
+        except BaseException:
+            self._serving.remove(key)
+            raise
+
+        def ended(_: object) -> None:
+            self._serving.remove(key)
+            if proposal.exception() is None:
+                self._count(copies, cast(list[_Reply], proposal.result()), begun_at)
+
+        proposal.add_done_callback(ended)
+        await asyncio.shield(proposal)
+
+    async def _valid_copies(
+        self, host: LocalReplica, request: pb.AppendCopiesRequest
+    ) -> list[_Copy]:
+        """Validates each batch once for all topics with the same settings."""
+        checked: dict[tuple[int, bytes], Append | None] = {}
+        copies = []
+        targets = enumerate(zip(request.numbers, request.batch_places, strict=True))
+        async for place, (number, batch_place) in PacedItems(targets, _TOPICS_PER_STEP):
+            topic = self._catalog.topic(number)
+            group_id = instance_id(number, host.partition)
+            if topic is None or topic.group_ids[0] != group_id:
+                continue
+            key = batch_place, topic.settings
+            if key not in checked:
+                checked[key] = await self._check(topic, request.batches[batch_place])
+            if (append := checked[key]) is not None:
+                copies.append(_Copy(place, number, group_id, replace(append)))
+        return copies
+
+    async def _check(self, topic: Topic, data: bytes) -> Append | None:
+        """Returns None unless the batch is valid, and fits into one command."""
+        batch = ProducedBatch(
+            topic=topic,
+            partition=0,
+            group_id=topic.group_ids[0],
+            batch=data,
+            size=len(data),
+            answer=lambda _response: None,
+            finished=lambda: None,
+            begun_at=0.0,
+        )
+        try:
+            await in_turns(batch.check(self._catalog.counters.machine_version))
+        except BatchRefused:
+            return None
+        if batch.append is None or not all(batch.append.dedup_ids):
+            return None  # Storing a part of it would make the sender repeat the others.
+        return batch.append
+
+    async def _prepare(self, host: LocalReplica, term: int, copies: list[_Copy]) -> None:
+        """Builds the commands, which are valid only until the event loop runs again."""
+        shared = cast(SharedStore, host.store)
+        others = self._prepare_parked(host, term, copies)
+        unloaded = [copy for copy in others if copy.number not in shared.held]
+        if len(unloaded) > _LOADS_PER_STEP:
+            async for copy in PacedItems(unloaded, _LOADS_PER_STEP):
+                self._load(shared, copy)
+            others = self._prepare_parked(host, term, copies)
+        for copy in others:
+            if (local := self._load(shared, copy)) is not None:
+                copy.command = self._admit(local, copy.append)
+
+    def _prepare_parked(self, host: LocalReplica, term: int, copies: list[_Copy]) -> list[_Copy]:
+        """Builds the commands of the instances that stay parked, and returns the other copies that
+        can be stored."""
+        shared = cast(SharedStore, host.store)
+        if shared.leader_term != term or not host.group.is_leader:
+            raise NotLeader("leadership was lost meanwhile")
+        self._router.refuse_if_full(host, disk_full=self._node.disk.full)
+        if self._node.engine.pressure >= 1.0:
+            raise LeaderNotReady("the leader's disk is busy")
+        others = []
+        for copy in copies:
+            copy.command = None
+            topic = self._catalog.topic(copy.number)
+            if topic is None or not topic.is_shared:
+                continue
+            if shared.is_parked(copy.number):
+                copy.command = self._node.parked.prepare(host, topic, copy.append)
+            if copy.command is None and not self._catalog.is_passive(copy.number):
+                others.append(copy)
+        return others
+
+    def _load(self, shared: SharedStore, copy: _Copy) -> LocalReplica | None:
+        """A copy counts as use only if it cannot be stored while its instance is parked."""
+        if copy.number in shared.held:
+            return self._router.led_here(copy.group_id, loads=False)
+        return self._router.instances.get(copy.group_id, is_brief=not shared.is_parked(copy.number))
+
+    def _admit(self, local: LocalReplica, append: Append) -> InstanceCommand | None:
+        """Asks the queues of a loaded instance for room, and for leases."""
+        assert isinstance(local.group, InstanceGroup)
+        append.stamp = local.store.stamp()
+        if local.group.is_flooded or not self._node.has_room(local, append):
+            return None
+        append.grants = local.store.grants(append) if local.store.granters else ()
+        return InstanceCommand(local.topic, append, codec.encode_append(append))
+
+    def _count(self, copies: list[_Copy], replies: list[_Reply], begun_at: float) -> None:
+        counters = self._node.counters
+        counters.produce_requests += 1
+        counters.produce_seconds.observe(asyncio.get_running_loop().time() - begun_at)
+        for copy, reply in zip(copies, replies, strict=True):
+            records = copy.append.record_count
+            runs = reply.runs if isinstance(reply, AppendedInPart) else [(records, reply)]
+            for count, answer in runs:
+                if not isinstance(answer, Appended):
+                    continue
+                if answer.duplicate:
+                    counters.dedup_id_hits += count
+                else:
+                    counters.produce_records += count
+                    counters.produce_bytes += len(copy.append.batch) * count // records
+
+
+def _propose(
+    host: LocalReplica, request: pb.AppendCopiesRequest, copies: list[_Copy]
+) -> asyncio.Future[object]:
+    omitted = (1 << len(request.numbers)) - 1
+    for copy in copies:
+        omitted ^= 1 << copy.place
+    stamp = host.store.stamp()
+    receipt = pb.CopiesReceipt(
+        producer_id=request.producer_id,
+        sequence=request.sequence,
+        omitted=bytes_of(omitted),
+        log_time_ms=stamp.log_time_ms,
+        wall_time_ms=stamp.wall_time_ms,
+    )
+    commands = [copy.command for copy in copies if copy.command is not None]
+    try:
+        return propose_commands(host.raft, host.store, commands, receipt)
+    except Throttled as error:
+        raise LeaderNotReady(str(error)) from error
+
+
+def _check_request(host: LocalReplica, request: pb.AppendCopiesRequest) -> None:
+    count = len(request.numbers)
+    sizes = [len(batch) for batch in request.batches]
+    if not isinstance(host.store, SharedStore):
+        raise bad_request("group_id", "is not that of a shared group")
+    if not 0 < count <= COPIES_MAX or len(set(request.numbers)) < count:
+        raise bad_request("numbers", f"must name 1 to {COPIES_MAX} different topics")
+    if len(request.batch_places) != count or max(request.batch_places) >= len(sizes):
+        raise bad_request("batch_places", "must name a batch for each topic")
+    if count > 1 and sum(map(sizes.__getitem__, request.batch_places)) > COPIED_BYTES_MAX:
+        raise bad_request("batches", f"their copies exceed {COPIED_BYTES_MAX} bytes")

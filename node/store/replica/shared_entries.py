@@ -1,0 +1,103 @@
+"""Encodes the entries of a shared group, and remembers how its instances have numbered them.
+
+The first byte tells a command for one instance, InstanceChanges and InstanceCommands from each
+other, and from an ordinary command for the group's own partition.
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from cluster.interfaces import Entry, EntryKind
+from node.partition.commands import Append, Command
+from node.v1.shared_pb2 import CopiesReceipt, InstanceChanges, InstanceCommands
+
+FOR_INSTANCE, CHANGES, FOR_INSTANCES = 1, 2, 3
+ADDRESS = struct.Struct("<BQ")  # FOR_INSTANCE, and the topic's number
+_NUMBERED_ENTRIES_MAX = 32_768
+_NUMBERED_COMMANDS_MAX = 131_072
+
+
+class InstanceCommand(NamedTuple):
+    """Holds a command and its encoded `data`. The other fields are those of AddressedCommand."""
+
+    number: int
+    command: Command
+    data: bytes
+    stays_parked: bool = False
+    due_at_ms: int = 0
+    namespace: str = ""
+    has_subscriptions: bool = False
+
+
+def for_instance(number: int, command: bytes) -> bytes:
+    """Returns the data of the entry that carries an encoded command of an instance."""
+    return ADDRESS.pack(FOR_INSTANCE, number) + command
+
+
+def for_instances(commands: Sequence[InstanceCommand], receipt: CopiesReceipt | None) -> bytes:
+    """Returns the data of an entry with all these commands, which holds equal batches once."""
+    message = InstanceCommands(receipt=receipt)
+    places: dict[bytes, int] = {}
+    for one in commands:
+        batch = bytes(one.command.batch) if type(one.command) is Append else b""
+        message.commands.add(
+            number=one.number,
+            header=one.data[: len(one.data) - len(batch)],
+            batch_place=places.setdefault(batch, len(places)),
+            stays_parked=one.stays_parked,
+            due_at_ms=one.due_at_ms,
+            namespace=one.namespace,
+            has_subscriptions=one.has_subscriptions,
+        )
+    message.batches.extend(places)
+    return FOR_INSTANCES.to_bytes() + message.SerializeToString()
+
+
+def encode_changes(changes: InstanceChanges) -> bytes:
+    return CHANGES.to_bytes() + changes.SerializeToString()
+
+
+def decode_entry(entry: Entry) -> InstanceCommands | InstanceChanges | None:
+    """Returns None for an entry that concerns no instance."""
+    tag = entry.data[0] if entry.kind == EntryKind.COMMAND else 0
+    if tag == FOR_INSTANCE:
+        message = InstanceCommands(batches=[bytes(entry.data[ADDRESS.size :])])
+        message.commands.add(number=ADDRESS.unpack_from(entry.data)[1])
+        return message
+    if tag == FOR_INSTANCES:
+        return InstanceCommands.FromString(bytes(entry.data[1:]))
+    return InstanceChanges.FromString(bytes(entry.data[1:])) if tag == CHANGES else None
+
+
+def command_at(message: InstanceCommands, place: int) -> bytes:
+    """Returns one of the encoded commands."""
+    addressed = message.commands[place]
+    return addressed.header + message.batches[addressed.batch_place]
+
+
+class RecentIndexes:
+    """Has the index in its instance of each command in the latest entries, for mirrors.
+
+    The owner appends to `indexes` for each command, and to `counts` for each entry.
+    """
+
+    def __init__(self) -> None:
+        self.indexes = array("Q")
+        self.counts = array("I")
+
+    def of_last(self, entries: int) -> Sequence[int] | None:
+        """Returns the indexes for so many of the latest entries, unless some are forgotten."""
+        if entries > len(self.counts):
+            return None
+        commands = sum(self.counts[len(self.counts) - entries :])
+        return self.indexes[len(self.indexes) - commands :]
+
+    def prune(self) -> None:
+        if len(self.counts) > _NUMBERED_ENTRIES_MAX or len(self.indexes) > _NUMBERED_COMMANDS_MAX:
+            half = len(self.counts) // 2
+            del self.indexes[: sum(self.counts[:half])]
+            del self.counts[:half]
