@@ -1,11 +1,13 @@
 """Reads the figures of a partition, from which statistics, history and metrics are all summed.
 
 A reading uses only applied state, so it wakes no Raft group. It holds times instead of ages, so it
-stays valid until the partition changes. That of a parked instance is therefore taken only once.
+stays valid until the partition changes. That of a parked instance is therefore taken only once,
+and then follows its appends.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -27,11 +29,11 @@ from node.store.metadata.objects.group_summary import monitored_subscriptions
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.read_only import id_in
 from node.store.metadata.survey import is_surveyed, surveyed_topics
-from node.store.metadata.topics.model import Subscription, Topic
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
 from node.store.replica.progress import Progress, consumers_of, read_progress
-from node.store.replica.shared_store import SharedStore
+from node.store.replica.shared_store import ParkedChange, SharedStore
 from quorumq.v1 import admin_pb2 as pb
 
 FAILING_ROWS_MAX = 500
@@ -147,25 +149,27 @@ def _read_subscription(
 class InstanceReader:
     """Chooses the shared topics to monitor, and reads parked ones without keeping them loaded.
 
-    A reading is valid until the instance gets records or is loaded, or the term ends. Every change
-    of its catalog rows loads it.
+    On the leader, every change of an instance or of its catalog rows loads it or is a ParkedChange,
+    so a reading is valid until the load or until the term ends.
     """
 
     def __init__(self, router: PartitionRouter) -> None:
         self.router = router
         self._known: dict[int, tuple[int, PartitionReading]] = {}  # with the term, by instance id
+        self._latest = OrderedDict[int, None]()  # the parked topics that have changed last
         router.instances.led_watchers.append(self._forget)
-        router.instances.parked_watchers.append(self._forget)
+        router.instances.parked_watchers.append(self._follow)
 
     async def select_topics(self) -> list[Topic]:
         """Returns the surveyed topics, and forgets the readings of all others. If the shared topics
-        are too many to be surveyed, it adds the busiest of those that are loaded here."""
+        are too many to be surveyed, it adds the busiest of those that are led here."""
         catalog = self.router.catalog
         topics = await surveyed_topics(catalog)
+        if not is_surveyed(catalog):
+            busiest = dict.fromkeys((*_busiest_instances(self.router.led()), *self._latest))
+            topics += (one for one in map(catalog.topic, busiest) if one and one.is_shared)
         kept = {topic.group_ids[0] for topic in topics if topic.is_shared}
         self._known = {one: known for one, known in self._known.items() if one in kept}
-        if not is_surveyed(catalog):
-            topics += filter(None, map(catalog.topic, _busiest_instances(self.router.led())))
         return topics
 
     async def read_parked(
@@ -202,6 +206,38 @@ class InstanceReader:
 
     def _forget(self, group_id: int) -> None:
         self._known.pop(group_id, None)
+
+    def _follow(self, change: ParkedChange) -> None:
+        store = change.store
+        self._latest[store.number] = None
+        self._latest.move_to_end(store.number)
+        if len(self._latest) > _LATEST_SHOWN_MAX:
+            self._latest.popitem(last=False)
+        known = self._known.get(store.group_id)
+        if known is not None and not (change.records and _add_append(known[1], change)):
+            self._forget(store.group_id)
+
+
+def _add_append(reading: PartitionReading, change: ParkedChange) -> bool:
+    """Updates a reading, unless the partition has to be read again. Returns whether it did."""
+    machine = change.store.machine
+    records = change.records
+    for one in reading.subscriptions:
+        if one.balance is None or one.row.kind != SubscriptionKind.QUEUE:
+            return False
+    for one in reading.subscriptions:
+        assert one.balance is not None
+        one.balance = one.balance.with_arrivals(records)
+        one.progress = one.progress._replace(backlog_records=one.progress.backlog_records + records)
+        if one.progress.oldest_offset is None:
+            one.progress = one.progress._replace(oldest_offset=reading.appended_records)
+            one.oldest_at_ms = machine.wall_time_ms
+    reading.producers = machine.producers.count
+    reading.appended_records += records
+    reading.stored_records += records
+    reading.present_records += records
+    reading.stored_bytes += change.stored_bytes
+    return True
 
 
 def _busiest_instances(replicas: Iterable[LocalReplica]) -> list[int]:

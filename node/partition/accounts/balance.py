@@ -33,6 +33,9 @@ class Balance(NamedTuple):
         gone = sum(records for records, _ in self.totals.values())
         return self.received - self.acknowledged - self.waiting - self.in_flight - gone
 
+    def with_arrivals(self, records: int) -> Balance:
+        return self._replace(received=self.received + records, waiting=self.waiting + records)
+
 
 def balance_of(machine: Partition, subscription_id: str) -> Balance | None:
     """Returns None if the subscription has no account in this partition."""

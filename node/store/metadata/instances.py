@@ -23,7 +23,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.shared.model import FIRST_INSTANCE_ID, topic_of_instance
 from node.store.replica.instance_group import InstanceGroup
 from node.store.replica.local import LocalReplica, LocalReplicas
-from node.store.replica.shared_store import SharedStore
+from node.store.replica.shared_store import ParkedChange, SharedStore
 
 logger = logging.getLogger(__name__)
 
@@ -52,14 +52,14 @@ class Instances:
     - Each of `rests` returns for how many milliseconds a service has no work in an instance that
       is led here, unless it changes. It is 0 while the instance has to stay loaded.
     - `led_watchers` receive the id of an instance whose leadership here may have begun or ended.
-    - `parked_watchers` receive the id of an instance that has changed while parked and led here.
+    - `parked_watchers` receive the changes of the parked instances that are led here.
     - `on_parked` receives the group, the topic's number and the due time of each unloaded leader.
     """
 
     def __init__(self, cluster: Cluster, catalog: TopicCatalog, replicas: LocalReplicas) -> None:
         self.rests: list[Callable[[LocalReplica], float]] = []
         self.led_watchers: list[Callable[[int], None]] = []
-        self.parked_watchers: list[Callable[[int], None]] = []
+        self.parked_watchers: list[Callable[[ParkedChange], None]] = []
         self.on_parked: Callable[[int, int, int], None] = lambda _group, _number, _due_at_ms: None
         self._cluster = cluster
         self._catalog = catalog

@@ -92,6 +92,15 @@ class Proposed(NamedTuple):
 NOTHING_PROPOSED = Proposed()
 
 
+class ParkedChange(NamedTuple):
+    """Describes what a command has added to a parked instance. `due_at_ms` is 0 if unchanged."""
+
+    store: InstanceStore
+    records: int
+    stored_bytes: int
+    due_at_ms: int
+
+
 class SharedStore(PartitionStore):
     """Implements Machine for a shared group.
 
@@ -103,8 +112,7 @@ class SharedStore(PartitionStore):
       a deleted instance for a new one.
     - `proposed` has the commands in flight that the leader has proposed without holding their
       instances, and `parking` the due times that it has yet to log.
-    - `on_parked_change` tells the leader that a command has left an instance parked. It gets the
-      number, and the due time if that has changed.
+    - `on_parked_change` tells the leader that a command has left an instance parked.
     """
 
     def __init__(
@@ -123,7 +131,7 @@ class SharedStore(PartitionStore):
         self.may_create = False
         self.proposed: dict[int, Proposed] = {}
         self.parking: dict[int, int] = {}
-        self.on_parked_change: Callable[[int, int], None] = lambda _number, _due_at_ms: None
+        self.on_parked_change: Callable[[ParkedChange], None] = lambda _change: None
         self.pages = Pages()
         self.pages.attach(checkpoints)
         self.sizes = InstanceSizes(self.pages)
@@ -253,9 +261,11 @@ class SharedStore(PartitionStore):
     ) -> None:
         """Updates what parking has logged, given the machine's figures before the command."""
         number, machine = store.number, store.machine
-        if size := machine.stored_bytes_ever - stored_bytes_ever:
-            records = machine.next_offset - next_offset if addressed.has_subscriptions else 0
-            self.sizes.grow(number, addressed.namespace, size, records)
+        records = machine.next_offset - next_offset
+        size = machine.stored_bytes_ever - stored_bytes_ever
+        if records:
+            backlog = records if addressed.has_subscriptions else 0
+            self.sizes.grow(number, addressed.namespace, size, backlog)
         due_at_ms = addressed.due_at_ms
         if machine.first_offset > first_offset:  # Only the leader can measure what is left.
             self.awake[number] = None
@@ -265,7 +275,7 @@ class SharedStore(PartitionStore):
         if due_at_ms:
             self._set_due(number, due_at_ms)
         if self.leader_term:
-            self.on_parked_change(number, due_at_ms)
+            self.on_parked_change(ParkedChange(store, records, size, due_at_ms))
 
     def command_count(self, number: int) -> int:
         """Returns an instance's applied index without loading it. Raises CorruptRow."""

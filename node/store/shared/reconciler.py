@@ -39,7 +39,7 @@ from node.store.replica.instance import head_name
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.progress import read_progress
 from node.store.replica.shared_entries import encode_changes
-from node.store.replica.shared_store import SharedStore
+from node.store.replica.shared_store import ParkedChange, SharedStore
 from node.v1.shared_pb2 import InstanceChanges, InstanceSize
 
 _PAUSE_S = 0.1  # Changes that arrive within it share an entry.
@@ -143,11 +143,11 @@ class _Reconciler:
             self._to_load[number] = None
         self.woken.set()
 
-    def _parked_changed(self, number: int, due_at_ms: int) -> None:
+    def _parked_changed(self, change: ParkedChange) -> None:
         for changed in self._instances.parked_watchers:
-            changed(self._store.id_of(number))
-        if due_at_ms:
-            self._next_due = min(self._next_due, (due_at_ms, number))
+            changed(change)
+        if change.due_at_ms:
+            self._next_due = min(self._next_due, (change.due_at_ms, change.store.number))
             self.woken.set()
 
     def _measure(self, number: int) -> None:

@@ -22,8 +22,7 @@ from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.mirrors.test_standby import PLACEMENTS, create_queue, finish, send
 from tests.simulation.observability.test_replica_metrics import by_subscription
 from tests.simulation.redis.harness import with_redis
-from tests.simulation.shared.harness import restart_all
-from tests.simulation.shared.test_salvage import checkpoint, salvage
+from tests.simulation.shared.harness import checkpoint, restart_all, salvage
 
 
 async def account_of(cluster, topic, name):

@@ -11,7 +11,7 @@ from tests.simulation.mirrors.harness import NAME, Site, two_sites
 from tests.simulation.mirrors.test_failback import by_subject, obstacles, replace, set_aside
 from tests.simulation.mirrors.test_standby import PLACEMENTS, create_queue, finish, send, values
 from tests.simulation.redis.harness import RedisCluster
-from tests.simulation.shared.test_salvage import salvage
+from tests.simulation.shared.harness import salvage
 
 pytestmark = pytest.mark.longer
 

@@ -60,3 +60,36 @@ def stop_catalog(cluster, node_id):
 
     receiver.receive = receive_others
     return lambda: delattr(receiver, "receive")
+
+
+async def checkpoint(cluster, *, keeps_log=False):
+    """Without `keeps_log`, the log has none of the earlier commands afterwards."""
+    (broker,) = cluster.brokers()
+    for group in broker.cluster.groups():
+        await stored_pages(broker, group)
+        if not keeps_log:
+            batch = broker.engine.new_batch()
+            group.log.compact(batch, group.checkpoint_index)
+            group.log.delete_history(batch, group.checkpoint_index + 1)
+            broker.engine.write(batch)
+
+
+async def salvage(cluster, *, lost=(), flipped=()):
+    node = cluster.nodes[1]
+    await node.stop()
+    batch = node.engine.new_batch()
+    for key in lost:
+        batch.delete(key)
+    node.engine.write(batch)
+    for key in flipped:
+        node.engine.flip_bit(key, 0)
+    findings = await node.salvage()
+    node.start()
+
+    def is_serving():
+        groups = node.broker.cluster.groups()
+        expected = len(list(node.broker.catalog.groups()))
+        return len(groups) == expected > 0 and all(group.is_leader for group in groups)
+
+    await cluster.until(is_serving, "leaders")
+    return findings

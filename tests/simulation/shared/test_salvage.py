@@ -12,7 +12,7 @@ from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.damage import instance_keys, instance_of
 from tests.simulation.memory_engine import MemoryEngine
 from tests.simulation.redis.harness import with_redis
-from tests.simulation.shared.harness import stored_pages, until_parked
+from tests.simulation.shared.harness import checkpoint, salvage, until_parked
 from tests.tiers import tiered
 
 KEYS = [f"s{n}" for n in range(6)]
@@ -34,42 +34,9 @@ async def contents(cluster, names=KEYS):
     return found
 
 
-async def checkpoint(cluster, *, keeps_log=False):
-    """Without `keeps_log`, the log has none of the earlier commands afterwards."""
-    (broker,) = cluster.brokers()
-    for group in broker.cluster.groups():
-        await stored_pages(broker, group)
-        if not keeps_log:
-            batch = broker.engine.new_batch()
-            group.log.compact(batch, group.checkpoint_index)
-            group.log.delete_history(batch, group.checkpoint_index + 1)
-            broker.engine.write(batch)
-
-
 def keys_in(node, group_id, kind=b""):
     prefix = group_id.to_bytes(8) + kind
     return [key for key, _ in node.engine.scan(prefix, keys.prefix_end(prefix))]
-
-
-async def salvage(cluster, *, lost=(), flipped=()):
-    node = cluster.nodes[1]
-    await node.stop()
-    batch = node.engine.new_batch()
-    for key in lost:
-        batch.delete(key)
-    node.engine.write(batch)
-    for key in flipped:
-        node.engine.flip_bit(key, 0)
-    findings = await node.salvage()
-    node.start()
-
-    def is_serving():
-        groups = node.broker.cluster.groups()
-        expected = len(list(node.broker.catalog.groups()))
-        return len(groups) == expected > 0 and all(group.is_leader for group in groups)
-
-    await cluster.until(is_serving, "leaders")
-    return findings
 
 
 def expected(numbers):

@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from cluster import features, pages
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.cli.backup import small_topics
+from node.log.produce import parked, send_queue
 from node.store.metadata import instances
 from node.store.metadata.shared import apply, rows
 from node.store.metadata.shared.model import slot_of_instance
@@ -33,6 +34,10 @@ _LIMITS = (
     (reconciler, "FORGET_NOTICES_MIN", (1, 4, 128)),
     (small_topics, "LISTED_MAX", (0, 2, 64)),
     (small_topics, "PACK_TOPICS", (2, 512)),
+    (shared_store, "COMMANDS_PER_TURN", (1, 128)),
+    (shared_store, "COMMANDS_PER_CHECKPOINT", (3, 4_096)),
+    (parked, "UNATTENDED_COMMANDS_MAX", (5, 1_000)),
+    (send_queue, "_BUSY_S", (0.001, 0.1)),
 )
 
 
@@ -54,14 +59,14 @@ async def check(world):
     cluster, deadline = world.cluster, now() + _SETTLE_S_MAX
     if cluster.brokers()[0].catalog.counters.machine_version < features.SHARED_GROUPS:
         return
-    while violations := await _violations(cluster, world.facts):
+    while violations := await page_violations(cluster, world.facts):
         if now() > deadline:
             break
         await asyncio.sleep(1.0)
     world.violations += violations
 
 
-async def _violations(cluster, facts):
+async def page_violations(cluster, facts):
     found = []
     for slot, group_id in [(None, CONTROLLER_GROUP_ID), *enumerate(group_ids(cluster))]:
         replicas = [(one, one.cluster.host.groups.get(group_id)) for one in cluster.brokers()]
