@@ -20,7 +20,6 @@ from node.partition.state import StateTable, UnknownFormat
 # A new instance does not take its group's version, which may rise between two replicas' loads.
 _EMPTY = PartitionMachine(features.SHARED_GROUPS)
 _EMPTY_SEGMENTS = dict(_EMPTY.whole_state())
-_TABLE_NAMES = {attribute: name for name, attribute in TABLES.items()}
 
 
 class PartialMachine(PartitionMachine):
@@ -44,7 +43,7 @@ class PartialMachine(PartitionMachine):
         self._read = read
         self._restored: dict[bytes, StateTable] = {}
         self._names: dict[bytes, list[bytes]] = {}  # of the segments, by table
-        for name in self._segments:
+        for name in sorted(self._segments):
             self._names.setdefault(name.partition(b"/")[0], []).append(name)
         if self._names.keys() - TABLES.keys() != {CORE}:
             raise UnknownFormat(f"a checkpoint with the tables {sorted(self._names)}")
@@ -53,11 +52,10 @@ class PartialMachine(PartitionMachine):
         self._saved_first_offset = self.first_offset
         self._derive_offsets()
 
-    def __getattr__(self, attribute: str) -> Any:
-        if (table_name := _TABLE_NAMES.get(attribute)) is None:
-            raise AttributeError(attribute)
+    def restore_table(self, table_name: bytes) -> Any:
+        attribute = TABLES[table_name]
         table = self._empty_table(attribute)
-        for name in sorted(self._names.get(table_name, ())):
+        for name in self._names.get(table_name, ()):
             table.restore(name, self._segments[name] or self._read(name))
         if attribute == "dedup" and not table.is_whole():
             raise UnknownFormat("a checkpoint that lacks dedup ids")
@@ -101,3 +99,20 @@ class PartialMachine(PartitionMachine):
     def _prepare_tables(self, expired_id: int, dedup_first: int, dedup_next: int) -> None:
         self._expired_id = expired_id
         self._dedup_bounds = dedup_first, dedup_next
+
+
+class _UnrestoredTable:
+    """Stands for a table until the machine has an attribute of that name, which hides it.
+
+    `__getattr__` could do the same, but would slow down the access to every other attribute.
+    """
+
+    def __init__(self, table_name: bytes) -> None:
+        self._table_name = table_name
+
+    def __get__(self, machine: PartialMachine | None, _owner: type) -> Any:
+        return self if machine is None else machine.restore_table(self._table_name)
+
+
+for _table_name, _attribute in TABLES.items():
+    setattr(PartialMachine, _attribute, _UnrestoredTable(_table_name))

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from operator import attrgetter
 from typing import cast
 
 from cluster import features
@@ -39,6 +40,7 @@ COPIES_MAX = 128
 COPIED_BYTES_MAX = 4 << 20  # unless there is only one copy
 _TOPICS_PER_STEP = 32
 _LOADS_PER_STEP = 8
+_fields_of = attrgetter(*Append.__match_args__)  # `replace` copies several times more slowly.
 
 _Reply = Appended | AppendedInPart | CommandRefused
 
@@ -77,7 +79,10 @@ class GroupAppender:
         _check_request(host, request)
         answer = earlier_answer(host.store.machine, request.producer_id, request.sequence)
         if answer is None:
-            await self._store_once(host, request)
+            try:
+                await self._store_once(host, request)
+            except Throttled as error:
+                raise LeaderNotReady(str(error)) from error
             answer = earlier_answer(host.store.machine, request.producer_id, request.sequence)
         else:
             await host.group.read_index()  # A deposed leader would not know the latest request.
@@ -128,7 +133,7 @@ class GroupAppender:
             if key not in checked:
                 checked[key] = await self._check(topic, request.batches[batch_place])
             if (append := checked[key]) is not None:
-                copies.append(_Copy(place, number, group_id, replace(append)))
+                copies.append(_Copy(place, number, group_id, Append(*_fields_of(append))))
         return copies
 
     async def _check(self, topic: Topic, data: bytes) -> Append | None:
@@ -154,6 +159,8 @@ class GroupAppender:
     async def _prepare(self, host: LocalReplica, term: int, copies: list[_Copy]) -> None:
         """Builds the commands, which are valid only until the event loop runs again."""
         shared = cast(SharedStore, host.store)
+        if shared.parking and any(copy.number in shared.parking for copy in copies):
+            await shared.log_parking()  # Steady copies would otherwise load them again and again.
         others = self._prepare_parked(host, term, copies)
         unloaded = [copy for copy in others if copy.number not in shared.held]
         if len(unloaded) > _LOADS_PER_STEP:
@@ -232,10 +239,7 @@ def _propose(
         wall_time_ms=stamp.wall_time_ms,
     )
     commands = [copy.command for copy in copies if copy.command is not None]
-    try:
-        return propose_commands(host.raft, host.store, commands, receipt)
-    except Throttled as error:
-        raise LeaderNotReady(str(error)) from error
+    return propose_commands(host.raft, host.store, commands, receipt)
 
 
 def _check_request(host: LocalReplica, request: pb.AppendCopiesRequest) -> None:

@@ -18,8 +18,9 @@ these:
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from heapq import nlargest
 from itertools import chain
@@ -111,7 +112,7 @@ class SharedStore(PartitionStore):
     - `may_create` is set by a leader whose catalog is current. With an older catalog, it could take
       a deleted instance for a new one.
     - `proposed` has the commands in flight that the leader has proposed without holding their
-      instances, and `parking` the due times that it has yet to log.
+      instances, and `parking` the due times that it has yet to log. `log_parking` does so now.
     - `on_parked_change` tells the leader that a command has left an instance parked.
     """
 
@@ -131,6 +132,7 @@ class SharedStore(PartitionStore):
         self.may_create = False
         self.proposed: dict[int, Proposed] = {}
         self.parking: dict[int, int] = {}
+        self.log_parking: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
         self.on_parked_change: Callable[[ParkedChange], None] = lambda _change: None
         self.pages = Pages()
         self.pages.attach(checkpoints)

@@ -120,6 +120,8 @@ class _Reconciler:
         self._to_delete: dict[int, None] = {}
         self._next_due = 0, 0  # The index has been followed up to this time and instance.
         self._unsettled: dict[int, float] = {}  # loop times
+        self._proposing = asyncio.Lock()
+        host.store.log_parking = self._log_parking
         host.store.on_parked_change = self._parked_changed
 
     @property
@@ -175,7 +177,8 @@ class _Reconciler:
             wait_s: float | None = 0.0
             with suppress(RaftRefused, ProposalLost, ProposalOutcomeUnknown, CorruptRow):
                 await self._catch_up()
-                await self._propose_changes()
+                async with self._proposing:
+                    await self._propose_changes()
                 wait_s = self._load_some() if self.leads else 0.0
                 await self._forget_notices()
                 if forgotten := self._forgotten_moves():
@@ -188,6 +191,12 @@ class _Reconciler:
             elif wait_s:
                 await wait_at_most(wait_s, self.woken.wait())
             await asyncio.sleep(_PAUSE_S if self._store.may_create else 0)
+
+    async def _log_parking(self) -> None:
+        async with self._proposing:
+            if self.parking:
+                await self._propose_changes()
+                self.woken.set()
 
     async def _catch_up(self) -> None:
         if not self._store.may_create:

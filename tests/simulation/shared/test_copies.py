@@ -67,15 +67,17 @@ async def test_one_entry_reaches_all_queues_and_restores_none_of_them(cluster, *
     await until_parked(cluster)
     await checkpoint_all(cluster)
     tables = set()
-    restore = PartialMachine.__getattr__
-    monkeypatch.setattr(PartialMachine, "__getattr__", lambda m, a: tables.add(a) or restore(m, a))
+    restore = PartialMachine.restore_table
+    monkeypatch.setattr(
+        PartialMachine, "restore_table", lambda m, a: tables.add(a) or restore(m, a)
+    )
     index = copies.leader.group.last_index
     assert await copies.ask(copies.request(batch(b"even"), batch(b"odd"))) == []
     assert await copies.queues[0].publish(b"alone") == [True]
     await asyncio.sleep(1)
     assert {one.group.applied_index for one in shared_replicas(cluster)} == {index + 2}
     assert not any(one.store.awake or one.store.held for one in shared_replicas(cluster))
-    assert tables & {"entries", "queues"} == {"entries"}
+    assert tables & {b"entries", b"queues"} == {b"entries"}
     assert await copies.values() == [[b"even", b"alone"], [b"odd"], [b"even"], [b"odd"]]
 
 
@@ -227,6 +229,32 @@ async def test_a_long_backlog_is_classified_as_it_grows(cluster, *, monkeypatch)
         await asyncio.sleep(0.5)
     (queue,) = copies.leader.store.instance(copies.numbers[0]).machine.queues
     assert queue.cursor >= 19
+
+
+@with_api(nodes=1)
+async def test_steady_copies_let_a_queue_be_parked_again(cluster):
+    copies = await parked_queues(cluster, *[{"length_max": 999}] * 2)
+    for queue in copies.queues:
+        await queue.info()
+        await asyncio.sleep(0.02)
+    for value in numbers(60):
+        await copies.send(value)
+        await asyncio.sleep(0.03)
+    assert not copies.leader.store.held
+    assert await copies.values() == [numbers(60)] * 2
+
+
+@exhaustive
+@with_api(nodes=1)
+async def test_a_group_forgets_an_idle_sender(cluster):
+    copies = await parked_queues(cluster, {})
+    request = copies.request(batch(b"once"))
+    await copies.ask(request)
+    machine = copies.leader.store.machine
+    machine.settings.producer_expiry_ms = 1
+    await cluster.until(lambda: machine.producers.is_empty, "the expiry", within_s=600)
+    with pytest.raises(RequestRefused, match="PRODUCER_EXPIRED"):
+        await copies.ask(request)
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=exhaustive) for n in range(1, 8))])
