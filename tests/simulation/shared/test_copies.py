@@ -249,10 +249,10 @@ async def test_steady_copies_let_a_queue_be_parked_again(cluster):
 async def test_a_group_forgets_an_idle_sender(cluster):
     copies = await parked_queues(cluster, {})
     request = copies.request(batch(b"once"))
-    await copies.ask(request)
     machine = copies.leader.store.machine
-    machine.settings.producer_expiry_ms = 1
-    await cluster.until(lambda: machine.producers.is_empty, "the expiry", within_s=600)
+    machine.settings.producer_expiry_ms = 100_000
+    await copies.ask(request)
+    await cluster.until(lambda: machine.producers.is_empty, "the expiry", within_s=1_200)
     with pytest.raises(RequestRefused, match="PRODUCER_EXPIRED"):
         await copies.ask(request)
 
