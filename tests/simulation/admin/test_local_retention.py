@@ -72,7 +72,7 @@ async def test_contradicting_settings_are_refused_in_either_order(_cluster, clie
     ("options", "error"),
     [
         ({"remote_store": False}, errors.InvalidRequest),
-        ({"version": features.TIERING - 1}, errors.FeatureNotEnabled),
+        ({"machine_version": features.TIERING - 1}, errors.FeatureNotEnabled),
     ],
 )
 def test_tiering_needs_a_store_and_its_machine_version(options, error):
