@@ -3,6 +3,6 @@ name: quorumq
 description: A replicated message broker with queues and streams
 type: application
 version: 0.1.0
-appVersion: "0.3.0"
+appVersion: "0.4.0"
 # Node ids come from StatefulSet start ordinals and the pod index label.
 kubeVersion: ">=1.28.0-0"
