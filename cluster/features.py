@@ -122,3 +122,4 @@ REDRIVE_ROOM: Final = 23  # A redrive asks how much a queue can take without dis
 PARKED_BACKLOGS: Final = 23  # A shared group knows the backlogs of its parked instances.
 
 PARKED_APPENDS: Final = 24  # One entry appends to many instances, which can stay parked.
+STREAM_QUEUES: Final = 24  # A named queue can be a topic that consumers read from any offset.

@@ -19,6 +19,7 @@ from node.messaging.queues.transient.queue import ExclusiveQueue
 from node.messaging.routing.topology import no_exchange
 from node.store.metadata.partition_router import full_name, require_topic
 from node.store.metadata.policies import exemptions, topics
+from node.store.metadata.policies.exemptions import stream_warnings
 from node.store.metadata.policies.matching import Matched, PolicySet
 from node.store.metadata.policies.precedence import Settings
 from node.store.metadata.policies.queues import exclusive_values, subscription_values
@@ -127,6 +128,7 @@ class PolicyApi:
             catalog, topic, topics.topic_values(topic, subject, matched)
         )
         warnings = list(exemptions.topic_warnings(catalog, topic, subject, matched))
+        warnings += stream_warnings(policies.skipping(subject))
         if subscription:
             row = catalog.subscription_by_name(topic.number, subscription)
             if row is None or row.kind is not SubscriptionKind.QUEUE:

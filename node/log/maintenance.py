@@ -229,7 +229,7 @@ class LeaderMaintenance:
         streams = list(filterfalse(self._is_deleted, machine.positions.ids()))
         found.slowest_stream = min(streams, key=machine.done_below, default="")
         queues = filterfalse(self._is_deleted, (queue.subscription_id for queue in machine.queues))
-        listed = (row.subscription_id for row in self.catalog.subscriptions_of(local.topic))
+        listed = (row.subscription_id for row in self.catalog.consuming_subscriptions(local.topic))
         return tuple(dict.fromkeys((*listed, *streams, *queues)))
 
     def _propose(self, local: LocalReplica, command: Command | None) -> None:

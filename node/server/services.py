@@ -133,6 +133,7 @@ from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.queues.replicated.queue import ReplicatedServices
 from node.messaging.queues.replicated.views import QueueViews
 from node.messaging.queues.service import NamedQueues
+from node.messaging.queues.streams.views import StreamViews
 from node.messaging.queues.transient.inspection import TransientInspector
 from node.messaging.queues.transient.service import TransientQueues
 from node.messaging.routing.barrier import TopologyBarrier
@@ -391,7 +392,11 @@ class Services:
             router, declarations, views, sources, barrier.spread, unbound
         )
         inspector = TransientInspector(cluster, router, transient)
-        self._queues = NamedQueues(router.catalog, replicated, transient, inspector, refused)
+        readers = TopicReaders(self._reading, router.catalog, self._wall_ms, tasks)
+        streams = StreamViews(cluster, router, readers)
+        self._queues = NamedQueues(
+            router.catalog, replicated, streams, transient, inspector, refused
+        )
         self._transactions = TransactionService(
             cluster,
             router,
@@ -585,7 +590,7 @@ class Services:
             self._routing,
             self._router,
             self._admin,
-            TopicReaders(self._reading, self._router.catalog, self._wall_ms, self._tasks),
+            self._queues.streams.readers,
             self._admission,
             dead_letters=self._dead_letters,
             live=self._live,

@@ -158,10 +158,23 @@ async def test_exported_definitions_recreate_the_topology(api, name) -> None:
     assert await api.get(f"definitions/{name}2") == exported | {"original_vhost_name": f"{name}2"}
     assert {"name": name} in (await api.get("definitions"))["vhosts"]
 
-    queues = [{"name": "s", "arguments": {"x-queue-type": "stream"}}, {"name": "plain"}]
+    queues = [{"name": "s", "arguments": {"x-queue-type": "jms"}}, {"name": "plain"}]
     partly = await api.send("POST", f"definitions/{name}", {"queues": queues})
     assert (partly.status, partly.body["queues"]["created"]) == (400, 1)
-    assert "the queue 's': Queues of type stream are not supported" in partly.body["reason"]
+    assert "the queue 's': Queues of type jms are not supported" in partly.body["reason"]
+
+
+async def test_a_stream_is_declared_exported_and_imported(api, name) -> None:
+    arguments = {"x-queue-type": "stream", "x-max-age": "7D", "x-max-length-bytes": 5_000_000}
+    assert (
+        await api.status("PUT", f"queues/{name}/log", {"durable": True, "arguments": arguments})
+        == 201
+    )
+    exported = await api.get(f"definitions/{name}")
+    assert await api.status("POST", f"definitions/{name}2", exported) == 204
+    copy = await api.get(f"queues/{name}2/log")
+    assert (copy["type"], copy["arguments"], copy["messages"]) == ("stream", arguments, 0)
+    assert await api.status("DELETE", f"queues/{name}/log/contents") == 400
 
 
 async def test_a_connection_is_found_and_closed_through_another_node(api, cluster, name) -> None:

@@ -9,6 +9,7 @@ from google.protobuf.message import DecodeError
 from node.base.filters.java_values import JavaByte, JavaChar, JavaFloat, JavaInt, PropertyValue
 from node.base.filters.jms_fields import JmsFields, read_fields, selector_lookup, write_fields
 from node.base.filters.selector import SelectorError, compile_selector
+from node.base.filters.selector.amqp_sql import compile_sql
 from quorumq.v1 import records_pb2 as pb
 from tests.fuzz.target import FuzzTarget
 
@@ -51,6 +52,17 @@ def check_selector(data: bytes) -> bool:
     return False
 
 
+def check_sql(data: bytes) -> bool:
+    """An SQL filter of AMQP 1.0 must be refused, or be decidable for values of every type."""
+    try:
+        selector = compile_sql(data.decode(errors="ignore"))
+    except SelectorError:
+        return False
+    for value in (None, True, 0, 2**64, math.nan, "a\udc80"):
+        assert isinstance(selector.matches(lambda _, value=value: value), bool)
+    return True
+
+
 def check_record(data: bytes) -> bool:
     """A selector must see the values that a JMS consumer receives."""
     try:
@@ -71,6 +83,8 @@ def check_record(data: bytes) -> bool:
 SELECTOR = FuzzTarget(
     check_selector, lambda: [text.encode() for text in _SELECTORS], words=_TOKENS.encode().split()
 )
+_SQL = b"NOT a % 2 != -1.5E3 / UTC() OR p.to LIKE '%!_' ESCAPE '!' AND [b c] IN (0xFF, TRUE)"
+SQL = FuzzTarget(check_sql, lambda: [_SQL], words=[*_SQL.split(), *_TOKENS.encode().split()])
 RECORD = FuzzTarget(
     check_record, lambda: [record.SerializeToString() for record in _RECORDS], is_protobuf=True
 )

@@ -47,6 +47,7 @@ TARGETS: dict[str, FuzzTarget] = {
     "redis-parser": redis.PARSER,
     "redis-connection": redis.CONNECTION,
     "selector": selector.SELECTOR,
+    "amqp-sql": selector.SQL,
     "jms-record": selector.RECORD,
     "openwire-frame": openwire.FRAME,
     "openwire-connection": openwire.CONNECTION,

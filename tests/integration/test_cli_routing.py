@@ -40,15 +40,23 @@ async def test_a_topology_is_built_used_and_removed(cluster):
     assert (await run(f"binding delete {binding}")).code == failures.NOT_FOUND
 
 
+@pytest.mark.longer
+async def test_a_stream_queue_is_created_and_described(cluster):
+    created = await quorumq(cluster, "queue", "create", "history", "--stream", "--retention", "7d")
+    assert created.code == 0, created.err
+    config = (await quorumq(cluster, "queue", "describe", "history", "-o", "json")).json["config"]
+    assert (config["stream"], config["retention_ms"]) == (True, 7 * 86_400_000)
+
+
 async def test_an_incomplete_import_creates_the_rest_and_says_so(cluster):
     document = {
-        "queues": [{"name": "jobs"}, {"name": "log", "arguments": {"x-queue-type": "stream"}}],
+        "queues": [{"name": "jobs"}, {"name": "log", "arguments": {"x-queue-type": "jms"}}],
         "bindings": [{"source": "amq.fanout", "destination": "jobs", "destination_type": "queue"}],
     }
     given = json.dumps(document).encode()
     ended = await quorumq(cluster, "import", "rabbitmq", "-", "--vhost", "moved", given=given)
     assert ended.code == failures.REFUSED
-    assert "queue log in moved\n      Queues of type stream are not supported." in ended.out
+    assert "queue log in moved\n      Queues of type jms are not supported." in ended.out
     assert ended.err == "error: INCOMPLETE: 1 item was not carried over\n"
 
     def publish():

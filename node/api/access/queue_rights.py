@@ -25,7 +25,8 @@ def queue_right(
     The creator of a server-named queue declares and deletes it with the right `consume`, which it
     has without an entry. With `admin` it could also add partitions and subscriptions.
     """
-    topic, subscription = (queue.resource, queue.subscription) if queue else (key, SUBSCRIPTION)
+    topic = queue.resource if queue else key
+    subscription = (queue.subscription or None) if queue else SUBSCRIPTION
     if action is not Action.ADMIN:
         return Permission(action, topic, subscription, alias=key)
     if context.authorizer is not None and context.authorizer.is_owner(context.principal, topic):

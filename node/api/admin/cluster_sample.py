@@ -75,7 +75,7 @@ async def merge_samples(
         for share in own_shares:
             for part in share.subscriptions:
                 parts.setdefault(part.number, []).append((len(share.partitions), part))
-        rows = router.catalog.subscriptions_of(topic.number)
+        rows = router.catalog.consuming_subscriptions(topic.number)
         merged.cost += (1 + topic.partitions) * (1 + len(rows)) + _SHARED_COST * topic.is_shared
         await pace.spend(_ITEM_US * (1 + _SHARED_COST * topic.is_shared))
         for row in rows:

@@ -95,7 +95,7 @@ class AdminListings:
             has_text = not text or text in searched_name(topic.name)
             for row in rows:
                 matches = has_text or text in (unescape(row.name) or row.name).lower()
-                if matches and call.may_list(topic.name, row.name):
+                if matches and not row.is_placeholder and call.may_list(topic.name, row.name):
                     # The separator sorts before everything that names are made of.
                     yield f"{topic.name}\0{row.name}", (topic, row)
 

@@ -62,7 +62,9 @@ class AdminPartitions:
         return pb.DescribeTopicResponse(
             topic=topic_info(topic, self.access.catalog.why_read_only(topic)),
             partitions=partitions,
-            subscriptions=[row.name for row in self.access.catalog.subscriptions_of(topic.number)],
+            subscriptions=[
+                row.name for row in self.access.catalog.consuming_subscriptions(topic.number)
+            ],
         )
 
     def _replicas_of(self, group: CatalogGroup) -> Iterator[pb.ReplicaInfo]:

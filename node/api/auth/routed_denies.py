@@ -190,7 +190,7 @@ class RoutedDenies:
             return catalog.bindings_to_exchange(place.namespace, place.name).values()
         if topic is None:  # An exclusive queue has none.
             return catalog.bindings_to_queue(place.resource).values()
-        queues = catalog.queues_of(topic.number)
+        queues = catalog.bindable_subscriptions(topic.number)
         return (one for row in queues for one in catalog.bindings_to(row).values())
 
     def _is_keyed(self, binding: StoredBinding) -> bool:

@@ -49,7 +49,7 @@ from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.replicated.queue import ReplicatedQueue
 from node.messaging.queues.service import NamedQueues
-from node.messaging.queues.spec import QueueSpec
+from node.messaging.queues.spec import QueueSpec, stream_spec
 from node.messaging.queues.transient.directory import reply_target
 from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.queue import ExclusiveQueue
@@ -641,6 +641,8 @@ def _subscription_config(
 def _queue_spec(
     name: str, context: RequestContext, settings: QueueConfig | None = None
 ) -> QueueSpec:
+    if settings is not None and settings.stream and name != DEAD_LETTER_QUEUE:
+        return stream_spec(settings, _STORAGE)
     config = _subscription_config(name, settings, has_groups=True)
     spare = context.queue_key(name + QUEUE_SUFFIX)
     return QueueSpec(subscription_config=config, topic_config=_STORAGE, spare_topic=spare)

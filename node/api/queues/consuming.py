@@ -31,6 +31,8 @@ from node.messaging.queues.following.readers import Positions, TopicCursor, Topi
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.replicated.queue import ReplicatedQueue
 from node.messaging.queues.replicated.views import BrokerCall
+from node.messaging.queues.streams.options import FROM_NEXT, StreamOptions
+from node.messaging.queues.streams.queue import StreamQueue
 from node.partition.queues.turn import DISCARDED_EXPIRED, STORED_BY_ADAPTER
 from node.store.metadata.topics.model import Topic
 from quorumq.v1 import admin_pb2 as pb
@@ -138,11 +140,13 @@ class ConsumingApi:
         is_exclusive: bool = False,
         selector: str = "",
         takes_over: bool = False,
+        stream: StreamOptions = FROM_NEXT,
     ) -> Consumption:
         """Attaches a consumer, once the leaders of a replicated queue have accepted it.
 
         It receives only the messages that match its `selector`, if it has one.
-        ConsumerOptions explains `takes_over`.
+        ConsumerOptions explains `takes_over`. A stream queue ignores that and `is_exclusive`,
+        and other queues ignore `stream`.
         """
         options = ConsumerOptions(selector, takes_over, is_exclusive)
         with AS_REFUSALS:
@@ -153,7 +157,11 @@ class ConsumingApi:
                 await self._authorize(queue, ticket)
                 if isinstance(queue, ReplicatedQueue):
                     await self._admission.bind_to_name(ticket, queue.resource)
-                source = queue.source(receiver.priority, options)
+                source: MessageSource
+                if isinstance(queue, StreamQueue):
+                    source = await queue.cursor(stream, selector, context)
+                else:
+                    source = queue.source(receiver.priority, options)
                 if is_exclusive and queue.is_single_active:
                     raise ConsumerConflict
             except BaseException:

@@ -31,6 +31,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.names import escape
+from node.store.metadata.topics.queue_settings import NotForStreams
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
 
@@ -80,6 +81,8 @@ class NamedQueueApi:
         An adapter sets `is_server_named` if it has generated the name.
         """
         operation = "DeclareQueue" if owner is None else "DeclareExclusiveQueue"
+        if request.config.stream:
+            prefers_shared = False  # See `stream_spec`.
         declare = partial(
             self._declare, owner, is_server_named, prefers_shared or request.prefers_shared
         )
@@ -166,6 +169,8 @@ class NamedQueueApi:
         context: RequestContext,
     ) -> pb.DeclareQueueResponse:
         key = context.queue_key(request.name, request.namespace)
+        if is_server_named and request.config.stream:
+            raise NotForStreams("a generated name")
 
         def check(queue: QueueHandle) -> None:
             if context.authorizer is not None:

@@ -37,7 +37,7 @@ from node.store.metadata.policies.precedence import OWN
 from node.store.metadata.policies.subjects import named_subject
 from node.store.metadata.policies.topics import topic_values
 from node.store.metadata.restore.commands import restore_mark
-from node.store.metadata.topics.model import PRODUCER_ID_MARGIN
+from node.store.metadata.topics.model import PRODUCER_ID_MARGIN, STREAM_PLACEHOLDER
 from node.store.metadata.topics.topic_settings import asks_for_tiering
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
@@ -307,15 +307,13 @@ class BackupRestore:
         row.replication_factor = factor
         row.settings = config.SerializeToString(deterministic=True)
 
-    def _choose_retention(self, row: Topic, queue_topics: set[str]) -> None:
+    def _choose_retention(self, row: Topic, queue_topics: dict[str, ResourceKind]) -> None:
         """Clears the retention on request, and warns if it would delete the records at once."""
         config = TopicConfig.FromString(row.settings)
         if self.clears_retention:
             config.ClearField("retention_ms")
             row.settings = config.SerializeToString(deterministic=True)
-        subject = named_subject(row.name, ResourceKind.TOPIC)
-        if row.topic_id in queue_topics:
-            subject = subject._replace(kind=ResourceKind.CLASSIC_QUEUE)
+        subject = named_subject(row.name, queue_topics.get(row.topic_id, ResourceKind.TOPIC))
         values = topic_values(row, subject, self._policies.matching(subject))
         retention_ms, source = values.get("retention_ms", (0, OWN))
         if 0 < retention_ms < time.time() * 1000 - self.backup.began_at_ms:
@@ -387,10 +385,18 @@ class BackupRestore:
         await self.calls.call(methods.END_RESTORE, request)
 
 
-def _queue_topics(rows: pb.BackupCatalog) -> set[str]:
-    """Returns the ids of the topics that were created for named queues."""
+def _queue_topics(rows: pb.BackupCatalog) -> dict[str, ResourceKind]:
+    """Returns the ids of the topics that were created for named queues, with their kinds."""
     queues = (row for row in rows.objects if row.kind == QUEUE_KIND)
-    return {row.topic_id for row in queues if QueueDefinition.FromString(row.value).owns_topic}
+    streams = {row.subscription_id for row in rows.subscriptions if row.name == STREAM_PLACEHOLDER}
+    kinds = {}
+    for row in queues:
+        if QueueDefinition.FromString(row.value).owns_topic:
+            is_stream = row.subscription_id in streams
+            kinds[row.topic_id] = (
+                ResourceKind.STREAM_QUEUE if is_stream else ResourceKind.CLASSIC_QUEUE
+            )
+    return kinds
 
 
 def _in_the_way(topic: Topic, advice: str) -> BackupFailed:

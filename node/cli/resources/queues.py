@@ -104,6 +104,19 @@ _with_settings = options(
         help="What AMQP clients must declare. Both kinds survive a restart. Default: durable.",
     ),
     option.flag("--auto-delete", help="Delete the queue when its last consumer has gone."),
+    click.option(
+        "--stream",
+        is_flag=True,
+        default=None,
+        help="Keep messages after delivery, so that each consumer can read from any offset."
+        " Only --retention and --length-bytes-max limit a stream.",
+    ),
+    click.option(
+        "--retention",
+        "retention_ms",
+        type=Milliseconds(1_000, _INT64_MAX),
+        help="Delete the messages of a stream after this time, such as 7d.",
+    ),
     limit_options,
     click.option(
         "--priority-max",

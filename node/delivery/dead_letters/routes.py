@@ -138,7 +138,9 @@ class RoutePlan:
         if topic is None:
             return False
         row = self.catalog.subscription_by_name(topic.number, queue.subscription or "")
-        return bool(row and settings_with_policies(self.catalog, row).delay_ms is not None)
+        if row is None or row.is_placeholder:
+            return False
+        return settings_with_policies(self.catalog, row).delay_ms is not None
 
     def _add_topic(self, topic: Topic, addressee: str, bits: int, queue: ReceivingQueue) -> None:
         key = topic.topic_id, addressee

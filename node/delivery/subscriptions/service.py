@@ -180,10 +180,7 @@ class AdminSubscriptions:
         (node/log/maintenance.py). Nobody can read it meanwhile, because ids are never reused."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self.access, request, deadline)
-        command = t.DeleteSubscription(subscription_id=row.subscription_id)
-        # It existed just now, so an attempt whose answer was lost has deleted it.
-        with ignoring("SUBSCRIPTION_NOT_FOUND"):
-            await self.access.command(lambda: command, c.Done, deadline)
+        await self.delete_row(row.subscription_id, deadline)
         forget = pb.DeleteSubscriptionRequest(name=row.subscription_id)
         within = Deadline(min(FORGET_S, deadline.left_s()))
         answers = await self.router.ask_all(topic.group_ids, self.views.forget, forget, within)
@@ -195,6 +192,13 @@ class AdminSubscriptions:
                     answer,
                 )
         return pb.DeleteSubscriptionResponse(subscription_id=row.subscription_id)
+
+    async def delete_row(self, subscription_id: str, deadline: Deadline) -> None:
+        """Removes a subscription from the catalog, without telling its partitions."""
+        command = t.DeleteSubscription(subscription_id=subscription_id)
+        # It existed just now, so an attempt whose answer was lost has deleted it.
+        with ignoring("SUBSCRIPTION_NOT_FOUND"):
+            await self.access.command(lambda: command, c.Done, deadline)
 
     # --- seek, purge -----------------------------------------------------------------------------
 

@@ -139,7 +139,7 @@ class EventLog:
         if request.subscription_id:
             remaining = _unsettled(local, request.subscription_id)
         elif topic is not None and settings_of(topic).retention_consumed:
-            ids = [row.subscription_id for row in catalog.subscriptions_of(topic.number)]
+            ids = [row.subscription_id for row in catalog.consuming_subscriptions(topic.number)]
             slowest = min(ids, key=machine.done_below, default="")
             remaining = _unsettled(local, slowest)
         else:

@@ -339,7 +339,7 @@ def add_needed_offset(
     if machine.machine_version < features.ACKED_BY_ALL:
         return
     positions = {name: known.position for name, known in machine.positions.items()}
-    for row in catalog.subscriptions_of(local.topic):
+    for row in catalog.consuming_subscriptions(local.topic):
         if row.subscription_id not in positions and machine.queues.get(row.subscription_id) is None:
             change.needed_from = 0
             return

@@ -210,6 +210,6 @@ class Tidier:
         topic = self._catalog.topic(local.topic)
         first = 0
         if topic is not None and settings_of(topic).retention_consumed:
-            rows = self._catalog.subscriptions_of(topic.number)
+            rows = self._catalog.consuming_subscriptions(topic.number)
             first = min((machine.done_below(row.source_id) for row in rows), default=0)
         return BoolValue(value=not machine.count_records(first, machine.next_offset))

@@ -35,6 +35,10 @@ def policy_warnings(policy: pb.Policy, active_nodes: int) -> Iterator[str]:
     usable = _USABLE_FIELDS.get(policy.target, (*QUEUE_FIELDS, *_STORAGE_FIELDS))
     if not given:
         yield "the policy has no settings, but still takes the place of those with a lower priority"
+    if policy.target == pb.POLICY_TARGET_QUEUES:
+        usable += RETENTION_FIELDS
+        if names := [name for name in given if name in RETENTION_FIELDS]:
+            yield f"queues other than streams do not use {', '.join(names)}"
     if unused := [name for name in given if name not in usable]:
         yield f"the resources to which the policy applies do not use {', '.join(unused)}"
     if "retry_delay_ms_max" in given and settings.retry_delay_ms > settings.retry_delay_ms_max:

@@ -31,6 +31,7 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.exemptions import (
     exclusive_warnings,
     queue_warnings,
+    stream_warnings,
     topic_warnings,
 )
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, PolicySet
@@ -235,6 +236,9 @@ class ImpactEstimator:
         matched = estimate.after.matching(subject)
         before, after = dict[str, Any](), _values(topic_values(topic, subject, matched))
         if estimate.before is not None:
+            known = estimate.before.skipping(subject)
+            added = (one for one in estimate.after.skipping(subject) if one not in known)
+            estimate.warn_of_skipped(stream_warnings(added))
             if (former := estimate.before.matching(subject)) == matched:
                 return
             before = _values(topic_values(topic, subject, former))

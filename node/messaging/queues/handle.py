@@ -24,6 +24,7 @@ class QueueHandle(Protocol):
     resource: str
     subscription: str
     is_exclusive: bool  # It belongs to one connection.
+    is_stream: bool  # It keeps its messages, and has no `subscription`.
 
     @property
     def is_single_active(self) -> bool:

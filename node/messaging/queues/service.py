@@ -1,7 +1,8 @@
-"""Finds, lists and declares named queues of both kinds.
+"""Finds, lists and declares named queues of all kinds.
 
 A *replicated* queue is a subscription of a topic. An *exclusive* queue belongs to one connection,
-and lives in the memory of its node (transient/). Callers get a `QueueHandle` for either.
+and lives in the memory of its node (transient/). A *stream* queue is a whole topic (streams/).
+Callers get a `QueueHandle` for each.
 """
 
 from __future__ import annotations
@@ -16,8 +17,11 @@ from node.base.rpc.fan_out import ask_all
 from node.base.work.runners import PacedItems
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.refused_copies import RefusedCopies
+from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.replicated.queue import ReplicatedQueue, ReplicatedServices
 from node.messaging.queues.spec import QueueSpec
+from node.messaging.queues.streams.queue import StreamQueue
+from node.messaging.queues.streams.views import StreamViews
 from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.queues.transient.inspection import TransientInspector
 from node.messaging.queues.transient.memory_queue import InMemoryQueue
@@ -27,6 +31,7 @@ from node.messaging.queues.transient.service import TransientQueues
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.matching import MATCHED_PER_TURN
 from node.store.metadata.topics.model import namespace_of
+from node.store.metadata.topics.queue_settings import NotForStreams
 from quorumq.v1 import queues_pb2 as pb
 
 _DECLARATIONS_MAX = 5  # if other callers create or delete the queue meanwhile
@@ -35,7 +40,7 @@ _LIST_COUNTS_S = 2.0
 
 @dataclass(eq=False)
 class NamedQueues:
-    """Is the only class that tells the two kinds apart. Its methods raise RequestRefused.
+    """Is the only class that tells the kinds apart. Its methods raise RequestRefused.
 
     A key is an escaped name with its namespace. An `owner` stands for the calling connection, if
     its protocol has exclusive queues.
@@ -43,6 +48,7 @@ class NamedQueues:
 
     catalog: TopicCatalog
     replicated: ReplicatedServices
+    streams: StreamViews
     transient: TransientQueues
     inspector: TransientInspector
     refused: RefusedCopies
@@ -53,7 +59,7 @@ class NamedQueues:
     def known(self, key: str) -> QueueHandle | None:
         """Returns the queue that this node's catalog has."""
         if (row := self.declarations.directory.get(key)) is not None:
-            return ReplicatedQueue(row, self.replicated)
+            return self._replicated(row)
         target = self.transient.directory.get(key)
         return None if target is None else self._exclusive(target)
 
@@ -73,7 +79,7 @@ class NamedQueues:
         if (queue := await self._owned(key, owner, call)) is not None:
             return queue
         if (row := await self.declarations.find(key, call, fresh=fresh)) is not None:
-            return ReplicatedQueue(row, self.replicated)
+            return self._replicated(row)
         return await self._owned(key, owner, call)  # The miss has updated this node's catalog.
 
     async def hold(
@@ -218,7 +224,10 @@ class NamedQueues:
     ) -> QueueHandle | None:
         """Returns None if another caller has taken the key."""
         if owner is None:
-            return await self.replicated.create(key, name, spec, call)
+            row = await self.replicated.create(key, name, spec, call)
+            return None if row is None else self._replicated(row)
+        if spec.is_stream:
+            raise NotForStreams("exclusive use")
         assert spec.config is not None, "an exclusive queue has typed settings"
         queue = await self.transient.create(key, name, spec.config, owner, Deadline.of(call))
         return None if queue is None else self._exclusive(queue.target, queue)
@@ -226,6 +235,11 @@ class NamedQueues:
     async def _owned(self, key: str, owner: QueueOwner | None, call: Call) -> QueueHandle | None:
         queue = await self.transient.lookup(key, owner, Deadline.of(call))
         return None if queue is None else self._exclusive(queue.target, queue)
+
+    def _replicated(self, row: NamedQueue) -> ReplicatedQueue:
+        if row.is_stream:
+            return StreamQueue(row, self.replicated, self.streams)
+        return ReplicatedQueue(row, self.replicated)
 
     def _exclusive(
         self, target: TransientTarget, owned: InMemoryQueue | None = None

@@ -10,6 +10,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from node.api.queues.streams import format_age, parse_age_ms
+from node.api.queues.streams import queue_type as queue_type
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1 import routing_pb2
 
@@ -26,6 +28,7 @@ EXCHANGE_TYPES = {
 DELAYED_EXCHANGE, DELAYED_TYPE = "x-delayed-message", "x-delayed-type"
 DECLARABLE_TYPES = (*EXCHANGE_TYPES, DELAYED_EXCHANGE)
 HASH_ARGUMENTS = {"hash_header": "hash-header", "hash_property": "hash-property"}
+QUEUE_TYPES = ("classic", "quorum", "stream")
 _OVERFLOWS = {
     "drop-head": pb.QUEUE_OVERFLOW_DROP_HEAD,
     "reject-publish": pb.QUEUE_OVERFLOW_REJECT_PUBLISH,
@@ -63,6 +66,8 @@ def _typed(value: object, kind: type) -> Any:
 
 def _number(value: object, *, least: int = 0, most: int = 2**64) -> int:
     number: int = _typed(value, int)
+    if 0 < number < least:
+        raise ValueError(f"{{value_too_small,{number}}}")
     if number < least:
         raise ValueError(f"{{value_{'negative' if number else 'zero'},{number}}}")
     if number > most:
@@ -98,9 +103,17 @@ def _keyword(value: object, *, known: tuple[str, ...]) -> str:
     return str(value)
 
 
+def _age_ms(value: object) -> int:
+    if (age_ms := parse_age_ms(_typed(value, str))) is None:
+        raise ValueError("invalid_max_age")
+    return age_ms
+
+
+_Converters = dict[str, tuple[str, Callable[[object], object]]]
+
 # An argument without a field is checked, but has no effect.
-_QUEUE_ARGUMENTS: dict[str, tuple[str, Callable[[object], object]]] = {
-    "x-queue-type": ("", partial(_keyword, known=("classic", "quorum"))),
+_QUEUE_ARGUMENTS: _Converters = {
+    "x-queue-type": ("", partial(_keyword, known=QUEUE_TYPES)),
     "x-expires": ("idle_expiry_ms", partial(_number, least=1, most=TEN_YEARS_MS)),
     "x-message-ttl": ("message_ttl_ms", partial(_number, most=TEN_YEARS_MS)),
     "x-dead-letter-exchange": ("dead_letter_exchange", _name),
@@ -114,9 +127,24 @@ _QUEUE_ARGUMENTS: dict[str, tuple[str, Callable[[object], object]]] = {
     "x-delivery-limit": ("delivery_limit", _delivery_limit),
     CONSUMER_TIMEOUT: ("ack_timeout_ms", ack_timeout_ms),
 }
-ARGUMENT_OF_FIELD = {field: name for name, (field, _) in _QUEUE_ARGUMENTS.items() if field}
-# These have an effect on a queue.
-QUEUE_ARGUMENTS = frozenset(ARGUMENT_OF_FIELD.values())
+_STREAM_ARGUMENTS: _Converters = {
+    "x-queue-type": ("stream", bool),
+    "x-max-age": ("retention_ms", _age_ms),
+    "x-max-length-bytes": ("length_bytes_max", _length),
+    "x-stream-max-segment-size-bytes": ("", partial(_number, most=3_000_000_000)),
+    "x-stream-filter-size-bytes": ("", partial(_number, least=16, most=255)),
+    "x-initial-cluster-size": ("", partial(_number, least=1)),
+    CONSUMER_TIMEOUT: ("", ack_timeout_ms),
+}
+ARGUMENT_OF_FIELD = {
+    field: name for name, (field, _) in (_QUEUE_ARGUMENTS | _STREAM_ARGUMENTS).items() if field
+}
+
+
+def effective_arguments(config: pb.QueueConfig) -> set[str]:
+    """Returns the arguments that have an effect on this type of queue."""
+    converters = _STREAM_ARGUMENTS if config.stream else _QUEUE_ARGUMENTS
+    return {name for name, (field, _) in converters.items() if field}
 
 
 def queue_config(
@@ -124,7 +152,11 @@ def queue_config(
 ) -> pb.QueueConfig:
     """Returns the settings that a declaration asks for. Raises InvalidArgument."""
     fields: dict[str, Any] = {}
-    for name, (field, convert) in _QUEUE_ARGUMENTS.items():
+    converters = _QUEUE_ARGUMENTS
+    if arguments.get("x-queue-type") == "stream":
+        _check_stream(arguments, durable=durable, auto_delete=auto_delete)
+        converters = _STREAM_ARGUMENTS
+    for name, (field, convert) in converters.items():
         if name in arguments:
             fields[field] = _converted(name, convert, arguments[name])
     fields.pop("", None)
@@ -132,6 +164,15 @@ def queue_config(
         raise InvalidArgument("x-dead-letter-routing-key", "routing_key_but_no_dlx_defined")
     fields["shows_delivery_count"] = arguments.get("x-queue-type") == "quorum"
     return pb.QueueConfig(durable=durable, auto_delete=auto_delete, **fields)
+
+
+def _check_stream(arguments: Mapping[str, object], *, durable: bool, auto_delete: bool) -> None:
+    for name in _QUEUE_ARGUMENTS:
+        if name in arguments and name not in _STREAM_ARGUMENTS:
+            raise InvalidArgument(name, "streams do not support it")
+    if auto_delete or not durable:
+        why = "a stream must be durable, and neither exclusive nor auto-delete"
+        raise InvalidArgument("x-queue-type", why)
 
 
 def exchange_config(
@@ -182,10 +223,6 @@ def _converted(name: str, convert: Callable[[object], object], value: object) ->
         raise InvalidArgument(name, str(error)) from None
 
 
-def queue_type(config: pb.QueueConfig) -> str:
-    return "quorum" if config.shows_delivery_count else "classic"
-
-
 def declared_arguments(config: pb.QueueConfig) -> dict[str, Any]:
     """Returns arguments for which `queue_config` gives these settings."""
     return {"x-queue-type": queue_type(config), **_arguments(config)}
@@ -197,6 +234,9 @@ def policy_definition(policy: pb.QueueConfig) -> dict[str, Any]:
 
 def _arguments(config: pb.QueueConfig) -> dict[str, Any]:
     values = {field.name: value for field, value in config.ListFields()}
+    values.pop("stream", None)
+    if "retention_ms" in values:
+        values["retention_ms"] = format_age(config.retention_ms)
     if "overflow" in values:
         name = pb.QueueOverflow.Name(config.overflow).removeprefix("QUEUE_OVERFLOW_")
         values["overflow"] = name.lower().replace("_", "-")

@@ -28,6 +28,7 @@ from node.api.queues.ledger import (
     receipt_of,
 )
 from node.api.queues.named_queues import QueueHandle
+from node.api.queues.streams import FROM_NEXT, NotForStreams
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import errors
@@ -46,6 +47,7 @@ from node.protocols.amqp.deliveries import (
 from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
 from node.protocols.amqp.queues import find_queue
+from node.protocols.amqp.streams import stream_options
 from quorumq.v1 import connections_pb2 as pb
 from quorumq.v1.messaging_pb2 import AckRequest
 
@@ -310,13 +312,21 @@ class ChannelConsuming:
         replies = self._open_replies(method) if name == REPLY_QUEUE else None
         queue = replies or await find_queue(self._parts.api, connection, name)
         priority = _priority(method, name, connection.context.namespace)
+        stream = FROM_NEXT
+        if queue.is_stream:
+            resource = errors.resource("queue", name, connection.context.namespace)
+            stream = stream_options(method, self.ledger, resource)
         consumer = ChannelConsumer(self.channel, self.ledger, queue, tag, is_auto_ack=method.no_ack)
         consumer.priority, consumer.on_cancelled = priority, self._consumer_ended
         consumer.on_many_held, consumer.is_exclusive = self._watch, method.exclusive
         consumer.own_timeout_ms = ack_timeout_ms(method.arguments.get(CONSUMER_TIMEOUT))
         try:
             consumption = await self._parts.api.consuming.consume(
-                queue, consumer, connection.new_context(), is_exclusive=method.exclusive
+                queue,
+                consumer,
+                connection.new_context(),
+                is_exclusive=method.exclusive,
+                stream=stream,
             )
         except RequestRefused as refused:
             raise self._error(refused, name) from None
@@ -426,6 +436,8 @@ class ChannelConsuming:
 
     def _error(self, refused: RequestRefused, name: str) -> Exception:
         namespace = self.channel.connection.context.namespace
+        if isinstance(refused, NotForStreams):
+            return errors.not_for_streams("basic.get", name, namespace)
         if isinstance(refused, ConsumerConflict):
             queue = errors.resource("queue", name, namespace)
             return errors.access_refused(f"{queue} in exclusive use")

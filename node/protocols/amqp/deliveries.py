@@ -113,6 +113,7 @@ class ChannelConsumer:
         self._ledger = ledger
         self._queue_name = queue.name
         self._shows_count = queue.shows_delivery_count
+        self._is_stream = queue.is_stream
         encoded = tag.encode(errors="surrogateescape")
         self._deliver = _DELIVER + bytes([len(encoded)]) + encoded
 
@@ -143,7 +144,10 @@ class ChannelConsumer:
     def deliver(self, message: SourcedMessage) -> None:
         record, count, receipt = message
         address, properties, body = outgoing(
-            record, delivery_count=count if self._shows_count else 0, queue=self._queue_name
+            record,
+            delivery_count=count if self._shows_count else 0,
+            queue=self._queue_name,
+            stream_offset=self.source.place_of(receipt)[1] if self._is_stream else None,
         )
         ledger = self._ledger
         number = self._channel.number
@@ -221,6 +225,8 @@ async def watch_for_stall(
 
 
 async def _has_ready(consumer: ChannelConsumer) -> bool:
+    if consumer.queue.is_stream and consumer.room():
+        return False  # Nothing is withheld, but its filter may leave out what the count includes.
     try:
         return await consumer.source.count_ready() > 0
     except RequestRefused:  # The queue has no leader, which explains the pause.

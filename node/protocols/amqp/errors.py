@@ -89,6 +89,11 @@ def not_implemented(text: str) -> AmqpError:
     return AmqpError(ReplyCode.NOT_IMPLEMENTED, text)
 
 
+def not_for_streams(method: str, name: str, namespace: str) -> AmqpError:
+    queue = resource("queue", name, namespace)
+    return not_implemented(f"{method} not supported by stream queues {queue}")
+
+
 def frame_error(text: str) -> AmqpError:
     return AmqpError(ReplyCode.FRAME_ERROR, text)
 

@@ -6,6 +6,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from node.api.exchanges.publishing import EXCHANGE_HEADER
+from node.api.queues.streams import STREAM_OFFSET
 from node.api.records import (
     DEATHS_HEADER,
     DELAY_HEADER,
@@ -43,6 +44,9 @@ from quorumq.v1.records_pb2 import HEADER_TYPE_INT64, Record
 _TABLE_BYTES_MAX = FRAME_BYTES_MAX - (3 << 10)
 _CACHED_BYTES_MAX = 256
 _PERSISTENT = b"\x02"
+# The offset has 64 bits however small it is, because Java's consumers cast it to Long.
+_OFFSET_FIELD = b"%c%bl" % (len(STREAM_OFFSET), STREAM_OFFSET.encode())
+_BEFORE_HEADERS = BasicProperty.CONTENT_TYPE, BasicProperty.CONTENT_ENCODING
 _HEADER_PROPERTIES = {name: flag for flag, name in PROPERTY_HEADERS.items()}
 _REASONS = {
     queues_pb2.DEATH_REASON_REJECTED: "rejected",
@@ -60,7 +64,9 @@ class OutgoingMessage(NamedTuple):
     body: bytes
 
 
-def outgoing(record: Record, *, delivery_count: int = 0, queue: str = "") -> OutgoingMessage:
+def outgoing(
+    record: Record, *, delivery_count: int = 0, queue: str = "", stream_offset: int | None = None
+) -> OutgoingMessage:
     """Returns an AMQP publisher's properties unchanged, unless the broker has headers to add.
 
     A `delivery_count` above 1 adds `x-delivery-count`. `queue` is the routing key of a record that
@@ -82,6 +88,10 @@ def outgoing(record: Record, *, delivery_count: int = 0, queue: str = "") -> Out
         properties = _foreign_properties(record)
     if history is not None or delivery_count > 1 or delay_ms < 0:
         properties = _annotated(properties, history, delivery_count, delay_ms)
+    if stream_offset is not None:
+        is_small = len(properties) <= _CACHED_BYTES_MAX
+        before, after = (_around_offset_cached if is_small else _around_offset)(properties)
+        properties = before + stream_offset.to_bytes(8) + after
     address = b"%c%b%c%b" % (len(exchange), exchange, len(key), key)
     return OutgoingMessage(address, properties, record.value)
 
@@ -160,6 +170,21 @@ def _annotated(
     fields += [encode_fields({name: value}) for name, value in added.items()]
     values[BasicProperty.HEADERS] = _within_frame(fields)
     return join_properties(values)
+
+
+def _around_offset(properties: bytes) -> tuple[bytes, bytes]:
+    """Makes STREAM_OFFSET the first header, and returns what precedes and follows its value."""
+    values = split_properties(properties)
+    own = raw_fields(values.get(BasicProperty.HEADERS, b""))
+    kept = (raw for name, raw in own if name != STREAM_OFFSET.encode())
+    values[BasicProperty.HEADERS] = _within_frame([_OFFSET_FIELD + bytes(8), *kept])
+    joined = join_properties(values)
+    earlier = {flag: values[flag] for flag in _BEFORE_HEADERS if flag in values}
+    at = len(join_properties({**earlier, BasicProperty.HEADERS: _OFFSET_FIELD}))
+    return joined[:at], joined[at + 8 :]
+
+
+_around_offset_cached = lru_cache(maxsize=256)(_around_offset)
 
 
 def _death_fields(

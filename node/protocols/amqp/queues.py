@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from node.api.broker import BrokerApi
 from node.api.queues.named_queues import QueueHandle, QueueLocked
+from node.api.queues.streams import NotForStreams
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.arguments import queue_config
 from node.protocols.amqp.declarations import (
@@ -15,6 +16,7 @@ from node.protocols.amqp.declarations import (
 )
 from node.protocols.amqp.errors import (
     access_refused,
+    not_for_streams,
     not_found,
     queue_locked,
 )
@@ -23,7 +25,8 @@ from quorumq.v1 import queues_pb2 as pb
 
 _COUNT_MAX = 2**32 - 1
 # NServiceBus 7 to 9 declares this stream to test for at-least-once dead-lettering, which RabbitMQ
-# ties to its streams. It never uses the stream, so an ordinary queue takes its place.
+# ties to its streams. It never uses the stream, and earlier releases have created an ordinary queue
+# in its place, with which the declaration must stay equivalent.
 _NSERVICEBUS_PROBE = "nsb.v2.verify-stream-flag-enabled"
 
 _Counts = tuple[int, int]  # ready messages and consumers
@@ -111,7 +114,10 @@ class QueueMethods:
         request = pb.PurgeQueueRequest(name=name, namespace=context.namespace)
         owner = channel.connection.queue_owner()
         with rabbitmq_texts("queue", name, context.namespace):
-            response = await self._api.queues.purge_queue(request, context, owner)
+            try:
+                response = await self._api.queues.purge_queue(request, context, owner)
+            except NotForStreams:
+                raise not_for_streams("queue.purge", name, context.namespace) from None
         return m.QueuePurgeOk(message_count=min(response.purged_messages, _COUNT_MAX))
 
     async def delete(self, channel: ChannelLink, method: m.QueueDelete) -> m.QueueDeleteOk:

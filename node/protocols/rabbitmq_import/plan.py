@@ -190,16 +190,17 @@ class ImportPlan:
         arguments = definition.table("arguments")
         kind = str(arguments.get("x-queue-type", definition.get("type", str, "classic")))
         kind = "classic" if kind == "undefined" else kind  # Some 3.13 releases write this.
-        if kind not in ("classic", "quorum"):
-            advice = "Create a topic, and read it with a quorumq or Kafka client."
-            self._report.skip(item, f"Queues of type {kind} are not supported.", advice)
+        if kind not in amqp.QUEUE_TYPES:
+            self._report.skip(item, f"Queues of type {kind} are not supported.", EDIT_ADVICE)
             return
         config = amqp.queue_config(
             arguments | {"x-queue-type": kind},
             durable=definition.get("durable", bool, True),
             auto_delete=definition.get("auto_delete", bool, False),
         )
-        self._note_ignored(item, arguments.keys() - {*amqp.QUEUE_ARGUMENTS, *_HARMLESS_ARGUMENTS})
+        self._note_ignored(
+            item, arguments.keys() - amqp.effective_arguments(config) - _HARMLESS_ARGUMENTS
+        )
         self.queues.append(PlannedQueue(item, namespace, config))
 
     def _note_ignored(self, item: ImportItem, names: Iterable[str]) -> None:

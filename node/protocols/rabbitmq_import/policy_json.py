@@ -12,6 +12,7 @@ from collections.abc import Container, Mapping
 from typing import Any
 
 from node.api.policy_rules import RETRY_DELAY_MS_MAX, merged_values
+from node.api.queues.streams import format_age, parse_age_ms
 from node.api.topics.topology import REPLICATION_FACTOR_MAX
 from node.protocols.amqp.arguments import TEN_YEARS_MS
 from node.protocols.amqp.vhosts import vhost_of
@@ -71,12 +72,6 @@ _CHOICES: dict[str, Container[str]] = {
     **_ENUMS,
     _RETRY_TYPE: ("all", "failed", "returned", "disabled"),
 }
-_DAY_MS = 86_400_000
-_AGE_UNITS = {
-    **{"Y": 365 * _DAY_MS, "M": 30 * _DAY_MS, "D": _DAY_MS},
-    **{"h": 3_600_000, "m": 60_000, "s": 1_000},
-}
-_AGE = re.compile(r"0*([1-9][0-9]{0,19})([YMDhms])")
 _SPECIAL = re.compile(r"[\\^$.|?*+()\[\]{}]")
 
 EFFECTIVE_KEYS = frozenset((*_NUMBERS, *_NAMES, *_CHOICES, "max-age"))
@@ -155,8 +150,7 @@ def _keys_of(values: dict[str, Any]) -> dict[str, Any]:
         if not delay:
             del definition["delayed-retry-min"]
     if (age := values.get("retention_ms")) and age % 1_000 == 0:
-        unit = next(unit for unit in "Dhms" if age % _AGE_UNITS[unit] == 0)
-        definition["max-age"] = f"{definition.pop('retention-ms') // _AGE_UNITS[unit]}{unit}"
+        definition["max-age"] = format_age(definition.pop("retention-ms"))
     return definition
 
 
@@ -172,8 +166,8 @@ def _settings_of(definition: Mapping[str, Any], *, is_for_streams: bool) -> pb.P
             values[_NAMES[key]] = value
         elif key in _ENUMS:
             values[key] = _ENUMS[key][value]
-    if age := _AGE.fullmatch(definition.get("max-age", "")):
-        values["retention_ms"] = min(int(age[1]) * _AGE_UNITS[age[2]], _NUMBER_MAX // 1_000 * 1_000)
+    if age_ms := parse_age_ms(definition.get("max-age", "")):
+        values["retention_ms"] = age_ms
     if not 0 <= values.get("delivery_limit", 0) <= _DELIVERY_LIMIT_MAX:
         del values["delivery_limit"]  # There is no limit.
     if values.get("ack_timeout_ms") == 0:
@@ -196,4 +190,4 @@ def _is_valid(key: str, value: object) -> bool:
         return False
     if key in _CHOICES:
         return value in _CHOICES[key]
-    return key in _NAMES or _AGE.fullmatch(value) is not None
+    return key in _NAMES or parse_age_ms(value) is not None

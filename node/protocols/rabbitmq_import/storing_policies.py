@@ -72,6 +72,11 @@ class PolicyImporter:
     async def with_folded_queue(self, planned: PlannedQueue) -> PlannedQueue:
         item, namespace, config, _ = planned
         matched = await self._to_fold(item, namespace, queue_kind(config))
+        if config.stream:
+            if any(matched):
+                problem = "Only a stored policy can change the retention of a stream."
+                self._report.lacks(item, problem, "Set it with `quorumq topic alter`.")
+            return planned
         return planned._replace(policy=folded_settings(config, *matched))
 
     async def with_folded_exchange(self, planned: PlannedExchange) -> PlannedExchange:

@@ -41,12 +41,14 @@ from node.store.metadata.topics.model import (
     INTERNAL_TOPICS,
     MQTT_OWNERS_TOPIC,
     SHARED_TOPIC,
+    STREAM_PLACEHOLDER,
     TOPICS_MAX,
     Subscription,
     Topic,
     is_short_name,
     namespace_of,
 )
+from node.store.metadata.topics.queue_settings import NotForStreams
 
 R = TypeVar("R", bound=c.CatalogReply)
 Q = TypeVar("Q")
@@ -81,6 +83,8 @@ _CREATORS = {
 
 
 def check_subscription_name(name: str) -> None:
+    if name == STREAM_PLACEHOLDER:
+        raise NotForStreams("this operation")
     if not is_short_name(name):
         text = f"{name!r} is not a subscription name: 1 to 200 characters of A-Za-z0-9._-"
         raise RequestRefused("BAD_NAME", text)
@@ -182,7 +186,7 @@ class CatalogAccess:
     ) -> Subscription:
         """Returns a subscription, and catches up only if the local catalog has no match."""
         row = self.catalog.subscription_by_name(topic.number, name)
-        if row is None or subscription_id not in (None, row.subscription_id):
+        if row is None or row.is_placeholder or subscription_id not in (None, row.subscription_id):
             # It may have been created through another node a moment ago.
             _, row = await self.subscription(topic.name, name, subscription_id, deadline)
         return row

@@ -167,7 +167,7 @@ class _Reconciler:
         if self._catalog.counters.machine_version < features.PARKED_BACKLOGS:
             return 0  # An older replica would ignore it, and have other pages.
         machine = self._store.instance(number).machine
-        rows = self._catalog.subscriptions_of(number)
+        rows = self._catalog.consuming_subscriptions(number)
         progress = (read_progress(machine, id_in(machine, row)) for row in rows)
         return max((one.backlog_records for one in progress), default=0)
 

@@ -92,14 +92,6 @@ DIFFERENCES = {
     "An argument that has its default value equals an absent one": KnownDifference(
         [declare(), declare(overflow="drop-head")], _ONLY_QUORUMQ_ACCEPTS
     ),
-    "`x-queue-type=stream` is refused": KnownDifference(
-        [declare(queue_type="stream")],
-        {
-            "1 Channel.Close": (None, _REFUSED),
-            "1 Queue.DeclareOk": (_DECLARED, None),
-            "queues": ({"@q0": (0, 0)}, {}),
-        },
-    ),
     "There is no default delivery limit": KnownDifference(
         [
             *(declare(queue_type="quorum"), publish(), consume(1)),

@@ -41,7 +41,7 @@ def _replaced(value: Any, old: str, new: str) -> Any:
         case list():
             return [_replaced(each, old, new) for each in value]
         case datetime():
-            return "a time"
+            return value if old == "@" else "a time"  # Only a received time varies.
     return value
 
 

@@ -16,6 +16,7 @@ from tests.amqp.parity.differences import DIFFERENCES
 from tests.amqp.parity.rabbitmq import rabbitmq
 from tests.amqp.parity.scenarios import SCENARIOS
 from tests.amqp.parity.sequences import StepSource
+from tests.amqp.parity.stream_scenarios import STREAM_SCENARIOS
 from tests.tidy.source import ROOT
 
 SEEDS = range(*map(int, os.environ.get("AMQP_PARITY_SEEDS", "0..4").split("..")))
@@ -49,6 +50,12 @@ def test_a_random_sequence_has_the_same_results(brokers, seed) -> None:
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_a_scenario_has_the_same_results(brokers, scenario) -> None:
     for method in SCENARIOS[scenario]:
+        brokers.require([method])
+
+
+@pytest.mark.parametrize("scenario", STREAM_SCENARIOS)
+def test_a_stream_scenario_has_the_same_results(brokers, scenario) -> None:
+    for method in STREAM_SCENARIOS[scenario]:
         brokers.require([method])
 
 

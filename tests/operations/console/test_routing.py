@@ -170,3 +170,18 @@ async def test_a_share_group_shows_what_its_member_holds(console, client, cluste
         await expect(sessions).to_contain_text("resizer-1")
         await expect(sessions).not_to_contain_text("Disconnected")
         await console.photograph("share-sessions")
+
+
+async def test_a_stream_queue_is_created_and_shown(console, client):
+    await console.open("queues")
+    await console.press("Create queue")
+    await console.dialog.get_by_label("Stream").check()
+    await console.submit("Create", {"Name": "history", "Keep messages for": "1 h"})
+    await expect(console.row("Queues", "history")).to_contain_text("Stream")
+    await console.photograph("queues-with-stream")
+    assert (await client.routing.get_queue("history")).config.retention_ms == 3_600_000
+    await console.follow("history")
+    await console.shows("No AMQP, JMS or STOMP client consumes it")
+    await console.photograph("stream-queue")
+    await console.follow("Settings")
+    await console.shows("1 h")

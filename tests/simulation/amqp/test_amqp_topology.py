@@ -30,7 +30,7 @@ REFUSED = [
     (queue({"x-max-priority": 256}), 406, "invalid arg 'x-max-priority'"),
     (queue({"x-overflow": "other"}), 406, "invalid arg 'x-overflow'"),
     (queue({"x-dead-letter-routing-key": "k"}), 406, "routing_key_but_no_dlx_defined"),
-    (queue({"x-queue-type": "stream"}), 406, "invalid arg 'x-queue-type'"),
+    (queue({"x-queue-type": "jms"}), 406, "invalid arg 'x-queue-type'"),
     (queue(exclusive=True), 405, "locked queue 'q'"),
     (queue(queue="theirs"), 405, "locked queue 'theirs'"),
     (queue(queue="theirs", passive=True), 405, ""),

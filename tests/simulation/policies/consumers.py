@@ -8,6 +8,7 @@ from kafka.protocol.consumer.group import OffsetCommitRequest
 
 from node.protocols.activemq.openwire.commands import WireTopic
 from node.protocols.amqp import methods as m
+from tests.simulation.amqp import streams
 from tests.simulation.kafka.records import batch_of, fetch, produce, values_in
 from tests.simulation.kafka.share_admin import ShareAdmin
 from tests.simulation.kafka.shares import ACCEPT, ShareMember
@@ -26,6 +27,23 @@ class Exclusive(Amqp):
 
     async def _close(self):
         await self.channel.close()
+
+
+class AmqpStream(Amqp):
+    """Resumes after the last offset that it has acknowledged, which the application stores."""
+
+    async def _open(self):
+        self.channel = await self.clients.cluster.channel()
+        await streams.consume(self.channel, self.clients.next_offset, self.queue.name)
+
+    async def _take(self, _count):
+        return [
+            (one.body.decode(), one) for one in await self.channel.take(len(self.channel.pending()))
+        ]
+
+    async def _acknowledge(self, delivery):
+        self.clients.next_offset = streams.offset_of(delivery) + 1
+        self.channel.ack(delivery.delivery_tag)
 
 
 class ClaimingRedis(Redis):
@@ -210,6 +228,12 @@ async def _exclusive(clients, name):
     return Queue(name, name)
 
 
+async def _stream_queue(clients, name):
+    await streams.declare(clients.amqp, name)
+    clients.next_offset = 0
+    return Queue(name, name)
+
+
 async def _redis_group(clients, name):
     await clients.redis.call("XGROUP", "CREATE", name, "work", "$", "MKSTREAM")
     return Queue("", name, "work")
@@ -269,6 +293,7 @@ KINDS = {
     "amqp-classic": Kind(creators.amqp_classic, _send_amqp, Amqp, _NAMED),
     "amqp-quorum": Kind(creators.amqp_quorum, _send_amqp, Amqp, _NAMED),
     "amqp-exclusive": Kind(_exclusive, _send_amqp, Exclusive, _NAMED),
+    "amqp-stream": Kind(_stream_queue, _send_amqp, AmqpStream, _STREAM),
     "sqs-standard": Kind(creators.sqs_standard, senders.sqs, Sqs, _NAMED),
     "sqs-fifo": Kind(creators.sqs_fifo, partial(senders.sqs, group="one"), Sqs, _NAMED),
     "stomp-queue": Kind(creators.stomp, _send_stomp, Stomp, _NAMED),

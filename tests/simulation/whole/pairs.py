@@ -47,6 +47,7 @@ EVIDENCE = {
     "session_queues": "delivered by a queue with auto-delete",
     "sqs": ("stored by SQS", "delivered by SQS"),
     "stomp": ("stored by STOMP", "delivered by STOMP"),
+    "stream_queues": "delivered by a stream queue",
     "stream_transactions": "stream transaction",
     "tiering": "tiering: objects recorded",
     "transfer_limits": "transfer limit changed",

@@ -118,7 +118,7 @@ def test_what_has_no_equivalent_is_listed_without_secrets():
     plan, report = planned(
         {
             "queues": [
-                {"name": "log", "arguments": {"x-queue-type": "stream"}},
+                {"name": "log", "arguments": {"x-queue-type": "jms"}},
                 {"name": "wrong", "arguments": {"x-max-length": "ten"}},
                 {"name": "tagged", "arguments": {"x-team": "a"}},
                 {"name": "amq.gen-1"},

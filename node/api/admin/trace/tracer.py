@@ -62,7 +62,7 @@ class Tracer:
         """Returns the trace of one record, in all subscriptions unless one is named."""
         rows = [
             row
-            for row in self._catalog.subscriptions_of(topic.number)
+            for row in self._catalog.consuming_subscriptions(topic.number)
             if subscription in ("", row.name) and self._call.may_list(topic.name, row.name)
         ]
         trace, inspected = await self._inspect(topic, partition, offset, rows[:SUBSCRIPTIONS_MAX])

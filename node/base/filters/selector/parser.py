@@ -7,6 +7,7 @@ From the loosest: OR; AND; `=`, `<>` and IS NULL; the other comparisons; `+` and
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import NoReturn
 
 from node.base.filters.cel import ORDERS
@@ -25,19 +26,75 @@ _CONSTANTS = {"TRUE": True, "FALSE": False, "NULL": None}
 _SHOWN_CHARACTERS_MAX = 40
 
 
-class Parser:
-    """Parses one selector. `operands` counts all operands, including repeated ones."""
+class TokenReader:
+    """Holds what the parsers of selectors and of AMQP's SQL filters share. `operands` counts all
+    operands, including repeated ones."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, tokens: Iterator[Token]) -> None:
         self.identifiers: list[str] = []
         self.operands = 0
-        prefixes = found[0] if (found := _PREFIXES.match(text)) else ""
-        self._converts = _CONVERTS_STRINGS in prefixes
-        self._tokens = tokens_of(text, len(prefixes), allows_hyphens=_ALLOWS_HYPHENS in prefixes)
-        self._next = next(self._tokens)
+        self._tokens = tokens
+        self._next = next(tokens)
         self._nesting = 0
-        self._atoms: dict[str, Expression] = {}  # The densest selectors repeat their operands.
         self._slow_like_characters = 0
+
+    def _like(self, left: Expression, sign: Token) -> Expression:
+        text, escape = self._string(), None
+        if self._takes("ESCAPE"):
+            position, escape = self._next.position, self._string()
+            if len(escape) != 1 or escape > "\uffff":
+                raise SelectorError(position, "ESCAPE takes exactly one character")
+        pattern = LikePattern(self._like_text(text, escape, sign), escape)
+        self._slow_like_characters += pattern.slow_characters
+        if self._slow_like_characters > SLOW_LIKE_CHARACTERS_MAX:
+            raise SelectorError(
+                sign.position,
+                "the parts of LIKE patterns that lie between two % and contain _"
+                f" may have at most {SLOW_LIKE_CHARACTERS_MAX} characters in all",
+            )
+        self.operands += 1 + text.count("%") + len(text) // 256
+        return build.like(left, pattern)
+
+    def _like_text(self, text: str, escape: str | None, sign: Token) -> str:
+        """Returns a pattern in the notation of `LikePattern`."""
+        return text
+
+    def _nest(self) -> Token:
+        """Consumes a token that opens a level of nesting, and returns it."""
+        opening, self._next = self._next, next(self._tokens)
+        self._nesting += 1
+        if self._nesting > NESTING_MAX:
+            problem = f"parentheses, signs and NOT may be nested at most {NESTING_MAX} deep"
+            raise SelectorError(opening.position, problem)
+        return opening
+
+    def _string(self) -> str:
+        return unquoted(self._takes("text") or self._refuse("a string in single quotes"))
+
+    def _takes(self, *kinds: str) -> Token | None:
+        """Consumes and returns the next token if it is of one of these kinds."""
+        token = self._next
+        if token.kind not in kinds:
+            return None
+        self._next = next(self._tokens)
+        return token
+
+    def _take(self, kind: str) -> None:
+        if not self._takes(kind):
+            self._refuse(kind)
+
+    def _refuse(self, expected: str) -> NoReturn:
+        raise SelectorError(self._next.position, f"expected {expected}, found {_shown(self._next)}")
+
+
+class Parser(TokenReader):
+    """Parses one selector."""
+
+    def __init__(self, text: str) -> None:
+        prefixes = found[0] if (found := _PREFIXES.match(text)) else ""
+        super().__init__(tokens_of(text, len(prefixes), allows_hyphens=_ALLOWS_HYPHENS in prefixes))
+        self._converts = _CONVERTS_STRINGS in prefixes
+        self._atoms: dict[str, Expression] = {}  # The densest selectors repeat their operands.
 
     def parse(self) -> Expression:
         """Returns a condition. Raises SelectorError."""
@@ -100,23 +157,6 @@ class Parser:
                     left = build.inverse(left)
         return left
 
-    def _like(self, left: Expression, sign: Token) -> Expression:
-        text, escape = self._string(), None
-        if self._takes("ESCAPE"):
-            position, escape = self._next.position, self._string()
-            if len(escape) != 1 or escape > "\uffff":
-                raise SelectorError(position, "ESCAPE takes exactly one character")
-        pattern = LikePattern(text, escape)
-        self._slow_like_characters += pattern.slow_characters
-        if self._slow_like_characters > SLOW_LIKE_CHARACTERS_MAX:
-            raise SelectorError(
-                sign.position,
-                "the parts of LIKE patterns that lie between two % and contain _"
-                f" may have at most {SLOW_LIKE_CHARACTERS_MAX} characters in all",
-            )
-        self.operands += 1 + text.count("%") + len(text) // 256
-        return build.like(left, pattern)
-
     def _in(self, left: Expression, sign: Token) -> Expression:
         if left.name is None:
             raise SelectorError(sign.position, "IN needs an identifier on its left")
@@ -156,15 +196,6 @@ class Parser:
         self._nesting = outer_nesting
         return build.negative(inner, negations) if negations else inner
 
-    def _nest(self) -> Token:
-        """Consumes a token that opens a level of nesting, and returns it."""
-        opening, self._next = self._next, next(self._tokens)
-        self._nesting += 1
-        if self._nesting > NESTING_MAX:
-            problem = f"parentheses, signs and NOT may be nested at most {NESTING_MAX} deep"
-            raise SelectorError(opening.position, problem)
-        return opening
-
     def _shared_atom(self) -> Expression:
         token = self._next
         if (atom := self._atoms.get(token.text)) is None:
@@ -189,24 +220,6 @@ class Parser:
             problem = f"{self._next.kind} is not supported, because selectors do not read the body"
             raise SelectorError(self._next.position, problem)
         self._refuse("an identifier, a literal or (")
-
-    def _string(self) -> str:
-        return unquoted(self._takes("text") or self._refuse("a string in single quotes"))
-
-    def _takes(self, *kinds: str) -> Token | None:
-        """Consumes and returns the next token if it is of one of these kinds."""
-        token = self._next
-        if token.kind not in kinds:
-            return None
-        self._next = next(self._tokens)
-        return token
-
-    def _take(self, kind: str) -> None:
-        if not self._takes(kind):
-            self._refuse(kind)
-
-    def _refuse(self, expected: str) -> NoReturn:
-        raise SelectorError(self._next.position, f"expected {expected}, found {_shown(self._next)}")
 
 
 def _shown(token: Token) -> str:

@@ -97,18 +97,43 @@ const TOPIC_FIELDS = [
   { ...REPLICAS, advanced: true },
 ];
 
+/** @type {import("../components/form.js").Field[]} */
+const STREAM_FIELDS = [
+  {
+    name: "stream",
+    label: "Stream",
+    type: "switch",
+    help: "It keeps its messages, and each consumer chooses where to begin.",
+  },
+  {
+    name: "retention_ms",
+    label: "Keep messages for",
+    type: "duration",
+    placeholder: "Unlimited",
+    applies: (it) => Boolean(it.stream),
+  },
+];
+const ALSO_FOR_STREAMS = ["replication_factor", "length_bytes_max"];
+
+/** @param {import("../components/form.js").Field} field
+ * @returns {import("../components/form.js").Field} */
+function hiddenForStreams(field) {
+  return { ...field, applies: (it) => !it.stream || ALSO_FOR_STREAMS.includes(field.name) };
+}
+
 export function createQueue() {
   openForm({
     title: "Create queue",
     fields: [
       { name: "name", label: "Name", required: true },
       NAMESPACE,
-      ...TOPIC_FIELDS,
-      ...QUEUE_FIELDS,
+      ...STREAM_FIELDS,
+      ...[...TOPIC_FIELDS, ...QUEUE_FIELDS].map(hiddenForStreams),
     ],
     initial: { durable: true },
     submit: "Create",
-    async run({ name, namespace, partitions, replication_factor, ...config }) {
+    async run({ name, namespace, partitions, replication_factor, stream, ...config }) {
+      if (stream) Object.assign(config, { stream, durable: true });
       if (config.dead_letter_routing_key) config.dead_letter_exchange ??= "";
       const request = { name, namespace, config, partitions, replication_factor };
       const { already_existed } = await routing("DeclareQueue", request);

@@ -43,7 +43,7 @@ import {
   useSubscription,
 } from "./subscription.js";
 
-const EXCLUSIVE_TABS = {
+const BASIC_TABS = {
   summary: "Summary",
   bindings: "Bindings",
   events: "Events",
@@ -85,7 +85,8 @@ export function Queue({ namespace, name, tab }) {
 }
 
 /** @param {Api.QueueInfo} queue */
-function viewOf({ topic, member_queues }) {
+function viewOf({ topic, member_queues, config }) {
+  if (config?.stream) return Stream;
   if (member_queues.length) return WithMembers;
   return topic ? Replicated : Exclusive;
 }
@@ -162,16 +163,47 @@ function WithMembers({ queue, query }) {
 }
 
 /** @param {Props} props */
+function Stream({ queue, query, tab: wanted }) {
+  const { namespace, name, topic } = queue;
+  const tab = knownTab(BASIC_TABS, wanted);
+  const actions = [
+    button("Delete", () => deleteQueue(queue), { kind: "destructive", allowed: can("ADMIN", topic) }),
+    button("Publish", () => publishRecord(topic), { kind: "primary", allowed: can("PRODUCE", topic) }),
+  ];
+  const summary = html`Its ${link(topicHref(topic, "records"), "messages")} stay in ${link(topicHref(topic), "its topic")} after they are delivered.`;
+  const retention = () => effectiveSettings({ namespace, queue: name });
+  const content = { bindings, events, settings: retention }[tab] ?? streamSummary;
+  return html`<${Page} title=${qualifiedName(queue)} parents=${PARENTS} summary=${summary}
+    badges=${badge("neutral", "Stream")} actions=${actions}>
+    ${queue.read_only_reason && notice("info", `${queue.read_only_reason}.`)}
+    ${tabs(BASIC_TABS, tab, (id) => queueHref(queue, id))}${loaded(query, content)}
+  <//>`;
+}
+
+/** @param {Api.QueueInfo} queue */
+function streamSummary(queue) {
+  const filter = { namespace: queue.namespace, queue: queue.name };
+  const none = empty("queues", "No AMQP, JMS or STOMP client consumes it");
+  return [
+    tiles([
+      { label: "Messages", value: countOrUnknown(queue.ready_messages) },
+      { label: "Consumers", value: countOrUnknown(queue.consumers) },
+    ]),
+    card("Consumers", html`<${ConsumerTable} filter=${filter} empty=${none} />`),
+  ];
+}
+
+/** @param {Props} props */
 function Exclusive({ queue, query, tab: wanted }) {
   const { exclusive_node_id: nodeId = 0 } = queue;
-  const tab = knownTab(EXCLUSIVE_TABS, wanted);
+  const tab = knownTab(BASIC_TABS, wanted);
   // The node decides about names that ACL entries have in their escaped form.
   const allowed = can("ADMIN", "*");
   const summary = html`It belongs to one connection to ${link(href(["nodes", nodeId]), `node ${nodeId}`)}, and ends with it.`;
   const content = { bindings, events, settings }[tab] ?? exclusiveSummary;
   return html`<${Page} title=${qualifiedName(queue)} parents=${PARENTS} summary=${summary}
     badges=${badge("neutral", "Exclusive")} actions=${removals(queue, allowed, allowed)}>
-    ${tabs(EXCLUSIVE_TABS, tab, (id) => queueHref(queue, id))}${loaded(query, content)}
+    ${tabs(BASIC_TABS, tab, (id) => queueHref(queue, id))}${loaded(query, content)}
   <//>`;
 }
 

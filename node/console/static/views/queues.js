@@ -104,7 +104,7 @@ function columnsOf(statistics, partsOf) {
     const summed = figureColumn(label, sums, replicated);
     return {
       ...own,
-      cell: (it) => (it.topic ? summed : own).cell(it),
+      cell: (it) => (it.config?.stream ? "" : (it.topic ? summed : own).cell(it)),
       sort: (it) => (it.topic ? summed : own).sort?.(it) ?? -1,
     };
   }
@@ -123,10 +123,10 @@ function columnsOf(statistics, partsOf) {
     ),
     {
       label: "Status",
-      cell: (it) =>
-        it.topic
-          ? subscriptionStatus(sums(it))
-          : badge("neutral", `Exclusive, node ${it.exclusive_node_id}`),
+      cell(it) {
+        if (!it.topic) return badge("neutral", `Exclusive, node ${it.exclusive_node_id}`);
+        return it.config?.stream ? badge("neutral", "Stream") : subscriptionStatus(sums(it));
+      },
     },
     counted(
       "Unacknowledged",

@@ -117,6 +117,21 @@ class TopicReaders:
         self._busy[cursor] = None
         self._request_turn()
 
+    async def has_record(self, topic: Topic, offset: int) -> bool:
+        """Returns whether a Read of the topic from this offset would find a record now."""
+        request = pb.ReadRequest(
+            topic=topic.name,
+            topic_id=topic.topic_id,
+            start=pb.StartPosition(offset=offset),
+            max_records=1,
+            max_message_bytes=MESSAGE_BYTES_MAX,
+        )
+        async with aclosing(self.reading.read(request, BrokerCall())) as responses:
+            async for response in responses:
+                if response.HasField("delivery"):
+                    return True
+        return False
+
     def _request_turn(self) -> None:
         if not self._is_turn_due:
             self._is_turn_due = True
@@ -265,11 +280,15 @@ class TopicCursor(ReadOnlySource):
     async def count_ready(self) -> int:
         """Returns an upper bound, since the selector may leave out any record."""
         end = await self._find_end()
-        positions = self._positions if self.reader is None else self.reader.positions
+        positions = self._read_positions
         unread = sum(max(0, last - at) for last, at in zip_longest(end, positions, fillvalue=0))
         return unread + sum(len(batch.records) for batch in self._batches) - self._next
 
     # --- following -------------------------------------------------------------------------------
+
+    @property
+    def _read_positions(self) -> Positions:
+        return self._positions if self.reader is None else self.reader.positions
 
     @property
     def is_full(self) -> bool:
@@ -291,7 +310,6 @@ class TopicCursor(ReadOnlySource):
 
     def work(self) -> int:
         """Delivers a few records, and returns the estimated microseconds that this took."""
-        selector = self._selector
         now_ms = self._readers.wall_ms()
         spent_us = 1
         while self._batches and (receiver := self._receiver) is not None and receiver.room() > 0:
@@ -301,18 +319,23 @@ class TopicCursor(ReadOnlySource):
             batch = self._batches[0]
             offset, record = batch.records[self._next]
             self._step(batch)
-            spent_us += 1
-            ends_ms = (
-                batch.append_time_ms + record.ttl_ms if record.ttl_ms else record.expires_at_ms
-            )
-            is_wanted = not 0 < ends_ms <= now_ms
-            if is_wanted and selector is not None:
-                is_wanted = selector.selects(values := selector_lookup(record))
-                spent_us += values.spent_us
+            is_wanted, examining_us = self._examine(batch, offset, record, now_ms)
+            spent_us += examining_us
             if is_wanted:
                 spent_us += _RECORD_US + _HEADER_US * len(record.headers)
                 receiver.deliver(SourcedMessage(record, 1, (batch.partition, offset)))
         return spent_us
+
+    def _examine(
+        self, batch: ReadBatch, offset: int, record: Record, now_ms: int
+    ) -> tuple[bool, int]:
+        """Returns whether the receiver wants the record, and the microseconds that this took."""
+        ends_ms = batch.append_time_ms + record.ttl_ms if record.ttl_ms else record.expires_at_ms
+        is_live = not 0 < ends_ms <= now_ms
+        if not is_live or self._selector is None:
+            return is_live, 1
+        values = selector_lookup(record)
+        return self._selector.selects(values), 1 + values.spent_us
 
     def _step(self, batch: ReadBatch) -> None:
         self._next += 1

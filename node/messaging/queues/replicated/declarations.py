@@ -8,6 +8,7 @@ from functools import partial
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from cluster import features
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.delivery.subscriptions.service import AdminSubscriptions
@@ -27,6 +28,7 @@ from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings as settings
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, namespace_of
 from node.store.metadata.topics.names import SEPARATOR
+from node.store.metadata.topics.queue_settings import NotForStreams, other_setting
 from node.store.metadata.topics.topic_settings import feature_level_of, settings_of, violations
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import admin_pb2 as pb
@@ -87,12 +89,14 @@ class QueueDeclarations:
         """Returns the new queue, or None after a lost race. `spec.topic` is a full name. If the
         caller `counts_next`, the leader opens a shared queue on that occasion."""
         deadline = Deadline.of(call)
+        if spec.is_stream:
+            await self._subscriptions.router.ensure_cluster_version(features.STREAM_QUEUES)
         # Such a name may stand for a subscription that this node has yet to learn of.
         write = self._objects.write if SEPARATOR in name else self._objects.create
         if (stored := await write(partial(self._declaration, key, name, spec), deadline)) is None:
             return None
         queue = self.directory.get(key)
-        if queue is not None and not queue.is_opening and not counts_next:
+        if queue is not None and not (queue.is_opening or queue.is_stream or counts_next):
             await self._begin(queue, deadline)
         queue = await self._opened(key, deadline)
         return queue if queue and queue.subscription_id == stored.subscription_id else None
@@ -124,7 +128,7 @@ class QueueDeclarations:
         await self._objects.write(make, Deadline.of(call))
 
     async def delete(self, queue: NamedQueue, call: Call) -> None:
-        """Deletes what was created for the queue, but no topic that has other subscriptions."""
+        """Deletes what was created for the queue, but no topic that others need."""
         topic = self._catalog.topic_by_id(queue.topic_id)
         if topic is None:
             return
@@ -132,9 +136,11 @@ class QueueDeclarations:
             await self._remove_most_filters(queue, call)
             if not queue.owns_subscription:
                 await self._objects.delete(partial(self._object_of, queue), Deadline.of(call))
-            elif queue.owns_topic and len(self._catalog.subscriptions_of(topic.number)) == 1:
+            elif queue.owns_topic and not self._is_needed_by_others(queue, topic):
                 request = pb.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
                 await self._topics.delete_topic(request, call)
+            elif queue.is_stream:
+                await self._subscriptions.delete_row(queue.subscription_id, Deadline.of(call))
             else:
                 deletion = pb.DeleteSubscriptionRequest(
                     topic=topic.name, name=queue.subscription, subscription_id=queue.subscription_id
@@ -144,6 +150,12 @@ class QueueDeclarations:
             # Another caller may have been faster.
             if self._catalog.subscription_by_id(queue.subscription_id) is not None:
                 raise
+
+    def _is_needed_by_others(self, queue: NamedQueue, topic: Topic) -> bool:
+        """The stream subscriptions of a stream queue are its readers, and end with it."""
+        if queue.is_stream:
+            return bool(self._catalog.queues_of(topic.number))
+        return len(self._catalog.subscriptions_of(topic.number)) > 1
 
     async def _remove_most_filters(self, queue: NamedQueue, call: Call) -> None:
         """One command that removes thousands of MQTT filters would stall every node."""
@@ -201,7 +213,7 @@ class QueueDeclarations:
         subscription = spec.subscription or SUBSCRIPTION
         topic = self._catalog.topic_by_name(topic_name)
         named = None if topic else named_subscription(self._catalog, namespace_of(key), name)
-        if named is not None and spec.may_name(named[0].name):
+        if named is not None and not spec.is_stream and spec.may_name(named[0].name):
             topic, subscription = named[0], named[1].name
             topic_name = topic.name
         elif topic and spec.spare_topic and settings_of(topic).retention_keeps_backlog:
@@ -209,7 +221,9 @@ class QueueDeclarations:
             topic_name, subscription = spec.spare_topic, _SPARE_SUBSCRIPTION
             topic = self._catalog.topic_by_name(topic_name)
         row = self._catalog.subscription_by_name(topic.number, subscription) if topic else None
-        if row is not None and row.kind is not SubscriptionKind.QUEUE:
+        if topic is not None and spec.is_stream:
+            _refuse_other_retention(name, topic, spec.topic_config)
+        elif row is not None and row.kind is not SubscriptionKind.QUEUE:
             text = f"subscription {subscription} of {topic_name} is a stream, not a queue"
             raise RequestRefused("ALREADY_EXISTS", text)
         subject = named_subject(key, queue_kind(spec.subscription_config.declared), name)
@@ -219,8 +233,8 @@ class QueueDeclarations:
         definition = QueueDefinition(
             name=name,
             owns_topic=topic is None,
-            owns_subscription=row is None,
-            is_opening=not new_topic.is_shared,
+            owns_subscription=row is None or spec.is_stream,
+            is_opening=not (new_topic.is_shared or spec.is_stream),
             attributes=_checked(spec.attributes),
         )
         return o.DeclareQueue(
@@ -255,6 +269,8 @@ class QueueDeclarations:
     ) -> o.ChangeQueue:
         if (queue := self.directory.get(key)) is None:
             raise _no_queue(key)
+        if queue.is_stream:
+            raise NotForStreams("changing its attributes")
         wanted, (topic, _) = change(queue), self._rows(queue)
         alter_topic = t.AlterTopic(
             topic_id=topic.topic_id,
@@ -278,9 +294,25 @@ class QueueDeclarations:
         )
 
 
+def _refuse_other_retention(name: str, topic: Topic, asked: pb.TopicConfig) -> None:
+    """A stream queue leaves an existing topic as it is, so it cannot ask for another limit."""
+    current = settings_of(topic)
+    for field, wanted, present in (
+        ("retention_ms", asked.retention_ms, current.retention_ms),
+        ("length_bytes_max", asked.retention_bytes, current.retention_bytes),
+    ):
+        if wanted and wanted != present:
+            raise other_setting(name, field, f"'{wanted}'", f"'{present}'" if present else "none")
+
+
 def _new_subscription(
     topic: str, name: str, spec: QueueSpec, is_new_topic: bool
 ) -> t.CreateSubscription:
+    if spec.is_stream:
+        stored = settings.stored(spec.subscription_config)
+        return t.CreateSubscription(
+            topic_id="", name=name, kind=SubscriptionKind.STREAM, settings=stored, start=b""
+        )
     config = deepcopy(spec.subscription_config)
     config.kind = pb.SUBSCRIPTION_KIND_QUEUE
     settings.check(config, topic=topic)

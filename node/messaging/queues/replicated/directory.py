@@ -1,7 +1,8 @@
 """Finds the queues of protocol adapters in this node's catalog.
 
 A queue is a QUEUE subscription with a name. An object of kind `queue` gives it that name. Without
-an object, a subscription called `queue` has the name of its topic.
+an object, a subscription called `queue` has the name of its topic. The object of a stream queue
+refers to a placeholder instead.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from node.store.metadata.policies.subjects import definition_of
 from node.store.metadata.public_rows import topic_config
 from node.store.metadata.subscription_names import subscription_name
 from node.store.metadata.topics import subscription_settings
-from node.store.metadata.topics.model import SubscriptionKind, namespace_of
+from node.store.metadata.topics.model import STREAM_PLACEHOLDER, SubscriptionKind, namespace_of
 from node.store.metadata.topics.names import unescape
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import admin_pb2 as pb
@@ -44,6 +45,10 @@ class NamedQueue:
     is_opening: bool  # See QueueDefinition.
     created_at_ms: int
     modified_at_ms: int
+
+    @property
+    def is_stream(self) -> bool:
+        return self.subscription == STREAM_PLACEHOLDER
 
 
 class QueueDirectory:
@@ -105,7 +110,9 @@ class QueueDirectory:
         else:
             topic = catalog.topic_by_id(stored.topic_id)
             row = catalog.subscription_by_id(stored.subscription_id)
-        if topic is None or row is None or row.kind is not SubscriptionKind.QUEUE:
+        if topic is None or row is None:
+            return None
+        if row.kind is not SubscriptionKind.QUEUE and not row.is_placeholder:
             return None
         definition = definition_of(stored) if stored else QueueDefinition()
         # A restore may have renamed the queue, so the stored name serves only hashed keys.

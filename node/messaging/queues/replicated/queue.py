@@ -35,7 +35,7 @@ _GONE = frozenset({"SUBSCRIPTION_NOT_FOUND", "TOPIC_NOT_FOUND"})
 # A deletion without conditions waits this long for the queue's leaders, which outlasts an election.
 _LAST_COUNT_S = 5.0
 
-_Counting = PartitionOperation[CountQueueRequest, pb.QueueInfo]
+Counting = PartitionOperation[CountQueueRequest, pb.QueueInfo]
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +53,7 @@ class ReplicatedServices:
     spread: Callable[[], Awaitable[object]]
     delete_unbound: Callable[[NamedQueue, Callable[[Call], Awaitable[None]], Call], Awaitable[None]]
 
-    async def create(
-        self, key: str, name: str, spec: QueueSpec, call: Call
-    ) -> ReplicatedQueue | None:
+    async def create(self, key: str, name: str, spec: QueueSpec, call: Call) -> NamedQueue | None:
         """Returns None if another caller has taken the key. Otherwise `confirm` must follow."""
         if subscription_settings.uses_selection(spec.subscription_config):
             await self.router.ensure_cluster_version(features.MESSAGE_GROUPS)
@@ -67,16 +65,16 @@ class ReplicatedServices:
             if (spec.topic_config.partitions if topic is None else topic.partitions) > 1:
                 queue_settings.refuse_lifetime(spec.config, "config")
                 queue_settings.refuse_lifetime(spec.subscription_config.policy, "policy")
-        row = await self.declarations.declare(
+        return await self.declarations.declare(
             key, name, spec, call, counts_next=spec.config is not None
         )
-        return None if row is None else ReplicatedQueue(row, self)
 
 
 class ReplicatedQueue:
     """Implements `QueueHandle`. The leaders of the queue's partitions have its counts."""
 
     is_exclusive = False
+    is_stream = False
 
     def __init__(self, row: NamedQueue, services: ReplicatedServices) -> None:
         self.name = row.name
@@ -212,9 +210,7 @@ class ReplicatedQueue:
             with suppress(RequestRefused):  # The next leader deletes the queue.
                 await self._review(self._services.views.release, BrokerCall(), renew=False)
 
-    async def _review(
-        self, operation: _Counting, call: Call, *, renew: bool
-    ) -> pb.QueueInfo | None:
+    async def _review(self, operation: Counting, call: Call, *, renew: bool) -> pb.QueueInfo | None:
         """Returns the counts, or None once no node routes to the deleted queue."""
         services = self._services
         is_known = services.router.catalog.counters.machine_version >= features.CLAIMS
@@ -253,7 +249,7 @@ class ReplicatedQueue:
         return await self._counted(self._services.views.finish, CountQueueRequest(), call, deadline)
 
     async def _counted(
-        self, operation: _Counting, request: CountQueueRequest, call: Call, deadline: Deadline
+        self, operation: Counting, request: CountQueueRequest, call: Call, deadline: Deadline
     ) -> pb.QueueInfo | None:
         """Returns the settings with the total counts, or None if the queue has been deleted."""
         request.subscription_id = self._row.subscription_id

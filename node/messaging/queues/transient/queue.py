@@ -23,6 +23,7 @@ class ExclusiveQueue:
     which consuming and declaring raise QueueLocked."""
 
     is_exclusive = True
+    is_stream = False
     subscription = SUBSCRIPTION
     shows_delivery_count = False
 

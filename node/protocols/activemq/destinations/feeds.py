@@ -17,6 +17,7 @@ from node.api.queues.consuming import (
     SettlingSource,
     SourcedMessage,
 )
+from node.api.queues.streams import FROM_NEXT, STREAM_OFFSET, StreamOptions
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.errors import DestinationError
@@ -44,6 +45,7 @@ class SubscribeOptions:
     durable_name: str = ""  # needs a client id
     new_queue: QueueConfig | None = None  # the settings of a queue that it creates
     is_browser: bool = False  # Its messages need no acknowledgement, but count for `prefetch`.
+    stream: StreamOptions = FROM_NEXT  # Only stream queues use it.
 
 
 class Receiver(Protocol):
@@ -108,6 +110,7 @@ class FeedOrigin(NamedTuple):
     queue: str = ""
     topic: str = ""
     subscription: str = ""
+    is_stream: bool = False
 
 
 class Feed:
@@ -157,6 +160,8 @@ class Feed:
             message.message_id = generated_id(
                 self.origin.storage_id, *self.source.place_of(receipt)
             )
+        if self.origin.is_stream:
+            message.properties[STREAM_OFFSET] = self.source.place_of(receipt)[1]
         is_own = self._own_prefix and message.message_id.startswith(self._own_prefix)
         if is_own or (self.checks_expiry and 0 < message.expires_at_ms <= self._wall_ms()):
             self._skip(receipt, has_expired=not is_own)

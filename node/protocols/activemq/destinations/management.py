@@ -135,5 +135,7 @@ async def _queues_with_delays(parts: ClientParts) -> AsyncIterator[NamedQueue]:
         for info in page.queues:
             may_have_some = info.delayed_messages or not info.HasField("delayed_messages")
             queue = api.directory.queue(parts.namespace, info.name) if may_have_some else None
-            if queue and api.may_consume(queue.topic, queue.subscription, parts.new_context()):
+            if queue is None or queue.is_stream:
+                continue
+            if api.may_consume(queue.topic, queue.subscription, parts.new_context()):
                 yield queue

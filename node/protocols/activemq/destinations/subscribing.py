@@ -21,6 +21,7 @@ from node.api.destinations.directory import (
     subscriber_of,
 )
 from node.api.queues.consuming import SourcedMessage
+from node.api.queues.streams import NotForStreams
 from node.base.filters.selector import Selector
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import Steps
@@ -217,7 +218,15 @@ class FeedAttacher:
 
     async def _attach(self, wanted: _FeedTarget, context: RequestContext) -> None:
         feed, storage = Feed(self.subscription, _origin(wanted), self.parts), wanted.storage
-        if isinstance(storage, NamedQueue):
+        if isinstance(storage, NamedQueue) and storage.is_stream:
+            consumption = await self.parts.api.consuming.consume(
+                self._api.handle(storage),
+                feed,
+                context,
+                selector=self._queue_selector,
+                stream=self._options.stream,
+            )
+        elif isinstance(storage, NamedQueue):
             if storage.is_opening or self._api.lacks_dead_letter_queue(context.namespace, storage):
                 await self._api.find_queue(storage.name, context)
             handle = self._api.handle(storage)
@@ -276,7 +285,11 @@ class FeedAttacher:
         for key, wanted in found.items():
             queue = wanted.storage
             assert isinstance(queue, NamedQueue)
+            if queue.is_stream and not wanted.is_required:
+                continue
             self._api.require_consuming(queue, self.parts.new_context())
+            if queue.is_stream:
+                raise NotForStreams("browsing")
             add(key, _origin(wanted), replicated_messages(self.parts, queue, self._queue_selector))
         for member in self._members:
             if member.is_temporary:
@@ -300,6 +313,9 @@ class FeedAttacher:
 def _origin(wanted: _FeedTarget) -> FeedOrigin:
     storage, destination, is_required = wanted
     if isinstance(storage, NamedQueue):
+        if storage.is_stream:
+            origin = storage.topic_id, destination, is_required, storage.name, storage.topic
+            return FeedOrigin(*origin, is_stream=True)
         names = storage.name, storage.topic, storage.subscription
         return FeedOrigin(storage.topic_id, destination, is_required, *names)
     return FeedOrigin(storage.topic_id, destination, is_required, topic=storage.name)

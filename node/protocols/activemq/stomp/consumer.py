@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Protocol
 
 from node.api.admin.connections.calls import ClientActivity, client_text
+from node.api.queues import streams
+from node.api.queues.streams import StartKind, StreamOptions, StreamStart
 from node.base.filters.selector import SelectorError, admit_selector
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.errors import DestinationError
@@ -20,6 +23,7 @@ from node.protocols.activemq.stomp.names import DestinationNames
 QUEUE_PREFETCH, TOPIC_PREFETCH, DURABLE_PREFETCH, BROWSER_PREFETCH = 1_000, 32_767, 100, 500
 # All headers of a STOMP message are text, which this prefix lets a selector compare with numbers.
 _CONVERTING = "convert_string_expressions:"
+_NUMBERED_START = re.compile(r"(offset|timestamp)=([0-9]{1,20})")
 
 
 class ConsumingConnection(Protocol):
@@ -68,7 +72,34 @@ def options_of(frame: Frame, destination: Destination, version: Version) -> Subs
         durable_name=durable,
         new_queue=None if is_browser or destination.is_topic else queue_settings(frame),
         is_browser=is_browser,
+        stream=_stream_options(frame),
     )
+
+
+def _stream_options(frame: Frame) -> StreamOptions:
+    """Reads the headers that RabbitMQ has for stream queues."""
+    values = frame.headers.get(streams.STREAM_FILTER)
+    try:
+        value_filter = streams.value_filter(
+            None if values is None else values.split(","),
+            matches_unfiltered=frame.flag(streams.MATCH_UNFILTERED),
+        )
+    except ValueError as error:
+        raise StompError(f"{streams.STREAM_FILTER} is invalid: {error}") from None
+    return StreamOptions(
+        _stream_start(frame.headers.get(streams.STREAM_OFFSET, "next")), value_filter
+    )
+
+
+def _stream_start(text: str) -> StreamStart:
+    if found := _NUMBERED_START.fullmatch(text):
+        if found[1] == "offset":
+            return StreamStart(StartKind.OFFSET, int(found[2]))
+        return StreamStart(StartKind.TIME_MS, 1_000 * int(found[2]))
+    if (start := streams.parse_start(text)) is None:
+        forms = "first, last, next, offset=NUMBER, timestamp=SECONDS or an age such as 7D"
+        raise StompError(f"{streams.STREAM_OFFSET} must be {forms}, not {quoted(text)}")
+    return start
 
 
 def _selector(text: str) -> str:

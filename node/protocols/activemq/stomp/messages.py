@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from node.api.destinations.calls import check_config
+from node.api.queues.streams import parse_age_ms
 from node.base.filters.java_values import JavaFloat, PropertyValue
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.message import DEFAULT_PRIORITY, BodyType, Message
@@ -138,9 +139,12 @@ def queue_settings(frame: Frame) -> QueueConfig | None:
     """Reads the headers with which RabbitMQ's clients give the settings of a queue to create.
     Returns None if the frame has none. Raises StompError."""
     headers = frame.headers
-    if _FIELDS.keys().isdisjoint(headers):
+    is_stream = headers.get("x-queue-type") == "stream"
+    if _FIELDS.keys().isdisjoint(headers) and not is_stream:
         return None
     config = QueueConfig(auto_delete=frame.flag("auto-delete"))
+    if is_stream:
+        config.MergeFrom(_stream_settings(headers.get("x-max-age")))
     for header, field in _NUMBERS.items():
         if (number := frame.number(header, 0)) < 0:
             raise StompError(f"{header} must not be negative")
@@ -157,3 +161,10 @@ def queue_settings(frame: Frame) -> QueueConfig | None:
             text = text.replace(f"config.{field}:", header)
         raise StompError(text) from None
     return config
+
+
+def _stream_settings(age: str | None) -> QueueConfig:
+    retention_ms = None if age is None else parse_age_ms(age)
+    if age is not None and retention_ms is None:
+        raise StompError(f"x-max-age must be an age such as 7D, not {quoted(age)}")
+    return QueueConfig(stream=True, durable=True, retention_ms=retention_ms)

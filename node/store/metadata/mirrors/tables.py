@@ -119,7 +119,7 @@ class MirrorTables(SweepTables, EventTables):
     def _parts_of(self, topic: Topic) -> Iterator[object]:
         yield from self.subscriptions_of(topic.number)
         yield from self.objects_of_topic(topic.topic_id)
-        for queue in self.queues_of(topic.number):
+        for queue in self.bindable_subscriptions(topic.number):
             yield from (row for _, row in sorted(self.bindings_to(queue).items()))
 
     # --- read-only topics ------------------------------------------------------------------------

@@ -217,7 +217,7 @@ def set_aside(tables: MirrorTables, topic: Topic, keep_ms: int) -> None:
         topic = expire(tables, topic, topic.mirror, keep_ms)
     for stored in tables.objects_of_topic(topic.topic_id):
         tables.drop(stored)
-    for queue in tables.queues_of(topic.number):
+    for queue in tables.bindable_subscriptions(topic.number):
         for _, binding in sorted(tables.bindings_to(queue).items()):
             tables.drop(binding)
     if confines_copies(tables):

@@ -53,12 +53,12 @@ def monitored_subscriptions(catalog: TopicTables, topic: Topic) -> Sequence[Subs
     leaves out the groups without members, except those that were active last."""
     count = sum(catalog.count_subscriptions(kind, topic.number) for kind in SubscriptionKind)
     if count <= SUBSCRIPTIONS_PER_TOPIC_MAX:
-        return catalog.subscriptions_of(topic.number)
+        return catalog.consuming_subscriptions(topic.number)
     derived = _derived(catalog)
     if topic.number not in derived.monitored:
         empty: list[Subscription] = []
         others: list[Subscription] = []
-        for row in catalog.subscriptions_of(topic.number):
+        for row in catalog.consuming_subscriptions(topic.number):
             group = derived.summaries.get(row.name) if row.kind is SubscriptionKind.STREAM else None
             is_empty = group is not None and topic.name in group.topics and not group.has_members
             (empty if is_empty else others).append(row)

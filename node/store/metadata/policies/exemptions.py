@@ -12,7 +12,7 @@ from typing import NamedTuple
 from node.base.filters.destination_patterns import DURABLE_PREFIX, VIRTUAL_PREFIX, matches
 from node.store.metadata.listing import escaped_prefix, topic_names
 from node.store.metadata.objects.model import MQTT_INBOUND_KIND, QUEUE_KIND
-from node.store.metadata.policies.matching import Matched, ResourceKind, Subject
+from node.store.metadata.policies.matching import BACKLOG_FIELDS, Matched, ResourceKind, Subject
 from node.store.metadata.policies.precedence import (
     DEAD_LETTER_FIELDS,
     QUEUE_FIELDS,
@@ -32,6 +32,7 @@ from node.store.metadata.topics.tables import TopicTables
 from node.store.metadata.topics.topic_settings import TIERING_FIELDS
 from node.v1.definitions_pb2 import StoredRedisKey
 from quorumq.v1.admin_pb2 import TopicConfig
+from quorumq.v1.policies_pb2 import Policy
 from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH, QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
 
 _REJECTING = QUEUE_OVERFLOW_REJECT_PUBLISH, QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
@@ -77,6 +78,9 @@ _REDIS = Exemption(
 _STREAMS = Exemption(
     QUEUE_FIELDS, "stream subscriptions and Kafka consumer groups, which only retention limits"
 )
+_STREAM_QUEUES = Exemption(
+    (*BACKLOG_FIELDS, "ack_timeout_ms", *RETRY_FIELDS), "stream queues, which only retention limits"
+)
 _QUEUE_RETENTION = Exemption(
     RETENTION_FIELDS, "named queues, whose backlog a TTL or a length limit bounds instead"
 )
@@ -109,7 +113,7 @@ def queue_exemptions(catalog: TopicTables, row: Subscription) -> Iterator[Exempt
 
 def topic_exemptions(config: TopicConfig, subject: Subject | None) -> Iterator[Exemption]:
     """Yields what is left out of the settings of a topic."""
-    if subject is None or subject.kind is not ResourceKind.TOPIC:
+    if subject is None or subject.kind not in (ResourceKind.TOPIC, ResourceKind.STREAM_QUEUE):
         yield _QUEUE_RETENTION
     elif config.compaction and not (config.retention_ms or config.retention_bytes):
         yield _COMPACTED_RETENTION
@@ -153,9 +157,20 @@ def topic_warnings(
 ) -> Iterator[str]:
     """Reports the settings of these policies that the topic or its stream subscriptions skip."""
     exemptions = list(topic_exemptions(TopicConfig.FromString(topic.settings), subject))
-    if any(row.kind is SubscriptionKind.STREAM for row in catalog.subscriptions_of(topic.number)):
+    if subject is not None and subject.kind is ResourceKind.STREAM_QUEUE:
+        exemptions.append(_STREAM_QUEUES)
+    elif any(
+        row.kind is SubscriptionKind.STREAM for row in catalog.consuming_subscriptions(topic.number)
+    ):
         exemptions.append(_STREAMS)
     return _warnings(exemptions, matched)
+
+
+def stream_warnings(skipping: Iterable[Policy]) -> Iterator[str]:
+    """Reports the results of `PolicySet.skipping`."""
+    for policy in skipping:
+        names = ", ".join(field.name for field, _ in policy.settings.ListFields())
+        yield f"policy {policy.name!r}, with {names}, is skipped for {_STREAM_QUEUES.text}"
 
 
 def exclusive_warnings(matched: Matched) -> Iterator[str]:

@@ -26,12 +26,18 @@ from node.store.metadata.policies.patterns import NamePattern, compile_pattern
 from node.store.metadata.policies.scope import Provenance, reaches
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.tables import TopicTables
+from node.store.metadata.topics.topic_settings import asks_for_tiering
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
 
 # A scan of all resources pauses after this many, since each may be matched against every policy.
 MATCHED_PER_TURN = 64
 _REMEMBERED_MAX = 100_000
+# Stream queues have no use for these fields of PolicySettings.
+BACKLOG_FIELDS = (
+    *("message_ttl_ms", "idle_expiry_ms", "length_max", "overflow", "delivery_limit"),
+    *("dead_letter_exchange", "dead_letter_routing_key"),
+)
 
 
 class ResourceKind(Enum):
@@ -39,6 +45,7 @@ class ResourceKind(Enum):
 
     CLASSIC_QUEUE = pb.POLICY_TARGET_QUEUES, pb.POLICY_TARGET_CLASSIC_QUEUES
     QUORUM_QUEUE = pb.POLICY_TARGET_QUEUES, pb.POLICY_TARGET_QUORUM_QUEUES
+    STREAM_QUEUE = pb.POLICY_TARGET_QUEUES, pb.POLICY_TARGET_TOPICS
     TOPIC = (pb.POLICY_TARGET_TOPICS,)
     EXCHANGE = (pb.POLICY_TARGET_EXCHANGES,)
 
@@ -74,6 +81,7 @@ class _Rule(NamedTuple):
     target: int
     pattern: NamePattern
     policy: pb.Policy
+    skips_streams: bool
     since: int  # the generation from which all sets have had it
 
 
@@ -97,11 +105,13 @@ class PolicySet:
         }
         known = earlier._since if earlier else {}
         for one in self.policies:
-            scope = *one.mirrors, *one.promotions_ms
+            skips_streams = _skips_streams(one)
+            scope = skips_streams, *one.mirrors, *one.promotions_ms
             key = one.namespace, one.is_operator, _rank(one), one.target, one.pattern, scope
             since = self._since[key] = known.get(key, self._generation)
             with suppress(ValueError):  # Only a restore can store an unchecked pattern.
-                rule = _Rule(_rank(one), one.target, compile_pattern(one.pattern), one, since)
+                pattern = compile_pattern(one.pattern)
+                rule = _Rule(_rank(one), one.target, pattern, one, skips_streams, since)
                 self._ranked.setdefault((one.namespace, one.is_operator), []).append(rule)
 
     def __bool__(self) -> bool:
@@ -126,6 +136,19 @@ class PolicySet:
             self._matched[subject] = self._generation, known
         return known
 
+    def skipping(self, subject: Subject | None) -> list[pb.Policy]:
+        """Returns the policies that name a stream queue, but were written for other queues."""
+        if subject is None or subject.kind is not ResourceKind.STREAM_QUEUE:
+            return []
+        return [
+            rule.policy
+            for is_operator in (False, True)
+            for rule in self._ranked.get((subject.namespace, is_operator), ())
+            if rule.skips_streams
+            and rule.target in (pb.POLICY_TARGET_ALL, *subject.kind.value)
+            and rule.pattern.occurs_in(subject.name)
+        ]
+
     def _first(
         self, subject: Subject, is_operator: bool, generation: int, former: pb.Policy | None
     ) -> pb.Policy | None:
@@ -141,11 +164,24 @@ class PolicySet:
             start = (_rank(former),)
             rules = chain(added[: bisect_left(added, start)], ranked[bisect_left(ranked, start) :])
         name, targets = subject.name, (pb.POLICY_TARGET_ALL, *subject.kind.value)
+        if subject.kind is ResourceKind.STREAM_QUEUE:
+            rules = (rule for rule in rules if not rule.skips_streams)
         for rule in rules:
             is_named = rule.target in targets and rule.pattern.occurs_in(name)
             if is_named and reaches(rule.policy, subject.provenance):
                 return rule.policy
         return None
+
+
+def is_for_backlogs(policy: pb.Policy) -> bool:
+    return any(field.name in BACKLOG_FIELDS for field, _ in policy.settings.ListFields())
+
+
+def _skips_streams(policy: pb.Policy) -> bool:
+    """As in RabbitMQ, a policy that was written for other queues does not match a stream queue."""
+    settings = policy.settings
+    has_retention = settings.HasField("retention_ms") or settings.HasField("retention_bytes")
+    return is_for_backlogs(policy) and not (has_retention or asks_for_tiering(settings))
 
 
 def _rank(policy: pb.Policy) -> tuple[int, str]:

@@ -28,6 +28,8 @@ def named_subject(key: str, kind: ResourceKind, given_name: str = "") -> Subject
 
 
 def queue_kind(declared: QueueConfig) -> ResourceKind:
+    if declared.stream:
+        return ResourceKind.STREAM_QUEUE
     return (
         ResourceKind.QUORUM_QUEUE if declared.shows_delivery_count else ResourceKind.CLASSIC_QUEUE
     )
@@ -54,6 +56,8 @@ def _named_queue(catalog: TopicTables, topic: Topic, row: Subscription) -> Subje
     definition = definition_of(stored)
     if definition.owns_topic and SUBSCRIBER_ATTRIBUTE in definition.attributes:
         return None  # Its member queues have the messages and the consumers, so it looks unused.
+    if row.is_placeholder and not definition.owns_topic:
+        return named_subject(topic.name, ResourceKind.TOPIC)  # Its retention must not change.
     if not definition.owns_subscription and SEPARATOR in definition.name:
         return named_subject(topic.name, kind)
     return named_subject(stored.name, kind, definition.name)

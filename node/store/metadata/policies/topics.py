@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from dataclasses import replace
 
 from node.store.metadata.catalog import TopicCatalog
@@ -11,6 +12,7 @@ from node.store.metadata.policies.matching import (
     Matched,
     ResourceKind,
     Subject,
+    is_for_backlogs,
     policies_of,
 )
 from node.store.metadata.policies.precedence import (
@@ -29,12 +31,14 @@ from node.store.metadata.routing.model import DEFAULT_EXCHANGE, StoredExchange
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.tables import TopicTables
 from node.store.metadata.topics.topic_settings import (
+    RETENTION_BYTES_MIN,
     TIERING_FIELDS,
     TopicSettings,
     settings_of,
 )
 from node.v1 import catalog_pb2
 from quorumq.v1.admin_pb2 import TopicConfig
+from quorumq.v1.policies_pb2 import Policy
 
 _FACTOR, _ALTERNATE = "replication_factor", "alternate_exchange"
 
@@ -51,7 +55,23 @@ def topic_values(
     fields = without_exempt((_FACTOR, *RETENTION_FIELDS), topic_exemptions(config, subject))
     if not (config.compaction or topic.is_shared):
         fields += TIERING_FIELDS
+    if subject is not None and subject.kind is ResourceKind.STREAM_QUEUE:
+        matched = Matched(*map(_for_stream, matched))
     return combine(with_source(own, OWN), matched, fields, own=own)
+
+
+def _for_stream(policy: Policy | None) -> Policy | None:
+    """Makes `length_bytes_max` the retention. One meant for backlogs must not delete history."""
+    if (
+        policy is None
+        or is_for_backlogs(policy)
+        or not policy.settings.HasField("length_bytes_max")
+    ):
+        return policy
+    copy = deepcopy(policy)
+    if not copy.settings.HasField("retention_bytes"):
+        copy.settings.retention_bytes = max(copy.settings.length_bytes_max, RETENTION_BYTES_MIN)
+    return copy
 
 
 def attainable_values(catalog: TopicTables, topic: Topic, values: Settings) -> Settings:
@@ -71,7 +91,7 @@ def maintained_settings(catalog: TopicCatalog, number: int) -> TopicSettings | N
 def effective_settings(catalog: TopicTables, topic: Topic) -> TopicSettings:
     """Also answers for a topic that a restore or a mirror is filling."""
     settings, policies = settings_of(topic), policies_of(catalog)
-    if not policies.sets(*TOPIC_LIMITS):
+    if not policies.sets(*TOPIC_LIMITS, "length_bytes_max"):
         return settings
     if not isinstance(known := catalog.policy_results.get(topic.topic_id), TopicSettings):
         subject = topic_subject(catalog, topic)

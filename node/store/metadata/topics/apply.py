@@ -38,6 +38,7 @@ from node.store.metadata.topics.model import (
     QUEUES_PER_TOPIC_MAX,
     SETTINGS_BYTES_MAX,
     SHARED_TOPIC,
+    STREAM_PLACEHOLDER,
     STREAMS_MAX,
     STREAMS_PER_TOPIC_MAX,
     SUBSCRIPTIONS_MAX,
@@ -211,7 +212,12 @@ def refuse_subscription(
     tables: TopicTables, topic: int, command: t.CreateSubscription, *, is_shared: bool = False
 ) -> CatalogRefused | None:
     """Returns a refusal if the subscription cannot be added to the topic with this number."""
-    if not is_short_name(command.name):
+    has_streams = tables.counters.machine_version >= features.STREAM_QUEUES
+    if has_streams and command.name == STREAM_PLACEHOLDER:
+        row = tables.topic(topic)
+        if row is not None and max(row.partitions, row.pending_partitions) > 1:
+            return bad_config(f"a stream queue has one partition, but {row.name} has several")
+    elif not is_short_name(command.name):
         return bad_name(f"not a subscription name: {command.name[:200]!r}")
     if max(len(command.settings), len(command.start)) > SETTINGS_BYTES_MAX:
         return LONG_SETTINGS

@@ -100,6 +100,8 @@ def refuse_growth(
     """Returns a refusal if the topic cannot grow to this many partitions."""
     if partitions > PARTITIONS_PER_TOPIC_MAX:
         return bad_config(f"partitions is not within 1 to {PARTITIONS_PER_TOPIC_MAX}")
+    if tables.stream_placeholder(topic.number) is not None:
+        return bad_config(f"{topic.name} is a stream queue, which has one partition")
     if len(topic.growths) >= GROWTHS_MAX:
         message = f"partitions have been added to {topic.name} {GROWTHS_MAX} times, the maximum"
         return over_limit(message)

@@ -57,6 +57,10 @@ RETAINED_TOPIC = "mqtt.retained"
 # These begin the names of the queues of persistent sessions and of shared subscriptions.
 SESSION_QUEUE_PREFIX, SHARE_QUEUE_PREFIX = "mqtt-session-", "mqtt-share-"
 
+# The object and the bindings of a stream queue refer to this subscription, which holds its settings
+# and has no position. The name is not valid, so no client can use it.
+STREAM_PLACEHOLDER = "$stream"
+
 _NAME_PART = r"[A-Za-z0-9._-]{1,200}"
 _TOPIC_NAME = re.compile(f"{_NAME_PART}/{_NAME_PART}")
 _SHORT_NAME = re.compile(_NAME_PART)
@@ -189,6 +193,10 @@ class Subscription:
     start: bytes
     created_at_ms: int
     source_id: str = ""  # the id under which the partitions of a mirrored topic know it
+
+    @property
+    def is_placeholder(self) -> bool:
+        return self.name == STREAM_PLACEHOLDER
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

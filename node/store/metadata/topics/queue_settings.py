@@ -36,13 +36,34 @@ _NOT_IN_POLICY = (
     "priority_max",
     "message_groups",
     "selector",
+    "stream",
+    "retention_ms",
 )
+STREAM_FIELDS = ("stream", "durable", "retention_ms", "length_bytes_max")
 _NOT_COMPARED = ("shows_delivery_count", "message_groups", "ack_timeout_ms")
+
+
+class NotForStreams(RequestRefused):
+    """Reports an operation that only a queue with leases has."""
+
+    def __init__(self, operation: str) -> None:
+        super().__init__("BAD_REQUEST", f"a stream queue does not support {operation}")
+
+
+def queue_type(config: pb.QueueConfig) -> str:
+    """Returns RabbitMQ's name for the kind of queue."""
+    if config.stream:
+        return "stream"
+    return "quorum" if config.shows_delivery_count else "classic"
 
 
 def check_config(config: pb.QueueConfig, policy: pb.QueueConfig | None = None) -> None:
     """Raises RequestRefused BAD_CONFIG, with a violation that names the field."""
-    check_values(config, "config", {})
+    check_values(config, "config", {"retention_ms": (1_000, 2**53 - 1)})
+    if config.stream:
+        _check_stream(config, policy)
+    elif config.HasField("retention_ms"):
+        raise bad_config("config.retention_ms", "applies only to a stream queue")
     if policy is not None:
         for field, _ in policy.ListFields():
             if field.name in _NOT_IN_POLICY:
@@ -50,6 +71,18 @@ def check_config(config: pb.QueueConfig, policy: pb.QueueConfig | None = None) -
         check_values(policy, "policy", {})
     if config.HasField("dead_letter_routing_key") and not config.HasField("dead_letter_exchange"):
         raise bad_config("config.dead_letter_routing_key", "needs a dead_letter_exchange")
+
+
+def _check_stream(config: pb.QueueConfig, policy: pb.QueueConfig | None) -> None:
+    for field, _ in config.ListFields():
+        if field.name not in STREAM_FIELDS:
+            raise bad_config(f"config.{field.name}", "does not apply to a stream queue")
+    if not config.durable:
+        raise bad_config("config.durable", "must be set for a stream queue")
+    if config.retention_ms % 1_000:
+        raise bad_config("config.retention_ms", "must be a whole number of seconds")
+    if policy is not None and policy.ByteSize():
+        raise bad_config("policy", "does not apply to a stream queue; alter its topic instead")
 
 
 def check_values(settings: Message, prefix: str, ranges: Mapping[str, tuple[int, int]]) -> None:
@@ -72,21 +105,30 @@ def refuse_lifetime(config: pb.QueueConfig, field: str) -> None:
     for setting, _ in config.ListFields():
         if setting.name in ("auto_delete", "idle_expiry_ms"):
             raise bad_config(field, f"a queue with {setting.name} needs a topic with one partition")
+    if config.stream:
+        raise bad_config(field, "a stream queue needs a topic with one partition")
 
 
 def refuse_other_config(name: str, *, asked: pb.QueueConfig, current: pb.QueueConfig) -> None:
     """Raises RequestRefused ALREADY_EXISTS, with a violation for the first field that differs."""
     if asked == current:
         return
+    if asked.stream != current.stream:
+        raise other_setting(name, "stream", f"'{queue_type(asked)}'", f"'{queue_type(current)}'")
     for field in pb.QueueConfig.DESCRIPTOR.fields:
         received, stored = _text(asked, field.name), _text(current, field.name)
         if received != stored and field.name not in _NOT_COMPARED:
-            text = f"received {received} but current is {stored}"
-            raise RequestRefused(
-                "ALREADY_EXISTS",
-                f"queue {name!r} exists with another {field.name}: {text}",
-                violations=[(f"config.{field.name}", text)],
-            )
+            raise other_setting(name, field.name, received, stored)
+
+
+def other_setting(queue: str, field: str, received: str, stored: str) -> RequestRefused:
+    text = f"received {received} but current is {stored}"
+    setting = "type" if field == "stream" else field
+    return RequestRefused(
+        "ALREADY_EXISTS",
+        f"queue {queue!r} exists with another {setting}: {text}",
+        violations=[(f"config.{field}", text)],
+    )
 
 
 def _text(config: pb.QueueConfig, name: str) -> str:
@@ -117,6 +159,8 @@ def subscription_config_of(
     config: pb.QueueConfig, policy: pb.QueueConfig | None
 ) -> SubscriptionConfig:
     """Returns the settings of the subscription that delivers a declared queue's messages."""
+    if config.stream:
+        return SubscriptionConfig(declared=config)
     subscription = SubscriptionConfig(
         declared=config,
         policy=policy if policy is not None and policy.ByteSize() else None,
@@ -128,6 +172,7 @@ def subscription_config_of(
         # This also turns off the isolation of suspects, which would override a prefetch count.
         count_every_delivery=True,
     )
+    subscription.declared.ClearField("stream")  # Older nodes do not know it, even if it is false.
     effective = effective_config(subscription)
     if effective.HasField("delivery_limit"):
         subscription.failed_attempts_max = effective.delivery_limit + 1

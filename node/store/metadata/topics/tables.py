@@ -25,6 +25,7 @@ from node.store.metadata.topics.model import (
     DELETED_TOPICS_MAX,
     INTERNAL_TOPICS,
     SHARED_TOPIC,
+    STREAM_PLACEHOLDER,
     TRANSACTIONS_TOPIC,
     DeletedTopic,
     IdleMark,
@@ -402,6 +403,19 @@ class TopicTables(Tables):
             return shared.queues()
         rows = self._subscriptions.by_topic_and_kind.get((topic, SubscriptionKind.QUEUE), {})
         return sorted(rows.values(), key=lambda row: row.name)
+
+    def consuming_subscriptions(self, topic: int) -> list[Subscription]:
+        """Works like `subscriptions_of`, without the placeholder of a stream queue."""
+        rows = self.subscriptions_of(topic)
+        return rows[1:] if rows and rows[0].is_placeholder else rows  # Its name sorts first.
+
+    def stream_placeholder(self, topic: int) -> Subscription | None:
+        return self.subscription_by_name(topic, STREAM_PLACEHOLDER)
+
+    def bindable_subscriptions(self, topic: int) -> list[Subscription]:
+        """Returns the subscriptions of a topic to which bindings can lead, by name."""
+        placeholder = self.stream_placeholder(topic)
+        return [placeholder, *self.queues_of(topic)] if placeholder else self.queues_of(topic)
 
     def count_subscriptions(self, kind: SubscriptionKind, topic: int | None = None) -> int:
         """Counts the subscriptions of a kind in one topic, or in all."""

@@ -21,13 +21,14 @@ from quorumq.v1.policies_pb2 import PolicySettings
 
 FEATURE_LEVEL = len(FEATURE_LEVELS)  # the highest that this node supports
 
+RETENTION_BYTES_MIN = 1_048_576
 _YEAR_MS = 31_536_000_000
 
 # For each field: the minimum, the maximum, and whether 0 is also allowed, to mean "no limit".
 _RANGES: dict[str, tuple[int, int, bool]] = {
     "partitions": (1, PARTITIONS_PER_TOPIC_MAX, False),
     "replication_factor": (1, REPLICATION_FACTOR_MAX, False),
-    "retention_bytes": (1_048_576, 2**53 - 1, True),
+    "retention_bytes": (RETENTION_BYTES_MIN, 2**53 - 1, True),
     "retention_ms": (1_000, 2**53 - 1, True),
     "record_bytes_max": (1, BYTES_LIMIT, False),
     "batch_bytes_max": (1, BYTES_LIMIT, False),

@@ -1,0 +1,1 @@
+"""Implements stream queues: named topics of one partition, whose consumers are cursors."""

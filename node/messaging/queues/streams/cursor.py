@@ -1,0 +1,94 @@
+"""Delivers a stream queue to one consumer."""
+
+from __future__ import annotations
+
+import asyncio
+
+from node.base.background.timing import wait_at_most
+from node.base.filters.jms_fields import selector_lookup
+from node.base.filters.selector import Selector
+from node.base.rpc.call import Call, Deadline
+from node.delivery.push.source import NO_OPTIONS, ConsumerOptions, PushReceiver
+from node.messaging.queues.following.readers import Positions, ReadBatch, TopicCursor
+from node.messaging.queues.replicated.views import BrokerCall
+from node.messaging.queues.streams.options import StartKind, StreamOptions, StreamStart
+from node.messaging.queues.streams.views import StreamViews
+from node.store.metadata.topics.model import Topic
+from quorumq.v1.records_pb2 import Record
+
+# If a cursor that is catching up gets nothing for this long, the remaining records may be gone.
+_STALLED_S = 0.05
+
+
+class StreamCursor(TopicCursor):
+    """Begins at `offset`, the resolved start of its options. Messages do not expire."""
+
+    def __init__(
+        self,
+        views: StreamViews,
+        topic: Topic,
+        offset: int,
+        options: StreamOptions,
+        selector: Selector | None,
+        call: Call,
+    ) -> None:
+        super().__init__(views.readers, topic, (offset,), selector, self._end, call.restricted_user)
+        self._views = views
+        self._options = options
+        # As in RabbitMQ, a consumer that names a future offset gets nothing before it.
+        self._first_offset = options.start.value if options.start.kind is StartKind.OFFSET else 0
+        self._has_worked = asyncio.Event()
+
+    async def attach(
+        self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
+    ) -> None:
+        self._views.add_consumer(self.topic.topic_id)
+        await super().attach(receiver, is_exclusive=is_exclusive)
+
+    def detach(self, receiver: PushReceiver) -> None:
+        if self._receiver is not None:
+            self._views.remove_consumer(self.topic.topic_id)
+        super().detach(receiver)
+
+    async def catch_up(self) -> None:
+        """Returns when it has passed all messages that are stored now, or its receiver has no
+        room. Raises RequestRefused."""
+        (end,) = await self._end()
+        while self._receiver and self._receiver.room() > 0 and self._next_offset < end:
+            self._has_worked.clear()
+            await wait_at_most(_STALLED_S, self._has_worked.wait())
+            is_stalled = not self._has_worked.is_set() and self._next_offset < end
+            # A Read does not report aborted or deleted records at the end of a partition.
+            if is_stalled and not await self._readers.has_record(self.topic, self._next_offset):
+                return
+
+    def work(self) -> int:
+        self._has_worked.set()
+        return super().work()
+
+    @property
+    def _next_offset(self) -> int:
+        if self._batches:
+            return self._batches[0].records[self._next][0]
+        return self._read_positions[0]
+
+    async def _end(self) -> Positions:
+        return (await self._views.offset_of(self.topic, StreamStart(), Deadline.of(BrokerCall())),)
+
+    def _examine(
+        self, batch: ReadBatch, offset: int, record: Record, now_ms: int
+    ) -> tuple[bool, int]:
+        _, value_filter, condition = self._options
+        is_wanted = offset >= self._first_offset
+        spent_us = 1
+        if is_wanted and value_filter is not None:
+            is_wanted = value_filter.selects(record)
+            spent_us += len(record.headers)
+        if is_wanted and condition is not None:
+            is_wanted, condition_us = condition(record)
+            spent_us += condition_us
+        if is_wanted and self._selector is not None:
+            values = selector_lookup(record)
+            is_wanted = self._selector.selects(values)
+            spent_us += values.spent_us
+        return is_wanted, spent_us

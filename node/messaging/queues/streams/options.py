@@ -1,0 +1,53 @@
+"""Describes where a consumer of a stream queue begins, and which messages it wants."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import NamedTuple
+
+from quorumq.v1.records_pb2 import Record
+
+FILTER_VALUE_HEADER = "x-stream-filter-value"
+
+
+class StartKind(Enum):
+    """Lists the ways to name the first message. Times refer to when a message was stored."""
+
+    FIRST = auto()
+    LAST = auto()  # the first message of the last batch
+    NEXT = auto()
+    OFFSET = auto()
+    TIME_MS = auto()
+    AGE_MS = auto()
+
+
+class StreamStart(NamedTuple):
+    """Holds a `value` only for an offset, a time or an age."""
+
+    kind: StartKind = StartKind.NEXT
+    value: int = 0
+
+
+class ValueFilter(NamedTuple):
+    """Selects messages by their FILTER_VALUE_HEADER."""
+
+    values: frozenset[bytes]
+    matches_unfiltered: bool = False  # Messages without the header are selected too.
+
+    def selects(self, record: Record) -> bool:
+        for header in record.headers:
+            if header.name == FILTER_VALUE_HEADER:
+                return header.value in self.values
+        return self.matches_unfiltered
+
+
+class StreamOptions(NamedTuple):
+    """A message must pass both filters. `condition` also returns the microseconds that it took."""
+
+    start: StreamStart = StreamStart()
+    value_filter: ValueFilter | None = None
+    condition: Callable[[Record], tuple[bool, int]] | None = None
+
+
+FROM_NEXT = StreamOptions()

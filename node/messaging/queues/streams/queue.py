@@ -1,0 +1,60 @@
+"""Implements `QueueHandle` for a stream queue."""
+
+from __future__ import annotations
+
+from node.base.filters.selector import compile_selector
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.delivery.push.source import ConsumerOptions, MessageSource
+from node.messaging.queues.replicated.directory import NamedQueue
+from node.messaging.queues.replicated.queue import Counting, ReplicatedQueue, ReplicatedServices
+from node.messaging.queues.streams.cursor import StreamCursor
+from node.messaging.queues.streams.options import StreamOptions
+from node.messaging.queues.streams.views import StreamViews
+from node.store.metadata.topics.queue_settings import NotForStreams
+from node.v1.consume_pb2 import CountQueueRequest
+from quorumq.v1 import queues_pb2 as pb
+
+
+class StreamQueue(ReplicatedQueue):
+    """Is declared and deleted like any replicated queue, but its partition keeps no state for it.
+
+    Its consumers read the whole topic, so its rights name no subscription.
+    """
+
+    is_stream = True
+
+    def __init__(self, row: NamedQueue, services: ReplicatedServices, views: StreamViews) -> None:
+        super().__init__(row, services)
+        self.subscription = ""
+        self._views = views
+
+    async def cursor(self, options: StreamOptions, selector: str, call: Call) -> StreamCursor:
+        """Returns the source of a new consumer, whose selector is valid or empty.
+
+        Raises RequestRefused.
+        """
+        topic = self._services.router.catalog.topic_by_id(self.storage_id)
+        if topic is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"queue {self.key} was deleted")
+        offset = await self._views.offset_of(topic, options.start, Deadline.of(call))
+        compiled = compile_selector(selector) if selector else None
+        return StreamCursor(self._views, topic, offset, options, compiled, call)
+
+    def source(self, priority: int, options: ConsumerOptions | None = None) -> MessageSource:
+        raise NotForStreams("taking single messages")
+
+    async def purge(self, call: Call) -> int | None:
+        raise NotForStreams("purging")
+
+    def _settings_in_force(self) -> None:
+        """It has no timeouts, dead letters or expiry."""
+
+    async def _counted(
+        self, operation: Counting, request: CountQueueRequest, call: Call, deadline: Deadline
+    ) -> pb.QueueInfo | None:
+        """Only counts, whatever the operation, since a stream is never deleted automatically."""
+        info = await super()._counted(self._views.count, request, call, deadline)
+        if info is not None:
+            info.consumers = await self._views.count_consumers(self.storage_id, deadline)
+        return info

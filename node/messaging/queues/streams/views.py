@@ -1,0 +1,112 @@
+"""Finds the offsets of stream queues, and counts their messages and consumers."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+
+from cluster.api import Cluster, peer_method
+from node.base.records.ingest import NUMBER_MAX
+from node.base.rpc.call import Deadline
+from node.base.rpc.fan_out import ask_all
+from node.messaging.queues.following.readers import TopicReaders
+from node.messaging.queues.streams.options import StartKind, StreamStart
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.store.replica.fetching import Fetcher
+from node.store.replica.local import LocalReplica
+from node.store.replica.open_transactions import blocking_transaction
+from node.store.replica.store import PartitionStore
+from node.v1 import consume_pb2 as own
+from quorumq.v1.queues_pb2 import QueueInfo
+
+_CONSUMERS = peer_method("stream.consumers", own.StreamConsumersRequest, QueueInfo)
+_ANSWER_S = 1.0
+
+
+class StreamViews:
+    """Holds what all stream queues of a node use. Its methods raise RequestRefused."""
+
+    def __init__(self, cluster: Cluster, router: PartitionRouter, readers: TopicReaders) -> None:
+        self.readers = readers
+        self._cluster = cluster
+        self._router = router
+        self._consumers = Counter[str]()  # of this node, by topic id
+        self.count = router.offer("stream.count", _count)
+        self._locate = router.offer("stream.locate", _locate)
+        cluster.calls.serve(_CONSUMERS, self._serve_consumers)
+
+    async def offset_of(self, topic: Topic, start: StreamStart, deadline: Deadline) -> int:
+        """Returns an offset from the stream's first to its next one."""
+        request = own.LocateInStreamRequest()
+        match start.kind:
+            case StartKind.FIRST | StartKind.OFFSET:
+                request.offset = _clamped(start.value)
+            case StartKind.NEXT:
+                request.offset = NUMBER_MAX
+            case StartKind.LAST:
+                request.last_batch = True
+            case StartKind.TIME_MS:
+                request.time_ms = _clamped(start.value)
+            case StartKind.AGE_MS:
+                request.time_ms = _clamped(self.readers.wall_ms() - start.value)
+        topic = self._router.catalog.topic_by_id(topic.topic_id) or topic  # It may have moved.
+        return (await self._router.ask(topic.group_ids[0], self._locate, request, deadline)).offset
+
+    def add_consumer(self, topic_id: str) -> None:
+        self._consumers[topic_id] += 1
+
+    def remove_consumer(self, topic_id: str) -> None:
+        self._consumers[topic_id] -= 1
+        if not self._consumers[topic_id]:
+            del self._consumers[topic_id]
+
+    async def count_consumers(self, topic_id: str, deadline: Deadline) -> int:
+        """Asks every node, since no leader knows them, and leaves out those that answer late."""
+        cluster = self._cluster
+        request = own.StreamConsumersRequest(topic_id=topic_id)
+        timeout_s = min(_ANSWER_S, deadline.left_s() / 2)
+        answers = await ask_all(
+            list(filter(cluster.is_alive, cluster.peers)),
+            lambda node_id: cluster.calls.try_ask(node_id, _CONSUMERS, request, timeout_s),
+        )
+        elsewhere = sum(one.consumers for one in answers if isinstance(one, QueueInfo))
+        return self._consumers[topic_id] + elsewhere
+
+    async def _serve_consumers(self, request: own.StreamConsumersRequest) -> QueueInfo:
+        return QueueInfo(consumers=self._consumers[request.topic_id])
+
+
+def _clamped(number: int) -> int:
+    return max(0, min(number, NUMBER_MAX))
+
+
+async def _count(local: LocalReplica, request: own.CountQueueRequest) -> QueueInfo:
+    await local.group.read_index()
+    info = QueueInfo(ready_messages=local.store.machine.count_records(), delayed_messages=0)
+    if (blocking := blocking_transaction(local)) is not None:
+        info.withheld_messages = blocking.withheld_records
+        info.blocking_transaction_id = blocking.transaction_id
+    return info
+
+
+async def _locate(
+    local: LocalReplica, request: own.LocateInStreamRequest
+) -> own.LocateInStreamResponse:
+    await local.group.read_index()
+    store = local.store
+    end = store.machine.stable_offset
+    if request.last_batch:
+        offset = await Fetcher().read(_last_batch, store, end)
+    elif request.HasField("time_ms"):
+        offset = await Fetcher().read(store.offset_appended_at, request.time_ms)
+    else:
+        offset = request.offset
+    return own.LocateInStreamResponse(offset=max(store.machine.first_offset, min(offset, end)))
+
+
+def _last_batch(store: PartitionStore, end: int) -> int:
+    """Returns the base offset of the last batch that was not aborted or deleted, or else `end`."""
+    live_end = bisect_left(range(end), end, key=store.machine.live_offset)
+    row = store.find(live_end - 1) if live_end else None
+    return end if row is None else row.base_offset
