@@ -105,7 +105,7 @@ def _message_seeds() -> list[bytes]:
     return [join_properties(values) for values in ({}, scalars, *with_headers)]
 
 
-class _CommandLog(asyncio.Transport):
+class CommandLog(asyncio.Transport):
     """Stands for the socket and for all handlers. It logs commands, and delays some of them."""
 
     def __init__(self) -> None:
@@ -132,13 +132,13 @@ async def _anyone(operation: str, context: RequestContext) -> Ticket:
     return Ticket(operation, context)
 
 
-async def _converse(pieces: list[bytes]) -> tuple[list[object], dict[str, int]]:
-    log, failures = _CommandLog(), []
+def bare_server(failures: list[BaseException], **api: object) -> tuple[ProtocolServer, AmqpParts]:
+    """Returns a server without a broker, which lets anyone log in."""
     callers = SimpleNamespace(auth_mode=AuthMode.DISABLED, connect=_anyone)
     node = ServerParts(
         config=_CONFIG,
         version="",
-        api=cast("Any", SimpleNamespace(callers=callers)),
+        api=cast("Any", SimpleNamespace(callers=callers, **api)),
         counters=NodeCounters(),
         registry=ConnectionRegistry(),
         cluster_id=str,
@@ -148,7 +148,14 @@ async def _converse(pieces: list[bytes]) -> tuple[list[object], dict[str, int]]:
     )
     budget = MemoryBudget(receiving_bytes_max=128 << 20, large_output_bytes=0)
     server = ProtocolServer("amqp", node, Port(connections_max=0), idle_s=0, budget=budget)
-    parts = AmqpParts(api=node.api, node=node, counted=server.counted, tasks=server.tasks)
+    return server, AmqpParts(api=node.api, node=node, counted=server.counted, tasks=server.tasks)
+
+
+async def _converse(pieces: list[bytes]) -> tuple[list[object], dict[str, int]]:
+    log = CommandLog()
+    failures: list[BaseException] = []
+    server, parts = bare_server(failures)
+    budget = server.budget
     handler: Any = log
     topology: Any = SimpleNamespace(handles=lambda _: False)
     shared = SharedByConnections(parts, AmqpModules(lambda _: handler, lambda _: handler, topology))

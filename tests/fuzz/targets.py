@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.fuzz import (
     amqp,
+    amqp10,
     authorization,
     batches,
     filters,
@@ -44,6 +45,10 @@ TARGETS: dict[str, FuzzTarget] = {
     "amqp-method": amqp.METHOD,
     "amqp-message": amqp.MESSAGE,
     "amqp-connection": amqp.CONNECTION,
+    "amqp10-value": amqp10.VALUE,
+    "amqp10-frame": amqp10.FRAME,
+    "amqp10-message": amqp10.MESSAGE,
+    "amqp10-connection": amqp10.CONNECTION,
     "redis-parser": redis.PARSER,
     "redis-connection": redis.CONNECTION,
     "selector": selector.SELECTOR,

@@ -204,7 +204,7 @@ def _row(info: pb.ConnectionInfo) -> dict[str, Any]:
         "connection_id": info.connection_id,
         "address": _address(info),
         "user": info.user,
-        "protocol": info.protocol,
+        "protocol": f"{info.protocol} {info.protocol_version}".strip(),
         "client": info.client_name or info.client_library,
         "state": "waiting" if info.wait_reason and info.state == "running" else info.state,
         "sources": list(map(shown_name, info.sources)),

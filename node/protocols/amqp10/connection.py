@@ -162,6 +162,7 @@ class Amqp10Connection(PhasedConnection):
 
     def add_details(self, info: ConnectionInfo) -> None:
         super().add_details(info)
+        info.protocol_version = "1.0"
         info.channel_count = len(self._sessions)
         if self._reply is None:
             info.state = "starting"
@@ -322,6 +323,9 @@ class Amqp10Connection(PhasedConnection):
 
     def close(self, why: str) -> None:
         self.fail(Amqp10Error(Condition.CONNECTION_FORCED, why))
+
+    def on_silence(self, why: str) -> None:
+        self.fail(Amqp10Error(Condition.RESOURCE_LIMIT_EXCEEDED, why))
 
     def on_revoked(self, why: str) -> None:
         self.fail(Amqp10Error(Condition.UNAUTHORIZED_ACCESS, why))

@@ -108,6 +108,10 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
         """Disconnects the client. A protocol that can send it the reason overrides this."""
         self.abort(why)
 
+    def on_silence(self, why: str) -> None:
+        """Ends a connection whose client has missed its heartbeats."""
+        self.disconnect(why)
+
     def on_revoked(self, why: str) -> None:
         self.close(why)
 

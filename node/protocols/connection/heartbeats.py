@@ -63,4 +63,4 @@ class HeartbeatTimer:
         self._silent_ticks = self._silent_ticks + 1 if is_silent else 0
         if self._silent_ticks >= _SILENT_TICKS_MAX:
             why = f"it has missed heartbeats, whose interval is {self._interval_s} s"
-            self._connection.disconnect(why)
+            self._connection.on_silence(why)

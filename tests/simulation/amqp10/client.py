@@ -6,6 +6,7 @@ from collections import deque
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
+from urllib.parse import quote
 
 import pytest
 
@@ -43,6 +44,12 @@ def ends(scope, condition=None, text=""):
     assert not text or text in caught.value.error.description, caught.value
 
 
+def address_of(key, exchange=""):
+    """Returns RabbitMQ's address of a queue, or of a routing key of an exchange."""
+    start = f"/exchanges/{quote(exchange, safe='')}" if exchange else "/queues"
+    return f"{start}/{quote(key, safe='')}"
+
+
 def message(body=b"", *, header=None, annotations=None, application=None, **properties):
     """Encodes a message. Bytes become a data section, and any other body a value."""
     parts = [header.encode()] if header else []
@@ -69,6 +76,11 @@ class Delivery:
     @property
     def body(self):
         return self.message.value()
+
+    @property
+    def content(self):
+        """Returns a binary or a text as bytes."""
+        return self.body.encode() if isinstance(self.body, str) else self.body
 
 
 class Endpoint:
@@ -304,6 +316,15 @@ class Amqp10Client(Endpoint, ClientEnd):
 
     def write_frame(self, body):
         self.write(frame(0, body.encode()))
+
+    @contextmanager
+    def in_one_write(self):
+        """The node would otherwise read each frame in a turn of its own."""
+        collected = bytearray()
+        self.write = collected.extend
+        yield
+        del self.write
+        self.write(bytes(collected))
 
     async def open(self, *, user=None, password="", vhost=None, sends_heartbeats=True, **fields):
         """`fields` are those of Open."""

@@ -1,8 +1,11 @@
 """Connects AMQP 1.0 clients to simulated nodes, beside those of AMQP 0-9-1."""
 
+from node.protocols.amqp10 import performatives as p
 from tests.simulation.amqp.harness import AmqpCluster
-from tests.simulation.amqp10.client import Amqp10Client
+from tests.simulation.amqp10.client import Amqp10Client, message
 from tests.simulation.harness import simulated
+
+QUEUE = "/queues/q"
 
 
 class Amqp10Cluster(AmqpCluster):
@@ -20,3 +23,22 @@ class Amqp10Cluster(AmqpCluster):
 
 
 with_amqp10 = simulated(kind=Amqp10Cluster)
+
+
+@with_amqp10(nodes=1).extend
+async def with_queue(cluster):
+    """Also passes a session, and the AMQP 0-9-1 channel that has declared the queue at QUEUE."""
+    channel = await cluster.channel()
+    await channel.declare("q", durable=True)
+    yield cluster, await cluster.session(), channel
+
+
+async def fill(session, *bodies, address=QUEUE):
+    sender = await session.sender(address)
+    for delivery in [sender.transfer(message(body)) for body in bodies]:
+        assert await sender.outcome(delivery) == p.ACCEPTED
+    await sender.detach()
+
+
+def bodies_of(deliveries):
+    return [one.body for one in deliveries]

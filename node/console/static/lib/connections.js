@@ -33,3 +33,8 @@ export function isAddress(text) {
     /^(\[[\da-f:.]+\](:\d+)?|[\da-f:]*::[\da-f:.]*(\/\d+)?|([\da-f]{1,4}:){7}[\da-f]{1,4})$/i;
   return v4.test(text) || v6.test(text);
 }
+
+/** @param {Api.ConnectionInfo} it */
+export function protocolName({ protocol, protocol_version }) {
+  return `${PROTOCOLS[protocol] ?? protocol} ${protocol_version}`.trim();
+}

@@ -5,7 +5,7 @@ import { badge, link } from "../components/page.js";
 import { loaded, notice } from "../components/states.js";
 import { numeric, pager, table, unsortable } from "../components/table.js";
 import { admin } from "../lib/api.js";
-import { addressOf, connectionHref, PROTOCOLS } from "../lib/connections.js";
+import { addressOf, connectionHref, protocolName } from "../lib/connections.js";
 import { count, NONE, plural, qualifiedName, shortName } from "../lib/format.js";
 import { readable } from "../lib/names.js";
 import { NORMAL_MS, useQuery } from "../lib/query.js";
@@ -55,7 +55,7 @@ export function stateBadge({ state, wait_reason }) {
 /** @param {Api.ConnectionInfo} it */
 export function connectionCell(it) {
   return html`<div>${link(connectionHref(it), addressOf(it))}</div>
-    <div class="muted">${PROTOCOLS[it.protocol] ?? it.protocol} · Node ${it.node_id}</div>`;
+    <div class="muted">${protocolName(it)} · Node ${it.node_id}</div>`;
 }
 
 /** @param {Api.ConnectionInfo} it */

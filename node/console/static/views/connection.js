@@ -5,7 +5,7 @@ import { card, code, facts, link, Page, tiles, when } from "../components/page.j
 import { empty, loaded } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
 import { admin } from "../lib/api.js";
-import { addressOf, PROTOCOLS } from "../lib/connections.js";
+import { addressOf, protocolName } from "../lib/connections.js";
 import { count, duration, NONE, rate, size } from "../lib/format.js";
 import { readable } from "../lib/names.js";
 import { NORMAL_MS, useQuery } from "../lib/query.js";
@@ -58,7 +58,7 @@ function details(it) {
   const heartbeat = it.heartbeat_ms ? duration(it.heartbeat_ms) : "Off";
   return facts({
     Id: code(it.connection_id),
-    Protocol: `${PROTOCOLS[it.protocol] ?? it.protocol}${it.is_encrypted ? " with TLS" : ""}`,
+    Protocol: `${protocolName(it)}${it.is_encrypted ? " with TLS" : ""}`,
     Node: link(href(["nodes", it.node_id]), `Node ${it.node_id}`),
     User: it.user,
     "Deliveries wait because": it.wait_reason,

@@ -98,7 +98,7 @@ def _connection(info: pb.ConnectionInfo) -> JsonObject:
         **_common(info),
         **_peer(info),
         "type": "network",
-        "protocol": "AMQP 0-9-1",
+        "protocol": "AMQP 1-0" if info.protocol_version else "AMQP 0-9-1",
         "state": _STATES.get(info.state, info.state),
         "ssl": info.is_encrypted,
         "connected_at": info.connected_at_ms,
