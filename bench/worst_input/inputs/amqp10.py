@@ -33,7 +33,7 @@ def _list(descriptor: int, *fields: bytes) -> bytes:
 
 
 def _map(count: int, value: bytes = _NULL) -> bytes:
-    entries = (_sized(0xB3, b"x-%x" % n) + value for n in range(count))
+    entries = (_sized(0xB3, b"x-%d" % n) + value for n in range(count))
     return _sized(0xD1, (2 * count).to_bytes(4) + b"".join(entries))
 
 

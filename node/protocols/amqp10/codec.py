@@ -122,6 +122,11 @@ _FIXED = {
     code: (struct.Struct(">" + layout), _BUILDERS.get(code, _KINDS[code]))
     for code, layout in _LAYOUTS.items()
 }
+_SIZED: dict[int, Callable[[bytes], Any]] = {
+    **{code: kind for code, kind in _KINDS.items() if code >= 0xA0},
+    **dict.fromkeys((0xA1, 0xB1), bytes.decode),
+    **dict.fromkeys((0xA3, 0xB3), lambda raw: Symbol(raw, "utf-8")),
+}
 # These integers have an encoding of one byte: its format code, and its lowest value.
 _SMALL: dict[type, tuple[int, int]] = {
     UInt: (0x52, 0),
@@ -149,13 +154,13 @@ class Decoder:
         self.at = at
         self.values = 0
         self._data = data
+        self._end = len(data)
         self._values_max = values_max
 
     def read(self) -> Any:
         """Returns the next value. Raises DecodeError."""
         try:
-            self._count(1, 0)
-            return self._value(0)
+            return self._values(1, 0)[0]
         except (IndexError, struct.error):
             raise DecodeError("a value is truncated or out of range") from None
         except UnicodeDecodeError:
@@ -176,7 +181,8 @@ class Decoder:
         if self.at > len(data):
             raise DecodeError("a value is truncated")
 
-    def _count(self, values: int, depth: int) -> None:
+    def count(self, values: int, depth: int = 0) -> None:
+        """Applies the limits. Raises DecodeError."""
         self.values += values
         if self.values > self._values_max:
             raise DecodeError(f"more than {self._values_max} values are encoded together")
@@ -184,48 +190,57 @@ class Decoder:
         if depth > DEPTH_MAX:
             raise DecodeError(f"values are nested more than {DEPTH_MAX} levels deep")
 
-    def _value(self, depth: int, code: int = 0) -> Any:
-        """The items of an array have no format code of their own, so it passes theirs."""
+    def _values(self, count: int, depth: int, shared_code: int = 0) -> list[Any]:
+        """The items of an array share a format code. Scalars are read without a call each."""
+        self.count(count, depth)
         data = self._data
         at = self.at
-        if not code:
-            code = data[at]
-            at = self.at = at + 1
-        if code in _CONSTANTS:
-            return _CONSTANTS[code]
-        if code in _FIXED:
-            layout, build = _FIXED[code]
-            self.at = at + layout.size
-            return build(layout.unpack_from(data, at)[0])
-        if not code:
-            self._count(2, depth + 1)
-            return Described(self._value(depth + 1), self._value(depth + 1))
-        if code not in _KINDS:
-            raise DecodeError(f"0x{code:02x} is not a format code")
-        if code == 0x45:
-            return []
-        if code & 0x10:
-            start = at + 4
-            end = start + _SIZE.unpack_from(data, at)[0]
-        else:
-            start = at + 1
-            end = start + data[at]
-        if end > len(data):
-            raise DecodeError("a value is truncated")
-        if code >= 0xC0:
-            return self._compound(code, start, end, depth + 1)
-        self.at = end
-        kind = _KINDS[code]
-        return data[start:end] if kind is bytes else kind(data[start:end], "utf-8")
+        values: list[Any] = [None] * count
+        for index in range(count):
+            if not (code := shared_code):
+                code = data[at]
+                at += 1
+            if code in _CONSTANTS:
+                values[index] = _CONSTANTS[code]
+            elif code in _SIZED:
+                if code & 0x10:
+                    start = at + 4
+                    at = start + _SIZE.unpack_from(data, at)[0]
+                else:
+                    start = at + 1
+                    at = start + data[at]
+                if at > self._end:
+                    raise DecodeError("a value is truncated")
+                if code >= 0xC0:
+                    values[index] = self._compound(code, start, at, depth + 1)
+                else:
+                    values[index] = _SIZED[code](data[start:at])
+            elif code in _FIXED:
+                layout, build = _FIXED[code]
+                values[index] = build(layout.unpack_from(data, at)[0])
+                at += layout.size
+            elif code == 0x45:
+                values[index] = []
+            elif not code:
+                self.at = at
+                values[index] = Described(*self._values(2, depth + 1))
+                at = self.at
+            else:
+                raise DecodeError(f"0x{code:02x} is not a format code")
+        self.at = at
+        return values
 
     def _compound(self, code: int, start: int, end: int, depth: int) -> Any:
-        self.at = start + (4 if code & 0x10 else 1)
-        count = int.from_bytes(self._data[start : self.at])
-        self._count(count, depth)
+        if code & 0x10:
+            (count,) = _SIZE.unpack_from(self._data, start)
+            self.at = start + 4
+        else:
+            count = self._data[start]
+            self.at = start + 1
         kind = _KINDS[code]
         value: Any
         if kind is not Array:
-            value = [self._value(depth) for _ in range(count)]
+            value = self._values(count, depth)
         elif not count and self.at == end:  # Some encoders give an empty array no type.
             value = Array(type(None), [])
         else:
@@ -238,12 +253,11 @@ class Decoder:
         descriptors = []
         while not (code := self._data[self.at]):
             self.at += 1
-            self._count(1, depth)
-            descriptors.append(self._value(depth))
+            descriptors += self._values(1, depth)
         self.at += 1
         if code not in _KINDS:
             raise DecodeError(f"0x{code:02x} is not a format code")
-        items = [self._value(depth, code) for _ in range(count)]
+        items = self._values(count, depth, code)
         return Array(_KINDS[code], items, tuple(descriptors))
 
     def _map(self, items: list[Any]) -> dict[Any, Any]:
@@ -252,7 +266,7 @@ class Decoder:
         keys = items[::2]
         for key in keys:
             if not isinstance(key, (str, int, bytes)):
-                self._count(_VALUES_PER_UNUSUAL_KEY, 0)
+                self.count(_VALUES_PER_UNUSUAL_KEY)
         try:
             return dict(zip(keys, items[1::2], strict=True))
         except TypeError:

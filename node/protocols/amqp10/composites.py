@@ -11,6 +11,7 @@ from typing import (
     Any,
     ClassVar,
     NamedTuple,
+    Self,
     Union,
     dataclass_transform,
     get_args,
@@ -40,7 +41,6 @@ class _Field(NamedTuple):
     name: str
     read: _Conversion  # This returns None for a value of the wrong type.
     write: _Conversion
-    is_mandatory: bool
 
 
 _BY_DESCRIPTOR: dict[int | str, type[Composite]] = {}
@@ -54,6 +54,7 @@ class Composite:
     NAME: ClassVar[str]
     DESCRIPTOR: ClassVar[str]
     _FIELDS: ClassVar[list[_Field]]
+    _MANDATORY: ClassVar[list[str]]
 
     def __init_subclass__(cls, code: int, name: str) -> None:
         cls.CODE = code
@@ -61,17 +62,31 @@ class Composite:
         cls.DESCRIPTOR = f"amqp:{name}:list"
         hints = get_type_hints(cls, include_extras=True)
         cls._FIELDS = []
+        cls._MANDATORY = []
         dataclass: Any = dataclasses.dataclass(kw_only=True)(cls)
         for one in dataclasses.fields(dataclass):
-            is_mandatory = all(
-                default is dataclasses.MISSING for default in (one.default, one.default_factory)
-            )
-            cls._FIELDS.append(_Field(one.name, *_conversions(hints[one.name]), is_mandatory))
+            cls._FIELDS.append(_Field(one.name, *_conversions(hints[one.name])))
+            if one.default is dataclasses.MISSING and one.default_factory is dataclasses.MISSING:
+                cls._MANDATORY.append(one.name)
         _BY_DESCRIPTOR[code] = _BY_DESCRIPTOR[cls.DESCRIPTOR] = cls
+
+    @classmethod
+    def from_list(cls, items: list[Any]) -> Self:
+        """Raises DecodeError."""
+        values = {}
+        for (name, read, _), item in zip(cls._FIELDS, items, strict=False):
+            if item is not None:
+                values[name] = read(item)
+                if values[name] is None:
+                    raise DecodeError(f"{name.replace('_', '-')} of {cls.NAME} has the wrong type")
+        for name in cls._MANDATORY:
+            if name not in values:
+                raise DecodeError(f"{name.replace('_', '-')} of {cls.NAME} is mandatory")
+        return cls(**values)
 
     def described(self) -> Described:
         values = []
-        for name, _, write, _ in self._FIELDS:
+        for name, _, write in self._FIELDS:
             value = getattr(self, name)
             values.append(None if value is None else write(value))
         while values and values[-1] is None:
@@ -88,17 +103,7 @@ def composite_of(value: Any) -> Composite:
         raise DecodeError("a described list is expected")
     if not isinstance(value.descriptor, (int, str)) or value.descriptor not in _BY_DESCRIPTOR:
         raise DecodeError("a list has an unknown descriptor")
-    kind = _BY_DESCRIPTOR[value.descriptor]
-    given = iter(value.value)
-    values = {}
-    for name, read, _, is_mandatory in kind._FIELDS:
-        if (item := next(given, None)) is not None:
-            values[name] = read(item)
-            if values[name] is None:
-                raise DecodeError(f"{name.replace('_', '-')} of {kind.NAME} has the wrong type")
-        elif is_mandatory:
-            raise DecodeError(f"{name.replace('_', '-')} of {kind.NAME} is mandatory")
-    return kind(**values)
+    return _BY_DESCRIPTOR[value.descriptor].from_list(value.value)
 
 
 def _conversions(hint: Any) -> tuple[_Conversion, _Conversion]:

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from node.base.work.budget import LARGE_BYTES
 from node.protocols.amqp.options import MESSAGE_BYTES_MAX
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.codec import WORK
@@ -155,13 +156,22 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         transaction = state.txn_id if type(state) is p.TransactionalState else None
         if self.passing is not None:
             self._postpone(delivery, payload, transaction)
-        elif (waiting := self.terminus.receive(delivery, payload, transaction)) is None:
             return
-        elif self.terminus.holds_connection:
+        receive = self.terminus.receive if len(payload) < LARGE_BYTES else self._receive_later
+        if (waiting := receive(delivery, payload, transaction)) is None:
+            return
+        if self.terminus.holds_connection:
             self._host.block(waiting, len(payload), self.fail)
         else:
             self._postpone(delivery, payload, transaction)
             self.passing = self._host.parts.tasks.start(self._pass(waiting), name="backlog")
+
+    async def _receive_later(
+        self, delivery: int, payload: bytes, transaction: bytes | None
+    ) -> None:
+        """Runs in a turn of its own, because joining the message has used up the last one."""
+        if (waiting := self.terminus.receive(delivery, payload, transaction)) is not None:
+            await waiting
 
     def _note_settle_mode(self, delivery: int, tag: bytes, mode: int | None) -> None:
         if self.reply.rcv_settle_mode == p.SETTLES_FIRST:

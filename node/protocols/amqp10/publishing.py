@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
 from node.base.records.wire_fields import field_head
 from node.base.rpc.errors import RequestRefused
+from node.base.work.budget import LARGE_BYTES
 from node.protocols.amqp.parts import Waiting
 from node.protocols.amqp.publishing import is_overflow
 from node.protocols.amqp10 import performatives as p
@@ -71,7 +73,8 @@ class ExchangeTarget(TargetTerminus):
         # Serialized messages merge by concatenation.
         data = b"".join((field_head(Record.VALUE_FIELD_NUMBER, len(value)), value, fields))
         publisher = self.publisher
-        if (publisher.batch or publisher.has_room) and (route := publisher.route(*routing)):
+        is_quick = len(data) < LARGE_BYTES and (publisher.batch or publisher.has_room)
+        if is_quick and (route := publisher.route(*routing)):
             self._add(delivery, route, data)
             return None
         return self._add_after_waiting(delivery, routing, data)
@@ -102,6 +105,8 @@ class ExchangeTarget(TargetTerminus):
 
     async def _add_after_waiting(self, delivery: int, routing: _Routing, data: bytes) -> None:
         publisher = self.publisher
+        if len(data) >= LARGE_BYTES:  # Each copy of such a message takes a time slice.
+            await asyncio.sleep(0)
         if not publisher.has_room:
             await publisher.room()
         try:

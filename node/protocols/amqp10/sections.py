@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any
 
-from node.protocols.amqp10.codec import Decoder, Described, Symbol, ULong, decode, encode
-from node.protocols.amqp10.composites import U8, U32, Composite, Name, TimeMs, composite_of
+from node.protocols.amqp10.codec import Decoder, Symbol, ULong, decode, encode
+from node.protocols.amqp10.composites import U8, U32, Composite, Name, TimeMs
 from node.protocols.amqp10.errors import DecodeError
 
 
@@ -34,10 +34,19 @@ _SECTIONS: dict[int | str, Section] = {
     **{one.value: one for one in Section},
     **{f"amqp:{name}": one for name, one in zip(_NAMES, Section, strict=True)},
 }
+_USUAL_DESCRIPTORS = {b"\x00\x53%c" % one: one for one in Section}
+_FIELDS = {
+    Section.HEADER: "header",
+    Section.MESSAGE_ANNOTATIONS: "annotations",
+    Section.PROPERTIES: "properties",
+    Section.APPLICATION_PROPERTIES: "application_properties",
+}
+_PROPERTY_KEYS = frozenset[type]((str, Symbol))
+_ANNOTATION_KEYS = _PROPERTY_KEYS | {ULong}
 _BODIES = (Section.DATA, Section.SEQUENCE, Section.VALUE)
 # These sections may be repeated, and their values must have one of these format codes.
 _REPEATABLE = {Section.DATA: b"\xa0\xb0", Section.SEQUENCE: b"\x45\xc0\xd0"}
-_VALUES_PER_SECTION = 4  # Finding a section takes as long as decoding so many values.
+_VALUES_PER_SECTION = 5  # Finding a section takes as long as decoding so many values.
 
 
 class Header(Composite, code=0x70, name="header"):
@@ -68,6 +77,9 @@ class Properties(Composite, code=0x73, name="properties"):
     reply_to_group_id: str | None = None
 
 
+_LISTS: dict[Section, type[Composite]] = {Section.HEADER: Header, Section.PROPERTIES: Properties}
+
+
 @dataclass(slots=True)
 class Message:
     """Holds a message whose body is not decoded. A missing section has its defaults."""
@@ -92,51 +104,57 @@ def section(kind: Section, value: Any) -> bytes:
 
 def parse_message(payload: bytes) -> Message:
     """Raises DecodeError. Like other brokers, this accepts a message without a body."""
-    message = Message()
+    fields: dict[str, Any] = {}
+    body: list[bytes] = []
+    spans: dict[Section, tuple[int, int]] = {}
     decoder = Decoder(payload)
-    previous = None
+    previous = 0
     while (start := decoder.at) < len(payload):
-        kind = _read_descriptor(decoder, payload)
-        if kind is previous and kind in _REPEATABLE:
-            start = message.spans[kind][0]
-        elif previous is not None and (kind <= previous or (kind in _BODIES and message.body)):
+        kind = _USUAL_DESCRIPTORS.get(payload[start : start + 3])
+        if kind is None:
+            kind = _read_descriptor(decoder, payload)
+        else:
+            decoder.at += 3
+        if kind == previous and kind in _REPEATABLE:
+            decoder.count(_VALUES_PER_SECTION)
+            start = spans[kind][0]
+        elif kind <= previous or (body and kind in _BODIES):
             raise DecodeError(f"the section {kind.name.lower()} is out of place")
         if kind in _BODIES:
             value_at = decoder.at
             decoder.skip()
             if kind in _REPEATABLE and payload[value_at] not in _REPEATABLE[kind]:
-                raise DecodeError(f"the section {kind.name.lower()} has the wrong type")
-            message.body_kind = kind
-            message.body.append(payload[value_at : decoder.at])
+                raise _wrong_type(kind)
+            fields["body_kind"] = kind
+            body.append(payload[value_at : decoder.at])
         elif (value := decoder.read()) is not None:
-            _add_section(message, kind, value)
-        message.spans[kind] = start, decoder.at
+            value = _checked(kind, value)
+            if kind in _FIELDS:
+                fields[_FIELDS[kind]] = value
+        spans[kind] = start, decoder.at
         previous = kind
-    return message
+    return Message(body=body, spans=spans, **fields)
 
 
 def _read_descriptor(decoder: Decoder, payload: bytes) -> Section:
     if not payload[decoder.at]:
         decoder.at += 1
-        decoder.values += _VALUES_PER_SECTION
         descriptor = decoder.read()
         if type(descriptor) in (ULong, Symbol) and descriptor in _SECTIONS:
             return _SECTIONS[descriptor]
     raise DecodeError("a message contains a value that is not a section")
 
 
-def _add_section(message: Message, kind: Section, value: Any) -> None:
-    if kind in (Section.HEADER, Section.PROPERTIES):
-        match composite_of(Described(kind, value)):
-            case Header() as header:
-                message.header = header
-            case Properties() as properties:
-                message.properties = properties
-        return
-    key_types = str if kind is Section.APPLICATION_PROPERTIES else (str, ULong)
-    if type(value) is not dict or not all(isinstance(key, key_types) for key in value):
-        raise DecodeError(f"the section {kind.name.lower()} is not a map of names")
-    if kind is Section.MESSAGE_ANNOTATIONS:
-        message.annotations = value
-    elif kind is Section.APPLICATION_PROPERTIES:
-        message.application_properties = value
+def _checked(kind: Section, value: Any) -> Any:
+    if kind in _LISTS:
+        if type(value) is list:
+            return _LISTS[kind].from_list(value)
+    elif type(value) is dict:
+        allowed = _PROPERTY_KEYS if kind is Section.APPLICATION_PROPERTIES else _ANNOTATION_KEYS
+        if allowed.issuperset(map(type, value)):
+            return value
+    raise _wrong_type(kind)
+
+
+def _wrong_type(kind: Section) -> DecodeError:
+    return DecodeError(f"the section {kind.name.lower()}, or a key in it, has the wrong type")
