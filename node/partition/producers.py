@@ -105,8 +105,8 @@ class Producers(BucketTable[int, KnownProducer]):
         is_evictable: bool = False,
     ) -> None:
         """Records a batch that `check` has accepted. `in_window` keeps it to answer repeats."""
-        bucket = sequence.producer_id % _BUCKETS
-        known = self._rows(bucket).get(sequence.producer_id)
+        rows = self._change(sequence.producer_id % _BUCKETS)
+        known = rows.get(sequence.producer_id)
         base_sequence = sequence.base_sequence
         batch = (
             _BATCH.pack(base_sequence, record_count, base_offset, append_time_ms)
@@ -117,15 +117,16 @@ class Producers(BucketTable[int, KnownProducer]):
             assert base_sequence == 0 or sequence.rules, f"{sequence} is not a first batch"
             window = batch
         else:
-            assert base_sequence == _next_sequence(sequence, known), (
-                f"{sequence} does not fit {known}"
-            )
+            expected = known.next_sequence
+            if sequence.rules:
+                expected %= _SEQUENCE_WRAP
+            assert base_sequence == expected, f"{sequence} does not fit {known}"
             window = known.window + batch
             if len(window) > _WINDOW_BYTES:
                 window = window[_BATCH.size :]
             if not producer_state:
                 producer_state = known.state
-        self._change(bucket)[sequence.producer_id] = KnownProducer(
+        rows[sequence.producer_id] = KnownProducer(
             sequence.epoch,
             base_sequence + record_count,
             base_offset + record_count - 1,
@@ -199,7 +200,7 @@ class Producers(BucketTable[int, KnownProducer]):
             return None
         window, expected = b"", 0
         if known is not None and sequence.epoch == known.epoch:
-            window, expected = known.window, _next_sequence(sequence, known)
+            window, expected = known.window, known.next_sequence % _SEQUENCE_WRAP
         if sequence.base_sequence == expected:
             return None
         for base_sequence, count, base_offset, append_time_ms in _BATCH.iter_unpack(window):
@@ -221,10 +222,6 @@ class Producers(BucketTable[int, KnownProducer]):
                 expected_sequence=0,
             )
         return _quota_exceeded() if self.count >= PRODUCERS_MAX else None
-
-
-def _next_sequence(sequence: ProducerSequence, known: KnownProducer) -> int:
-    return known.next_sequence % _SEQUENCE_WRAP if sequence.rules else known.next_sequence
 
 
 def _refuse_epoch(sequence: ProducerSequence, known: KnownProducer) -> CommandRefused:

@@ -96,6 +96,15 @@ RESERVED_PREFIX = "quorumq-"
 _HEADER_BYTES_MIN = 5
 _QUICK_FIELDS_MAX = 40_000  # A batch with more is checked in steps.
 
+# These describe the batches that `ingest_lone` accepts.
+_LONE_PREFIX = b"\x10\x01\x22"  # a record_count of 1, and the tag of the records
+_LONE_BYTES_MAX = 4 << 10
+_LONE_HEADERS_MAX = 16
+_ORDINARY_FIELDS = frozenset(
+    records_pb2.Record.DESCRIPTOR.fields_by_name[name]
+    for name in ("key", "value", "timestamp_ms", "headers", "subject", "protocol_data")
+)
+
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Message)
@@ -139,6 +148,59 @@ def ingest(batch: bytes | memoryview, limits: BatchLimits, *, has_producer: bool
     one per record, which may be empty. `has_producer` means that the request names a producer.
     """
     return completed(ingest_steps(batch, limits, has_producer=has_producer))
+
+
+def ingest_lone(batch: bytes | memoryview, limits: BatchLimits) -> Ingested | None:
+    """Accepts a small, valid batch of one ordinary record, for which merged views only add work.
+
+    Returns None for any other batch, which `ingest_steps` then accepts or refuses.
+    """
+    size = len(batch)
+    if size > min(_LONE_BYTES_MAX, limits.record_bytes_max) or batch[:3] != _LONE_PREFIX:
+        return None
+    try:
+        parsed = records_pb2.RecordBatch.FromString(bytes(batch))
+    except DecodeError:
+        return None
+    parsed.DiscardUnknownFields()
+    records = parsed.records.records
+    # Unknown or repeated fields change the encoding. The prefix has the only two fields allowed.
+    if parsed.SerializeToString() != batch or len(parsed.ListFields()) != 2 or len(records) != 1:
+        return None
+    record = records[0]
+    features = _ordinary_features(record, limits)
+    if features is None or GROUP_HEADER_BYTES in bytes(batch):
+        return None
+    append = Append(UNSTAMPED, batch, 1, features=features)
+    if record.HasField("timestamp_ms"):
+        append.created_count = 1
+        append.created_min_ms = append.created_max_ms = record.timestamp_ms
+    return append, ()
+
+
+def _ordinary_features(record: records_pb2.Record, limits: BatchLimits) -> int | None:
+    """Returns the features of a record that is valid, and has no dedup id, schedule or JMS group.
+    Returns None for any other."""
+    has_key = record.HasField("key")
+    features = FEATURES["subject"] if record.subject else 0
+    if (
+        not _ORDINARY_FIELDS.issuperset(dict(record.ListFields()))
+        or features & ~limits.features
+        or (limits.requires_keys and not has_key)
+        or (has_key and record.protocol_data.startswith(JMS_PROTOCOL))
+        or not 0 <= record.timestamp_ms <= NUMBER_MAX
+        or len(record.subject.encode()) > SUBJECT_BYTES_MAX
+        or len(record.headers) > _LONE_HEADERS_MAX
+    ):
+        return None
+    for header in record.headers[:]:
+        if (
+            not 0 < len(header.name.encode()) <= HEADER_NAME_BYTES_MAX
+            or header.name.startswith(RESERVED_PREFIX)
+            or not 0 <= header.type <= _HEADER_TYPE_MAX
+        ):
+            return None
+    return features
 
 
 def ingest_steps(

@@ -16,7 +16,7 @@ from enum import IntEnum, auto
 
 from cluster import features
 from node.base.records.compression import COMPRESSED, decompressed
-from node.base.records.ingest import BatchRefused, Ingested, ingest, ingest_steps
+from node.base.records.ingest import BatchRefused, Ingested, ingest, ingest_lone, ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.work.steps import Steps
 from node.partition import commands
@@ -24,7 +24,7 @@ from node.partition.append_runs import run_places
 from node.partition.commands import Append, ProducerSequence, TransactionRef
 from node.partition.dedup import COMMAND_RECORDS_MAX
 from node.store.metadata.topics.model import Topic
-from node.store.metadata.topics.topic_settings import settings_of
+from node.store.metadata.topics.topic_settings import TopicSettings, settings_of
 from node.store.replica import codec
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import errors_pb2 as pb
@@ -96,6 +96,18 @@ class ProducedBatch:
         assert state in _NEXT[self.state], f"a batch goes from {self.state} to {state}"
         self.state = state
 
+    def check_at_once(self, machine_version: int) -> bool:
+        """Replaces `check` and returns True if the batch is known to be valid, or trivially so, and
+        has no dedup ids."""
+        if machine_version < features.PROTOCOLS:
+            return False
+        settings = settings_of(self.topic)
+        ingested = self.ingested or ingest_lone(self.batch, settings.limits)
+        if ingested is None or ingested[1]:
+            return False
+        self._set_append(ingested[0], settings)
+        return True
+
     def check(self, machine_version: int) -> Steps[list[range]]:
         """Sets `append` if one command stores the batch. Otherwise returns the places of the parts
         to divide it into. Raises BatchRefused."""
@@ -115,7 +127,6 @@ class ProducedBatch:
             if any(ids):  # The id of an aborted record would suppress its retry.
                 text = "records in a transaction cannot have a dedup_id"
                 raise BatchRefused(commands.Reason.BAD_REQUEST, text)
-            whole.transaction, whole.commits = self.transaction, self.commits
         elif count > 1 and any(ids):
             step = COMMAND_RECORDS_MAX if is_shared else _DIVIDED_RECORDS_MAX
             if count > step:
@@ -128,11 +139,16 @@ class ProducedBatch:
                 whole.features &= ~COMPRESSED
         elif ids:
             whole.dedup_id = ids[0]
-        if settings_of(self.topic).uses_append_time:
+        self._set_append(whole, settings_of(self.topic))
+        return []
+
+    def _set_append(self, whole: Append, settings: TopicSettings) -> None:
+        if self.transaction is not None:
+            whole.transaction, whole.commits = self.transaction, self.commits
+        if settings.uses_append_time:
             mark_batch(whole, APPEND_TIMED)
         whole.producer, whole.expected_next_offset = self.producer, self.expected_next_offset
         self.append = whole
-        return []
 
     def is_repeatable(self) -> bool:
         """Returns whether the partition would recognize a repeat of the batch as a duplicate."""

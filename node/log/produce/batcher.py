@@ -12,12 +12,20 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 from cluster.api import ControllerUnavailable
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.records.batches import batch_of
-from node.base.records.ingest import BatchLimits, BatchRefused, Ingested, ingest, ingest_steps
+from node.base.records.ingest import (
+    BatchLimits,
+    BatchRefused,
+    Ingested,
+    ingest,
+    ingest_lone,
+    ingest_steps,
+)
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.work.steps import Steps, in_turns
 from node.log.produce.batch import Budget, ProducedBatch
@@ -55,6 +63,7 @@ _ANSWER_MARGIN_S = 0.01
 _DISK_RETRY_S = 0.5
 _GATHER_S_PER_CALL, _GATHER_S_MAX = 0.001, 0.01
 _CHECKED_AT_ONCE_MAX = 50  # records of a refused batch, in one turn of the event loop
+_data_of = attrgetter("data")
 
 
 @dataclass(slots=True, eq=False)
@@ -201,8 +210,9 @@ class PartitionBatcher:
         self._become_idle()
 
     def _become_idle(self) -> None:
-        self._leave_window()
-        self._set_waiting_for_disk(False)
+        if self._place is not None or self._is_waiting_for_disk:
+            self._leave_window()
+            self._set_waiting_for_disk(False)
         self._is_busy = False
 
     def _wait(self, work: Coroutine[Any, Any, None], then: Callable[[], None]) -> None:
@@ -251,20 +261,12 @@ class PartitionBatcher:
     def _store(self, topic: Topic, records: list[PendingRecord], limits: BatchLimits) -> None:
         """Gives each record an outcome or returns it to the front of the batcher, and advances."""
         shipment, self._checked = self._checked, None
-        try:
-            if shipment is None or shipment.records != records or shipment.topic != topic:
-                data = batch_of([record.data for record in records])
-                # Checking the merged batch costs little more than checking one record.
-                steps = ingest_steps(data, limits, has_producer=False)
-                next(steps)
-                self._wait(self._check_slowly(topic, records, data, steps), self._advance)
+        if shipment is None or shipment.records != records or shipment.topic != topic:
+            data = batch_of(list(map(_data_of, records)))
+            ingested = ingest_lone(data, limits) or self._check(topic, records, data, limits)
+            if ingested is None:
                 return
-        except StopIteration as end:
-            shipment = _Shipment(topic, records, data, end.value)
-        except BatchRefused as refused:
-            self._leave_window()
-            self._wait(self._isolate(records, refused_of(refused), limits), self._advance)
-            return
+            shipment = _Shipment(topic, records, data, ingested)
         for record in records:
             publication = record.publication
             publication.in_flight.add(record.place)
@@ -273,6 +275,24 @@ class PartitionBatcher:
         shipment.answer_by -= _ANSWER_MARGIN_S
         self._node.sending_budget.take(len(shipment.data))
         self._send(shipment)
+
+    def _check(
+        self, topic: Topic, records: list[PendingRecord], data: bytes, limits: BatchLimits
+    ) -> Ingested | None:
+        """Returns None if the batch is costly or invalid. A task then takes over, and advances."""
+        # Checking the merged batch costs little more than checking one record.
+        steps = ingest_steps(data, limits, has_producer=False)
+        try:
+            next(steps)
+        except StopIteration as end:
+            ingested: Ingested = end.value
+            return ingested
+        except BatchRefused as refused:
+            self._leave_window()
+            self._wait(self._isolate(records, refused_of(refused), limits), self._advance)
+        else:
+            self._wait(self._check_slowly(topic, records, data, steps), self._advance)
+        return None
 
     def _send(self, shipment: _Shipment) -> None:
         """Makes one attempt, which ends in `_stored` or `_refused`."""

@@ -294,6 +294,8 @@ class SendQueue:
                 self._router.catalog.counters.machine_version, local.store.machine.machine_version
             )
             if (checked := batch.checked) is None:
+                if batch.check_at_once(version):
+                    return self._propose_checked(local, batch)
                 checked = batch.checked = Checked()
                 self._node.pace(self._check(batch, checked, version))
             if not checked.is_done:

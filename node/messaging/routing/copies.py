@@ -315,11 +315,10 @@ class CopySender:
     def _stored(
         self, completion: _Completion, topic: Topic, places: list[int], outcomes: list[Outcome]
     ) -> None:
-        is_deleted = self._catalog.topic(topic.number) is None
         for place, outcome in zip(places, outcomes, strict=True):
             if isinstance(outcome, RequestRefused):
                 # The partition's leader may learn of a deletion before this node does.
-                if is_deleted or outcome.reason in _DELETED:
+                if outcome.reason in _DELETED or self._catalog.topic(topic.number) is None:
                     completion.queue_deleted(place)
                 else:
                     self._refused(completion, topic.topic_id, topic.name, place, outcome)

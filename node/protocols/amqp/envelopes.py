@@ -37,6 +37,7 @@ from node.protocols.amqp.tables import FieldTable, MalformedTable, decode_table,
 from quorumq.v1 import records_pb2 as pb
 
 _DIRECT_REPLY_TO = REPLY_QUEUE.encode()
+_PROTOCOL_PREFIX = protocol_data(WireProtocol.AMQP, b"")
 _EXPIRATION = re.compile(rb"[+-]?[0-9]+")
 # The broker appends headers of its own, and the properties add some.
 _TABLE_HEADERS_MAX = HEADERS_MAX - 100
@@ -63,14 +64,15 @@ def open_envelope(
     exchange, routing_key, flags = _parse_method(method)
     try:
         values = split_properties(properties)
-        table = decode_table(values.get(BasicProperty.HEADERS, b""))
+        encoded_table = values.get(BasicProperty.HEADERS)
+        table = decode_table(encoded_table) if encoded_table else {}
     except MalformedTable as error:
         raise frame_error(f"cannot decode the message properties: {error}") from error
     if (claimed := values.get(BasicProperty.USER_ID)) not in (None, user.encode()):
         raise precondition_failed(
             f"user_id property set to '{_shown(claimed)}' but authenticated user was '{user}'"
         )
-    routing_keys = (routing_key, *_extra_routing_keys(table))
+    routing_keys = (routing_key, *_extra_routing_keys(table)) if table else (routing_key,)
     if asks_for_direct_reply := values.get(BasicProperty.REPLY_TO) == _DIRECT_REPLY_TO:
         if (address := reply_address()) is None:
             raise precondition_failed("fast reply consumer does not exist")
@@ -83,7 +85,7 @@ def open_envelope(
         properties = join_properties(values)
     record = _record_of(values, table)
     record.subject = routing_key
-    record.protocol_data = protocol_data(WireProtocol.AMQP, properties)
+    record.protocol_data = _PROTOCOL_PREFIX + properties
     return PublishEnvelope(
         exchange,
         routing_keys,
@@ -135,7 +137,8 @@ def _record_of(values: PropertyValues, table: FieldTable) -> pb.Record:
                 break
     for flag, data in values.items():
         if (header := PROPERTY_HEADERS.get(flag)) is not None and header not in table:
-            kind, _ = typed_bytes(text_or_bytes(data))
+            is_string = data.isascii() or isinstance(text_or_bytes(data), str)
+            kind = pb.HEADER_TYPE_STRING if is_string else pb.HEADER_TYPE_BYTES
             headers.add(name=header, value=data, type=kind)
     if priority := values.get(BasicProperty.PRIORITY):
         record.priority = priority[0]

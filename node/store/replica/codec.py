@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import lru_cache, partial
 from operator import attrgetter
 from typing import Any, TypeVar
 
@@ -149,16 +149,20 @@ def encode_append(append: c.Append) -> bytes:
     return _with_batch(message.SerializeToString(), append.batch)
 
 
-def _with_batch(header: bytes, batch: bytes | memoryview) -> bytes:
+@lru_cache(maxsize=1024)
+def _batch_head(size: int) -> bytes:
     # Field 15's tag and length. The length is a varint padded to five bytes, which every protobuf
     # parser reads, so that the batch's place follows from header_bytes alone.
-    size = len(batch)
     low = [size >> shift & 0x7F | 0x80 for shift in (0, 7, 14, 21)]
+    return bytes((_BATCH_TAG, *low, size >> 28))
+
+
+def _with_batch(header: bytes, batch: bytes | memoryview) -> bytes:
     return b"".join(
         (
             _HEADER.pack(_HEADER_TAG, _HEADER.size + len(header)),
             header,
-            bytes((_BATCH_TAG, *low, size >> 28)),
+            _batch_head(len(batch)),
             batch,
         )
     )
@@ -172,7 +176,8 @@ def decode(data: bytes | memoryview) -> c.Command:
         message = pb.Command.FromString(bytes(data[_HEADER.size : header_bytes]))
     except DecodeError as error:
         raise UnknownCommand(f"not a command: {error}") from error
-    c.check_machine_version(message.machine_version)
+    if message.machine_version:
+        c.check_machine_version(message.machine_version)
     stamp = c.Stamp(message.log_time_ms, message.wall_time_ms)
     if message.HasField("source_index"):
         stamp = c.MirroredStamp(message.log_time_ms, message.wall_time_ms, message.source_index)

@@ -31,12 +31,14 @@ from cluster.interfaces import (
     WriteBatch,
 )
 from node.base.counters import NodeCounters
+from node.base.records.ingest import SCHEDULED
 from node.partition.accounts.account import Cause
 from node.partition.buckets import SUBSCRIPTION_BUCKETS
 from node.partition.cleanup.due_trims import BatchDue, DueTrims
 from node.partition.cleanup.holes import Hole
 from node.partition.cleanup.retention import BatchPlace, first_offset_by_bytes
 from node.partition.commands import (
+    ADDRESSED,
     EXPIRE_PRODUCERS_MAX,
     PRODUCERS_MAX,
     Append,
@@ -139,6 +141,7 @@ class PartitionStore:
     - `listeners` are called after offsets or leadership have changed. They may only wake tasks.
     - `apply_listeners` are called after any entry or change of leadership, on the same terms.
     - `granters` supply the leases of the next Append to be proposed; see Append.grants.
+    - `plain_offsets` are the latest that this leader has appended without a schedule or an address.
     - `attention` is shared by all stores.
     - `remote` serves the records below `machine.local_offset`, once there have been any. Reading
       them may raise NotCached. Without `tiering`, the partition cannot offload.
@@ -148,7 +151,7 @@ class PartitionStore:
     __slots__ = (
         *("__dict__", "__weakref__", "_attention", "_counters", "_log", "_reader", "_time"),
         *("apply_listeners", "group_id", "index", "leader_term", "machine"),
-        *("_tiered", "_tiering", "remote"),
+        *("_tiered", "_tiering", "plain_offsets", "remote"),
     )
 
     def __init__(
@@ -180,6 +183,7 @@ class PartitionStore:
         self.apply_listeners: list[Callable[[], None]] = []
         self.granters: list[Callable[[Append], Iterable[int]]] = []
         self.leader_term = 0
+        self.plain_offsets = range(0)
         self._attention = attention
         self._counters = counters
         self._log = log
@@ -231,6 +235,8 @@ class PartitionStore:
                 wakes_readers = True
                 if type(effect) is RecordsAppended:
                     self.index.put(batch, index_row(effect))
+                    if self.leader_term:
+                        self._note_plain(effect)
                 elif type(effect) is Trimmed:
                     self._apply_trim(effect, batch)
                     if self.leader_term and effect.records:
@@ -249,6 +255,15 @@ class PartitionStore:
         else:
             self._notify_applied()
         return replies
+
+    def _note_plain(self, appended: RecordsAppended) -> None:
+        start = appended.base_offset
+        end = start + appended.record_count
+        if appended.features & (SCHEDULED | ADDRESSED):
+            start = end
+        elif start == self.plain_offsets.stop:
+            start = self.plain_offsets.start
+        self.plain_offsets = range(start, end)
 
     @property
     def is_watched(self) -> bool:
@@ -412,6 +427,7 @@ class PartitionStore:
             self._continue_clocks()
             self._log_time_offset_ms += self._unlogged_ms()
         self.leader_term = term
+        self.plain_offsets = range(0)
         self._note_change()
         self._notify_listeners()
 
@@ -615,7 +631,10 @@ class PartitionStore:
 
     def grants(self, append: Append) -> tuple[int, ...]:
         """Returns the leases to add to the next proposed append, for consumers that are waiting."""
-        return tuple(n for granter in self.granters for n in granter(append))
+        grants: list[int] = []
+        for granter in self.granters:
+            grants += granter(append)
+        return tuple(grants)
 
     # --- reading ---------------------------------------------------------------------------------
 
@@ -867,9 +886,8 @@ class PartitionStore:
         return next(self.index.local_rows(low, reader), None)
 
     def _notify_listeners(self) -> None:
-        for listener in self.listeners:
+        for listener in itertools.chain(self.listeners, self.apply_listeners):
             listener()
-        self._notify_applied()
 
     def _notify_applied(self) -> None:
         for listener in self.apply_listeners:

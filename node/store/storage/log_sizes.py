@@ -31,7 +31,7 @@ class LogSizes:
         self.bytes += size
         if self._blocks:
             block = self._blocks[-1]
-            first = self._first_index(len(self._blocks) - 1)
+            first = self._blocks[-2][0] + 1 if len(self._blocks) > 1 else self.low
             if 0 < block[1] < _BLOCK_BYTES and last_index - first < _BLOCK_ENTRIES:
                 block[0] = last_index
                 block[1] += size

@@ -165,16 +165,19 @@ class RaftLog:
         put = batch.put
         prefix = self._tail_prefix
         index = first
+        stored_bytes = 0
         for entry in entries:
             assert entry.index == index, f"entry {entry.index} where {index} belongs"
             put(prefix + index.to_bytes(8, "big"), entry.encoded)
             if entry.kind is EntryKind.CONFIGURATION:
                 self._append_configuration(batch, entry)
-            self._terms.append(index, entry.term)
+            if entry.term != self._terms.last:
+                self._terms.append(index, entry.term)
+            stored_bytes += entry.size + STORED_OVERHEAD_BYTES
             index += 1
         put(self._last_index_key, log_meta.encode_last_index(last))
         self.last_index = last
-        self._sizes.add(last, _stored_bytes(entries))
+        self._sizes.add(last, stored_bytes)
         self._cache.append(batch, entries)
 
     def put_hard_state(self, batch: WriteBatch, hard_state: HardState) -> None:
@@ -258,7 +261,7 @@ class RaftLog:
         for entry in entries:
             batch.put(keys.index_key(self._staged_prefix, entry.index), entry.encoded)
             self.staged_index = max(self.staged_index, entry.index)
-        self.staged_bytes += _stored_bytes(entries)
+        self.staged_bytes += data_bytes(entries) + len(entries) * STORED_OVERHEAD_BYTES
         batch.put(self._key(keys.STAGED_BYTES), self.staged_bytes.to_bytes(8, "big"))
 
     def unstage(self, batch: WriteBatch) -> None:
@@ -478,14 +481,15 @@ class TermRuns:
     def __init__(self) -> None:
         self._starts: list[int] = []  # the first index of each run, ascending
         self._terms: list[int] = []
+        self.last = -1  # the term of the last run, if there is one
 
     def append(self, index: int, term: int) -> None:
         """Records the term of a new last entry."""
-        terms = self._terms
-        if not terms or terms[-1] != term:
-            assert not terms or terms[-1] < term, f"term {term} after {terms[-1]} at {index}"
+        if term != self.last:
+            assert self.last < term, f"term {term} after {self.last} at {index}"
             self._starts.append(index)
-            terms.append(term)
+            self._terms.append(term)
+            self.last = term
 
     def at(self, index: int) -> int:
         """Returns the term of an entry that was appended and has not been dropped."""
@@ -498,6 +502,7 @@ class TermRuns:
         while self._starts and self._starts[-1] >= index:
             self._starts.pop()
             self._terms.pop()
+        self.last = self._terms[-1] if self._terms else -1
 
     def drop_below(self, index: int) -> None:
         """Discards the runs that end below `index`."""
@@ -505,7 +510,3 @@ class TermRuns:
         if runs > 0:
             del self._starts[:runs]
             del self._terms[:runs]
-
-
-def _stored_bytes(entries: Sequence[Entry]) -> int:
-    return data_bytes(entries) + len(entries) * STORED_OVERHEAD_BYTES

@@ -7,11 +7,13 @@ read from the engine, so the entries of the unwritten batch always stay.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 
-from cluster.interfaces import Entry, WriteBatch, data_bytes
+from cluster.interfaces import Entry, WriteBatch
 
 # The memory of an Entry and its four objects, excluding its data.
 ENTRY_OVERHEAD_BYTES = 200
+_data_size = attrgetter("size")
 
 
 class TailBudget:
@@ -30,16 +32,14 @@ class TailBudget:
         self._batch: WriteBatch | None = None
         self._caches: dict[TailCache, None] = {}  # the least recently grown first
 
-    def begin(self, batch: WriteBatch) -> None:
-        """Notes that entries go into `batch`. If it is new, all earlier ones are written."""
-        if batch is self._batch:
-            return
-        self._batch = batch
-        self.batch_number += 1
-        if self.bytes > self.bytes_max:
-            self.shrink(self.bytes_max * 3 // 4)
-
-    def grew(self, cache: TailCache, size: int) -> None:
+    def admit(self, batch: WriteBatch, cache: TailCache, size: int) -> None:
+        """Counts entries that a cache is about to add. If their `batch` is new, all earlier ones
+        are written."""
+        if batch is not self._batch:
+            self._batch = batch
+            self.batch_number += 1
+            if self.bytes > self.bytes_max:
+                self.shrink(self.bytes_max * 3 // 4)
         self.bytes += size
         self._caches.pop(cache, None)
         self._caches[cache] = None
@@ -61,32 +61,28 @@ class TailCache:
     """Holds the entries [first_index, next_index) at the end of one log. The range may be empty."""
 
     def __init__(self, budget: TailBudget, next_index: int) -> None:
-        self.first_index = next_index
+        self.first_index = self.next_index = next_index
         self.bytes = 0
         self._entries: list[Entry] = []
         self._budget = budget
         self._batch_number = 0  # the write batch that holds the entries from _batch_from on
         self._batch_from = next_index
 
-    @property
-    def next_index(self) -> int:
-        return self.first_index + len(self._entries)
-
     def append(self, batch: WriteBatch, entries: Sequence[Entry]) -> None:
         """Appends the entries, replacing any from `entries[0].index` on."""
         first, budget = entries[0].index, self._budget
-        budget.begin(batch)
         if first != self.next_index:
             self.truncate(first)
             assert first == self.next_index, f"cache ends at {self.next_index}, got {first}"
+        size = _size(entries)
+        budget.admit(batch, self, size)
         if self._batch_number != budget.batch_number:
             self._batch_number = budget.batch_number
             self._batch_from = first
         self._batch_from = min(self._batch_from, first)
         self._entries.extend(entries)
-        size = _size(entries)
+        self.next_index += len(entries)
         self.bytes += size
-        budget.grew(self, size)
 
     def get(self, index: int) -> Entry | None:
         at = index - self.first_index
@@ -109,6 +105,7 @@ class TailCache:
             self.restart(index)
         else:
             self._drop(index - self.first_index, len(self._entries))
+            self.next_index = min(self.next_index, index)
 
     def drop_below(self, index: int) -> None:
         """Evicts the entries below `index` that can be read from the engine."""
@@ -129,7 +126,7 @@ class TailCache:
     def restart(self, next_index: int) -> None:
         """Empties the cache, for a log that ends before `next_index`."""
         self._drop(0, len(self._entries))
-        self.first_index = self._batch_from = next_index
+        self.first_index = self.next_index = self._batch_from = next_index
         self._budget.forget(self)
 
     def _drop_first(self, count: int) -> None:
@@ -144,4 +141,4 @@ class TailCache:
 
 
 def _size(entries: Sequence[Entry]) -> int:
-    return data_bytes(entries) + len(entries) * ENTRY_OVERHEAD_BYTES
+    return sum(map(_data_size, entries)) + len(entries) * ENTRY_OVERHEAD_BYTES

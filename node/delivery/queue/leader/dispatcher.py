@@ -91,8 +91,16 @@ class Dispatcher:
         self._run_soon()
 
     def _store_changed(self) -> None:
+        """Schedules a run, unless all queues are idle and only their records have changed."""
         self._has_store_changed = True
-        self._run_soon()
+        store = self.local.store
+        if (
+            self._leaders.busy
+            or not self._leaders.is_complete
+            or (store.leader_term, store.corrections) != (self.term, self._corrections)
+            or store.machine.queues.context.transaction_changes.count != self._transaction_changes
+        ):
+            self._run_soon()
 
     def _stop_lingering(self) -> None:
         if self._lingering:
@@ -110,6 +118,8 @@ class Dispatcher:
         """Yields the leases to attach to an Append that is about to become the next log entry, and
         sets its `grant_terms`."""
         append.grant_terms = ()
+        if not self._leaders.busy:
+            return
         self._propose_lingering()
         index = self.local.group.last_index + 1
         for leader in self._leaders.busy.values():
@@ -124,19 +134,15 @@ class Dispatcher:
         self._leaders.sync()
         if self._leaders.is_adding:
             return False
-        if self._leaders.with_rules:
-            if self.local.has_unadmitted_appends and self._rejects_overflow():
+        if self._leaders.rejecting:
+            if self.local.has_unadmitted_appends:
                 return False
             self._propose_lingering()  # It would take the Append's index.
-        for leader in self._leaders.with_rules.values():
+        for leader in self._leaders.rejecting.values():
             verdict = leader.admit(append, index=self.local.group.last_index + 1)
             if verdict is not True:
                 return verdict and (leader, verdict)
         return True
-
-    def _rejects_overflow(self) -> bool:
-        all_rules = (leader.settings().rules for leader in self._leaders.with_rules.values())
-        return any(rules is not None and rules.rejects_overflow for rules in all_rules)
 
     def tick(self, elapsed_ms: int, run_ms: int) -> list[QueueLeader]:
         """Advances timeouts by the time that the event loop has run, of which `run_ms` is the

@@ -46,6 +46,7 @@ class LeaderTable:
     def __post_init__(self) -> None:
         self.by_number: dict[int, QueueLeader] = {}
         self.with_rules: dict[int, QueueLeader] = {}  # those that have QueueRules
+        self.rejecting: dict[int, QueueLeader] = {}  # those whose rules can refuse an append
         self.busy: dict[int, QueueLeader] = {}
         self.idle: dict[int, int] = {}  # the other queues, with the end offset at their last turn
         self.unpolled = 0  # how many idle queues are still to be polled
@@ -55,7 +56,13 @@ class LeaderTable:
         self._settings: dict[int, QueueSettings] = {}  # as of `_catalog_version`
         self._catalog_version = self.node.catalog_version()
         self._synced_changes = -1  # the state machine's count of added and removed queues
+        self._complete_changes = -1  # that count when no leader was missing
         self._polled_state = (0, 0)  # the applied index and the alarms when the polls began
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether each queue of the state machine has its leader, and no other has."""
+        return self.local.store.machine.queues.changes == self._complete_changes
 
     def sync(self) -> None:
         """Keeps a leader for each queue that both the state machine and the catalog have."""
@@ -63,18 +70,17 @@ class LeaderTable:
             return
         self.follow_settings()
         queues = self.local.store.machine.queues
+        if queues.changes == self._complete_changes:
+            return
         budget = self.reader.budget
-        if queues.changes == self._synced_changes:
-            if self.is_adding and budget.is_exhausted:
-                budget.defer(self.resume)
-                return
-            if not self.is_adding and len(queues) == len(self.by_number):
-                return
+        if queues.changes == self._synced_changes and self.is_adding and budget.is_exhausted:
+            budget.defer(self.resume)
+            return
         self._synced_changes = queues.changes
         for number in [n for n in self.by_number if queues.numbered(n) is None]:
             gone = RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted")
             self.by_number.pop(number).end(gone, gone)
-            for table in (self.with_rules, self._settings, self.busy, self.idle):
+            for table in (self.with_rules, self.rejecting, self._settings, self.busy, self.idle):
                 table.pop(number, None)
         self.is_adding = False
         for queue in queues:
@@ -87,6 +93,8 @@ class LeaderTable:
                     return
                 budget.spend(_ADD_US)
             self.add(queue)
+        if len(queues) == len(self.by_number):
+            self._complete_changes = queues.changes
 
     def add(self, queue: Queue) -> None:
         """Creates the queue's leader, and requests its first turn."""
@@ -129,6 +137,10 @@ class LeaderTable:
             self.with_rules.pop(number, None)
         else:
             self.with_rules[number] = self.by_number[number]
+        if settings.rules is not None and settings.rules.rejects_overflow:
+            self.rejecting[number] = self.by_number[number]
+        else:
+            self.rejecting.pop(number, None)
         self.request_turn(number)
 
     def poll_idle(self, end_if_deposed: Callable[[], bool]) -> None:
@@ -154,6 +166,7 @@ class LeaderTable:
         """Drops the leaders and the callbacks, which refer to the dispatcher."""
         for table in (self.by_number, self.with_rules, self.busy, self._settings, self.idle):
             table.clear()
+        self.rejecting.clear()
         self.is_adding = False
         self.request_turn = self.resume = ignore
 

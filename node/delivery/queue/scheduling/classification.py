@@ -168,7 +168,13 @@ class Classifier:
         has_time = self._reader.budget.time_slice()
         if not self._skip_plain_blocks(has_time):
             return False
-        for stored in self._reader.scan(max(self._scanned_to, self._queue.cursor)):
+        store = self._reader.store
+        start = max(self._scanned_to, self._queue.cursor)
+        # With consumers, reading even plain rows is useful, because it caches them for the leases.
+        if start in store.plain_offsets and not (self.plain_priority or self._queue.sessions):
+            self._scanned_to = min(store.plain_offsets.stop, store.machine.stable_offset)
+            start = max(start, self._scanned_to)
+        for stored in self._reader.scan(start):
             self._scanned_to = stored.next_offset
             if (priority := self._shared_priority(stored)) is None:
                 self.require(stored.next_offset)

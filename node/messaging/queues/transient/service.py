@@ -186,7 +186,7 @@ class TransientQueues:
     @property
     def has_room(self) -> bool:
         """Returns whether the nodes that answer keep up with their messages, and the disk too."""
-        is_congested = any(link.is_congested for link in self._links.values())
+        is_congested = self._links and any(link.is_congested for link in self._links.values())
         return not (is_congested or self.spill.is_congested)
 
     async def room(self) -> None:

@@ -293,7 +293,10 @@ class TopicTables(Tables):
         return self._topics.sorted_rows()
 
     def topic(self, number: int) -> Topic | None:
-        return self._topics.rows.get(number) or _topic_of(self.shared.numbered(number))
+        if (topic := self._topics.rows.get(number)) is not None:
+            return topic
+        shared = self.shared.numbered(number)
+        return None if shared is None else shared.topic
 
     def topic_by_name(self, name: str) -> Topic | None:
         topic = self._topics.by_name.get(name) or _topic_of(self.shared.named(name))
