@@ -25,7 +25,7 @@ _CHECKOUT = click.Path(exists=True, file_okay=False, resolve_path=True, path_typ
 
 @click.command(context_settings={"show_default": True})
 @click.argument("names", nargs=-1, type=click.Choice(OPERATIONS))
-@click.option("--operations", type=click.IntRange(1), default=400, help="Length of a pass.")
+@click.option("--operations", type=click.IntRange(1), default=400, help="Length of a round.")
 @click.option("--checkout", type=_CHECKOUT, help="Measure this source tree instead.")
 @click.option(
     "--functions",

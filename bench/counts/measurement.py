@@ -18,6 +18,7 @@ from bench.compare.install import require
 Counts = dict[str, float]
 _HERE = Path(__file__).parent
 _IDLE_S = 1.0
+_ROUNDS = 3
 _SETTLE_S = 0.2  # Acknowledgements and commit notices follow the last operation.
 _WARM_UP_OPERATIONS = 100
 _SPARE_JOBS = 1_000  # Leasing ahead must not reach the end of the backlog.
@@ -40,7 +41,7 @@ async def count_operations(
             amqp=True, settings=settings, environment=environment
         ) as cluster:
             for name in names:
-                backlog = _WARM_UP_OPERATIONS + 2 * operations + _SPARE_JOBS
+                backlog = _WARM_UP_OPERATIONS + 2 * _ROUNDS * operations + _SPARE_JOBS
                 async with _client(name, cluster, backlog, environment) as client:
                     pids = cluster.pids
                     roles = {"leader": pids.pop(client.leader)}
@@ -103,15 +104,26 @@ class _Probes:
 
 
 async def _count(probes: _Probes, client: _Client, operations: int) -> dict[str, Counts]:
-    async def one_pass(request: str) -> dict[str, Counts]:
-        busy = await probes.during(request, lambda: client.perform(operations))
-        idle = await probes.during(request, lambda: asyncio.sleep(_IDLE_S))
-        return {role: per_operation(busy[role], idle[role], operations) for role in busy}
+    async def one_pass(request: str, cost: str) -> dict[str, Counts]:
+        """Keeps the cheapest round of each process. A busy machine only adds work, such as
+        announcements of commits, and so does a rare periodic task."""
+        busy, idle = [], []
+        for _ in range(_ROUNDS):
+            busy.append(await probes.during(request, lambda: client.perform(operations)))
+            idle.append(await probes.during(request, lambda: asyncio.sleep(_IDLE_S)))
+
+        def cheapest(samples: list[dict[str, Counts]], role: str) -> Counts:
+            return min((sample[role] for sample in samples), key=lambda one: one.get(cost, 0))
+
+        return {
+            role: per_operation(cheapest(busy, role), cheapest(idle, role), operations)
+            for role in busy[0]
+        }
 
     await client.perform(_WARM_UP_OPERATIONS)
-    resources = await one_pass("resources")
+    resources = await one_pass("resources", "allocations")
     await probes.ask("trace")
-    calls = await one_pass("calls")
+    calls = await one_pass("calls", "python_calls")
     await probes.ask("untrace")
     return {role: resources[role] | calls[role] for role in resources}
 
