@@ -49,12 +49,16 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
         # It is 0 if an announcement has overtaken the answer to the request in flight.
         self._answer_counts_until = 0.0
 
+    def is_quiet(self, space: Space) -> bool:
+        """Returns whether the node has recently reported that it has no subscriber there."""
+        return self._quiet_until.get(space, 0.0) > self._now()
+
     def accepts(self, message: LiveMessage) -> bool:
         """Returns whether to submit a message. If the node has long been silent, it misses it."""
-        if self._quiet_until.get(message.space, 0.0) > (now := self._now()):
+        if self.is_quiet(message.space):
             return False
         if is_silent := self._cluster.silence_ms(self._node_id) >= SILENCE_S_MAX * 1000:
-            self._gaps.note(message, now)
+            self._gaps.note(message, self._now())
         return not is_silent
 
     def subscriber_announced(self) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -29,6 +30,7 @@ _ANNOUNCE = peer_method("live.announce", pb.LiveAnnouncement, Empty)
 # A node counts a report as valid for longer than its holder, because clocks run at different rates.
 _REPORTED_S = QUIET_S + 0.1
 _ROOM_POLL_S = 0.005
+_is_congested = attrgetter("is_congested")
 
 
 class LiveFanOut:
@@ -122,6 +124,14 @@ class LiveFanOut:
 
     # --- publishing
 
+    def is_empty(self, space: Space) -> bool:
+        """Returns True only if no node has a subscriber in the space."""
+        for node_id in self._cluster.peers:
+            link = self._links.get(node_id)
+            if link is None or not link.is_quiet(space):
+                return False
+        return space not in self._spaces
+
     def publish(self, message: LiveMessage, done: Counted | None = None) -> None:
         """`done` is called once, possibly before this returns, when the subscribers of all nodes
         have the message. It waits about a second for a node that falls silent, and then no more."""
@@ -153,7 +163,7 @@ class LiveFanOut:
         subscribers = self._spaces.get(space)
         if subscribers is not None and subscribers.waiting_bytes >= LINK_BYTES_MAX // 4:
             return False
-        return not any(link.is_congested for link in self._links.values())
+        return not any(map(_is_congested, self._links.values()))
 
     async def room(self, space: Space) -> None:
         await poll_until(partial(self.has_room, space), _ROOM_POLL_S)

@@ -38,6 +38,7 @@ from node.messaging.routing.refusals import RefusedByAll
 from node.messaging.routing.service import RoutingCore
 
 _ROOM_POLL_S = 0.005
+_CHEAP_BYTES_MAX = 4 << 10
 _BROADCAST_PARTS_MAX = 2  # in flight on a node
 # A `Store` takes all variants of a message at once, and each has the whole payload.
 VARIANT_BYTES_MAX = 128 << 20
@@ -106,8 +107,10 @@ class MqttPublisher(OrderedPublisher):
         result also waits until the other nodes have the message, so that it survives this one."""
         stored = self.store(message, dedup_id=dedup_id, store=store)
         result: asyncio.Future[int] = self._loop.create_future()
-        # Many messages can be stored at once, so each is serialized in its publisher's turn.
-        data = record_of(message).SerializeToString()
+        # Many messages can be stored at once, so a costly one is serialized in its publisher's
+        # turn. The others are serialized only if they may have a connected subscriber.
+        is_costly = message.user_properties or len(message.payload) > _CHEAP_BYTES_MAX
+        data = record_of(message).SerializeToString() if is_costly else b""
         live = LiveMessage(self._spaces[message.qos > 0], message.topic, data, message)
         self._storing.append((stored, live, result))
         if not stored.done():
@@ -175,7 +178,9 @@ class MqttPublisher(OrderedPublisher):
         if self._held_bytes >= HELD_BYTES_MAX:
             return None
         try:
-            first, rest = self._core.work.quickly(matcher.match(namespace, message))
+            first, rest = matcher.cached(namespace, message), None
+            if first is None:
+                first, rest = self._core.work.quickly(matcher.match(namespace, message))
             copies = (
                 topics.quickly(namespace, message, self._author, one.dedup_id) if topics else []
             )
@@ -333,8 +338,9 @@ class MqttPublisher(OrderedPublisher):
         while self._storing and self._storing[0][0].done():
             stored, live, result = self._storing[0]
             is_acknowledged = live.space.kind is SpaceKind.MQTT_QOS_1_2
+            is_heard = not fan_out.is_empty(live.space)
             # Many admitted messages can be stored at once, and a full link would drop them.
-            if is_acknowledged and not fan_out.has_room(live.space):
+            if is_heard and is_acknowledged and not fan_out.has_room(live.space):
                 if not self._awaits_live_room:
                     self._awaits_live_room = True
                     self._loop.call_later(_ROOM_POLL_S, self._retry_fan_out)
@@ -346,6 +352,11 @@ class MqttPublisher(OrderedPublisher):
             copies = stored.result()
             if self._on_stored is not None:
                 self._on_stored(live.derived, copies)
+            if copies and not is_heard:
+                fan_out.counters.live_published_messages += 1
+                _finish(result, 0)
+                continue
+            live.data = live.data or record_of(live.derived).SerializeToString()
             if not copies:
                 live.on_unmatched = self._core.copies.unroutable.in_mqtt
             if is_acknowledged:

@@ -211,7 +211,27 @@ class CopySender:
             user=user,
             submitter=sequence,
         )
-        sequence.add(self._hand_over(completion, submit))
+        if len(messages) != 1 or sequence.submissions or not self._send_lone(completion, submit):
+            sequence.add(self._hand_over(completion, submit))
+
+    def _send_lone(self, completion: _Completion, submit: Callable[..., None]) -> bool:
+        """Sends a message whose only copy goes to a replicated queue, and so needs no sorting or
+        pacing. Returns False for any other."""
+        route, data, has_dedup_id = completion.messages[0]
+        if len(route.topic_ids) != 1 or route.targets or route.delayed or completion.failures[0]:
+            return False
+        if (topic := self._catalog.topic_by_id(route.topic_ids[0])) is None:
+            return False
+        self._counters.routed_messages += 1
+        completion.sequence.last_topics = [topic]
+        submit(
+            topic,
+            [data + route.field],
+            done=partial(self._stored, completion, topic, [0]),
+            has_dedup_ids=has_dedup_id,
+            partition=route.partition,
+        )
+        return True
 
     def _hand_over(self, completion: _Completion, submit: Callable[..., None]) -> Iterator[int]:
         """The first copy of a few messages is one step, so it never waits for the budget."""

@@ -161,10 +161,19 @@ class Intake:
         high = SCARCE_BACKLOG_BYTES_HIGH if self._budget.is_input_scarce else BACKLOG_BYTES_HIGH
         if self._backlog_bytes > high:
             self.pause(_BACKLOG)
-        elif self._backlog_bytes <= high // 2:
+        elif self._holders and self._backlog_bytes <= high // 2:
             self.resume(_BACKLOG)
-        if not self._backlog_bytes or abs(size) > LARGE_BODY_BYTES:
+        if abs(size) > LARGE_BODY_BYTES:
             self._schedule()  # This corrects the node's total.
+        elif not self._backlog_bytes:
+            self._release_held()
+
+    def _release_held(self) -> None:
+        """Corrects the node's total after the last command. Only further input needs a turn."""
+        if self._partial_bytes or self._parser.size:
+            self._schedule()
+        else:
+            self._budget.receiving.hold(self, 0)
 
     def reserve(self, size: int) -> None:
         """Pauses reading until the node has room for a body above LARGE_BODY_BYTES."""

@@ -62,7 +62,8 @@ class Reader:
         return self._data[start : self._at]
 
     def rest(self) -> bytes:
-        return self.take(len(self._data) - self._at)
+        start, self._at = self._at, len(self._data)
+        return self._data[start:]
 
     def end(self) -> None:
         if self.has_more:

@@ -36,7 +36,7 @@ from cluster.interfaces import (
     WriteBatch,
 )
 from cluster.pages import Pages
-from node.partition.commands import Command
+from node.partition.commands import Append, Command, Stamp
 from node.partition.machine import PartitionMachine
 from node.partition.state import FrozenPartition
 from node.store.replica import codec
@@ -170,15 +170,20 @@ class SharedStore(PartitionStore):
     def apply(self, entries: Sequence[Entry], batch: WriteBatch) -> list[object]:
         replies = list[object]()
         turn_end = self._unsaved_commands + COMMANDS_PER_TURN
+        latest: InstanceStore | None = None  # the instance of the previous entry
         for entry in entries:
             if self._unsaved_commands >= turn_end:
                 break
             data = entry.data
             tag = data[0] if entry.kind == EntryKind.COMMAND else 0
             self.recent.counts.append(0)
+            previous, latest = latest, None
             if tag == FOR_INSTANCE:
                 self.machine.skip(entry.index)
-                store = self.partial_instance(ADDRESS.unpack_from(data)[1])
+                _, number = ADDRESS.unpack_from(data)
+                if previous is None or previous.number != number:
+                    previous = self.partial_instance(number)
+                store = latest = previous
                 data = data[ADDRESS.size :]
                 self.awake[store.number] = None
                 store.applied_bytes += len(data)
@@ -216,11 +221,15 @@ class SharedStore(PartitionStore):
         assert number not in self.sealed, f"a command for the sealed instance {number}"
         self._changed[number] = store
         self._written.append(store)
-        marks, serial = marks_of(store.machine), store.machine.compacted.serial
+        # An append transfers nothing unless it has dead letters or belongs to a transaction.
+        is_plain = type(command) is Append and not (command.origin or command.transaction)
+        marks = None if is_plain and type(command.stamp) is Stamp else marks_of(store.machine)
+        serial = store.machine.compacted.serial
         reply = store.apply_command(entry, data, command, batch)
         self.recent.indexes.append(store.machine.applied_index)
         self.recent.counts[-1] += 1
-        self.transfers.note(number, entry.index, marks, store.machine)
+        if marks is not None:
+            self.transfers.note(number, entry.index, marks, store.machine)
         if store.machine.compacted.serial > serial:
             self._request_sweep(number, serial)
         return reply

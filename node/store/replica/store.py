@@ -250,9 +250,9 @@ class PartitionStore:
             self._report_removals()
         self._counters.partition_changes += 1
         self._note_change()
-        if wakes_readers:
+        if wakes_readers and self.listeners:
             self._notify_listeners()
-        else:
+        elif self.apply_listeners:
             self._notify_applied()
         return replies
 

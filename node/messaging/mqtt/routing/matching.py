@@ -25,6 +25,7 @@ from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind, St
 SLICE_QUEUES = 1_000
 _QUEUE_US, _SCAN_US = 30, 100
 _ITEMS_PER_SLICE = 10  # for the slice itself
+_NAMES_MAX = 4_096
 _ALL_KINDS, _AT_QOS_0 = (FilterKind.SESSION, FilterKind.SHARE), (FilterKind.SHARE,)
 
 _Filters = tuple[tuple[FilterKind, str], ...]
@@ -137,6 +138,14 @@ class SubscriptionMatcher:
         self._catalog = catalog
         self._version = self._cached_items = 0
         self._slices: dict[tuple[str, _Filters], Slice] = {}
+        # The same by namespace, topic name, and whether the QoS is above 0.
+        self._by_name: dict[tuple[str, str, bool], Slice] = {}
+
+    def cached(self, namespace: str, message: MqttMessage) -> Slice | None:
+        """Returns all queues for a recent topic name, or None if `match` has to find them."""
+        if self._version != self._catalog.version:
+            return None
+        return self._by_name.get((namespace, message.topic, message.qos > 0))
 
     def may_match(self, namespace: str, message: MqttMessage) -> bool:
         return message.qos > 0 or self._catalog.filters.has_any(namespace, FilterKind.SHARE)
@@ -144,6 +153,7 @@ class SubscriptionMatcher:
     def match(self, namespace: str, message: MqttMessage) -> Steps[tuple[Slice, Audience | None]]:
         """Returns the first slice, and the source of the others if it is not the last."""
         catalog, matched = self._catalog, list[tuple[FilterKind, str]]()
+        searched_version = catalog.version
         for kind in _ALL_KINDS if message.qos else _AT_QOS_0:
             found: list[str] = []
             yield from catalog.filters.find(namespace, kind, message.topic, found)
@@ -153,8 +163,13 @@ class SubscriptionMatcher:
             self._version = catalog.version
             self._cached_items = 0
             self._slices = {}
+            self._by_name = {}
         key, version = (namespace, tuple(matched)), catalog.version
         if (first := self._slices.get(key)) is not None:
+            if searched_version == version:
+                if len(self._by_name) >= _NAMES_MAX:
+                    self._by_name = {}
+                self._by_name[namespace, message.topic, message.qos > 0] = first
             return first, None
         audience = Audience(catalog, *key)
         first = yield from audience.next_slice()
