@@ -171,7 +171,7 @@ def ingest_lone(batch: bytes | memoryview, limits: BatchLimits) -> Ingested | No
     features = _ordinary_features(record, limits)
     if features is None or GROUP_HEADER_BYTES in bytes(batch):
         return None
-    append = Append(UNSTAMPED, batch, 1, features=features)
+    append = c.Append(c.UNSTAMPED, batch, 1, features=features)
     if record.HasField("timestamp_ms"):
         append.created_count = 1
         append.created_min_ms = append.created_max_ms = record.timestamp_ms
