@@ -167,8 +167,14 @@ function Stream({ queue, query, tab: wanted }) {
   const { namespace, name, topic } = queue;
   const tab = knownTab(BASIC_TABS, wanted);
   const actions = [
-    button("Delete", () => deleteQueue(queue), { kind: "destructive", allowed: can("ADMIN", topic) }),
-    button("Publish", () => publishRecord(topic), { kind: "primary", allowed: can("PRODUCE", topic) }),
+    button("Delete", () => deleteQueue(queue), {
+      kind: "destructive",
+      allowed: can("ADMIN", topic),
+    }),
+    button("Publish", () => publishRecord(topic), {
+      kind: "primary",
+      allowed: can("PRODUCE", topic),
+    }),
   ];
   const summary = html`Its ${link(topicHref(topic, "records"), "messages")} stay in ${link(topicHref(topic), "its topic")} after they are delivered.`;
   const retention = () => effectiveSettings({ namespace, queue: name });
