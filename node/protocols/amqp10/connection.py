@@ -85,6 +85,7 @@ class Amqp10Connection(PhasedConnection):
         self._queue_owner: QueueOwner | None = None
         self._partial_bytes = 0
         self._has_reserved = False
+        self._has_close = False
         self._work_left = WORK_PER_TURN
         self._error: Amqp10Error | None = None
         self._step_s = FINISH_S_MAX
@@ -99,6 +100,10 @@ class Amqp10Connection(PhasedConnection):
     @property
     def context(self) -> RequestContext:
         return self.login.context
+
+    @property
+    def has_failed(self) -> bool:
+        return self._phase is not Phase.TAKING and not self._has_close
 
     def new_context(self) -> RequestContext:
         return self.login.new_context()
@@ -265,6 +270,7 @@ class Amqp10Connection(PhasedConnection):
         elif isinstance(body, p.Open):
             raise Amqp10Error(Condition.ILLEGAL_STATE, "the connection is open already")
         elif isinstance(body, p.Close):
+            self._has_close = True
             self.end_input()
         elif isinstance(body, p.Begin):
             self._begin(channel, body)

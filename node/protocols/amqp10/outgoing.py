@@ -7,8 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from node.api.queues.consuming import Disposition
-from node.api.queues.ledger import SETTLED_PER_TURN, DeliveryLedger, Settlement, Tagged
+from node.api.queues.ledger import SETTLED_PER_TURN, DeliveryLedger, Tagged
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems
 from node.base.work.steps import slices
@@ -29,12 +28,26 @@ _BYTES_PER_VALUE = 16  # Converting a value takes as long as sending so many byt
 Delivery = tuple["OutgoingLink", Any]  # the link and the receipt
 
 
+class SessionLedger(DeliveryLedger[Delivery]):
+    """Sorts itself once after a rollback, which may return thousands of deliveries one by one."""
+
+    _is_sorted = True
+
+    def put_back(self, taken: Tagged[Delivery]) -> None:
+        self.outstanding.update(taken)
+        if self._is_sorted:
+            self._is_sorted = False
+            asyncio.get_running_loop().call_soon(self._sort)
+
+    def _sort(self) -> None:
+        self._is_sorted = True
+        self.restore(())
+
+
 class OutgoingLink(LinkEndpoint[SourceTerminus]):
     """Implements `SourceLink`. Credit is kept here alone, so no change of leader affects it."""
 
-    def __init__(
-        self, wire: SessionWire, attach: p.Attach, ledger: DeliveryLedger[Delivery]
-    ) -> None:
+    def __init__(self, wire: SessionWire, attach: p.Attach, ledger: SessionLedger) -> None:
         super().__init__(wire, attach)
         self.reply.initial_delivery_count = 0
         if (source := self.reply.source) is not None:
@@ -61,6 +74,10 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
 
     @property
     def default_outcome(self) -> p.Outcome:
+        """After a failure, the client's choice could discard messages that it never got, or spare
+        a message that crashes it from the delivery limit."""
+        if self.error is not None or self._wire.has_failed or self._host.has_failed:
+            return p.DELIVERY_FAILED
         source = self.reply.source
         return (source.default_outcome if source else None) or p.DELIVERY_FAILED
 
@@ -212,7 +229,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
             self.fail(failure)
 
     def restore(self, taken: Tagged[Delivery]) -> None:
-        self._ledger.restore([Settlement(taken, Disposition.REQUEUE)])
+        self._ledger.put_back(taken)
         self._tags.update((tag, None) for tag, _ in taken)
         self.unsettled += len(taken)
         self._node.unacknowledged += len(taken)

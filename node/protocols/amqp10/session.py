@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterator
-from itertools import takewhile
 
 from node.api.queues.ack_timeouts import AckWatch
-from node.api.queues.ledger import SETTLED_PER_TURN, DeliveryLedger, Tagged
+from node.api.queues.ledger import SETTLED_PER_TURN, Tagged
 from node.base.shares import UserShares
 from node.base.work.runners import PacedItems
 from node.base.work.steps import slices
@@ -25,7 +24,7 @@ from node.protocols.amqp10.errors import (
 from node.protocols.amqp10.frames import framing_error, serial_distance
 from node.protocols.amqp10.incoming import IncomingLink
 from node.protocols.amqp10.link import ATTACHED
-from node.protocols.amqp10.outgoing import Delivery, OutgoingLink
+from node.protocols.amqp10.outgoing import Delivery, OutgoingLink, SessionLedger
 from node.protocols.amqp10.wire import INCOMING_WINDOW, OUTGOING_WINDOW, Host, SessionWire
 from quorumq.v1.connections_pb2 import ChannelInfo
 
@@ -77,7 +76,7 @@ class Session:
 
     def __init__(self, host: Host, channel: int, begin: p.Begin, registry: LinkRegistry) -> None:
         self.wire = SessionWire(host, channel, begin, self.fail)
-        self.ledger: DeliveryLedger[Delivery] = DeliveryLedger()
+        self.ledger = SessionLedger()
         self.error: Amqp10Error | None = None
         self._host = host
         self._registry = registry
@@ -241,7 +240,7 @@ class Session:
             self._conclude(range(first, last + 1), rest)
 
     async def _conclude_many(self, first: int, last: int, rest: p.Disposition) -> None:
-        tags = list(filter(first.__le__, takewhile(last.__ge__, self.ledger.outstanding)))
+        tags = list(filter(range(first, last + 1).__contains__, self.ledger.outstanding))
         for some in slices(tags, SETTLED_PER_TURN):
             self._conclude(some, rest)
             await asyncio.sleep(0)
@@ -264,6 +263,7 @@ class Session:
             self._host.fail(error)
         elif self.wire.is_open:
             self.error = error
+            self.wire.has_failed = True
             self._host.report(error, "a session")
             self.end(p.End())
 

@@ -41,6 +41,10 @@ class Host(Peer, Protocol):
     @property
     def is_writable(self) -> bool: ...
 
+    @property
+    def has_failed(self) -> bool:
+        """Returns whether the connection is ending for another reason than the client's close."""
+
     def block(self, work: Awaitable[None], size: int, fail: Callable[[Exception], None]) -> None:
         """Holds back later frames until the work for one of `size` bytes has ended."""
 
@@ -76,6 +80,7 @@ class SessionWire:
         self.channel = channel
         self.fail = fail
         self.is_open = True
+        self.has_failed = False
         self.next_delivery = 0
         self.unsent: _Unsent | None = None  # This delivery waits for the window or the socket.
         self._next_incoming = begin.next_outgoing_id

@@ -68,7 +68,7 @@ async def test_each_outcome_has_its_effect(_cluster, session, channel):
 
 
 @with_queue
-async def test_unsettled_messages_get_the_default_outcome_however_a_link_ends(
+async def test_unsettled_messages_return_unless_the_client_ends_with_another_default(
     cluster, session, channel
 ):
     await fill(session, "a")
@@ -81,7 +81,11 @@ async def test_unsettled_messages_get_the_default_outcome_however_a_link_ends(
         else:
             await {"detach": receiver.detach, "end": own.end, "close": own.client.close}[ending]()
             assert await channel.count("q") == 1
-    receiver = await session.receiver(p.Source(address=QUEUE, default_outcome=p.ACCEPTED), 1)
+    accepting = p.Source(address=QUEUE, default_outcome=p.ACCEPTED)
+    crashing = await (await cluster.session()).receiver(accepting, 1)
+    await crashing.take()
+    crashing.client.drop()
+    receiver = await session.receiver(accepting, 1)
     await receiver.take()
     await receiver.detach()
     assert await channel.count("q") == 0

@@ -27,6 +27,7 @@ class Clients:
         await self.amqp.call(
             m.ExchangeDeclare(exchange="later", type="x-delayed-message", arguments=arguments)
         )
+        self.amqp10 = await self.cluster.session()
         self.sqs = Sqs(self.cluster)
         self.kafka = KafkaCluster.connect(self.cluster)
         self.redis = WireClient(self.node.redis, self._peer())

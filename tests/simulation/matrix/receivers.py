@@ -12,6 +12,7 @@ from node.protocols.activemq.openwire.commands import AckType, TextMessage, Wire
 from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
+from tests.simulation.amqp10.client import address_of
 from tests.simulation.openwire.client import text_of
 
 MOMENT_S = 0.3
@@ -96,6 +97,23 @@ class Amqp(Receiver):
 
     async def _close(self):
         await self.channel.client.close()
+
+
+class Amqp10(Receiver):
+    async def _open(self):
+        session = await self.clients.cluster.session()
+        self.link = await session.receiver(address_of(self.queue.name), self.window)
+
+    async def _take(self, _count):
+        arrived = await self.link.take(len(self.link.deliveries))
+        return [(one.content.decode(), one) for one in arrived]
+
+    async def _acknowledge(self, delivery):
+        self.link.settle(delivery)
+        self.link.flow(self.link.credit + 1)
+
+    async def _close(self):
+        await self.link.client.close()
 
 
 class Sqs(Receiver):
@@ -188,5 +206,5 @@ class OpenWireBrowser(OpenWire):
 
 
 SELECTING = (Native, Stomp, OpenWire)
-RECEIVERS = (*SELECTING, Amqp, Sqs, Redis)
+RECEIVERS = (*SELECTING, Amqp, Amqp10, Sqs, Redis)
 BROWSERS = (NativeBrowser, StompBrowser, OpenWireBrowser)

@@ -5,9 +5,11 @@ from node.protocols.activemq.openwire.commands import WireQueue
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.properties import BasicProperty, join_properties
 from node.protocols.amqp.tables import encode_fields
+from node.protocols.amqp10 import performatives as p
 from node.protocols.kafka.batches.batch_format import KafkaBatchHeader, framed
 from quorumq.v1.records_pb2 import Header, Record
 from tests.fuzz.kafka import plain_records
+from tests.simulation.amqp10.client import address_of
 from tests.simulation.kafka.records import produce
 
 
@@ -34,6 +36,14 @@ async def amqp(clients, queue, text, *, color="grey", group=None, delay_s=0):
     exchange = "later" if delay_s else ""
     channel.publish(queue.name, text.encode(), exchange=exchange, properties=properties)
     await channel.take(kind=m.BasicAck)
+
+
+async def amqp10(clients, queue, text, *, color="grey", group=None):
+    """A refusal detaches the link, because its source supports no other outcome."""
+    source = p.Source(outcomes=(p.Accepted.DESCRIPTOR,))
+    sender = await clients.amqp10.sender(address_of(queue.name), source=source)
+    assert await sender.send(text.encode(), application=_headers(color, group)) == p.ACCEPTED
+    await sender.detach()
 
 
 async def sqs(clients, queue, text, *, color="grey", group=None, delay_s=0):
@@ -72,4 +82,4 @@ async def kafka(clients, queue, text, *, color="grey", group=None):
 
 
 DELAYING = (native, amqp, sqs, stomp, openwire)
-SENDERS = (*DELAYING, redis, kafka)
+SENDERS = (*DELAYING, amqp10, redis, kafka)

@@ -15,7 +15,16 @@ from tests.simulation.kafka.shares import ACCEPT, ShareMember
 from tests.simulation.kafka.transactions import committed_offset, retried
 from tests.simulation.matrix import creators, senders
 from tests.simulation.matrix.creators import Queue
-from tests.simulation.matrix.receivers import Amqp, Native, OpenWire, Receiver, Redis, Sqs, Stomp
+from tests.simulation.matrix.receivers import (
+    Amqp,
+    Amqp10,
+    Native,
+    OpenWire,
+    Receiver,
+    Redis,
+    Sqs,
+    Stomp,
+)
 from tests.simulation.mqtt.client import MqttClient
 from tests.simulation.stomp.client import StompClient
 
@@ -294,6 +303,7 @@ KINDS = {
     "amqp-quorum": Kind(creators.amqp_quorum, _send_amqp, Amqp, _NAMED),
     "amqp-exclusive": Kind(_exclusive, _send_amqp, Exclusive, _NAMED),
     "amqp-stream": Kind(_stream_queue, _send_amqp, AmqpStream, _STREAM),
+    "amqp10-quorum": Kind(creators.amqp_quorum, senders.amqp10, Amqp10, _NAMED),
     "sqs-standard": Kind(creators.sqs_standard, senders.sqs, Sqs, _NAMED),
     "sqs-fifo": Kind(creators.sqs_fifo, partial(senders.sqs, group="one"), Sqs, _NAMED),
     "stomp-queue": Kind(creators.stomp, _send_stomp, Stomp, _NAMED),

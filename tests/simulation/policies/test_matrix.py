@@ -10,6 +10,7 @@ import pytest
 import quorumq
 from node.store.metadata.listing import topic_rows
 from quorumq.v1 import admin_pb2 as admin
+from tests.simulation.amqp10.client import Ended
 from tests.simulation.matrix import creators
 from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.matrix.receivers import Native, OpenWire, Stomp
@@ -22,7 +23,7 @@ from tests.simulation.stomp.client import StompFailure
 from tests.tiers import tiered
 
 TO_DEAD = {"dead_letter_exchange": "", "dead_letter_routing_key": "dead"}
-REFUSALS = (Refused, quorumq.QuorumqError, ErrorReply, CallError, StompFailure, Thrown)
+REFUSALS = (Refused, Ended, quorumq.QuorumqError, ErrorReply, CallError, StompFailure, Thrown)
 LEASE_S = 30
 
 

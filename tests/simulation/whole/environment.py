@@ -13,7 +13,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.base.encryption.keys import Key
 from node.store.storage.engine_sealed import SealedEngine
 from node.store.storage.page_tree import hide_names
-from tests.simulation.amqp.harness import AmqpCluster
+from tests.simulation.amqp10.harness import Amqp10Cluster
 from tests.simulation.broker_faults import Faults
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.protocol_servers import SERVERS, ProtocolNode
@@ -78,7 +78,7 @@ class WholeNode(ProtocolNode):
                 limit.reschedule(0)
 
 
-class WholeCluster(AmqpCluster, KafkaCluster):
+class WholeCluster(Amqp10Cluster, KafkaCluster):
     node_type = WholeNode
     protocols = tuple(SERVERS)
 
