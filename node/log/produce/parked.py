@@ -78,7 +78,7 @@ class ParkedAppends:
         number = topic.number
         store = shared.partial_instance(number)
         settings = effective_settings(self._catalog, topic)
-        rows = self._catalog.subscriptions_of(number)
+        rows = self._catalog.consuming_subscriptions(number)
         if len(rows) > _SUBSCRIPTIONS_MAX or _needs_services(store, settings, append):
             return None
         if (stamp := store.parked_stamp()) is None:

@@ -148,6 +148,21 @@ async def test_a_session_expires_only_while_it_is_offline_even_if_it_is_parked(c
     await cluster.until(lambda: queue_of(cluster, "device") is None, "an expiry", within_s=1)
 
 
+@pytest.mark.longer
+@with_mqtt
+async def test_messages_neither_load_an_offline_session_nor_delay_its_expiry(cluster):
+    await (await subscriber(cluster, session_expiry=20)).disconnect()
+    now = asyncio.get_running_loop().time
+    expires_at = now() + 20
+    await until_parked(cluster)
+    for payload in numbers(6):
+        await asyncio.sleep(1)
+        await publish(cluster, payload)
+        assert not any(one.store.held for one in shared_replicas(cluster))
+    await cluster.until(lambda: queue_of(cluster, "device") is None, "an expiry")
+    assert now() == pytest.approx(expires_at, abs=0.5)
+
+
 @pytest.mark.exhaustive
 @with_mqtt(nodes=3)
 async def test_the_session_of_a_dead_node_expires(cluster):

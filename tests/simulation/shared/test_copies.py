@@ -9,6 +9,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import WorkPace
 from node.delivery.subscriptions.readings import InstanceReader
 from node.log.produce import group_appends, parked
+from node.partition.commands import Settings
 from node.partition.partial import PartialMachine
 from node.store.metadata.shared import apply
 from node.store.replica import shared_store
@@ -250,9 +251,9 @@ async def test_a_group_forgets_an_idle_sender(cluster):
     copies = await parked_queues(cluster, {})
     request = copies.request(batch(b"once"))
     machine = copies.leader.store.machine
-    machine.settings.producer_expiry_ms = 100_000
+    machine.settings = Settings(version=2, producer_expiry_ms=100_000)
     await copies.ask(request)
-    await cluster.until(lambda: machine.producers.is_empty, "the expiry", within_s=1_200)
+    await cluster.until(lambda: not machine.producers.count, "the expiry", within_s=200)
     with pytest.raises(RequestRefused, match="PRODUCER_EXPIRED"):
         await copies.ask(request)
 
@@ -325,6 +326,28 @@ async def test_copies_survive_a_catch_up_and_a_move(cluster):
     assert await copies.ask(last) == []
     assert await copies.send(b"41") == [0]
     assert await copies.values() == [numbers(41), numbers(42)]
+
+
+@longer
+@with_api
+async def test_a_replica_that_is_behind_applies_few_copies_in_a_turn(cluster, *, monkeypatch):
+    monkeypatch.setattr(shared_store, "COMMANDS_PER_TURN", 4)
+    copies = await parked_queues(cluster, {}, {})
+    await cluster.nodes[3].crash()
+    for value in numbers(10):
+        await copies.send(value)
+    counts = []
+    apply_entries = shared_store.SharedStore.apply
+
+    def counting(*arguments):
+        replies = apply_entries(*arguments)
+        counts.append(sum(len(reply) for reply in replies if isinstance(reply, list)))
+        return replies
+
+    monkeypatch.setattr(shared_store.SharedStore, "apply", counting)
+    cluster.nodes[3].start()
+    await cluster.until(lambda: sum(counts) >= 20, "all copies")
+    assert max(counts) <= 5
 
 
 @longer
