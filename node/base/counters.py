@@ -231,6 +231,9 @@ class NodeCounters:
     skewed_stamps: int = _counter(
         "Timestamps taken from the median of the nodes' clocks, because this node's clock was off."
     )
+    grouped_copies: int = _counter(
+        "Batches that shared groups led here have stored by requests for several queues."
+    )
     routed_messages: int = _counter(
         "Messages that exchanges on this node routed to at least one queue, dead letters included."
     )

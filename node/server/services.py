@@ -251,7 +251,7 @@ class Services:
             SecretFiles(self._mirror_context, options.mirror_secrets_dir)
 
     def _build_dead_letters(self) -> None:
-        """A dead letter leaves one queue and is published to others, which is a real cycle. The two
+        """A dead letter leaves one queue and is published to others, which is a real cycle. The
         lambdas close it: they refer to services that are built later."""
         router = self._router
         store = LetterStore(router, self._disk, lambda local, append: self._gate(local, append))
@@ -259,6 +259,7 @@ class Services:
             router,
             store,
             exchanges=lambda: self._routing,
+            groups=lambda: self._publisher.groups.requests,
             names_of=QueueDirectory(router.catalog).names_of,
             tasks=self._tasks,
             wall_ms=self._wall_ms,
@@ -317,7 +318,7 @@ class Services:
             pace=pace,
         )
         self._producing = ProduceService(sending, self._random, options.produce)
-        self._publisher = BatchingPublisher(
+        self._publisher: BatchingPublisher = BatchingPublisher(
             router=router,
             produce=self._producing,
             producer_ids=ProducerIds(self._cluster),

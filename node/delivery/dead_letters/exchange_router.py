@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
+from functools import lru_cache, partial
 from itertools import islice
 from typing import NamedTuple
 from weakref import WeakValueDictionary
@@ -29,6 +30,7 @@ from node.base.records.deaths import add_death, cycle_queues
 from node.base.records.delay_header import delayed_copy
 from node.base.records.headers import exchange_field, exchange_of, remove_exchange, remove_headers
 from node.base.records.ingest import RESERVED_PREFIX
+from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all, ask_each
 from node.base.work.budget import BYTES_PER_US, RECORD_US
@@ -48,14 +50,19 @@ from node.delivery.dead_letters.storing import LetterStore, TargetPartition
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.log.events.unroutable import UnroutableMessages
 from node.log.produce.fan_out_window import FanOutWindow, is_wide
+from node.log.produce.group_appends import COPIED_BYTES_MAX, COPIES_MAX
+from node.log.produce.group_requests import GroupRequests
 from node.log.produce.overflow import records_in
 from node.partition.commands import Append, DeadLetterOrigin
-from node.partition.offset_bits import offsets_of, run_bits
+from node.partition.offset_bits import bytes_of, offsets_of, run_bits
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind, StoredExchange
+from node.store.metadata.shared.model import topic_of_instance
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.store.replica.local import LocalReplica
+from node.v1 import command_pb2
+from node.v1.shared_pb2 import AppendCopiesRequest
 from quorumq.v1 import queues_pb2
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, Death, DeathOrigin, DeathReason
 from quorumq.v1.records_pb2 import Record
@@ -92,6 +99,49 @@ def dead_letter(
     return RoutedLetter(record, frozenset(cycle_queues(history)), reason == DEATH_REASON_EXPIRED)
 
 
+class _Share(NamedTuple):
+    """Names the letters for one partition, those of them that are delayed, and the shared group
+    that can store them with those of other partitions, or 0."""
+
+    bits: int
+    delayed: int
+    host_id: int
+
+
+def _equal_shares(shares: dict[TargetPartition, _Share]) -> list[list[TargetPartition]]:
+    """Returns the sets of partitions that get the same batch in the same shared group."""
+    targets: dict[_Share, list[TargetPartition]] = {}
+    for target, share in shares.items():
+        if share.host_id:
+            targets.setdefault(share, []).append(target)
+    return [some for some in targets.values() if len(some) > 1]
+
+
+def _batch_of_letters(records: Sequence[bytes], header: bytes, bits: int, delayed: int) -> bytes:
+    copies = [
+        (delayed_copy(records[n]) if delayed >> n & 1 else records[n]) + header
+        for n in offsets_of(0, bits)
+    ]
+    return batch_of(copies)
+
+
+def _copies_request(
+    targets: Sequence[TargetPartition], origin: DeadLetterOrigin, batch: bytes
+) -> AppendCopiesRequest:
+    return AppendCopiesRequest(
+        batches=[batch],
+        numbers=[topic_of_instance(target.group_id) for target in targets],
+        batch_places=[0] * len(targets),
+        origin=command_pb2.DeadLetterOrigin(
+            topic_id=origin.topic_id,
+            partition=origin.partition,
+            subscription_id=origin.subscription_id,
+            number=origin.number,
+            bits=bytes_of(origin.bits),
+        ),
+    )
+
+
 class _PendingLetter(NamedTuple):
     letter: RoutedLetter
     size: int
@@ -115,12 +165,13 @@ class DeadLetterRouter:
     """Serves all queues of a node.
 
     `names_of` returns the namespace and the name of the queue that has a subscription id.
-    `exchanges` is a function because they feed the queues, and are therefore built later.
+    `exchanges` and `groups` are functions because they feed the queues, and so are built later.
     """
 
     router: PartitionRouter
     store: LetterStore
     exchanges: Callable[[], Exchanges]
+    groups: Callable[[], GroupRequests]
     names_of: Callable[[str], tuple[str, str] | None]
     tasks: TaskGroup
     wall_ms: Callable[[], int]
@@ -223,29 +274,25 @@ class DeadLetterRouter:
         self, plan: RoutePlan, origin: DeadLetterOrigin, records: Sequence[bytes]
     ) -> int:
         """Stores one batch in each partition, and returns how many copies were refused."""
-        shares: dict[TargetPartition, int] = {}
-        prompt: dict[TargetPartition, int] = {}
-        for (topic_id, addressee), bits in plan.topics.items():
-            if (topic := self.router.catalog.topic_by_id(topic_id)) is not None:
-                new = bits & ~await self._stored_before_growth(topic, addressee, origin, bits)
-                plan.stored |= bits ^ new
-                parts = split_by_partition(topic, addressee, plan.letters, new, origin.partition)
-                shares |= parts
-                prompt |= dict.fromkeys(parts, plan.prompt.get((topic_id, addressee), 0))
-                await self.spend(RECORD_US * (new.bit_count() if topic.partitions > 1 else 1))
-        header, latest = exchange_field(plan.exchange), ((0, 0), b"")
+        shares = await self._shares(plan, origin)
         is_paced = is_wide(len(shares), (len(shares) - 1) * sum(map(len, records)))
+        # The queues of a fanout share one batch.
+        batch_for = lru_cache(1)(partial(_batch_of_letters, records, exchange_field(plan.exchange)))
+
+        async def store_together(targets: list[TargetPartition]) -> None:
+            share = shares[targets[0]]
+            batch = batch_for(share.bits, share.delayed)
+            at_once = max(1, min(COPIES_MAX, COPIED_BYTES_MAX // len(batch)))
+            for first in range(0, len(targets), at_once):
+                some = targets[first : first + at_once]
+                request = _copies_request(some, replace(origin, bits=share.bits), batch)
+                fan_out = plan.exchange if is_paced else None
+                for place in await self._store_copies(share.host_id, request, fan_out):
+                    plan.stored |= shares.pop(some[place]).bits
 
         async def store(target: TargetPartition) -> int:
-            nonlocal latest  # The queues of a fanout share one batch.
-            bits = shares[target]
-            if latest[0] != (bits, delayed := bits & ~prompt[target]):
-                copies = [
-                    (delayed_copy(records[n]) if delayed >> n & 1 else records[n]) + header
-                    for n in offsets_of(0, bits)
-                ]
-                latest = (bits, delayed), batch_of(copies)
-            batch = latest[1]
+            bits = shares[target].bits
+            batch = batch_for(bits, shares[target].delayed)
             await self.spend(_BATCH_US + RECORD_US * bits.bit_count() + len(batch) // BYTES_PER_US)
             place = self.window.passing(plan.exchange, target.group_id, len(batch))
             async with place if is_paced else nullcontext():
@@ -253,13 +300,49 @@ class DeadLetterRouter:
             plan.stored |= int.from_bytes(response.stored_bits, "little")
             return response.refused_records
 
-        targets, refused = [target for target, bits in shares.items() if bits], 0
+        # Whatever the groups have not confirmed is sent again, which its origin makes harmless.
+        await ask_all(_equal_shares(shares), store_together)
+        targets = list(shares)
+        refused = 0
         for target, answer in zip(targets, await ask_all(targets, store), strict=True):
             if not isinstance(answer, RequestRefused):
                 refused += answer
             elif not self.router.is_deleted(target.group_id):
                 raise answer
         return refused
+
+    async def _shares(
+        self, plan: RoutePlan, origin: DeadLetterOrigin
+    ) -> dict[TargetPartition, _Share]:
+        """Returns what each partition has yet to get."""
+        catalog = self.router.catalog
+        shares = {}
+        for (topic_id, addressee), bits in plan.topics.items():
+            if (topic := catalog.topic_by_id(topic_id)) is None:
+                continue
+            new = bits & ~await self._stored_before_growth(topic, addressee, origin, bits)
+            plan.stored |= bits ^ new
+            prompt = plan.prompt.get((topic_id, addressee), 0)
+            host_id = 0 if addressee or catalog.is_mirrored else self.groups().host_of(topic)
+            if host_id and not self.router.reaches_leader(host_id):
+                host_id = 0  # The other queues must not wait for it.
+            parts = split_by_partition(topic, addressee, plan.letters, new, origin.partition)
+            for target, part in parts.items():
+                if part:
+                    shares[target] = _Share(part, part & ~prompt, host_id)
+            await self.spend(RECORD_US * (new.bit_count() if topic.partitions > 1 else 1))
+        return shares
+
+    async def _store_copies(
+        self, host_id: int, request: AppendCopiesRequest, fan_out: str | None
+    ) -> list[int]:
+        """Returns the places of the copies that are stored. Raises RequestRefused."""
+        count = len(request.numbers)
+        size = len(request.batches[0])
+        await self.spend(_BATCH_US + size // BYTES_PER_US)
+        async with self.window.passing_copies(fan_out, host_id, lambda: (count, count * size)):
+            response = await self.groups().send(host_id, request, Deadline(HOLD_S))
+        return sorted(set(range(count)).difference(response.unstored))
 
     async def _stored_before_growth(
         self, topic: Topic, addressee: str, origin: DeadLetterOrigin, bits: int

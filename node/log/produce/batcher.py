@@ -50,16 +50,16 @@ RECORDS_MAX = 1_000
 BATCH_BYTES_MAX = 1 << 20  # unless one record is larger
 
 # The partition has stored no copy of the batch, and no longer follows this producer's sequence.
-_IDENTITY_LOST = frozenset({"PRODUCER_EXPIRED", "PRODUCER_FENCED", "SEQUENCE_GAP"})
-_IDENTITIES_PER_BATCH_MAX = 3
+IDENTITY_LOST = frozenset({"PRODUCER_EXPIRED", "PRODUCER_FENCED", "SEQUENCE_GAP"})
+IDENTITIES_PER_BATCH_MAX = 3
 # After this time, a partition may have stored a batch and then forgotten its producer.
-_REMEMBERED_S = PRODUCER_IDLE_MS_MIN / 1000 * 0.9
+REMEMBERED_S = PRODUCER_IDLE_MS_MIN / 1000 * 0.9
 # A single record can cause these refusals of a whole batch.
 _BAD_CONTENT = frozenset(
     {"RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH", "FEATURE_NOT_ENABLED"}
 )
 # A batch's own refusal says more than a caller's timeout, so it must come first.
-_ANSWER_MARGIN_S = 0.01
+ANSWER_MARGIN_S = 0.01
 _DISK_RETRY_S = 0.5
 _GATHER_S_PER_CALL, _GATHER_S_MAX = 0.001, 0.01
 _CHECKED_AT_ONCE_MAX = 50  # records of a refused batch, in one turn of the event loop
@@ -118,6 +118,7 @@ class PartitionBatcher:
         self, node: BatcherContext, topic_number: int, partition: int, ids: ProducerIds | None
     ) -> None:
         self.budget = Budget(bytes_max=node.partition_bytes_max)
+        self.on_idle: Callable[[], None] | None = None  # It is called once.
         self._node = node
         self._topic_number = topic_number
         self._partition = partition
@@ -160,6 +161,20 @@ class PartitionBatcher:
             self._direct_records += 1
             if self._place is not None and not self._place.admitted.done():
                 self._place.admitted.set_result(None)  # It must not wait for others' copies.
+
+    @property
+    def waiting_records(self) -> int:
+        return len(self._waiting)
+
+    def hold(self) -> None:
+        """Keeps an idle batcher from sending, while earlier records are on another way."""
+        assert self.is_idle, "two batches of one partition are in flight"
+        self._is_busy = True
+
+    def resume(self, later_records: int) -> None:
+        """Ends the hold. So many of the first waiting records belong behind the others."""
+        self._waiting.rotate(-later_records)
+        self._loop.call_soon(self._advance)
 
     def refuse_waiting(self, why: RequestRefused) -> None:
         while self._waiting:
@@ -214,6 +229,9 @@ class PartitionBatcher:
             self._leave_window()
             self._set_waiting_for_disk(False)
         self._is_busy = False
+        if self.on_idle is not None and not self._waiting:
+            self._loop.call_soon(self.on_idle)
+            self.on_idle = None
 
     def _wait(self, work: Coroutine[Any, Any, None], then: Callable[[], None]) -> None:
         """Runs `work` in a task, and continues with `then` unless the node is stopping."""
@@ -272,7 +290,7 @@ class PartitionBatcher:
             publication.in_flight.add(record.place)
             if publication.answer_by > shipment.answer_by:
                 shipment.answer_by = publication.answer_by
-        shipment.answer_by -= _ANSWER_MARGIN_S
+        shipment.answer_by -= ANSWER_MARGIN_S
         self._node.sending_budget.take(len(shipment.data))
         self._send(shipment)
 
@@ -371,7 +389,7 @@ class PartitionBatcher:
             self._stored(shipment, response)
             return
         refused = RequestRefused.from_error(response.error)
-        is_lost = refused.reason in _IDENTITY_LOST
+        is_lost = refused.reason in IDENTITY_LOST
         if shipment.identities and (is_lost or not refused.error.outcome_known):
             # With the same sequence, the next batch could be taken for a repeat of this one.
             self._producer_id = 0
@@ -379,10 +397,10 @@ class PartitionBatcher:
             is_expired = refused.reason == "PRODUCER_EXPIRED"
             if is_expired and self._producer_ids is not None:
                 self._producer_ids.discard_block()
-            is_forgotten = is_expired and self._loop.time() - shipment.sent_at >= _REMEMBERED_S
+            is_forgotten = is_expired and self._loop.time() - shipment.sent_at >= REMEMBERED_S
             if refused.error.already_stored or is_forgotten:
                 refused = RequestRefused("OUTCOME_UNKNOWN", refused.error.message)
-            elif shipment.identities < _IDENTITIES_PER_BATCH_MAX:
+            elif shipment.identities < IDENTITIES_PER_BATCH_MAX:
                 self._send(shipment)
                 return
             else:

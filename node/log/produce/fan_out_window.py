@@ -11,13 +11,16 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Hashable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 
 WINDOW_BATCHES = 8
 # A batch counts once more for each of these, which take about as long as a Raft round.
 _BATCH_BYTES = 256 << 10
 # A batch leaves the window after this time, so that a slow queue does not hold up the others.
 _HELD_S = 1.0
+# One request with a few copies may go to every shared group at once, so that they share flushes.
+_REQUEST_WEIGHT = 0.25
+_COPY_BYTES = 8 << 10  # Storing a copy takes about as long as this many bytes.
 _NARROW_QUEUES_MAX = 16
 _NARROW_BYTES_MAX = 2 << 20
 
@@ -30,13 +33,14 @@ def is_wide(queues: int, extra_bytes: int) -> bool:
 class WindowPlace:
     """Belongs to one batch. `admitted` is done when the batch may be sent."""
 
-    __slots__ = ("admitted", "group_id", "size_of", "timer", "weight")
+    __slots__ = ("admitted", "group_id", "least_weight", "size_of", "timer", "weight")
 
-    def __init__(self, group_id: int, size_of: Callable[[], int]) -> None:
+    def __init__(self, group_id: int, size_of: Callable[[], int], least_weight: float) -> None:
         self.group_id = group_id
         self.admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.size_of = size_of
-        self.weight = 0
+        self.least_weight = least_weight
+        self.weight = 0.0
         self.timer: asyncio.TimerHandle | None = None
 
 
@@ -48,23 +52,46 @@ class FanOutWindow:
 
     def __init__(self, has_leader: Callable[[int], bool]) -> None:
         self._has_leader = has_leader
-        self._used = 0
+        self._used = 0.0
         self._waiting: OrderedDict[Hashable, OrderedDict[WindowPlace, None]] = OrderedDict()
 
-    def enter(self, fan_out: Hashable, group_id: int, size_of: Callable[[], int]) -> WindowPlace:
+    def enter(
+        self, fan_out: Hashable, group_id: int, size_of: Callable[[], int], least_weight: float = 1
+    ) -> WindowPlace:
         """`size_of` returns the bytes of the batch, which may grow while it waits.
 
         The caller must `leave`, whether or not it has waited for its admission.
         """
-        place = WindowPlace(group_id, size_of)
+        place = WindowPlace(group_id, size_of, least_weight)
         self._waiting.setdefault(fan_out, OrderedDict())[place] = None
         self._admit()
         return place
 
-    @asynccontextmanager
-    async def passing(self, fan_out: Hashable, group_id: int, size: int) -> AsyncIterator[None]:
+    def passing(
+        self, fan_out: Hashable, group_id: int, size: int
+    ) -> AbstractAsyncContextManager[None]:
         """Waits for the admission of a batch, which is sent within the block."""
-        place = self.enter(fan_out, group_id, lambda: size)
+        return self._holding(fan_out, group_id, lambda: size, 1)
+
+    def passing_copies(
+        self, fan_out: Hashable, host_id: int, load: Callable[[], tuple[int, int]]
+    ) -> AbstractAsyncContextManager[None]:
+        """Does the same for a request to a shared group, unless `fan_out` is None. `load` returns
+        the number of its copies and their bytes."""
+
+        def size_of() -> int:
+            copies, size = load()
+            return size + copies * _COPY_BYTES
+
+        if fan_out is None:
+            return nullcontext()
+        return self._holding(fan_out, host_id, size_of, _REQUEST_WEIGHT)
+
+    @asynccontextmanager
+    async def _holding(
+        self, fan_out: Hashable, group_id: int, size_of: Callable[[], int], least_weight: float
+    ) -> AsyncIterator[None]:
+        place = self.enter(fan_out, group_id, size_of, least_weight)
         try:
             await place.admitted
             yield
@@ -88,7 +115,7 @@ class FanOutWindow:
             if place.admitted.done():
                 continue
             if self._has_leader(place.group_id):
-                place.weight = 1 + place.size_of() // _BATCH_BYTES
+                place.weight = place.least_weight + place.size_of() // _BATCH_BYTES
                 self._used += place.weight
                 place.timer = asyncio.get_running_loop().call_later(_HELD_S, self.leave, place)
             place.admitted.set_result(None)

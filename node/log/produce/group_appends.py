@@ -8,31 +8,41 @@ full queues therefore have a single implementation, that of the send queue.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from operator import attrgetter
 from typing import cast
 
 from cluster import features
 from cluster.api import NotLeader, Throttled
-from node.base.records.ingest import BatchRefused
+from node.base.records.ingest import BatchRefused, ingest_steps
+from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import bad_request, of_reply
 from node.base.work.runners import PacedItems
 from node.base.work.steps import in_turns
 from node.log.produce.batch import ProducedBatch
 from node.log.produce.send_queue import SendContext
-from node.partition.commands import Append, Appended, AppendedInPart, CommandRefused
+from node.partition.commands import (
+    Append,
+    Appended,
+    AppendedInPart,
+    CommandRefused,
+    DeadLetterOrigin,
+)
+from node.partition.mqtt_session import CONNECTED
 from node.partition.offset_bits import bytes_of
 from node.store.metadata.partition_router import LeaderNotReady
 from node.store.metadata.shared.model import instance_id
 from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
 from node.store.replica.copy_receipts import earlier_answer
 from node.store.replica.instance_group import InstanceGroup, propose_commands
 from node.store.replica.local import LocalReplica
 from node.store.replica.shared_entries import InstanceCommand
 from node.store.replica.shared_store import SharedStore
+from node.v1 import command_pb2
 from node.v1 import shared_pb2 as pb
 
 # Every replica applies a request in one turn of its event loop.
@@ -54,6 +64,7 @@ class _Copy:
     group_id: int
     append: Append
     command: InstanceCommand | None = None
+    is_awaited: bool = False
 
 
 class GroupAppender:
@@ -68,19 +79,19 @@ class GroupAppender:
 
     async def append(
         self, host_id: int, request: pb.AppendCopiesRequest, deadline: Deadline
-    ) -> Sequence[int]:
-        """Returns the places of the copies that are not stored. Raises RequestRefused, after which
-        the sender needs another producer id."""
-        return (await self._router.ask(host_id, self._operation, request, deadline)).unstored
+    ) -> pb.AppendCopiesResponse:
+        """Raises RequestRefused, after which the sender needs another producer id."""
+        return await self._router.ask(host_id, self._operation, request, deadline, keeps_doubt=True)
 
     async def _serve(
         self, host: LocalReplica, request: pb.AppendCopiesRequest
     ) -> pb.AppendCopiesResponse:
         _check_request(host, request)
         answer = earlier_answer(host.store.machine, request.producer_id, request.sequence)
+        awaited: list[int] = []
         if answer is None:
             try:
-                await self._store_once(host, request)
+                awaited = await self._store_once(host, request)
             except Throttled as error:
                 raise LeaderNotReady(str(error)) from error
             answer = earlier_answer(host.store.machine, request.producer_id, request.sequence)
@@ -89,10 +100,11 @@ class GroupAppender:
         if isinstance(answer, CommandRefused):
             raise of_reply(answer)
         assert answer is not None, "an applied request has left no receipt"
-        return pb.AppendCopiesResponse(unstored=answer)
+        return pb.AppendCopiesResponse(unstored=answer, awaited_numbers=awaited)
 
-    async def _store_once(self, host: LocalReplica, request: pb.AppendCopiesRequest) -> None:
-        """Keeps repeats out until the entry is applied or lost, even if the caller leaves."""
+    async def _store_once(self, host: LocalReplica, request: pb.AppendCopiesRequest) -> list[int]:
+        """Keeps repeats out until the entry is applied or lost, even if the caller leaves. Returns
+        the topics whose consumers were waiting."""
         term = host.store.leader_term
         key = host.group_id, term, request.producer_id
         if key in self._serving:
@@ -111,17 +123,26 @@ class GroupAppender:
 
         def ended(_: object) -> None:
             self._serving.remove(key)
-            if proposal.exception() is None:
-                self._count(copies, cast(list[_Reply], proposal.result()), begun_at)
+            if proposal.exception() is not None:
+                return
+            replies = cast(list[_Reply], proposal.result())
+            refused = list(map(type, replies)).count(CommandRefused)
+            self._node.counters.grouped_copies += len(replies) - refused
+            if not request.HasField("origin"):
+                self._count(copies, replies, begun_at)
 
         proposal.add_done_callback(ended)
         await asyncio.shield(proposal)
+        return [copy.number for copy in copies if copy.is_awaited]
 
     async def _valid_copies(
         self, host: LocalReplica, request: pb.AppendCopiesRequest
     ) -> list[_Copy]:
         """Validates each batch once for all topics with the same settings."""
         checked: dict[tuple[int, bytes], Append | None] = {}
+        check = (
+            partial(_check_letters, request.origin) if request.HasField("origin") else self._check
+        )
         copies = []
         targets = enumerate(zip(request.numbers, request.batch_places, strict=True))
         async for place, (number, batch_place) in PacedItems(targets, _TOPICS_PER_STEP):
@@ -131,7 +152,7 @@ class GroupAppender:
                 continue
             key = batch_place, topic.settings
             if key not in checked:
-                checked[key] = await self._check(topic, request.batches[batch_place])
+                checked[key] = await check(topic, request.batches[batch_place])
             if (append := checked[key]) is not None:
                 copies.append(_Copy(place, number, group_id, Append(*_fields_of(append))))
         return copies
@@ -170,6 +191,7 @@ class GroupAppender:
         for copy in others:
             if (local := self._load(shared, copy)) is not None:
                 copy.command = self._admit(local, copy.append)
+                copy.is_awaited = bool(copy.append.grants) or _is_connected_session(local)
 
     def _prepare_parked(self, host: LocalReplica, term: int, copies: list[_Copy]) -> list[_Copy]:
         """Builds the commands of the instances that stay parked, and returns the other copies that
@@ -186,11 +208,19 @@ class GroupAppender:
             topic = self._catalog.topic(copy.number)
             if topic is None or not topic.is_shared:
                 continue
+            if copy.append.origin is not None and not self._takes_letters(host, copy):
+                continue
             if shared.is_parked(copy.number):
                 copy.command = self._node.parked.prepare(host, topic, copy.append)
             if copy.command is None and not self._catalog.is_passive(copy.number):
                 others.append(copy)
         return others
+
+    def _takes_letters(self, host: LocalReplica, copy: _Copy) -> bool:
+        """A backup may be holding dead letters back, and a standby has to learn of their sender."""
+        local = self._router.led_here(copy.group_id, loads=False) or host
+        held_until = max(local.letters_held_until, host.letters_held_until)
+        return asyncio.get_running_loop().time() >= held_until and not self._catalog.is_mirrored
 
     def _load(self, shared: SharedStore, copy: _Copy) -> LocalReplica | None:
         """A copy counts as use only if it cannot be stored while its instance is parked."""
@@ -204,7 +234,8 @@ class GroupAppender:
         append.stamp = local.store.stamp()
         if local.group.is_flooded or not self._node.has_room(local, append):
             return None
-        append.grants = local.store.grants(append) if local.store.granters else ()
+        if local.store.granters and append.origin is None:
+            append.grants = local.store.grants(append)
         return InstanceCommand(local.topic, append, codec.encode_append(append))
 
     def _count(self, copies: list[_Copy], replies: list[_Reply], begun_at: float) -> None:
@@ -222,6 +253,30 @@ class GroupAppender:
                 else:
                     counters.produce_records += count
                     counters.produce_bytes += len(copy.append.batch) * count // records
+
+
+async def _check_letters(
+    origin: command_pb2.DeadLetterOrigin, topic: Topic, data: bytes
+) -> Append | None:
+    """Dead letters have headers of the broker, and their origin replaces any dedup ids."""
+    settings = settings_of(topic)
+    limits = replace(settings.limits, checks_headers=False)
+    try:
+        append, _ = await in_turns(ingest_steps(data, limits, has_producer=False))
+    except BatchRefused:
+        return None
+    if settings.uses_append_time:
+        mark_batch(append, APPEND_TIMED)
+    bits = codec.bits_of(origin.bits)
+    append.origin = DeadLetterOrigin(
+        origin.topic_id, origin.partition, origin.subscription_id, origin.number, bits
+    )
+    return append
+
+
+def _is_connected_session(local: LocalReplica) -> bool:
+    session = local.store.machine.mqtt
+    return session.is_used and session.state.phase == CONNECTED
 
 
 def _propose(

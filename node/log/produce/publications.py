@@ -94,7 +94,7 @@ class Publication:
     def time_out(self) -> None:
         for place, outcome in enumerate(self._outcomes):
             if outcome is None:
-                self.set_outcome(place, self._timed_out(place))
+                self.set_outcome(place, timed_out(may_be_stored=place in self.in_flight))
 
     async def outcomes(self) -> list[Outcome]:
         answered: asyncio.Future[list[Outcome]] = asyncio.get_running_loop().create_future()
@@ -121,10 +121,22 @@ class Publication:
         if done is not None:
             done(cast("list[Outcome]", self._outcomes))
 
-    def _timed_out(self, place: int) -> RequestRefused:
-        if place in self.in_flight:
-            return RequestRefused("OUTCOME_UNKNOWN", "the leader did not answer in time")
-        return RequestRefused("NO_LEADER", "the partition did not accept records in time")
+
+def timed_out(*, may_be_stored: bool) -> RequestRefused:
+    if may_be_stored:
+        return RequestRefused("OUTCOME_UNKNOWN", "the leader did not answer in time")
+    return RequestRefused("NO_LEADER", "the partition did not accept records in time")
+
+
+class Expiring(Protocol):
+    """Describes a publication, or the copies for a shared group."""
+
+    answer_by: float
+
+    @property
+    def is_withdrawn(self) -> bool: ...
+
+    def time_out(self) -> None: ...
 
 
 class PublicationTimeouts:
@@ -135,12 +147,12 @@ class PublicationTimeouts:
     """
 
     def __init__(self) -> None:
-        self._recent: dict[Publication, None] = {}
-        self._timers: dict[Publication, asyncio.Handle] = {}
+        self._recent: dict[Expiring, None] = {}
+        self._timers: dict[Expiring, asyncio.Handle] = {}
         self._shared: asyncio.Handle | None = None
         self._shared_at = inf
 
-    def add(self, publication: Publication) -> None:
+    def add(self, publication: Expiring) -> None:
         self._recent[publication] = None
         if publication.answer_by < self._shared_at:
             if self._shared is not None:
@@ -148,13 +160,13 @@ class PublicationTimeouts:
             self._shared_at = publication.answer_by
             self._shared = asyncio.get_running_loop().call_at(self._shared_at, self._start_timers)
 
-    def remove(self, publication: Publication) -> None:
+    def remove(self, publication: Expiring) -> None:
         if publication in self._recent:
             del self._recent[publication]
         else:
             self._timers.pop(publication).cancel()
 
-    def __iter__(self) -> Iterator[Publication]:
+    def __iter__(self) -> Iterator[Expiring]:
         """Yields the open publications, which may end meanwhile."""
         return iter((*self._recent, *self._timers))
 

@@ -20,6 +20,8 @@ from node.base.rpc.errors import RequestRefused
 from node.log.produce.batch import Budget
 from node.log.produce.batcher import BatcherContext, PartitionBatcher
 from node.log.produce.fan_out_window import FanOutWindow
+from node.log.produce.group_batcher import GroupBatcher
+from node.log.produce.group_requests import GroupRequests
 from node.log.produce.publications import (
     RECORD_OVERHEAD_BYTES,
     Outcome,
@@ -81,6 +83,8 @@ class BatchingPublisher:
         # The keys are the group id, and whether the batcher has an identity.
         self._batchers: dict[tuple[int, bool], PartitionBatcher] = {}
         self._identities: OrderedDict[int, tuple[int, int]] = OrderedDict()  # by group
+        requests = GroupRequests(router.catalog, produce.groups, producer_ids)
+        self.groups = GroupBatcher(self._context, requests, self._timeouts, self._batchers)
         self._prune_at = _BATCHERS_PRUNED_MIN
         self._is_stopping = False
         self._withdrawal: asyncio.TimerHandle | None = None
@@ -88,6 +92,10 @@ class BatchingPublisher:
     @property
     def held_bytes(self) -> int:
         return self._budget.bytes
+
+    def takes_copies_of(self, submitter: Submitter) -> bool:
+        """Returns whether copies may be added to `groups`. If not, `submit` refuses them."""
+        return not (self._is_stopping or submitter.is_withdrawn)
 
     async def publish(
         self,
@@ -179,6 +187,7 @@ class BatchingPublisher:
                     publication.time_out()
             for batcher in self._batchers.values():
                 batcher.end_withdrawn()
+            self.groups.end_withdrawn()
 
     def _release(
         self, user: str, size: int, done: Callable[[list[Outcome]], None], outcomes: list[Outcome]
@@ -228,9 +237,9 @@ class BatchingPublisher:
         batcher.flush()
         return publication
 
-    def has_room(self, topic: Topic | None) -> bool:
-        """Without a topic, only the limit of the node applies."""
-        return self._full_budget(topic) is None
+    def has_room(self, topics: Sequence[Topic]) -> bool:
+        """Without topics, only the limit of the node applies."""
+        return not self._budget.requests or not any(map(self._full_budget, topics or (None,)))
 
     async def room(self, topic: Topic | None) -> None:
         """Returns when `has_room` is true. Another caller may take the room first."""
@@ -244,6 +253,8 @@ class BatchingPublisher:
             batcher = self._batchers.get((group_id, True))
             if batcher is not None and not batcher.budget.fits(1):
                 return batcher.budget
+            if group_id in self.groups.backlogs and self.groups.is_full(group_id):
+                return self._budget
         return None
 
     async def _reroute_stale(
@@ -304,6 +315,7 @@ class BatchingPublisher:
         if self._withdrawal is not None:
             self._withdrawal.cancel()
         await wait_at_most(within_s, self._budget.empty())
+        self.groups.refuse_waiting(draining())
         for batcher in list(self._batchers.values()):
             batcher.refuse_waiting(draining())
 
@@ -333,6 +345,8 @@ class BatchingPublisher:
             if has_identity and key[0] in self._identities:
                 batcher.identity = self._identities.pop(key[0])
             self._batchers[key] = batcher
+        if has_identity and key[0] in self.groups.backlogs:
+            self.groups.give_way(key[0], batcher)
         return batcher
 
     def _prune(self) -> None:

@@ -1,7 +1,8 @@
 """Publishes MQTT messages: first their stored copies, and then to connected clients.
 
 In this order, a new subscriber either finds a retained message or receives it live, and no client
-sees a message that its publisher will be told to send again.
+sees a message that its publisher will be told to send again. A wide message at QoS 1 is the
+exception, if it is neither retained nor mapped: connected clients get it *ahead* of its copies.
 
 A message has a stored *copy* for each persistent session, shared subscription and mapping that
 matches it, and one if it is retained. The copies for subscriptions with equal options share one
@@ -21,6 +22,7 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import NotQuick
+from node.log.produce.fan_out_window import is_wide
 from node.log.produce.service import draining, no_room
 from node.messaging.live.model import LiveMessage, SpaceKind
 from node.messaging.live.service import LiveFanOut
@@ -98,7 +100,12 @@ class MqttPublisher(OrderedPublisher):
         self._waiting: deque[_Publication] = deque()  # The first of these is being routed.
         # Each has the result of `store`, the message for connected clients, and its own result.
         self._storing: deque[tuple[asyncio.Future[int], LiveMessage, asyncio.Future[int]]] = deque()
+        # These are the results of `store` whose messages may be sent ahead, and for the first
+        # messages of `_storing` the results of having done so.
+        self._wide: dict[asyncio.Future[int], None] = {}
+        self._ahead: list[asyncio.Future[int]] = []
         self._awaits_live_room = False
+        self._sequence.is_withdrawable = True
 
     def publish(
         self, message: MqttMessage, *, dedup_id: str = "", store: Store | None = None
@@ -113,6 +120,8 @@ class MqttPublisher(OrderedPublisher):
         data = record_of(message).SerializeToString() if is_costly else b""
         live = LiveMessage(self._spaces[message.qos > 0], message.topic, data, message)
         self._storing.append((stored, live, result))
+        if self._wide:
+            self._send_ahead()
         if not stored.done():
             stored.add_done_callback(self._fan_out)
         elif len(self._storing) == 1:
@@ -233,6 +242,7 @@ class MqttPublisher(OrderedPublisher):
             return
         async with aclosing(self._parts(one, copies, variants, rest)) as parts:
             if one.store is None:
+                self._note_wide(one)
                 _finish(one.result, await self._broadcast(parts))
             else:
                 self._hand_over(one, await _joined(parts))
@@ -285,6 +295,12 @@ class MqttPublisher(OrderedPublisher):
                 self._core.copies.unroutable.at_exchange(copy.route.exchange, key=None)
                 copies = [other for other in copies if other is not copy]
         if one.store is None or self._failure is not None:
+            if (
+                copies
+                and (copies[0].route.extra_copies or len(copies) > 1)
+                and is_wide(_count(copies), 0)
+            ):
+                self._note_wide(one)
             self._send(copies, one.result)
             return
         self._held_bytes += (size := _size(copies))
@@ -307,6 +323,7 @@ class MqttPublisher(OrderedPublisher):
     def submit(self, messages: Sequence[RoutedMessage], done: Callable[[Failures], None]) -> None:
         failures: Failures = [None] * len(messages)
         until = self._loop.time() + PATIENCE_S
+        self._sequence.is_awaited_live = bool(self._ahead)
         self._core.copies.send(
             self._sequence, messages, failures, until, done, waits_for_disk=True, user=self._user
         )
@@ -332,6 +349,26 @@ class MqttPublisher(OrderedPublisher):
 
     # --- sending to connected clients
 
+    def _note_wide(self, one: _Publication) -> None:
+        """Lets a message go ahead if its subscribers must expect repeats anyway. Those with dedup
+        ids come from the broker itself, which may only be storing them."""
+        if one.message.qos != 1 or one.dedup_id or self._topics_of(one.message):
+            return
+        if not self._router.live.is_empty(self._spaces[1]):
+            self._wide[one.result] = None
+            self._send_ahead()
+
+    def _send_ahead(self) -> None:
+        """Sends the wide messages that would overtake no other."""
+        while self._failure is None and len(self._ahead) < len(self._storing):
+            stored, live, _ = self._storing[len(self._ahead)]
+            if stored not in self._wide or not self._router.live.has_room(live.space):
+                return
+            sent: asyncio.Future[int] = self._loop.create_future()
+            self._ahead.append(sent)
+            live.data = live.data or record_of(live.derived).SerializeToString()
+            self._router.live.publish(live, partial(_finish, sent))
+
     def _fan_out(self, _stored: object = None) -> None:
         """Sends the messages whose copies are stored, up to the first one that still waits."""
         fan_out = self._router.live
@@ -346,12 +383,17 @@ class MqttPublisher(OrderedPublisher):
                     self._loop.call_later(_ROOM_POLL_S, self._retry_fan_out)
                 return
             self._storing.popleft()
+            self._wide.pop(stored, None)
+            sent = self._ahead.pop(0) if self._ahead else None
             if (failure := stored.exception()) is not None:
                 _finish(result, failure)
                 continue
             copies = stored.result()
             if self._on_stored is not None:
                 self._on_stored(live.derived, copies)
+            if sent is not None:
+                sent.add_done_callback(partial(_finish_like, result))
+                continue
             if copies and not is_heard:
                 fan_out.counters.live_published_messages += 1
                 _finish(result, 0)
@@ -364,6 +406,8 @@ class MqttPublisher(OrderedPublisher):
             else:
                 fan_out.publish(live)
                 _finish(result, 0)
+        if self._wide:
+            self._send_ahead()
 
     def _retry_fan_out(self) -> None:
         self._awaits_live_room = False
@@ -399,6 +443,10 @@ def _finish(result: asyncio.Future[int], outcome: int | BaseException) -> None:
     else:
         result.set_exception(outcome)
         result.exception()  # The caller may have gone, which is no reason for a warning.
+
+
+def _finish_like(result: asyncio.Future[int], source: asyncio.Future[int]) -> None:
+    _finish(result, source.result())
 
 
 def _count(copies: Sequence[RoutedMessage]) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
@@ -22,9 +22,12 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import BYTES_PER_US
 from node.base.work.runners import PacedWork
+from node.base.work.steps import Steps
 from node.log.events.unroutable import UnroutableMessages
+from node.log.produce.batcher import BATCH_BYTES_MAX
 from node.log.produce.fan_out_window import is_wide
-from node.log.produce.publications import Outcome
+from node.log.produce.group_batcher import GroupCopies, Lane
+from node.log.produce.publications import RECORD_OVERHEAD_BYTES, Outcome
 from node.log.produce.publisher import BatchingPublisher
 from node.log.produce.service import no_room
 from node.messaging.queues.refused_copies import RefusedCopies
@@ -44,11 +47,19 @@ COPY_BYTES = 512
 SLICE_BYTES = 4 << 20
 
 _MESSAGES_PER_STEP = 1_000
+_LOOKUPS_PER_STEP = 32
 # These are the estimated costs of handing over a queue's copies, one of them, and a copy for
 # a queue in memory, and of validating a refused message.
 _QUEUE_US, _COPY_US, _TRANSIENT_COPY_US, _CHECK_US = 100, 3, 20, 30
 
 _DELAY_US = 10  # to rewrite a message for its delay
+_LOOKUP_US = 8  # to find a queue's topic
+_GROUP_US = 20  # to hand over the copies for a shared group
+
+# The copies that nobody waits for are delayed in favor of a few that consumers do wait for. The
+# delay is a fraction of the time that they take to store.
+_DELAY_S_PER_COPY, _DELAY_S_MAX = 0.000_05, 0.01
+_AWAITED_SHARE_MAX = 0.25
 
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED")
 
@@ -74,6 +85,8 @@ class _Completion:
     _done: Callable[[Failures], None]
     _work: PacedWork
     sequence: CopySequence
+    answer_by: float
+    user: str
     unanswered: int = 1  # The submission itself is one part, until all copies are handed over.
     # These hold, by place, how many copies were not stored without being a failure, and a queue's
     # reason.
@@ -122,6 +135,66 @@ class _Completion:
         self._done(self.failures)
 
 
+class _Run(NamedTuple):
+    """Holds consecutive copies for a queue that have the same options. `size` is their charge."""
+
+    places: list[int]
+    records: list[bytes]
+    size: int
+    has_dedup_ids: bool
+    partition: int | None
+
+
+class _Share(NamedTuple):
+    """Lists the topics that get the same runs."""
+
+    runs: list[_Run]
+    topics: list[Topic]
+
+
+@dataclass(slots=True)
+class _Part:
+    """Holds some messages of a submission, with their serialized copies by place."""
+
+    places: dict[Route, list[int]] = field(default_factory=dict)
+    encoded: dict[int, bytes] = field(default_factory=dict)
+    delayed: dict[int, bytes] = field(default_factory=dict)
+    extra_bytes: int = 0
+
+    def audiences(self) -> Steps[dict[tuple[tuple[Route, bool], ...], list[str]]]:
+        """Groups the topic ids by the routes that lead to them, each with or without a delay."""
+        ways: dict[str, list[tuple[Route, bool]]] = {}
+        for route in self.places:
+            if len(self.places) == 1 and not route.delayed:
+                return {((route, False),): list(route.topic_ids)}
+            for topic_id in route.topic_ids:
+                ways.setdefault(topic_id, []).append((route, topic_id in route.delayed))
+            if route.extra_copies:
+                yield route.extra_copies // 4
+        audiences: dict[tuple[tuple[Route, bool], ...], list[str]] = {}
+        for topic_id, way in ways.items():
+            audiences.setdefault(tuple(way), []).append(topic_id)
+        return audiences
+
+    def runs(
+        self, messages: Sequence[RoutedMessage], way: Sequence[tuple[Route, bool]]
+    ) -> list[_Run]:
+        copies = {
+            place: (self.delayed if is_delayed else self.encoded)[place]
+            for route, is_delayed in way
+            for place in self.places[route]
+        }
+        runs = []
+        for options, run in groupby(
+            sorted(copies), lambda n: (messages[n].has_dedup_id, messages[n].route.partition)
+        ):
+            places = list(run)
+            records = [copies[place] for place in places]
+            size = sum(map(len, records)) + len(records) * RECORD_OVERHEAD_BYTES
+            runs.append(_Run(places, records, size, *options))
+        return runs
+
+
 class CopySequence:
     """Keeps the submissions of one caller in order while they wait for the work budget.
 
@@ -138,7 +211,9 @@ class CopySequence:
         transaction: bytes = b"",
     ) -> None:
         self.transaction = transaction
+        self.is_withdrawable = False
         self.is_withdrawn = False
+        self.is_awaited_live = False  # Its latest messages are on their way to connected clients.
         self.on_refusal = on_refusal
         self.last_topics: list[Topic] = []  # got copies of the latest submission
         self.ignores_subscribers = ignores_subscribers
@@ -203,7 +278,7 @@ class CopySender:
         `done` gets the completed list in a later turn of the event loop. A queue that has been
         deleted since the message was routed is not a failure, unless the route is provisional.
         """
-        completion = _Completion(messages, failures, done, self._work, sequence)
+        completion = _Completion(messages, failures, done, self._work, sequence, answer_by, user)
         submit = partial(
             self._publisher.submit,
             answer_by=answer_by,
@@ -227,7 +302,7 @@ class CopySender:
         submit(
             topic,
             [data + route.field],
-            done=partial(self._stored, completion, topic, [0]),
+            done=partial(self._stored, completion, [0], topic),
             has_dedup_ids=has_dedup_id,
             partition=route.partition,
         )
@@ -249,10 +324,37 @@ class CopySender:
     def _hand_over_part(
         self, completion: _Completion, part: range, submit: Callable[..., None]
     ) -> Iterator[int]:
-        messages, extra_bytes = completion.messages, 0
-        copies: dict[str, list[int]] = {}  # places by topic id
-        encoded: dict[int, bytes] = {}
-        delayed: dict[int, bytes] = {}
+        copies = yield from self._encode(completion, part)
+        audiences = yield from copies.audiences()
+        count = sum(map(len, audiences.values()))
+        fan_out = None
+        if is_wide(count, copies.extra_bytes):
+            exchange = completion.messages[part.start].route.exchange
+            fan_out = exchange.namespace, exchange.name
+        shares: dict[tuple[bool, int], list[_Share]] = {}
+        for way, topic_ids in audiences.items():
+            runs = copies.runs(completion.messages, way)
+            found = yield from self._find_topics(completion, runs, topic_ids)
+            for key, topics in found.items():
+                shares.setdefault(key, []).append(_Share(runs, topics))
+            if len(audiences) > 1:
+                yield _LOOKUP_US + sum([len(run.places) for run in runs])
+        for number, (lane, delay_s, some) in enumerate(
+            _lanes(completion.sequence, shares, fan_out)
+        ):
+            if number:
+                yield _GROUP_US
+            is_shared = fan_out is not None or len(some) > 1 or len(some[0].topics) > 1
+            if lane.host_id and is_shared and self._publisher.takes_copies_of(completion.sequence):
+                yield self._submit_together(completion, some, lane, delay_s, submit)
+            else:
+                yield from self._submit_each(completion, some, fan_out, submit)
+
+    def _encode(self, completion: _Completion, part: range) -> Steps[_Part]:
+        """Serializes the copies, and sends those for transient queues."""
+        messages = completion.messages
+        copies = _Part()
+        encoded, delayed = copies.encoded, copies.delayed
         for place in part:
             if (failure := completion.failures[place]) is not None:
                 completion.report(place, None, failure)
@@ -265,8 +367,8 @@ class CopySender:
             if route.delayed:
                 delayed[place] = delayed_copy(data)
                 yield _DELAY_US + len(data) // BYTES_PER_US
-            for topic_id in route.topic_ids:
-                copies.setdefault(topic_id, []).append(place)
+            if route.topic_ids:
+                copies.places.setdefault(route, []).append(place)
             for target in route.targets:
                 completion.unanswered += 1
                 enqueued = partial(self._enqueued, completion, target, place)
@@ -275,34 +377,84 @@ class CopySender:
                 self._transient.submit(target, copy, enqueued, completion.sequence.transaction)
                 if route.extra_copies:
                     yield _TRANSIENT_COPY_US + len(data) // BYTES_PER_US
-            extra_bytes += route.extra_copies * (len(data) + COPY_BYTES)
-        fan_out = None
-        if is_wide(len(copies), extra_bytes):
-            exchange = messages[part.start].route.exchange
-            fan_out = exchange.namespace, exchange.name
-        for number, (topic_id, to_topic) in enumerate(copies.items()):
-            if number:
-                yield _QUEUE_US + _COPY_US * len(to_topic)
+            copies.extra_bytes += route.extra_copies * (len(data) + COPY_BYTES)
+        return copies
+
+    def _find_topics(
+        self, completion: _Completion, runs: list[_Run], topic_ids: list[str]
+    ) -> Steps[dict[tuple[bool, int], list[Topic]]]:
+        """Sorts topics by whether a consumer waits there, and by the shared group that takes their
+        copies, or 0."""
+        groups = self._publisher.groups
+        is_plain = all(run.partition is None and run.size <= BATCH_BYTES_MAX for run in runs)
+        found: dict[tuple[bool, int], list[Topic]] = {}
+        for number, topic_id in enumerate(topic_ids, 1):
             if (topic := self._catalog.topic_by_id(topic_id)) is None:
-                for place in to_topic:
-                    completion.queue_deleted(place)
-                continue
-            completion.sequence.last_topics.append(topic)
-            for has_ids, partition, places in _runs(messages, to_topic):
+                for run in runs:
+                    for place in run.places:
+                        completion.queue_deleted(place)
+            else:
+                completion.sequence.last_topics.append(topic)
+                host_id = groups.requests.host_of(topic) if is_plain else 0
+                found.setdefault((topic.number in groups.awaited, host_id), []).append(topic)
+            if not number % _LOOKUPS_PER_STEP:
+                yield _LOOKUP_US * _LOOKUPS_PER_STEP
+        return found
+
+    def _submit_together(
+        self,
+        completion: _Completion,
+        shares: list[_Share],
+        lane: Lane,
+        delay_s: float,
+        submit: Callable[..., None],
+    ) -> int:
+        """Takes one step, so that the copies share a request. Returns its cost."""
+        cost_us = 0
+        for runs, topics in shares:
+            for run in runs:
                 completion.unanswered += 1
-                done = partial(self._stored, completion, topic, places)
-                records = [
-                    delayed[n] if delayed and topic_id in messages[n].route.delayed else encoded[n]
-                    for n in places
-                ]
-                submit(
-                    topic,
-                    records,
-                    done=done,
-                    has_dedup_ids=has_ids,
-                    fan_out=fan_out,
-                    partition=partition,
+                copies = GroupCopies(
+                    lane=lane,
+                    topics={topic.group_ids[0]: topic for topic in topics},
+                    records=run.records,
+                    size=run.size,
+                    has_dedup_ids=run.has_dedup_ids,
+                    answer_by=completion.answer_by,
+                    user=completion.user,
+                    submitter=completion.sequence,
+                    submit=submit,
+                    on_outcomes=partial(self._note_outcomes, completion, run.places),
+                    done=completion.answer,
                 )
+                self._publisher.groups.add(copies, delay_s)
+                cost_us += _GROUP_US + len(topics)
+        return cost_us
+
+    def _submit_each(
+        self,
+        completion: _Completion,
+        shares: list[_Share],
+        fan_out: Hashable,
+        submit: Callable[..., None],
+    ) -> Iterator[int]:
+        cost_us = 0
+        for runs, topics in shares:
+            for topic in topics:
+                if cost_us:
+                    yield cost_us
+                cost_us = _QUEUE_US + self._publisher.groups.diverting_us(topic)
+                for run in runs:
+                    completion.unanswered += 1
+                    cost_us += _COPY_US * len(run.places)
+                    submit(
+                        topic,
+                        run.records,
+                        done=partial(self._stored, completion, run.places, topic),
+                        has_dedup_ids=run.has_dedup_ids,
+                        fan_out=fan_out,
+                        partition=run.partition,
+                    )
 
     async def store(
         self, messages: Sequence[RoutedMessage], deadline: Deadline, transaction: bytes = b""
@@ -325,7 +477,7 @@ class CopySender:
         return [topic for topic in map(self._catalog.topic_by_id, ids) if topic is not None]
 
     def has_room(self, topics: Sequence[Topic]) -> bool:
-        return self._transient.has_room and all(map(self._publisher.has_room, topics or (None,)))
+        return self._transient.has_room and self._publisher.has_room(topics)
 
     async def room(self, topics: Sequence[Topic]) -> None:
         for topic in topics or (None,):
@@ -333,7 +485,7 @@ class CopySender:
         await self._transient.room()
 
     def _stored(
-        self, completion: _Completion, topic: Topic, places: list[int], outcomes: list[Outcome]
+        self, completion: _Completion, places: list[int], topic: Topic, outcomes: list[Outcome]
     ) -> None:
         for place, outcome in zip(places, outcomes, strict=True):
             if isinstance(outcome, RequestRefused):
@@ -343,6 +495,13 @@ class CopySender:
                 else:
                     self._refused(completion, topic.topic_id, topic.name, place, outcome)
         completion.answer()
+
+    def _note_outcomes(
+        self, completion: _Completion, places: list[int], topic: Topic, outcomes: list[Outcome]
+    ) -> None:
+        """Takes the outcomes for one topic of a shared group as a part of their own."""
+        completion.unanswered += 1
+        self._stored(completion, places, topic, outcomes)
 
     def _enqueued(
         self,
@@ -373,13 +532,27 @@ class CopySender:
         completion.fail(place, refused)
 
 
-def _runs(
-    messages: Sequence[RoutedMessage], places: list[int]
-) -> Iterator[tuple[bool, int | None, list[int]]]:
-    """Yields the places that one submission can take, after the options that they share."""
-    runs = groupby(places, lambda n: (messages[n].has_dedup_id, messages[n].route.partition))
-    for (has_dedup_ids, partition), run in runs:
-        yield has_dedup_ids, partition, list(run)
+def _lanes(
+    sequence: CopySequence, shares: dict[tuple[bool, int], list[_Share]], fan_out: Hashable
+) -> Iterator[tuple[Lane, float, list[_Share]]]:
+    """Takes the shares as `_find_topics` has sorted them, and yields each lane with its delay and
+    its shares. A few awaited copies of a wide fan-out come first, in lanes of their own."""
+    counts = {False: 0, True: 0}
+    if fan_out is not None:
+        for (is_awaited, _), some in shares.items():
+            counts[is_awaited] += sum([len(share.topics) for share in some])
+    are_first = 0 < counts[True] <= _AWAITED_SHARE_MAX * counts[False]
+    others: dict[int, list[_Share]] = {}
+    for (is_awaited, host_id), some in shares.items():
+        if is_awaited and are_first:
+            yield Lane(host_id, (fan_out, "awaited"), sequence.is_withdrawable), 0, some
+        else:
+            others.setdefault(host_id, []).extend(some)
+    delay_s = 0.0
+    if are_first or sequence.is_awaited_live:
+        delay_s = min(_DELAY_S_MAX, _DELAY_S_PER_COPY * counts[False])
+    for host_id, some in others.items():
+        yield Lane(host_id, fan_out, sequence.is_withdrawable), delay_s, some
 
 
 def deleted_while_cut_off() -> RequestRefused:

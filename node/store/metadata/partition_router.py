@@ -391,10 +391,17 @@ class PartitionRouter:
         self._guards.append((prefixes, check))
 
     async def ask(
-        self, group_id: int, operation: PartitionOperation[Q, R], request: Q, deadline: Deadline
+        self,
+        group_id: int,
+        operation: PartitionOperation[Q, R],
+        request: Q,
+        deadline: Deadline,
+        *,
+        keeps_doubt: bool = False,
     ) -> R:
         """Returns the leader's response. Raises RequestRefused with the leader's refusal, with
-        NO_LEADER, or with OUTCOME_UNKNOWN if an operation that `changes` may have taken effect."""
+        NO_LEADER, or with OUTCOME_UNKNOWN if an operation that `changes` may have taken effect.
+        With `keeps_doubt`, a refusal has no known outcome after an unanswered attempt."""
         trouble, in_doubt = "the partition has no leader", False
         attempts = 0
         while deadline.left_s() > 0:
@@ -426,6 +433,8 @@ class PartitionRouter:
                         await asyncio.sleep(0)
                     return operation.method.decode_response(encoded)
                 case "error":
+                    if in_doubt and keeps_doubt:
+                        answer.error.outcome_known = False
                     raise RequestRefused.from_error(answer.error)
             trouble = answer.retry.message
             in_doubt |= answer.retry.reason == wire.RETRY_REASON_IN_DOUBT

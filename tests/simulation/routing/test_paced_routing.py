@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from cluster import features
 from node.base.work import budget
 from node.log.produce import fan_out_window
 from node.messaging.routing import matching, topology
@@ -129,8 +130,10 @@ def test_many_bindings_are_deleted_in_parts(monkeypatch, end):
 
 
 @pytest.mark.longer
-def test_a_wide_fan_out_keeps_its_window_and_the_order_of_each_queue(monkeypatch):
+@pytest.mark.parametrize("is_grouped", [False, True])
+def test_a_wide_fan_out_keeps_its_window_and_the_order_of_each_queue(monkeypatch, is_grouped):
     monkeypatch.setattr(fan_out_window, "WINDOW_BATCHES", 3)
+    monkeypatch.setattr(fan_out_window, "_REQUEST_WEIGHT", 1)
     monkeypatch.setattr(fan_out_window, "_NARROW_QUEUES_MAX", 4)
     names = [f"q{number}" for number in range(12)]
 
@@ -141,12 +144,18 @@ def test_a_wide_fan_out_keeps_its_window_and_the_order_of_each_queue(monkeypatch
             await channel.call(m.QueueBind(queue=name, exchange="amq.fanout"))
         producing, widths = cluster.nodes[1].services._producing, []
         send = producing._send
+        append = producing.groups.append
 
         def count_batches(batch):
             send(batch)
             widths.append(producing._budget.requests)
 
+        def count_requests(*arguments):
+            widths.append(len(cluster.nodes[1].services._publisher.groups._in_flight))
+            return append(*arguments)
+
         monkeypatch.setattr(producing, "_send", count_batches)
+        monkeypatch.setattr(producing.groups, "append", count_requests)
         channel.publish("", b"first", exchange="amq.fanout")
         assert await confirmed(channel, 1) == [True]
         assert (len(widths), max(widths)) == (len(names), 3)
@@ -160,7 +169,8 @@ def test_a_wide_fan_out_keeps_its_window_and_the_order_of_each_queue(monkeypatch
         mixed = [body for copy in copies for body in (copy, b"direct")]
         assert await bodies(cluster, names[-1]) == [b"first", *mixed]
 
-    with_amqp.run(scenario)
+    version = features.MACHINE_VERSION if is_grouped else features.PARKED_APPENDS - 1
+    with_amqp.run(scenario, machine_version=version)
 
 
 def test_dead_letters_pass_the_same_window(monkeypatch):

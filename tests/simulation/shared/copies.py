@@ -47,7 +47,7 @@ class Copies:
 
     async def ask(self, request):
         groups = self.cluster.nodes[self.via].services._producing.groups
-        return list(await groups.append(self.host_id, request, Deadline(30)))
+        return list((await groups.append(self.host_id, request, Deadline(30))).unstored)
 
     async def send(self, *values, **fields):
         return await self.ask(self.request(batch(*values, **fields)))

@@ -1,0 +1,73 @@
+"""Numbers a node's requests to store copies, so that a shared group recognizes a repeat."""
+
+from __future__ import annotations
+
+import asyncio
+
+from cluster import features
+from cluster.api import ControllerUnavailable
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.log.produce.batcher import IDENTITIES_PER_BATCH_MAX, IDENTITY_LOST, REMEMBERED_S
+from node.log.produce.group_appends import GroupAppender
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.producer_ids import ProducerIds
+from node.store.metadata.topics.tables import TopicTables
+from node.v1 import shared_pb2 as pb
+
+_IDENTIFY_MS = 1_000
+
+
+class GroupRequests:
+    """Lends each request a producer id that no other request to its group is using."""
+
+    def __init__(self, catalog: TopicTables, appender: GroupAppender, ids: ProducerIds) -> None:
+        self._catalog = catalog
+        self._appender = appender
+        self._ids = ids
+        # The unused producer ids of each group, with their next sequence numbers.
+        self._identities: dict[int, list[tuple[int, int]]] = {}
+
+    def host_of(self, topic: Topic) -> int:
+        """Returns the shared group that takes copies for the topic, or 0 if there is none."""
+        if not topic.is_shared or self._catalog.counters.machine_version < features.PARKED_APPENDS:
+            return 0
+        return self._catalog.host_of(topic.group_ids[0])
+
+    async def send(
+        self, host_id: int, request: pb.AppendCopiesRequest, deadline: Deadline
+    ) -> pb.AppendCopiesResponse:
+        """Raises RequestRefused OUTCOME_UNKNOWN. After any other refusal it lists all copies as
+        unstored, so that each gets its reason, or its retries, from its own topic."""
+        unused = self._identities.setdefault(host_id, [])
+        for _ in range(IDENTITIES_PER_BATCH_MAX):
+            try:
+                identity = unused.pop() if unused else await self._new_identity()
+            except (ControllerUnavailable, TimeoutError):
+                break  # The batchers of the topics may still have identities.
+            request.producer_id, request.sequence = identity
+            sent_at = asyncio.get_running_loop().time()
+            try:
+                response = await self._appender.append(host_id, request, deadline)
+            except RequestRefused as refused:
+                if _may_be_stored(refused, sent_at):
+                    raise RequestRefused("OUTCOME_UNKNOWN", refused.error.message) from None
+                if refused.reason not in IDENTITY_LOST:
+                    break
+                unused.clear()  # These have been idle even longer.
+                self._ids.discard_block()
+            else:
+                unused.append((request.producer_id, request.sequence + 1))
+                return response
+        return pb.AppendCopiesResponse(unstored=range(len(request.numbers)))
+
+    async def _new_identity(self) -> tuple[int, int]:
+        async with asyncio.timeout(_IDENTIFY_MS / 1000):  # It may wait behind other callers.
+            return await self._ids.next(timeout_ms=_IDENTIFY_MS), 0
+
+
+def _may_be_stored(refused: RequestRefused, sent_at: float) -> bool:
+    if refused.reason not in IDENTITY_LOST:
+        return not refused.error.outcome_known
+    is_forgotten = asyncio.get_running_loop().time() - sent_at >= REMEMBERED_S
+    return refused.error.already_stored or is_forgotten
