@@ -62,7 +62,7 @@ _AMQP, _KAFKA, _SQS = (WireProtocol[name].value for name in ("AMQP", "KAFKA", "S
 _AMQP_REPLY_TO = 0x02
 _AMQP_EARLIER = ((0x80, 1, 0), (0x40, 1, 0), (0x20, 4, 0), (0x10, 0, 1), (0x08, 0, 1), (0x04, 1, 0))
 _AMQP_FIELD = re.compile(rb"\x08reply-to[Sx]\x00\x00(?=(..))", re.DOTALL)
-_AMQP10_ADDRESS = re.compile(r"/(queues|exchanges)/([^/]*)/?(.*)", re.DOTALL)
+_AMQP10_ADDRESS = re.compile(r"/(queues|amq/queue|exchanges?)/([^/]*)(.*)", re.DOTALL)
 _SQS_JSON_AT = 18
 
 
@@ -152,7 +152,7 @@ class ReplyRule:
         # The messages of a JMS client may go to one of these instead.
         for suffix in (DIRECT_SUFFIX, TOPIC_SUFFIX) if may_be_topic else (DIRECT_SUFFIX,):
             yield from self._queue_resources(namespace, name + suffix, must_exist=True)
-        if (found := _AMQP10_ADDRESS.fullmatch(name)) and found[1] == "exchanges":
+        if (found := _AMQP10_ADDRESS.fullmatch(name)) and found[1].startswith("exchange"):
             exchange = unquote(found[2])  # Unlike in the form below, it may contain a slash.
             if exchange and self._catalog.exchange(namespace, exchange):
                 yield f"{namespace}/{escape(exchange)}"
@@ -244,8 +244,8 @@ def _amqp10_name(address: str) -> str:
     found = _AMQP10_ADDRESS.fullmatch(address) if len(address) <= _LENGTH_MAX else None
     if found is None:
         return address
-    kind, name, key = map(unquote, found.groups())
-    return name if kind == "queues" else f"{name}/{key}"
+    kind, name, rest = map(unquote, found.groups())
+    return name + (rest or "/") if kind.startswith("exchange") else name + rest
 
 
 def _reply_addresses(batch: bytes) -> list[str]:

@@ -267,14 +267,19 @@ class Settings:
         1, "Partitions of a topic that a Kafka client creates without giving their number."
     )
 
-    # --- AMQP 0-9-1
-    amqp_listen: str = _listen("Listen address for AMQP 0-9-1 clients.")
+    # --- AMQP
+    amqp_listen: str = _listen("Listen address for AMQP 0-9-1 and 1.0 clients.")
     amqp_advertise: str = _listed_address("amqp", "AMQP")
     amqp_connections_max: int = _connections("AMQP", _REPLACES_ANONYMOUS)
     amqp_virtual_hosts: tuple[str, ...] = _list(
         values.parse_names,
         "Virtual hosts that AMQP clients may open, such as `/,shop`. Others are refused.",
         shown="any",
+    )
+    amqp_product_name: str = _text(
+        "quorumq",
+        "Product name that AMQP clients are told. RabbitMQ's AMQP 1.0 client for Python requires"
+        " `RabbitMQ`.",
     )
 
     # --- Redis Streams

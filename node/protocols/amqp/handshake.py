@@ -41,9 +41,14 @@ GUEST = Password("guest", "guest")
 _LOGIN_VALUES_MAX = 100
 
 
+def node_name(node_id: int) -> str:
+    """Returns a name in Erlang's form, which some tools split at the `@`."""
+    return f"quorumq@node{node_id}"
+
+
 def start_method(node: ServerParts, mechanisms: list[str]) -> m.ConnectionStart:
     properties = {
-        "product": PRODUCT,
+        "product": node.config.amqp_product_name,
         "version": RABBITMQ_VERSION,
         "product_version": node.version,
         "information": f"{PRODUCT} {node.version}, compatible with RabbitMQ {RABBITMQ_VERSION}",

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from cluster.tasks import TaskGroup
+from node.api.auth import server_named
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.api.queues.named_queues import QueueOwner
@@ -40,8 +41,26 @@ class AmqpParts:
         suffix = base64.urlsafe_b64encode(self.node.random_bytes(16)).rstrip(b"=")
         return f"{prefix}-{suffix.decode()}"
 
+    def new_queue_name(self, context: RequestContext) -> str:
+        """Returns the name of a server-named queue, which belongs to the caller."""
+        return server_named.owned_name(self.new_name(server_named.PREFIX), context.principal)
 
-class ConnectionLink(Protocol):
+
+class Declarer(Protocol):
+    """Describes a connection of either AMQP version to the code that manages its topology."""
+
+    @property
+    def context(self) -> RequestContext:
+        """Returns the principal and the namespace. A new secret changes the principal."""
+
+    def queue_owner(self) -> QueueOwner:
+        """Returns the owner of the connection's exclusive queues, which end when it closes."""
+
+    def new_context(self) -> RequestContext:
+        """Returns a copy of `context` that the caller may change."""
+
+
+class ConnectionLink(Declarer, Protocol):
     """Describes a connection to the handlers of its channels."""
 
     frame_max: int
@@ -49,10 +68,6 @@ class ConnectionLink(Protocol):
     # These are the capabilities that the client announced, such as `consumer_cancel_notify`.
     capabilities: frozenset[str]
     consumer_count: int  # of all its channels
-
-    @property
-    def context(self) -> RequestContext:
-        """Returns the principal and the namespace. A new secret changes the principal."""
 
     @property
     def user(self) -> str: ...
@@ -69,12 +84,6 @@ class ConnectionLink(Protocol):
 
     def close(self, why: str) -> None:
         """Closes the connection with CONNECTION_FORCED."""
-
-    def queue_owner(self) -> QueueOwner:
-        """Returns the owner of the connection's exclusive queues, which end when it closes."""
-
-    def new_context(self) -> RequestContext:
-        """Returns a copy of `context` that the caller may change."""
 
     def count_blocked(self, change: int) -> None:
         """Counts the channels that wait to publish. If the client supports it, the first one

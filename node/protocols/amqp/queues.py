@@ -20,7 +20,7 @@ from node.protocols.amqp.errors import (
     not_found,
     queue_locked,
 )
-from node.protocols.amqp.parts import AmqpParts, ChannelLink, ConnectionLink
+from node.protocols.amqp.parts import AmqpParts, ChannelLink, Declarer
 from quorumq.v1 import queues_pb2 as pb
 
 _COUNT_MAX = 2**32 - 1
@@ -32,7 +32,7 @@ _NSERVICEBUS_PROBE = "nsb.v2.verify-stream-flag-enabled"
 _Counts = tuple[int, int]  # ready messages and consumers
 
 
-async def owns_queue(api: BrokerApi, connection: ConnectionLink, name: str) -> bool:
+async def owns_queue(api: BrokerApi, connection: Declarer, name: str) -> bool:
     """Raises AmqpError RESOURCE_LOCKED if another connection has the queue."""
     context = connection.new_context()
     try:
@@ -41,7 +41,7 @@ async def owns_queue(api: BrokerApi, connection: ConnectionLink, name: str) -> b
         raise queue_locked(name, context.namespace) from None
 
 
-async def find_queue(api: BrokerApi, connection: ConnectionLink, name: str) -> QueueHandle:
+async def find_queue(api: BrokerApi, connection: Declarer, name: str) -> QueueHandle:
     """Raises AmqpError NOT_FOUND or RESOURCE_LOCKED, or RequestRefused."""
     context = connection.new_context()
     try:
@@ -51,6 +51,27 @@ async def find_queue(api: BrokerApi, connection: ConnectionLink, name: str) -> Q
     if queue is None:
         raise not_found("queue", name, context.namespace)
     return queue
+
+
+async def declare_queue(
+    api: BrokerApi, connection: Declarer, method: m.QueueDeclare, name: str
+) -> pb.DeclareQueueResponse:
+    """`name` is the client's name for the queue, or a generated one."""
+    context = connection.new_context()
+    is_generated = not stripped(method.queue)
+    if not is_generated and name.startswith(RESERVED_PREFIX):
+        raise access_refused(reserved_text("queue", name))
+    # A conflict with an exclusive queue takes precedence over invalid arguments.
+    if await owns_queue(api, connection, name) and not method.exclusive:
+        raise queue_locked(name, context.namespace)
+    config = queue_config(
+        {} if name == _NSERVICEBUS_PROBE else method.arguments,
+        durable=method.durable and not method.exclusive,
+        auto_delete=method.auto_delete,
+    )
+    request = pb.DeclareQueueRequest(name=name, namespace=context.namespace, config=config)
+    owner = connection.queue_owner() if method.exclusive else None
+    return await api.queues.declare_queue(request, context, owner, is_server_named=is_generated)
 
 
 class QueueMethods:
@@ -72,41 +93,20 @@ class QueueMethods:
                 counts = 0, 1
             elif method.passive:
                 counts = await self._describe(connection, name)
-            elif stripped(method.queue).startswith(RESERVED_PREFIX):
-                raise access_refused(reserved_text("queue", name))
             else:
-                counts = await self._create(connection, method, name)
+                info = (await declare_queue(self._api, connection, method, name)).queue
+                counts = info.ready_messages, info.consumers
         channel.last_queue = name
         return m.QueueDeclareOk(
             queue=name, message_count=min(counts[0], _COUNT_MAX), consumer_count=counts[1]
         )
 
-    async def _describe(self, connection: ConnectionLink, name: str) -> _Counts:
+    async def _describe(self, connection: Declarer, name: str) -> _Counts:
         if not name:
             raise not_found("queue", name, connection.context.namespace)
         request = pb.GetQueueRequest(name=name, renew=True)
         owner = connection.queue_owner()
         info = (await self._api.queues.get_queue(request, connection.new_context(), owner)).queue
-        return info.ready_messages, info.consumers
-
-    async def _create(
-        self, connection: ConnectionLink, method: m.QueueDeclare, name: str
-    ) -> _Counts:
-        api, context = self._api, connection.new_context()
-        # A conflict with an exclusive queue takes precedence over invalid arguments.
-        if await owns_queue(api, connection, name) and not method.exclusive:
-            raise queue_locked(name, context.namespace)
-        config = queue_config(
-            {} if name == _NSERVICEBUS_PROBE else method.arguments,
-            durable=method.durable and not method.exclusive,
-            auto_delete=method.auto_delete,
-        )
-        request = pb.DeclareQueueRequest(name=name, namespace=context.namespace, config=config)
-        owner = connection.queue_owner() if method.exclusive else None
-        is_generated = not stripped(method.queue)
-        info = (
-            await api.queues.declare_queue(request, context, owner, is_server_named=is_generated)
-        ).queue
         return info.ready_messages, info.consumers
 
     async def purge(self, channel: ChannelLink, method: m.QueuePurge) -> m.QueuePurgeOk:

@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from node.api.auth import server_named
 from node.base.background.timing import backoff_s, retry
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -52,8 +51,7 @@ class TopologyMethods:
         if isinstance(method, m.QueueDeclare):  # Every attempt must use the same generated name.
             name = stripped(method.queue)
             if not name and not method.passive:
-                random_name = self._parts.new_name(server_named.PREFIX)
-                name = server_named.owned_name(random_name, channel.connection.context.principal)
+                name = self._parts.new_queue_name(channel.connection.context)
             more.append(name)
         answer = await retrying(partial(self._handlers[type(method)], channel, method, *more))
         if not getattr(method, "nowait", False):

@@ -92,7 +92,7 @@ def answer_to(wanted: p.Open, node: ServerParts) -> p.Open:
         channel_max=min(wanted.channel_max, CHANNELS_MAX),
         idle_time_out=1000 * HEARTBEAT_S,  # As the specification advises, twice this is enforced.
         properties={
-            "product": handshake.PRODUCT,
+            "product": node.config.amqp_product_name,
             "version": handshake.RABBITMQ_VERSION,
             "product_version": node.version,
             "platform": "Python",
@@ -109,7 +109,7 @@ def refusing_answer(node: ServerParts) -> p.Open:
 
 
 def container_id(node: ServerParts) -> str:
-    return f"{handshake.PRODUCT}@node-{node.config.node_id}"
+    return handshake.node_name(node.config.node_id)
 
 
 def namespace_for(wanted: p.Open, node: ServerParts) -> str:

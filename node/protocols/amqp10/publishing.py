@@ -119,9 +119,12 @@ class ExchangeTarget(TargetTerminus):
     def _add(self, delivery: int, route: Route, data: bytes) -> None:
         self._activity.published += 1
         if not route.is_routed:
-            self._link.settle([delivery], p.RELEASED)
+            self._release(delivery)
             delivery = PRESETTLED  # The publisher still counts the message, and charges for it.
         self.publisher.add((RoutedMessage(route, data),), delivery)
+
+    def _release(self, delivery: int) -> None:
+        self._link.settle([delivery], p.RELEASED)
 
     def _answer(self, deliveries: list[int], refusals: list[RequestRefused | None]) -> None:
         if not any(refusals):

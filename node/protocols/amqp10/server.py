@@ -9,7 +9,7 @@ from node.protocols.amqp.connection import HANDSHAKE_S_MAX
 from node.protocols.amqp.server import AmqpServer
 from node.protocols.amqp10.connection import Amqp10Connection, Amqp10Shared
 from node.protocols.amqp10.frames import AMQP_HEADER, HEADER_BYTES
-from node.protocols.amqp10.queue_addresses import QueueResolver
+from node.protocols.amqp10.rabbitmq.resolver import RabbitResolver
 from node.protocols.amqp10.termini import Peer, Resolver
 from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ServerParts
@@ -25,7 +25,7 @@ class AmqpPortServer(AmqpServer):
         )
 
     def _new_resolvers(self, peer: Peer) -> list[Resolver]:
-        return [QueueResolver()]
+        return [RabbitResolver(peer)]
 
     def new_connection(self) -> asyncio.Protocol:
         return VersionSwitch(self)

@@ -142,8 +142,3 @@ def no_content(*, is_created: bool = False, headers: dict[str, str] | None = Non
 
 def missing(text: str) -> HttpRefused:
     return HttpRefused(404, text)
-
-
-def node_name(node_id: int) -> str:
-    """Returns a name in Erlang's form, which some tools split at the `@`."""
-    return f"quorumq@node{node_id}"

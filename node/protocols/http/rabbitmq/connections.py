@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from node.protocols.amqp.handshake import node_name
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.http import json_input
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
-from node.protocols.http.rabbitmq.call import ManagementCall, missing, no_content, node_name
+from node.protocols.http.rabbitmq.call import ManagementCall, missing, no_content
 from quorumq.v1 import connections_pb2 as pb
 
 _ARROW = " -> "

@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from node.base.config.values import port_of
+from node.protocols.amqp.handshake import node_name
 from node.protocols.http import json_input
 from node.protocols.http.exchange import JsonReply
-from node.protocols.http.rabbitmq.call import ManagementCall, document, node_name
+from node.protocols.http.rabbitmq.call import ManagementCall, document
 from node.protocols.http.rabbitmq.overview import cluster_view, own_listeners
 from quorumq.v1 import admin_pb2 as pb
 

@@ -10,12 +10,12 @@ from node.base.config import PROTOCOLS
 from node.base.config.values import port_of
 from node.base.work.steps import slices
 from node.protocols.amqp.arguments import DECLARABLE_TYPES
-from node.protocols.amqp.handshake import PRODUCT, RABBITMQ_VERSION
+from node.protocols.amqp.handshake import PRODUCT, RABBITMQ_VERSION, node_name
 from node.protocols.amqp.vhosts import namespace_of, vhost_of
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
-from node.protocols.http.rabbitmq.call import ManagementCall, document, missing, node_name
+from node.protocols.http.rabbitmq.call import ManagementCall, document, missing
 from node.protocols.http.rabbitmq.connections import all_connections
 from node.protocols.http.rabbitmq.exchanges import all_exchanges
 from node.protocols.http.rabbitmq.queues import TOTALS, totals_of

@@ -15,11 +15,12 @@ from node.base.work.steps import slices
 from node.protocols.amqp import arguments
 from node.protocols.amqp.declarations import RESERVED_PREFIX, rabbitmq_texts, reserved_text
 from node.protocols.amqp.errors import access_refused, not_found
+from node.protocols.amqp.handshake import node_name
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
-from node.protocols.http.rabbitmq.call import ITEM_BYTES, ManagementCall, no_content, node_name
+from node.protocols.http.rabbitmq.call import ITEM_BYTES, ManagementCall, no_content
 from node.protocols.http.rabbitmq.connections import consumer_items
 from node.protocols.rabbitmq_import.policy_json import effective_definition, own_policy_identity
 from quorumq.v1 import queues_pb2 as pb

@@ -1,0 +1,105 @@
+"""Carries management requests and responses over a pair of links that have the same name."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from node.base.rpc.errors import RequestRefused
+from node.protocols.amqp.parts import Waiting
+from node.protocols.amqp10 import performatives as p
+from node.protocols.amqp10.errors import Amqp10Error, Condition
+from node.protocols.amqp10.rabbitmq.operations import Operations, Response
+from node.protocols.amqp10.sections import Properties, Section, parse_message, section
+from node.protocols.amqp10.termini import (
+    Link,
+    SourceLink,
+    SourceTerminus,
+    TargetLink,
+    TargetTerminus,
+)
+
+REQUEST_BYTES_MAX = 128 << 10
+_CATCH_UP_S_MAX = 2.0
+_HTTP_VERSION = section(Section.APPLICATION_PROPERTIES, {"http:response": "1.1"})
+
+
+class ResponseSource(SourceTerminus):
+    """Is listed in `attached` while its link lasts."""
+
+    def __init__(self, link: SourceLink, attached: dict[str, ResponseSource]) -> None:
+        _confirm_pairing(link)
+        link.reply.snd_settle_mode = p.SENDS_SETTLED
+        self._link = link
+        self._attached = attached
+        self._changed = asyncio.Event()
+        self._is_stopped = False
+        attached[link.attach.name] = self
+
+    def wake(self) -> None:
+        self._changed.set()
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self._changed.set()
+        if self._attached.get(self._link.attach.name) is self:
+            del self._attached[self._link.attach.name]
+
+    async def _wait_for_room(self) -> bool:
+        """Returns False if the link has ended."""
+        while not (self._is_stopped or self._link.room()):
+            self._changed.clear()
+            await self._changed.wait()
+        return not self._is_stopped
+
+    async def respond(self, request_id: object, response: Response) -> None:
+        properties = Properties(subject=str(response.status.value), correlation_id=request_id)
+        if await self._wait_for_room():
+            body = section(Section.VALUE, response.body)
+            self._link.send(properties.encode() + _HTTP_VERSION + body)
+
+
+class RequestTarget(TargetTerminus):
+    """Executes one request at a time, while the connection's other links continue."""
+
+    def __init__(self, link: TargetLink, responses: dict[str, ResponseSource]) -> None:
+        _confirm_pairing(link)
+        self._link = link
+        self._responses = responses
+        self._operations = Operations(link.peer)
+
+    def receive(self, delivery: int, payload: bytes, transaction: bytes | None) -> Waiting:
+        if transaction is not None:
+            raise Amqp10Error(Condition.NOT_IMPLEMENTED, "management has no transactions")
+        if len(payload) > REQUEST_BYTES_MAX:
+            text = f"a management request may have {REQUEST_BYTES_MAX} bytes"
+            raise Amqp10Error(Condition.MESSAGE_SIZE_EXCEEDED, text)
+        if (responses := self._responses.get(self._link.attach.name)) is None:
+            text = "a management request needs a receiving link of the same name"
+            raise Amqp10Error(Condition.PRECONDITION_FAILED, text)
+        request = parse_message(payload)
+        if request.properties.reply_to != "$me":
+            raise Amqp10Error(Condition.INVALID_FIELD, "the reply-to of a request must be $me")
+        body = request.value()
+        self._link.settle([delivery], p.ACCEPTED)
+        return self._execute(request.properties, body, responses)
+
+    async def _execute(self, request: Properties, body: object, responses: ResponseSource) -> None:
+        await asyncio.sleep(0)  # Many requests can arrive together, and need not wait for anything.
+        if request.subject in ("GET", "DELETE"):
+            await self._catch_up()
+        response = await self._operations.execute(request.subject or "", request.to or "", body)
+        await responses.respond(request.message_id, response)
+
+    async def _catch_up(self) -> None:
+        """Lets counts reflect the connection's earlier messages and outcomes. The wait is short,
+        because a client must be able to delete the queue that blocks them."""
+        with suppress(TimeoutError, RequestRefused, Amqp10Error):  # Each link reports its own.
+            async with asyncio.timeout(_CATCH_UP_S_MAX):
+                await self._link.peer.catch_up()
+
+
+def _confirm_pairing(link: Link) -> None:
+    if link.attach.properties.get("paired") is not True:
+        raise Amqp10Error(Condition.INVALID_FIELD, "a management link needs the property 'paired'")
+    link.reply.properties = {"paired": True}
