@@ -32,12 +32,19 @@ class SinglePublish:
 class BulkPublish:
     name = "bulk"
     title = "Confirmed publishing"
+    command = "publish"
     unit = "messages/s"
 
     async def measure(self, driver: NamedDriver, seconds: float) -> float:
         assert isinstance(driver, AmqpDriver)
         async with driver.queue() as queue:
-            return (await _publish(driver, queue, seconds, window=UNCONFIRMED_MAX)).rate
+            return (await _publish(driver, queue, seconds, UNCONFIRMED_MAX, self.command)).rate
+
+
+class Amqp10Publish(BulkPublish):
+    name = "bulk-1.0"
+    title = "AMQP 1.0 with go-amqp: confirmed publishing"
+    command = "publish-1.0"
 
 
 class FanOut:
@@ -58,10 +65,10 @@ class FanOut:
 
 
 async def _publish(
-    driver: AmqpDriver, queue: DrivenQueue, seconds: float, window: int
+    driver: AmqpDriver, queue: DrivenQueue, seconds: float, window: int, command: str = "publish"
 ) -> ClientReport:
     driver.cpu.start()
-    report = await queue.run("publish", seconds=seconds, window=window)
+    report = await queue.run(command, seconds=seconds, window=window)
     driver.cpu.stop(report.messages)
     return report
 
@@ -70,10 +77,11 @@ async def _publish(
 class AmqpDrain(WorkerDrain):
     unit: str = "messages/s"
     limited: bool = False
+    suffix: str = ""  # of the commands of another AMQP version
 
     async def timed_drain(self, driver: NamedDriver, jobs: int) -> tuple[int, float]:
         assert isinstance(driver, AmqpDriver)
-        async with filled_queue(driver, jobs, limited=self.limited) as queue:
+        async with filled_queue(driver, jobs, limited=self.limited, suffix=self.suffix) as queue:
             driver.cpu.start()
             report = await self.consume(queue, jobs)
             driver.cpu.stop(jobs)
@@ -82,7 +90,7 @@ class AmqpDrain(WorkerDrain):
     async def consume(self, queue: DrivenQueue, jobs: int) -> ClientReport:
         assert self.prefetch is not None
         return await queue.run(
-            "consume", messages=jobs, workers=self.workers, prefetch=self.prefetch
+            f"consume{self.suffix}", messages=jobs, workers=self.workers, prefetch=self.prefetch
         )
 
 
@@ -110,15 +118,23 @@ def amqp_workloads() -> list[ComparedWorkload]:
         PollingDrain("get", "basic.get and ack", 1, None),
         Creation("queues"),
         FanOut(),
+        Amqp10Publish(),
+        AmqpDrain(
+            "consume-1.0",
+            "AMQP 1.0 with go-amqp: consume and accept, credit 100",
+            1,
+            100,
+            suffix="-1.0",
+        ),
     ]
 
 
 @asynccontextmanager
 async def filled_queue(
-    driver: AmqpDriver, messages: int, *, limited: bool = False
+    driver: AmqpDriver, messages: int, *, limited: bool = False, suffix: str = ""
 ) -> AsyncIterator[DrivenQueue]:
     async with driver.queue(limited=limited) as queue:
-        await queue.run("publish", messages=messages, window=UNCONFIRMED_MAX)
+        await queue.run(f"publish{suffix}", messages=messages, window=UNCONFIRMED_MAX)
         yield queue
 
 

@@ -34,6 +34,8 @@ RELATIVE_SPEEDS_MIN: Mapping[str, Mapping[str, float]] = {
         "get": 1,
         "creation": 15,
         "fan-out": 2,
+        "bulk-1.0": 1.5,
+        "consume-1.0": 1.5,
     },
     REDIS_PROTOCOL: {"bulk": 1, "64-connections": 0.7, "read-group": 0.9, "creation": 0.15},
     MIRROR_MAKER: {"backlog": 1},

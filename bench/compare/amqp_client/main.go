@@ -1,4 +1,5 @@
-// Command amqp-client generates the load of the AMQP benchmarks with RabbitMQ's Go client.
+// Command amqp-client generates the load of the AMQP benchmarks with RabbitMQ's Go client,
+// and with go-amqp for AMQP 1.0.
 //
 // Each invocation runs one command on one queue, verifies the outcome and prints a JSON object.
 package main
@@ -49,6 +50,9 @@ var commands = map[string]func(*amqp.Channel) result{
 	"fan-out":       fanOut,
 	"check-bound":   checkBound,
 	"delete-bound":  deleteBound,
+
+	"publish-1.0": publish10,
+	"consume-1.0": consume10,
 }
 
 func main() {

@@ -18,19 +18,27 @@ func publish(channel *amqp.Channel) result {
 	return outcome
 }
 
-// send publishes numbered, persistent messages until it has reached both the count and the
-// duration. The clock stops at the last confirmation.
+// send publishes persistent messages.
 func send(channel *amqp.Channel, exchange string, count int, duration time.Duration) result {
 	check(channel.Confirm(false))
 	confirms := channel.NotifyPublish(make(chan amqp.Confirmation, *window))
+	transmit := func(body []byte) {
+		message := amqp.Publishing{DeliveryMode: amqp.Persistent, Body: body}
+		check(channel.Publish(exchange, *queue, false, false, message))
+	}
+	return pipeline(transmit, func() bool { return (<-confirms).Ack }, count, duration)
+}
+
+// pipeline transmits numbered bodies until it has reached both the count and the duration.
+// isConfirmed awaits the oldest outstanding result. The clock stops at the last one.
+func pipeline(transmit func([]byte), isConfirmed func() bool, count int, duration time.Duration) result {
 	body := make([]byte, bodyBytes)
 	rand.Read(body)
-	message := amqp.Publishing{DeliveryMode: amqp.Persistent, Body: body}
 	sentAt := make([]time.Duration, *window)
 	var latencies []time.Duration
 	began := time.Now()
 	awaitConfirm := func() {
-		if !(<-confirms).Ack {
+		if !isConfirmed() {
 			fail("message %d was not confirmed", len(latencies))
 		}
 		latencies = append(latencies, time.Since(began)-sentAt[len(latencies)%*window])
@@ -42,7 +50,7 @@ func send(channel *amqp.Channel, exchange string, count int, duration time.Durat
 		}
 		binary.BigEndian.PutUint64(body, uint64(sent))
 		sentAt[sent%*window] = time.Since(began)
-		check(channel.Publish(exchange, *queue, false, false, message))
+		transmit(body)
 	}
 	for len(latencies) < sent {
 		awaitConfirm()
