@@ -279,8 +279,12 @@ class Session(Endpoint):
         match body:
             case p.Begin():
                 self.reply = body
+                self.next_incoming_id = body.next_outgoing_id
+                self._limit += body.next_outgoing_id
             case p.Attach():
                 self.links[body.handle].reply = body
+                if body.role is p.SENDER:
+                    self.links[body.handle].delivery_count = body.initial_delivery_count or 0
             case p.Flow(handle=None):
                 self.flows.append(body)
             case p.Flow():
@@ -292,7 +296,8 @@ class Session(Endpoint):
             case p.Disposition():
                 self.dispositions.append(body)
                 if body.role is p.RECEIVER:
-                    self.outcomes.update(dict.fromkeys(range(body.first, body.last + 1), body))
+                    last = body.last or body.first
+                    self.outcomes.update(dict.fromkeys(range(body.first, last + 1), body))
             case p.Detach():
                 answer = p.Detach(handle=body.handle, closed=body.closed)
                 self.links.pop(body.handle).take_end("link", body.error, answer)
