@@ -16,7 +16,7 @@ class ServerEnd(asyncio.Transport):
 
     def __init__(self, client, connection, peer):
         super().__init__({"peername": peer})
-        self._protocol = connection
+        self.protocol = connection
         self.is_paused = False
         self.unread = None  # This collects the output while the client does not read.
         self.writes = 0
@@ -29,7 +29,7 @@ class ServerEnd(asyncio.Transport):
     @property
     def connection(self):
         """On the AMQP port, this is the connection that the protocol header has selected."""
-        return getattr(self._protocol, "selected", self._protocol)
+        return getattr(self.protocol, "selected", self.protocol)
 
     def deliver(self, item):
         """Lets bytes arrive at once, or a function that ends the stream after the earlier bytes."""
@@ -47,7 +47,7 @@ class ServerEnd(asyncio.Transport):
         if callable(item):
             item()
         else:
-            self._protocol.data_received(item)
+            self.protocol.data_received(item)
         if self._backlog:
             self._loop.call_soon(self._read)
 
@@ -82,7 +82,7 @@ class ServerEnd(asyncio.Transport):
     def close(self):
         if not self._is_closing:
             self._is_closing = True
-            self._loop.call_soon(self._protocol.connection_lost, None)
+            self._loop.call_soon(self.protocol.connection_lost, None)
             self._loop.call_soon(self._client.lost)
 
     abort = close

@@ -231,7 +231,7 @@ def test_an_ended_connection_is_freed_without_the_garbage_collector(expiry_s):
         await clients[1].disconnect()
         await asyncio.sleep(LOGIN_S_MAX)
         for client in clients:
-            client.socket.connection = None  # A real transport does this too.
+            client.socket.protocol = None  # A real transport does this too.
         assert not parts() - before
 
     gc.collect()
