@@ -29,6 +29,7 @@ from node.protocols.amqp.frames import (
 )
 from node.protocols.amqp.messages import outgoing
 from node.protocols.amqp.parts import ChannelLink
+from node.protocols.amqp10.codec import WORK
 
 NO_PREFETCH_LIMIT = 1 << 62
 # Beyond the largest prefetch count, a consumer gets messages only while the node has room.
@@ -143,6 +144,7 @@ class ChannelConsumer:
 
     def deliver(self, message: SourcedMessage) -> None:
         record, count, receipt = message
+        work_before = WORK.values
         address, properties, body = outgoing(
             record,
             delivery_count=count if self._shows_count else 0,
@@ -175,7 +177,8 @@ class ChannelConsumer:
             frames = b"".join((head, method, FRAME_END, content))
         self._channel.send(frames)
         # Tables are converted value by value, which takes far longer than sending them.
-        if (converted := len(properties) + len(record.protocol_data)) > _CHEAP_BYTES_MAX:
+        converted = len(properties) + len(record.protocol_data) + WORK.values - work_before
+        if converted > _CHEAP_BYTES_MAX:
             self._connection.output.charge(_BYTES_PER_CONVERTED_BYTE * converted)
 
     def answer_get(self, message: SourcedMessage, ready: int) -> None:

@@ -22,6 +22,7 @@ from node.protocols.amqp.properties import (
     PropertyValues,
     join_properties,
     split_properties,
+    within_frame,
 )
 from node.protocols.amqp.record_headers import (
     KEY_HEADER,
@@ -37,18 +38,17 @@ from node.protocols.amqp.tables import (
     encode_fields,
     raw_fields,
 )
+from node.protocols.amqp10.conversion.basic import to_basic
 from quorumq.v1 import queues_pb2
 from quorumq.v1.records_pb2 import HEADER_TYPE_INT64, Record
 
-# The rest of a header frame is for the other properties, which take less than 3 KiB.
-_TABLE_BYTES_MAX = FRAME_BYTES_MAX - (3 << 10)
 _CACHED_BYTES_MAX = 256
 _PERSISTENT = b"\x02"
 # The offset has 64 bits however small it is, because Java's consumers cast it to Long.
 _OFFSET_FIELD = b"%c%bl" % (len(STREAM_OFFSET), STREAM_OFFSET.encode())
 _BEFORE_HEADERS = BasicProperty.CONTENT_TYPE, BasicProperty.CONTENT_ENCODING
 _HEADER_PROPERTIES = {name: flag for flag, name in PROPERTY_HEADERS.items()}
-_REASONS = {
+DEATH_REASONS = {
     queues_pb2.DEATH_REASON_REJECTED: "rejected",
     queues_pb2.DEATH_REASON_EXPIRED: "expired",
     queues_pb2.DEATH_REASON_MAXLEN: "maxlen",
@@ -84,8 +84,10 @@ def outgoing(
             delay_ms = stated_delay_ms(header)
     key = _fitted((record.subject or ("" if exchange else queue)).encode())
     properties = payload_of(record, WireProtocol.AMQP)
-    if properties is None or not _is_valid(properties):
-        properties = _foreign_properties(record)
+    if properties is not None and _is_valid(properties):
+        body = record.value
+    else:
+        properties, body = to_basic(record) or (_foreign_properties(record), record.value)
     if history is not None or delivery_count > 1 or delay_ms < 0:
         properties = _annotated(properties, history, delivery_count, delay_ms)
     if stream_offset is not None:
@@ -93,7 +95,7 @@ def outgoing(
         before, after = (_around_offset_cached if is_small else _around_offset)(properties)
         properties = before + stream_offset.to_bytes(8) + after
     address = b"%c%b%c%b" % (len(exchange), exchange, len(key), key)
-    return OutgoingMessage(address, properties, record.value)
+    return OutgoingMessage(address, properties, body)
 
 
 def _fitted(text: bytes) -> bytes:
@@ -135,22 +137,12 @@ def _foreign_properties(record: Record) -> bytes:
             table.setdefault(header.name, value)
     if table:
         fields = [encode_fields({name: value}) for name, value in table.items()]
-        values[BasicProperty.HEADERS] = _within_frame(fields)
+        values[BasicProperty.HEADERS] = within_frame(fields)
     if record.priority:
         values[BasicProperty.PRIORITY] = bytes([min(record.priority, 255)])
     if record.HasField("timestamp_ms"):
         values[BasicProperty.TIMESTAMP] = epoch_seconds(record.timestamp_ms).to_bytes(8)
     return join_properties(values)
-
-
-def _within_frame(fields: list[bytes]) -> bytes:
-    """Omits the fields that do not fit, because properties cannot span frames."""
-    room, kept = _TABLE_BYTES_MAX, []
-    for field in fields:
-        if len(field) <= room:
-            room -= len(field)
-            kept.append(field)
-    return b"".join(kept)
 
 
 def _annotated(
@@ -168,7 +160,7 @@ def _annotated(
     replaced = {name.encode() for name in added}
     fields = [raw for name, raw in own if name not in replaced]
     fields += [encode_fields({name: value}) for name, value in added.items()]
-    values[BasicProperty.HEADERS] = _within_frame(fields)
+    values[BasicProperty.HEADERS] = within_frame(fields)
     return join_properties(values)
 
 
@@ -177,7 +169,7 @@ def _around_offset(properties: bytes) -> tuple[bytes, bytes]:
     values = split_properties(properties)
     own = raw_fields(values.get(BasicProperty.HEADERS, b""))
     kept = (raw for name, raw in own if name != STREAM_OFFSET.encode())
-    values[BasicProperty.HEADERS] = _within_frame([_OFFSET_FIELD + bytes(8), *kept])
+    values[BasicProperty.HEADERS] = within_frame([_OFFSET_FIELD + bytes(8), *kept])
     joined = join_properties(values)
     earlier = {flag: values[flag] for flag in _BEFORE_HEADERS if flag in values}
     at = len(join_properties({**earlier, BasicProperty.HEADERS: _OFFSET_FIELD}))
@@ -190,20 +182,23 @@ _around_offset_cached = lru_cache(maxsize=256)(_around_offset)
 def _death_fields(
     history: queues_pb2.DeathHistory, expiration: bytes | None
 ) -> dict[str, FieldValue]:
-    fields: dict[str, FieldValue] = {
-        "x-death": [_death_table(death, expiration) for death in history.deaths]
-    }
+    deaths = [_death_table(death, expiration) for death in history.deaths]
+    return {"x-death": deaths, **death_summary(history)}
+
+
+def death_summary(history: queues_pb2.DeathHistory) -> dict[str, str]:
+    fields = {}
     for which, death in (("first", history.first), ("last", history.deaths[0])):
         fields[f"x-{which}-death-exchange"] = death.exchange
         fields[f"x-{which}-death-queue"] = death.queue
-        fields[f"x-{which}-death-reason"] = _REASONS.get(death.reason, "")
+        fields[f"x-{which}-death-reason"] = DEATH_REASONS.get(death.reason, "")
     return fields
 
 
 def _death_table(death: queues_pb2.Death, expiration: bytes | None) -> dict[str, FieldValue]:
     table: dict[str, FieldValue] = {
         "count": min(death.count, 2**63 - 1),
-        "reason": _REASONS.get(death.reason, ""),
+        "reason": DEATH_REASONS.get(death.reason, ""),
         "queue": death.queue,
         "time": epoch_seconds(death.first_at_ms),
         "exchange": death.exchange,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import TypeAlias
 
+from node.protocols.amqp.options import FRAME_BYTES_MAX
 from node.protocols.amqp.tables import MalformedTable
 
 
@@ -32,6 +33,8 @@ PropertyValues: TypeAlias = dict[BasicProperty, bytes]
 
 SHORT_STRING_BYTES_MAX = 255
 
+# The rest of a header frame is for the other properties, which take less than 3 KiB.
+_TABLE_BYTES_MAX = FRAME_BYTES_MAX - (3 << 10)
 _FIXED_SIZES = {
     BasicProperty.DELIVERY_MODE: 1,
     BasicProperty.PRIORITY: 1,
@@ -62,6 +65,16 @@ def split_properties(raw: bytes) -> PropertyValues:
     if at != len(raw):
         raise MalformedTable("the properties do not match their flags")
     return values
+
+
+def within_frame(fields: list[bytes]) -> bytes:
+    """Omits the fields that do not fit, because properties cannot span frames."""
+    room, kept = _TABLE_BYTES_MAX, []
+    for field in fields:
+        if len(field) <= room:
+            room -= len(field)
+            kept.append(field)
+    return b"".join(kept)
 
 
 def join_properties(values: PropertyValues) -> bytes:

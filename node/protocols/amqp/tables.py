@@ -123,11 +123,24 @@ def raw_fields(content: bytes) -> Iterator[tuple[bytes, bytes]]:
     at = 0
     while at < len(content):
         name_end = at + 1 + content[at]
-        if (size := _FIXED_BYTES.get(content[name_end])) is None:
-            size = 4 + _LENGTH.unpack_from(content, name_end + 1)[0]
-        after = name_end + 1 + size
+        after = _value_end(content, name_end)
         yield content[at + 1 : name_end], content[at:after]
         at = after
+
+
+def raw_items(content: bytes) -> Iterator[bytes]:
+    """Yields the unchanged encoding of each value of a valid array."""
+    at = 0
+    while at < len(content):
+        after = _value_end(content, at)
+        yield content[at:after]
+        at = after
+
+
+def _value_end(content: bytes, at: int) -> int:
+    if (size := _FIXED_BYTES.get(content[at])) is None:
+        size = 4 + int.from_bytes(content[at + 1 : at + 5])
+    return at + 1 + size
 
 
 def encode_table(table: FieldTable) -> bytes:

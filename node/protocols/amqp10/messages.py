@@ -1,20 +1,10 @@
-"""Stores a message as a record, and converts a record of any producer to a message.
-
-If the body is one data section, string or binary, the record's value is its content. Otherwise it
-is the encoded body sections. The protocol data begins with the *form*, two bytes that have that
-section's descriptor and format code or are both 0. The other sections follow as they were sent,
-except for the delivery annotations, which are meant for one hop.
-"""
+"""Stores a message as a record, and converts a record of any producer to a message."""
 
 from __future__ import annotations
 
-import re
-import struct
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, NamedTuple
-from urllib.parse import unquote_to_bytes
 from uuid import UUID
 
 from node.api.exchanges.publishing import EXCHANGE_HEADER
@@ -23,29 +13,49 @@ from node.api.records import (
     HEADERS_MAX,
     NUMBER_MAX,
     WireProtocol,
+    deaths_of,
     is_ordinary_name,
-    protocol_data,
 )
+from node.base.records.groups import GROUP_HEADER
+from node.protocols.activemq.destinations import message as model
+from node.protocols.activemq.destinations.destination import Destination, Kind
+from node.protocols.activemq.destinations.records import message_of
+from node.protocols.amqp.messages import DEATH_REASONS, death_summary
 from node.protocols.amqp.record_headers import KEY_HEADER, field_value, text_or_bytes, typed_bytes
-from node.protocols.amqp10.codec import WORK, Char, Symbol, Timestamp
+from node.protocols.amqp.tables import MalformedTable
+from node.protocols.amqp10.codec import WORK, Array, Char, Symbol, Timestamp, UInt, ULong
+from node.protocols.amqp10.conversion import basic, jms, stored
 from node.protocols.amqp10.errors import DecodeError
-from node.protocols.amqp10.sections import Header, Message, Section, parse_message, section
+from node.protocols.amqp10.performatives import UINT_MAX
+from node.protocols.amqp10.sections import (
+    Header,
+    Message,
+    Properties,
+    Section,
+    parse_message,
+    section,
+)
 from quorumq.v1 import records_pb2 as pb
+from quorumq.v1.queues_pb2 import DeathHistory
 
-ENCODED_FORM = b"\x00\x00"
-_CONTENT_FORMS = (b"\x75\xa0", b"\x75\xb0", b"\x77\xa0", b"\x77\xb0", b"\x77\xa1", b"\x77\xb1")
-_PROTOCOL = WireProtocol.AMQP10.value
-_CACHED_BYTES_MAX = 256
+_BASIC, _JMS = WireProtocol.AMQP.value, WireProtocol.JMS.value
 _HEADERS_MAX = HEADERS_MAX - 100  # The broker appends headers of its own.
 _OWN_HEADERS = (DEATHS_HEADER, EXCHANGE_HEADER)
 _PROPERTY_HEADERS = {
-    name: name.replace("_", "-")
-    for name in ("message_id", "correlation_id", "reply_to", "content_type", "content_encoding")
+    "message_id": "message-id",
+    "correlation_id": "correlation-id",
+    "reply_to": "reply-to",
+    "subject": "subject",
+    "content_type": "content-type",
+    "content_encoding": "content-encoding",
+    "group_id": GROUP_HEADER,
 }
-_REPLY_HEADERS = ("reply-to", "JMSReplyTo")
 _X_EXCHANGE, _X_ROUTING_KEY = Symbol("x-exchange"), Symbol("x-routing-key")
-_QUEUE_ADDRESS = re.compile(rb"/queues/([^/,]{1,800})")
-_SIZE = struct.Struct(">I")
+_NO_PROPERTIES = Properties()
+
+# This describes one delivery: the failed attempts, whether it has the first acquirer, whether the
+# record still expires, and the exchange and routing key, if they are shown.
+_Hop = tuple[int, bool, bool, tuple[str, str] | None]
 
 
 class Envelope(NamedTuple):
@@ -59,47 +69,14 @@ class Envelope(NamedTuple):
 
 
 def envelope_of(payload: bytes) -> Envelope:
-    """Raises DecodeError."""
+    """Raises Amqp10Error."""
     message = parse_message(payload)
-    spans = message.spans
-    start, end = spans[message.body_kind] if message.body_kind else (len(payload), len(payload))
-    form = payload[start + 2 : start + 4]
-    if len(message.body) == 1 and payload[start + 1] == 0x53 and form in _CONTENT_FORMS:
-        value = payload[start + (8 if form[1] & 0x10 else 5) : end]
-        prefix = payload[: start + 4] if end == len(payload) else b""
-    else:
-        form = ENCODED_FORM
-        value = payload[start:end]
-        prefix = b""
-    hop_start, hop_end = spans.get(Section.DELIVERY_ANNOTATIONS, (0, 0))
-    sections = payload[:hop_start] + payload[hop_end:start] + payload[end:]
     record = _record_of(message)
-    if replies := reply_addresses(message):
-        for address in unlisted(replies, record):
+    record.protocol_data, value, prefix = stored.split(payload, message)
+    if replies := stored.reply_addresses(message):
+        for address in stored.unlisted(replies, record):
             record.headers.add(name="reply-to", type=pb.HEADER_TYPE_STRING, value=address)
-    record.protocol_data = protocol_data(WireProtocol.AMQP10, form + sections)
     return Envelope(message, record, value, prefix)
-
-
-def reply_addresses(message: Message) -> tuple[bytes, ...]:
-    """Returns every value that some consumer may take for the reply address."""
-    values = message.properties.reply_to, *map(message.application_properties.get, _REPLY_HEADERS)
-    texts = [one for one in values if isinstance(one, (str, bytes))]
-    return tuple(one.encode(errors="replace") if isinstance(one, str) else one for one in texts)
-
-
-def unlisted(replies: tuple[bytes, ...], record: pb.Record) -> list[bytes]:
-    """Returns the reply addresses that no header shows, in full or as the name of a queue.
-
-    A producer's rights are checked only for headers, so protocol data with others is not trusted.
-    """
-    listed = {header.value for header in record.headers if header.name in _REPLY_HEADERS}
-    return [one for one in replies if one not in listed and _queue_in(one) not in listed]
-
-
-def _queue_in(address: bytes) -> bytes | None:
-    found = _QUEUE_ADDRESS.fullmatch(address)
-    return unquote_to_bytes(found[1]) if found else None
 
 
 def value_after(prefix: bytes, payload: bytes) -> bytes | None:
@@ -119,6 +96,10 @@ def _record_of(message: Message) -> pb.Record:
         for name, header in _PROPERTY_HEADERS.items()
         if (value := getattr(properties, name)) is not None
     }
+    if properties.reply_to:
+        fields["reply-to"] = stored.reply_name(message)
+    if jms.DELIVERY_TIME in message.annotations or jms.DELIVERY_DELAY in message.annotations:
+        _delay(record, message)
     for name, value in message.annotations.items():
         if isinstance(name, str) and name.startswith("x-"):
             fields[name] = value
@@ -133,6 +114,13 @@ def _record_of(message: Message) -> pb.Record:
     if properties.creation_time is not None and 0 <= properties.creation_time <= NUMBER_MAX:
         record.timestamp_ms = properties.creation_time
     return record
+
+
+def _delay(record: pb.Record, message: Message) -> None:
+    if due_ms := jms.milliseconds(message, jms.DELIVERY_TIME):
+        record.deliver_at_ms = due_ms
+    elif delay_ms := jms.milliseconds(message, jms.DELIVERY_DELAY):
+        record.delay_ms = delay_ms
 
 
 def _typed(value: Any) -> tuple[pb.HeaderType, bytes | None] | None:
@@ -155,73 +143,94 @@ def outgoing(
     queue: str = "",
     annotations: Mapping[str, Any] | None = None,
     was_acquired: bool = False,
+    as_jms: model.Message | None = None,
 ) -> bytes:
     """Returns the bare message of an AMQP 1.0 publisher unchanged.
 
     `delivery_count` is 1 at first. With a `queue`, the annotations name the message's exchange and
     routing key. `was_acquired` marks a message that has been released, which does not count.
+    `as_jms` is the record as the destination model has delivered it.
     """
-    route = None
-    if queue:
-        exchange = ""
-        for header in record.headers[:]:
-            if header.name == EXCHANGE_HEADER:
-                exchange = header.value.decode(errors="replace")
-        route = exchange, record.subject or ("" if exchange else queue)
+    exchange = ""
+    for header in record.headers[:]:
+        if (name := header.name) == EXCHANGE_HEADER:
+            exchange = header.value.decode(errors="replace")
+        elif name == DEATHS_HEADER and (history := deaths_of(record)) is not None:
+            annotations = {**_death_annotations(history), **(annotations or {})}
+            was_acquired = True
+    route = (exchange, record.subject or ("" if exchange else queue)) if queue else None
     failures = delivery_count - 1 if delivery_count else 0
-    is_first = not (failures or was_acquired)
+    hop = failures, not (failures or was_acquired), record.HasField("expiry"), route
     data = record.protocol_data
-    if data[:1] == _PROTOCOL:
-        try:  # Any producer can write protocol data.
-            if annotations or len(data) > _CACHED_BYTES_MAX:
-                before, after, replies = _around_body(data, failures, is_first, route, annotations)
-            else:
-                before, after, replies = _around_body_cached(data, failures, is_first, route)
-            if not (replies and unlisted(replies, record)):
-                value = record.value
-                return b"".join((before, _body_head(data[1:3], value), value, after))
-        except DecodeError:
-            pass
-    message = _foreign_message(record)
-    parts = [_annotated(message, failures, is_first, route, annotations)]
-    parts.append(message.properties.encode())
-    if message.application_properties:
-        parts.append(section(Section.APPLICATION_PROPERTIES, message.application_properties))
-    parts.append(section(Section.DATA, record.value))
-    return b"".join(parts)
+    if is_jms := data[:1] == _JMS:
+        as_jms = as_jms or message_of(record, Destination(Kind.QUEUE, queue))
+        data = as_jms.extra[: -jms.ORIGIN_BYTES]
+    is_cached = not annotations and len(data) <= stored.CACHED_BYTES_MAX
+    try:
+        if data[:1] == stored.PROTOCOL:
+            around_body = _around_body_cached if is_cached else _around_body
+            before, after, replies = around_body(data, hop, is_jms, annotations or None)
+            if not (replies and stored.unlisted(replies, record)):
+                return b"".join((before, stored.encoded_body(data[1:3], record.value), after))
+        elif data[:1] == _BASIC and not is_jms:
+            basic_head = _basic_head_cached if is_cached else _basic_head
+            before, is_encoded = basic_head(data, hop, annotations or None)
+            if is_encoded and basic.is_encoded_body(record.value):
+                return before + record.value
+            return before + section(Section.DATA, record.value)
+    except (DecodeError, MalformedTable):
+        pass  # Any producer can write protocol data.
+    message, body = _converted(record, as_jms)
+    if queue and (reply_to := message.properties.reply_to):
+        message.properties.reply_to = stored.rabbitmq_reply_address(reply_to)
+    return _before_body(message, hop, annotations) + body
 
 
 def _around_body(
-    data: bytes,
-    failures: int,
-    is_first: bool,
-    route: tuple[str, str] | None,
-    annotations: Mapping[str, Any] | None = None,
+    data: bytes, hop: _Hop, is_jms: bool, annotations: Mapping[str, Any] | None
 ) -> tuple[bytes, bytes, tuple[bytes, ...]]:
     """Returns the sections before and after the body, and their reply addresses."""
-    sections = data[3:]
-    message = parse_message(sections)
-    if message.body:
-        raise DecodeError("the protocol data has a body")
+    message, sections, footer = stored.parse_data(data)
     spans = message.spans
-    bare_at = max((end for kind, (_, end) in spans.items() if kind < Section.PROPERTIES), default=0)
-    footer_at = spans[Section.FOOTER][0] if Section.FOOTER in spans else len(sections)
-    head = _annotated(message, failures, is_first, route, annotations)
-    return head + sections[bare_at:footer_at], sections[footer_at:], reply_addresses(message)
+    bare_at = max([end for kind, (_, end) in spans.items() if kind < Section.PROPERTIES], default=0)
+    head = _annotated(message, hop, annotations)
+    _, _, expires, _ = hop
+    if is_jms and message.properties.absolute_expiry_time and not expires:
+        # This is or was a dead letter, which a JMS client would discard as expired.
+        message.properties.absolute_expiry_time = None
+        head += message.properties.encode()
+        _, bare_at = spans[Section.PROPERTIES]
+    return head + sections[bare_at:], footer, stored.reply_addresses(message)
 
 
+def _basic_head(
+    data: bytes, hop: _Hop, annotations: Mapping[str, Any] | None
+) -> tuple[bytes, bool]:
+    """Returns the sections before an AMQP 0-9-1 body, and whether that claims to be encoded."""
+    message = basic.from_basic(data[1:])
+    is_encoded = message.annotations.get(basic.BASIC_TYPE) == basic.ENCODED_TYPE
+    return _before_body(message, hop, annotations), is_encoded
+
+
+_around_body_cached: Callable[..., tuple[bytes, bytes, tuple[bytes, ...]]]
 _around_body_cached = lru_cache(maxsize=256)(_around_body)
+_basic_head_cached: Callable[..., tuple[bytes, bool]] = lru_cache(maxsize=256)(_basic_head)
 
 
-def _annotated(
-    message: Message,
-    failures: int,
-    is_first: bool,
-    route: tuple[str, str] | None,
-    added: Mapping[str, Any] | None,
-) -> bytes:
+def _before_body(message: Message, hop: _Hop, annotations: Mapping[str, Any] | None) -> bytes:
+    sections = _annotated(message, hop, annotations)
+    if message.properties != _NO_PROPERTIES:
+        sections += message.properties.encode()
+    if message.application_properties:
+        sections += section(Section.APPLICATION_PROPERTIES, message.application_properties)
+    return sections
+
+
+def _annotated(message: Message, hop: _Hop, added: Mapping[str, Any] | None) -> bytes:
     """Returns the header and the message annotations."""
-    header = replace(message.header, first_acquirer=is_first, delivery_count=failures).encode()
+    failures, is_first, expires, route = hop
+    own = message.header
+    header = _header(own.durable, own.priority, own.ttl if expires else None, is_first, failures)
     annotations = message.annotations
     if route is not None:
         annotations[_X_EXCHANGE], annotations[_X_ROUTING_KEY] = route
@@ -230,18 +239,44 @@ def _annotated(
     return header + section(Section.MESSAGE_ANNOTATIONS, annotations) if annotations else header
 
 
-def _body_head(form: bytes, value: bytes) -> bytes:
-    """Returns what precedes the record's value in the body. Raises DecodeError."""
-    if form in _CONTENT_FORMS:
-        if form[1] & 0x10:
-            return b"\x00\x53" + form + _SIZE.pack(len(value))
-        if len(value) < 256:
-            return b"\x00\x53%b%c" % (form, len(value))
-    elif form == ENCODED_FORM:
-        body = parse_message(value)
-        if body.spans.keys() <= {body.body_kind}:
-            return b""
-    raise DecodeError("the value does not have the stated form")
+@lru_cache(maxsize=256)
+def _header(
+    durable: bool, priority: int | None, ttl: int | None, is_first: bool, count: int
+) -> bytes:
+    return Header(
+        durable=durable, priority=priority, ttl=ttl, first_acquirer=is_first, delivery_count=count
+    ).encode()
+
+
+def _death_annotations(history: DeathHistory) -> dict[str, Any]:
+    """Only the latest death has a `last-time` of its own, because no other is stored."""
+    deaths: list[dict[Symbol, Any]] = []
+    for death in history.deaths:
+        WORK.values += 30 + len(death.routing_keys)
+        fields = {
+            "queue": death.queue,
+            "reason": Symbol(DEATH_REASONS.get(death.reason, "")),
+            "count": ULong(death.count),
+            "first-time": Timestamp(death.first_at_ms),
+            "last-time": Timestamp(max(death.first_at_ms, 0 if deaths else history.origin.at_ms)),
+            "exchange": death.exchange,
+            "routing-keys": Array(str, death.routing_keys),
+        }
+        if death.HasField("original_ttl_ms"):
+            fields["ttl"] = UInt(max(0, min(death.original_ttl_ms, UINT_MAX)))
+        deaths.append({Symbol(name): value for name, value in fields.items()})
+    return {"x-opt-deaths": Array(dict, deaths), **death_summary(history)}
+
+
+def _converted(record: pb.Record, as_jms: model.Message | None) -> tuple[Message, bytes]:
+    """Returns a message that did not come through AMQP, and its encoded body."""
+    if as_jms is not None and record.protocol_data[:1] == _JMS:
+        return jms.from_jms(as_jms)
+    message = _foreign_message(record)
+    if as_jms is not None:
+        message.properties.message_id = as_jms.message_id
+        jms.add_destinations(message, as_jms)
+    return message, section(Section.DATA, record.value)
 
 
 def _foreign_message(record: pb.Record) -> Message:

@@ -57,6 +57,11 @@ class Destination(NamedTuple):
     def is_pattern(self) -> bool:
         return not self.is_temporary and not {"*", ">"}.isdisjoint(self.name.split("."))
 
+    @property
+    def reply_name(self) -> str:
+        """A queue has its plain name, which the responders of other protocols can use."""
+        return self.name if self.kind is Kind.QUEUE and "://" not in self.name else str(self)
+
     def parts(self) -> tuple[Destination, ...]:
         """Returns the distinct members of a composite destination, or else this one alone.
 

@@ -24,16 +24,19 @@ from node.base.work.steps import completed, is_utf8
 from node.protocols.activemq.destinations.destination import Destination, Kind, parse_destination
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.message import BodyType, Message, Nested
+from node.protocols.amqp10.conversion import stored
 from quorumq.v1.records_pb2 import Record
 
 JOB_ID = "scheduledJobId"
 DELAY, PERIOD = "AMQ_SCHEDULED_DELAY", "AMQ_SCHEDULED_PERIOD"
 REPEAT, CRON = "AMQ_SCHEDULED_REPEAT", "AMQ_SCHEDULED_CRON"
 REPORT_TYPE = "Advisory"  # of the messages that describe a job to a browsing client
+TEXT_TYPES = ("text/", "application/json", "application/xml")
 
 _BODY_TYPES = {kind.value: kind for kind in BodyType}
 _PLAIN = {kind: bytes([kind]) for kind in BodyType}
-_TEXT_TYPES = ("text/", "application/json", "application/xml")
+# The protocol data of an SQS message, or of an AMQP 1.0 string, begins like this.
+_TEXT_DATA = (WireProtocol.SQS.value, *(stored.PROTOCOL + form for form in stored.TEXT_FORMS))
 _TEMPORARY_PREFIX = "temp-queue://"
 _ID_BYTES_MAX = 200
 _CACHED_BYTES_MAX = 256
@@ -73,7 +76,7 @@ def record_of(message: Message, destination: Destination) -> Record:
         message.message_id or None,
         message.correlation_id,
         message.type,
-        None if reply_to is None else _address(reply_to),
+        None if reply_to is None else reply_to.reply_name,
         _uri(destination),
         message.group_id,
         message.group_sequence,
@@ -187,8 +190,8 @@ def _foreign_body_type(record: Record, properties: dict[str, PropertyValue]) -> 
     if not record.HasField("value"):
         return BodyType.NONE
     content_type = properties.get("content-type")
-    is_text = isinstance(content_type, str) and content_type.startswith(_TEXT_TYPES)
-    if is_text or record.protocol_data.startswith(WireProtocol.SQS.value):
+    is_text = isinstance(content_type, str) and content_type.startswith(TEXT_TYPES)
+    if is_text or record.protocol_data.startswith(_TEXT_DATA):
         return BodyType.TEXT if completed(is_utf8(record.value)) else BodyType.BYTES
     return BodyType.BYTES
 
@@ -208,12 +211,6 @@ def _parsed_details(data: bytes) -> _Details:
 
 _cached_details = lru_cache(maxsize=256)(_parsed_details)
 _uri = lru_cache(maxsize=1_024)(Destination.__str__)
-
-
-def _address(reply_to: Destination) -> str:
-    """A queue has its plain name, which the responders of other protocols can use."""
-    is_plain = reply_to.kind is Kind.QUEUE and "://" not in reply_to.name
-    return reply_to.name if is_plain else str(reply_to)
 
 
 @lru_cache(maxsize=256)

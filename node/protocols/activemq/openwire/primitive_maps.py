@@ -31,6 +31,7 @@ from node.protocols.activemq.openwire.java_text import (
     SURROGATE_BYTES_PER_US,
     converted,
     decode_java,
+    from_utf8,
     is_java,
 )
 
@@ -115,7 +116,7 @@ class _MapReader(WireReader):
 
 
 def read_body(data: bytes, *, is_map: bool) -> object:
-    """Returns all of a MapMessage as a dict, or of a StreamMessage as a list, for display.
+    """Returns all of a MapMessage as a dict, or of a StreamMessage as a list.
 
     Raises MalformedFrame.
     """
@@ -125,6 +126,41 @@ def read_body(data: bytes, *, is_map: bool) -> object:
     if not values or reader.at < len(data):
         raise MalformedFrame("the body is empty, or continues after its last value")
     return values[0] if is_map else values
+
+
+def write_body(body: dict[Any, Any] | list[Any]) -> bytes:
+    """Reverses `read_body`. Raises ValueError for what such a message cannot hold."""
+    if isinstance(body, dict):
+        return _nested_bytes(body)[1:]
+    return b"".join(map(_stream_bytes, body))
+
+
+def _nested_bytes(value: Any) -> bytes:
+    if isinstance(value, list):
+        return b"%c%b%b" % (_LIST, INT.pack(len(value)), b"".join(map(_nested_bytes, value)))
+    if not isinstance(value, dict):
+        return _value_bytes(value)
+    parts = [bytes([_MAP]), INT.pack(len(value))]
+    for name, one in value.items():
+        if not isinstance(name, str) or len(name) > _SHORT_STRING_BYTES_MAX:
+            raise ValueError("the keys of a map must be short strings")
+        encoded = utf_bytes(name)
+        parts += USHORT.pack(len(encoded)), encoded, _nested_bytes(one)
+    return b"".join(parts)
+
+
+def _stream_bytes(value: Any) -> bytes:
+    if isinstance(value, (list, dict)):
+        raise ValueError("a stream has only scalar values")
+    if type(value) is str:
+        return _string_bytes(from_utf8(value.encode()))
+    return _value_bytes(value)
+
+
+def _string_bytes(data: bytes) -> bytes:
+    if len(data) <= _SHORT_STRING_BYTES_MAX:
+        return b"\x09" + USHORT.pack(len(data)) + data
+    return b"\x0d" + INT.pack(len(data)) + data
 
 
 def read_map(data: bytes) -> dict[str, PropertyValue]:
@@ -201,10 +237,7 @@ def _value_bytes(value: Any) -> bytes:
         return b"\x03" + USHORT.pack(ord(value))
     if isinstance(value, str):
         # Unlike every other string, the Java client decodes this one as standard UTF-8.
-        data = value.encode(errors="surrogatepass")
-        if len(data) <= _SHORT_STRING_BYTES_MAX:
-            return b"\x09" + USHORT.pack(len(data)) + data
-        return b"\x0d" + INT.pack(len(data)) + data
+        return _string_bytes(value.encode(errors="surrogatepass"))
     if type(value) is Nested and len(value) <= PROPERTIES_BYTES_MAX and _is_collection(value):
         return value
     return b"\0" if value is None else b"\x0a" + INT.pack(len(value)) + value

@@ -1,0 +1,129 @@
+"""Divides a message into a record's value and protocol data. This is a stored format.
+
+The protocol data begins with the *form*, two bytes that say what the value is:
+
+    a descriptor and a format code   the content of the only data section, string or binary
+    ENCODED_FORM                     the encoded body sections
+    COPIED_FORM                      a copy for other protocols; the body is among the sections
+
+The other sections follow as they were sent, except for the delivery annotations, which are meant
+for one hop. Any producer can write protocol data, so it is checked whenever it is read.
+"""
+
+from __future__ import annotations
+
+import re
+from urllib.parse import quote, unquote
+
+from node.api.records import WireProtocol
+from node.protocols.activemq.destinations.destination import Destination, Kind, parse_destination
+from node.protocols.amqp10.codec import Symbol
+from node.protocols.amqp10.errors import DecodeError
+from node.protocols.amqp10.sections import Message, Section, parse_message
+from quorumq.v1.records_pb2 import Record
+
+PROTOCOL = WireProtocol.AMQP10.value
+ENCODED_FORM, COPIED_FORM = b"\x00\x00", b"\x00\x01"
+DATA_FORMS = (b"\x75\xa0", b"\x75\xb0")
+TEXT_FORMS = (b"\x77\xa1", b"\x77\xb1")
+CACHED_BYTES_MAX = 256
+# These annotations hold the position of a destination's kind in JMS_KINDS.
+TO_KIND, REPLY_KIND = Symbol("x-opt-jms-dest"), Symbol("x-opt-jms-reply-to")
+JMS_KINDS = (Kind.QUEUE, Kind.TOPIC, Kind.TEMPORARY_QUEUE, Kind.TEMPORARY_TOPIC)
+
+_CONTENT_FORMS = (*DATA_FORMS, *TEXT_FORMS, b"\x77\xa0", b"\x77\xb0")
+_REPLY_HEADERS = ("reply-to", "JMSReplyTo")
+_QUEUE_ADDRESS = re.compile(r"/queues/([^/,]{1,800})")
+
+
+def split(payload: bytes, message: Message) -> tuple[bytes, bytes, bytes]:
+    """Returns the protocol data, the value, and the prefix that `Envelope` describes."""
+    spans = message.spans
+    start, end = spans[message.body_kind] if message.body_kind else (len(payload), len(payload))
+    form = payload[start + 2 : start + 4]
+    if len(message.body) == 1 and payload[start + 1] == 0x53 and form in _CONTENT_FORMS:
+        value = payload[start + (8 if form[1] & 0x10 else 5) : end]
+        prefix = payload[: start + 4] if end == len(payload) else b""
+    else:
+        form = ENCODED_FORM
+        value = payload[start:end]
+        prefix = b""
+    hop_start, hop_end = spans.get(Section.DELIVERY_ANNOTATIONS, (0, 0))
+    data = b"".join((PROTOCOL, form, payload[:hop_start], payload[hop_end:start], payload[end:]))
+    return data, value, prefix
+
+
+def data_with_body(payload: bytes, message: Message) -> bytes:
+    """Returns protocol data of the COPIED_FORM."""
+    hop_start, hop_end = message.spans.get(Section.DELIVERY_ANNOTATIONS, (0, 0))
+    return b"".join((PROTOCOL, COPIED_FORM, payload[:hop_start], payload[hop_end:]))
+
+
+def parse_data(data: bytes) -> tuple[Message, bytes, bytes]:
+    """Returns the message, its sections up to the footer, and that. Raises DecodeError."""
+    sections = data[3:]
+    message = parse_message(sections)
+    if message.body and data[1:3] != COPIED_FORM:
+        raise DecodeError("the protocol data has a body")
+    footer_at, _ = message.spans.get(Section.FOOTER, (len(sections), 0))
+    return message, sections[:footer_at], sections[footer_at:]
+
+
+def encoded_body(form: bytes, value: bytes) -> bytes:
+    """Returns the body sections that the protocol data lacks. Raises DecodeError."""
+    if form in _CONTENT_FORMS:
+        if form[1] & 0x10:
+            return b"".join((b"\x00\x53", form, len(value).to_bytes(4), value))
+        if len(value) < 256:
+            return b"\x00\x53%b%c%b" % (form, len(value), value)
+    elif form == COPIED_FORM:
+        return b""
+    elif form == ENCODED_FORM:
+        body = parse_message(value)
+        if body.spans.keys() <= {body.body_kind}:
+            return value
+    raise DecodeError("the value does not have the stated form")
+
+
+def joined_data(message: Message) -> bytes:
+    """Returns the content of a body that consists of data sections."""
+    return b"".join(one[5 if one[0] & 0x10 else 2 :] for one in message.body)
+
+
+def annotated_destination(address: str, kind: object) -> Destination:
+    """Takes the annotation TO_KIND or REPLY_KIND. Only a prefix marks a temporary destination."""
+    is_topic = kind == JMS_KINDS.index(Kind.TOPIC)
+    return parse_destination(address, Kind.TOPIC if is_topic else Kind.QUEUE)
+
+
+def reply_name(message: Message) -> str | None:
+    """Returns the reply address as other protocols have it, where a queue has its plain name."""
+    if not (address := message.properties.reply_to):
+        return None
+    if found := _QUEUE_ADDRESS.fullmatch(address):
+        return unquote(found[1])
+    if address.startswith("/"):
+        return address
+    return annotated_destination(address, message.annotations.get(REPLY_KIND)).reply_name
+
+
+def rabbitmq_reply_address(name: str) -> str:
+    """Reverses `reply_name` for RabbitMQ's clients, which do not send to plain names."""
+    is_queue = len(name) <= 255 and "://" not in name and not name.startswith("/")
+    return f"/queues/{quote(name, safe='', errors='replace')}" if is_queue else name
+
+
+def reply_addresses(message: Message) -> tuple[bytes, ...]:
+    """Returns every value that some consumer may take for the reply address."""
+    values = reply_name(message), *map(message.application_properties.get, _REPLY_HEADERS)
+    texts = [one for one in values if isinstance(one, (str, bytes))]
+    return tuple([one.encode(errors="replace") if isinstance(one, str) else one for one in texts])
+
+
+def unlisted(replies: tuple[bytes, ...], record: Record) -> list[bytes]:
+    """Returns the reply addresses that no header shows.
+
+    A producer's rights are checked only for headers, so protocol data with others is not trusted.
+    """
+    listed = {header.value for header in record.headers if header.name in _REPLY_HEADERS}
+    return [one for one in replies if one not in listed]
