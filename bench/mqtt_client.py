@@ -78,6 +78,17 @@ class MqttClient(asyncio.Protocol):
     def send(self, topic: str, payload: bytes, count: int) -> None:
         self._transport.write(b"".join([self._message(topic, payload) for _ in range(count)]))
 
+    async def first_message(self, within_s: float) -> None:
+        """Returns once a message has arrived. It replaces `on_received`."""
+        arrived = asyncio.Event()
+        self.on_received = lambda _count: arrived.set()
+        try:
+            async with asyncio.timeout(within_s):
+                if not self.received:
+                    await arrived.wait()
+        except TimeoutError:
+            raise ClusterFailed("a session has not got its message") from None
+
     async def disconnect(self) -> None:
         if not self.closed.done():
             self._transport.write(_DISCONNECT)

@@ -263,6 +263,17 @@ SCENARIOS: Mapping[str, Scenario] = {
         amqp=True,
         redis=True,
     ),
+    "fan-out": Scenario(
+        "a message for 100 idle queues, and for 200 and 10,000 offline MQTT sessions",
+        (
+            Target("cpu_ratio", "<=", 12),
+            Target("broadcast_s", "<=", 5),
+            Target("clean_ratio", "<=", 3),
+            Target("persistent_ratio", "<=", 3),
+        ),
+        amqp=True,
+        mqtt=True,
+    ),
     "mqtt-devices": Scenario(
         "memory, a broadcast and a node's death with 15,000 MQTT clients and 200,000 offline ones",
         (Target("rss_mb", "<=", 500), Target("reconnect_s", "<=", 30)),

@@ -90,7 +90,7 @@ class Fleet:
         self._report(broadcast_s=took_s, copy_cpu_ms=cpu_ms / self.audience)
         for number in _samples(range(self.audience)):
             client = await self._resume(f"offline-{number}", number)
-            await _first_message(client)
+            await client.first_message(_WAIT_S_MAX)
             await client.disconnect()
 
     async def kill(self) -> None:
@@ -108,7 +108,7 @@ class Fleet:
         sender = await MqttClient.connect(self._endpoints[0], "sender")
         for number in _samples(range(self.connected)):
             await sender.publish(f"device/{number}/command", _BODY)
-            await _first_message(self.clients[number])
+            await self.clients[number].first_message(_WAIT_S_MAX)
         await sender.disconnect()
         self._report(rss_mb=max(peak_mb, self._peak_mb()))
         await self._cluster.start(victim := max(self._cluster.pids))
@@ -169,17 +169,6 @@ class Fleet:
 
 def _samples(numbers: range) -> range:
     return numbers[:: len(numbers) // _SAMPLES + 1]
-
-
-async def _first_message(client: MqttClient) -> None:
-    arrived = asyncio.Event()
-    client.on_received = lambda _count: arrived.set()
-    try:
-        async with asyncio.timeout(_WAIT_S_MAX):
-            if not client.received:
-                await arrived.wait()
-    except TimeoutError:
-        raise ClusterFailed("a session has not got its message") from None
 
 
 def _tell(text: str) -> None:

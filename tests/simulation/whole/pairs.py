@@ -14,6 +14,7 @@ EVIDENCE = {
     "delayed_topics": "delayed message of a topic",
     "encryption": "encrypted node",
     "exclusive_queues": ("exclusive queue that refuses", "delivered by an exclusive queue"),
+    "fan_out": "fan-out: grouped",
     "fast_workers": "delivered by fast worker",
     "group_shares": "provisioned queue",
     "growth": "partitions added to a queue",

@@ -41,6 +41,13 @@ def test_mirrors_of_other_brokers_copy_everything(seeds):
         assert sum(report.facts[f"moving in: {kind} compared"] for report in reports) > 0
 
 
+@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+def test_wide_and_single_messages_are_stored_once_and_in_order(seed):
+    report = run_seed(seed, "fan_out")
+    assert report.failure() == ""
+    assert report.facts["fan-out: grouped copies"] > 0 or report.facts["rolling upgrade"]
+
+
 @pytest.mark.longer
 def test_a_seed_repeats_exactly():
     assert run_seed(1) == run_seed(1)

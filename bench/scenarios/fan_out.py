@@ -1,0 +1,156 @@
+"""fan-out: what a message costs for 100 idle queues, and for 200 and 10,000 offline MQTT sessions.
+
+CPU time is that of all nodes, less what they use while idle.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from time import perf_counter, sleep
+
+import pika
+
+from bench.latencies import Latencies
+from bench.mqtt_client import MqttClient
+from bench.setup import Result, Setup
+from bench.usage import cpu_s
+from node.base.rpc.fan_out import for_each
+
+QUEUES = 100
+NEIGHBOURS = 200
+SESSIONS = 10_000
+_BODY = b"0123456789" * 10
+_SINGLE_PAUSE_S = 0.01
+_WIDE_PAUSE_S = 2.0
+_DELIVERY_PAUSE_S = 0.15
+_AT_ONCE = 128
+_CHECKED_SESSIONS = 20
+_WAIT_S_MAX = 60.0
+
+
+async def run(setup: Setup) -> Result:
+    began = perf_counter()
+    sessions = max(NEIGHBOURS, round(SESSIONS * setup.scale))
+    figures = await asyncio.to_thread(_exchange_costs, setup)
+    await _create_sessions(setup, range(NEIGHBOURS), "beside", "all")
+    await asyncio.sleep(setup.warmup_s)
+    figures |= await _latencies(setup, "clean")
+    figures |= await _latencies(setup, "persistent")
+    await _create_sessions(setup, range(NEIGHBOURS, sessions), "all")
+    await asyncio.sleep(setup.warmup_s)
+    figures |= await _broadcast(setup, sessions)
+    rounded = {name: round(value, 2) for name, value in figures.items()}
+    return Result(perf_counter() - began, rounded, {"queues": QUEUES, "sessions": sessions})
+
+
+def _cpu_s(setup: Setup) -> float:
+    return sum(map(cpu_s, setup.cluster.pids.values()))
+
+
+def _exchange_costs(setup: Setup) -> dict[str, float]:
+    def cost_s(
+        work: Callable[[], object], pause_s: float, idle_share: float, seconds: float
+    ) -> float:
+        work()
+        sleep(pause_s)
+        count = max(1, round(seconds / pause_s))
+        before_s = _cpu_s(setup)
+        began = perf_counter()
+        for _ in range(count):
+            work()
+            sleep(pause_s)
+        return (_cpu_s(setup) - before_s - idle_share * (perf_counter() - began)) / count
+
+    with pika.BlockingConnection(pika.URLParameters(setup.cluster.amqp_urls[1])) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        for number in range(QUEUES):
+            channel.queue_declare(f"service.{number}", durable=True)
+            channel.queue_bind(f"service.{number}", "amq.fanout")
+
+        def publisher(exchange: str) -> Callable[[], object]:
+            return lambda: channel.basic_publish(exchange, "service.0", _BODY)
+
+        sleep(setup.warmup_s)
+        idle_share = cost_s(int, 1.0, 0.0, setup.seconds / 6)
+        one_s = cost_s(publisher(""), _SINGLE_PAUSE_S, idle_share, setup.seconds / 10)
+        wide_s = cost_s(publisher("amq.fanout"), _WIDE_PAUSE_S, idle_share, setup.seconds / 2)
+    return {"one_cpu_ms": 1000 * one_s, "wide_cpu_ms": 1000 * wide_s, "cpu_ratio": wide_s / one_s}
+
+
+async def _resume(setup: Setup, number: int) -> MqttClient:
+    endpoints = list(setup.cluster.mqtt_endpoints.values())
+    endpoint = endpoints[number % len(endpoints)]
+    return await MqttClient.connect(endpoint, f"offline-{number}", is_persistent=True)
+
+
+async def _create_sessions(setup: Setup, numbers: range, *filters: str) -> None:
+    async def create(number: int) -> None:
+        client = await _resume(setup, number)
+        await client.subscribe(*filters)
+        await client.disconnect()
+
+    await for_each(numbers, create, _AT_ONCE)
+
+
+async def _latencies(setup: Setup, kind: str) -> dict[str, float]:
+    """Alternates between a topic with offline sessions and one without, and compares medians."""
+    endpoints = setup.cluster.mqtt_endpoints
+    sender = await MqttClient.connect(endpoints[1], "sender")
+    receiver = await MqttClient.connect(
+        endpoints[max(endpoints)], kind, is_persistent=kind == "persistent"
+    )
+    arrivals: asyncio.Queue[float] = asyncio.Queue()
+    receiver.on_received = lambda _count: arrivals.put_nowait(perf_counter())
+    latencies = {"alone": Latencies(), "beside": Latencies()}
+    await receiver.subscribe(*latencies)
+    ends_at = perf_counter() + setup.seconds / 4
+    while perf_counter() < ends_at:
+        for topic, measured in latencies.items():
+            await asyncio.sleep(_DELIVERY_PAUSE_S)
+            began = perf_counter()
+            await sender.publish(topic, _BODY)
+            measured.add(await asyncio.wait_for(arrivals.get(), _WAIT_S_MAX) - began)
+    await sender.disconnect()
+    await receiver.disconnect()
+    alone_ms, beside_ms = (one.figures()["p50_ms"] for one in latencies.values())
+    return {
+        f"{kind}_alone_ms": alone_ms,
+        f"{kind}_beside_ms": beside_ms,
+        f"{kind}_ratio": beside_ms / alone_ms,
+    }
+
+
+async def _broadcast(setup: Setup, sessions: int) -> dict[str, float]:
+    """Measures until the PUBACK, while each node answers the messages of an unrelated client."""
+    endpoints = setup.cluster.mqtt_endpoints
+    sender = await MqttClient.connect(endpoints[1], "sender")
+    others = [await MqttClient.connect(one, f"other-{n}") for n, one in endpoints.items()]
+    waits = Latencies()
+
+    async def probe(client: MqttClient) -> None:
+        while not broadcast.done():
+            sent_at = perf_counter()
+            await client.publish("unrelated", _BODY)
+            waits.add(perf_counter() - sent_at)
+            await asyncio.sleep(_SINGLE_PAUSE_S)
+
+    async with setup.profiled(1), asyncio.TaskGroup() as tasks:
+        before_s = _cpu_s(setup)
+        began = perf_counter()
+        broadcast = tasks.create_task(sender.publish("all", _BODY))
+        for client in others:
+            tasks.create_task(probe(client))
+        await broadcast
+        figures = {
+            "broadcast_s": perf_counter() - began,
+            "broadcast_cpu_s": _cpu_s(setup) - before_s,
+        }
+    for client in (sender, *others):
+        await client.disconnect()
+    for number in range(NEIGHBOURS, sessions, sessions // _CHECKED_SESSIONS):
+        client = await _resume(setup, number)
+        await client.first_message(_WAIT_S_MAX)
+        await client.disconnect()
+    return figures | {"unrelated_max_ms": waits.figures()["max_ms"]}
