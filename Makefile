@@ -24,10 +24,10 @@ GENERATOR := clients/python/hatch_build.py
   stress test-install test-compatibility \
   stress-simulated stress-real jepsen jepsen-install fuzz adapters lint-programs test-clients test-languages test-operations \
   test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity test-benchmarks \
-  test-activemq test-activemq-parity test-mqtt soak demo cluster wheels lock clean
+  test-activemq test-activemq-parity test-amqp10 test-amqp10-parity test-mqtt soak demo cluster wheels lock clean
 
 help: ## List these targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-19s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-19s %s\n", $$1, $$2 }' Makefile
 
 setup: .venv/.installed .venv/.generated ## Create .venv with the locked dependencies and this checkout (default)
 
@@ -106,7 +106,7 @@ test-in-process: setup
 test-all: ## Run every test, including more seeds, parity, fuzzing and all fault runs (takes hours)
 	$(MAKE) --no-print-directory EXHAUSTIVE=1 test stress lint-programs test-install test-compatibility \
 	  test-operations test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity \
-	  test-activemq test-activemq-parity test-mqtt test-clients test-languages test-benchmarks fuzz jepsen
+	  test-activemq test-activemq-parity test-amqp10 test-amqp10-parity test-mqtt test-clients test-languages test-benchmarks fuzz jepsen
 
 # These tests mostly wait.
 test-compatibility: CLUSTERS = 4
@@ -159,7 +159,7 @@ adapters: setup ## Build the conformance adapters of the Go, Java and TypeScript
 lint-programs: adapters ## Lint the console, those libraries and the suites' client programs, and build the latter
 	$(MAKE) --no-print-directory -C node/console lint
 	$(call in_libraries,lint)
-	for suite in sqs kafka amqp redis activemq mqtt; do $(MAKE) --no-print-directory -C tests/$$suite lint programs || exit; done
+	for suite in sqs kafka amqp amqp10 redis activemq mqtt; do $(MAKE) --no-print-directory -C tests/$$suite lint programs || exit; done
 
 test-clients: setup ## Unit-test the Go, Java and TypeScript libraries (needs their toolchains)
 	$(call in_libraries,test)
@@ -195,6 +195,13 @@ test-amqp: setup ## Test AMQP 0-9-1 with real clients and Celery (needs Java, Ma
 # RabbitMQ is installed from conda-forge into .cache/programs.
 test-amqp-parity: setup ## Compare random method sequences with RabbitMQ (needs micromamba)
 	$(PY) -m pytest -q tests/amqp/parity
+
+test-amqp10: setup ## Test AMQP 1.0 with real clients (needs Go, Java, Maven, Node.js, a C compiler and a package index)
+	$(MAKE) --no-print-directory -C tests/amqp10 programs
+	$(PYTEST) --ignore tests/amqp10/parity tests/amqp10
+
+test-amqp10-parity: setup ## Compare AMQP 1.0 scenarios with RabbitMQ (needs micromamba)
+	$(PY) -m pytest -q tests/amqp10/parity
 
 # Redis, which provides redis-cli, is installed from conda-forge into .cache/programs.
 test-redis: setup ## Test Redis Streams with real clients (needs Node.js, micromamba and a package index)
@@ -250,6 +257,7 @@ clean: ## Remove .venv, generated code and caches
 	$(MAKE) --no-print-directory -C tests/sqs clean
 	$(MAKE) --no-print-directory -C tests/kafka clean
 	$(MAKE) --no-print-directory -C tests/amqp clean
+	$(MAKE) --no-print-directory -C tests/amqp10 clean
 	$(MAKE) --no-print-directory -C tests/redis clean
 	$(MAKE) --no-print-directory -C tests/activemq clean
 	$(MAKE) --no-print-directory -C tests/mqtt clean

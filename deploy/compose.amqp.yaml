@@ -1,4 +1,4 @@
-# Adds AMQP 0-9-1 to compose.yaml, with or without compose.tls.yaml. See docs/operate/deployment.md.
+# Adds AMQP to compose.yaml, with or without compose.tls.yaml. See docs/operate/deployment.md.
 #
 #   docker compose -f deploy/compose.yaml -f deploy/compose.amqp.yaml up --build --wait
 services:

@@ -7,4 +7,6 @@ __all__ = ["client", "cluster", "forked_nodes", "name"]
 
 pytest_collection_modifyitems = in_one_event_loop(__file__)
 
-shared_cluster = cluster_fixture(amqp=True, scope="session")
+shared_cluster = cluster_fixture(
+    amqp=True, settings={"amqp_product_name": "RabbitMQ"}, scope="session"
+)

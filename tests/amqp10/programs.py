@@ -14,12 +14,12 @@ from tests.kafka.java_tools import JAVA
 
 _FOLDER = Path(__file__).parent
 JAVA_PROGRAM = (*JAVA, "-cp", f"{_FOLDER}/build/classes:{_FOLDER}/build/jars/*")
-_PYTHON = ("env", f"PYTHONPATH={_FOLDER}/build/python", sys.executable)
+PYTHON = ("env", f"PYTHONPATH={_FOLDER}/build/python", sys.executable)
 
 PROGRAMS = {
     "java": (*JAVA_PROGRAM, "RabbitChecks"),
     "go": (_FOLDER / "build/go-client",),
-    "python": (*_PYTHON, _FOLDER / "python/rabbit_checks.py"),
-    "proton": (*_PYTHON, _FOLDER / "python/proton_checks.py"),
+    "python": (*PYTHON, _FOLDER / "python/rabbit_checks.py"),
+    "proton": (*PYTHON, _FOLDER / "python/proton_checks.py"),
     "rhea": ("node", _FOLDER / "javascript/checks.js"),
 }

@@ -145,11 +145,11 @@ def test_the_commands_of_the_pages_exist() -> None:
 
 
 def test_the_make_targets_of_the_pages_exist() -> None:
-    targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    targets = re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
     named = [
         (name, target)
         for name, text, _ in pages()
-        for target in re.findall(r"(?:^|[`\s])make ([a-z][a-z-]*)\b", shell_code(text))
+        for target in re.findall(r"(?:^|[`\s])make ([a-z][a-z0-9-]*)\b", shell_code(text))
     ]
     assert named
     assert [found for found in named if found[1] not in targets] == []

@@ -67,7 +67,7 @@ sqs:
 kafka:
   enabled: false
 
-# AMQP 0-9-1, on port 5672 of the Service. With `tls`, that port takes amqps://.
+# AMQP, on port 5672 of the Service. With `tls`, that port takes amqps://.
 amqp:
   enabled: false
 

@@ -79,7 +79,7 @@ _NODE_ENVIRONMENT = {
 )
 @option.flag(
     "--amqp",
-    help=f"Serve AMQP 0-9-1 clients, from port {STANDARD_PORTS['amqp_listen']} on, or from 20 above"
+    help=f"Serve AMQP clients, from port {STANDARD_PORTS['amqp_listen']} on, or from 20 above"
     " another --port. Saved in --data-dir.",
 )
 @option.flag(
