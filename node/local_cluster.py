@@ -40,7 +40,7 @@ class LocalCluster:
     With `secure`, the nodes require TLS and authentication. Connect with `client_options`. With
     `http`, each node serves the HTTP API and the console at its `http_url`. With `sqs`, each node
     serves the Amazon SQS API at its `sqs_url`. With `kafka`, Kafka clients connect to
-    `kafka_bootstrap`. With `amqp`, each node serves AMQP 0-9-1 at its `amqp_url`. With `redis`,
+    `kafka_bootstrap`. With `amqp`, each node serves AMQP at its `amqp_url`. With `redis`,
     each node serves Redis Streams at its `redis_url`. With `activemq`, each node serves its
     `openwire_url`, `stomp_endpoint` and `stomp_websocket_url`, and JMS clients connect to
     `jms_url`. With `mqtt`, each node serves its `mqtt_url` and `mqtt_websocket_url`. Each node runs

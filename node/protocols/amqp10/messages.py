@@ -23,7 +23,7 @@ from node.protocols.activemq.destinations.records import message_of
 from node.protocols.amqp.messages import DEATH_REASONS, death_summary
 from node.protocols.amqp.record_headers import KEY_HEADER, field_value, text_or_bytes, typed_bytes
 from node.protocols.amqp.tables import MalformedTable
-from node.protocols.amqp10.codec import WORK, Array, Char, Symbol, Timestamp, UInt, ULong
+from node.protocols.amqp10.codec import WORK, Array, Char, Int, Symbol, Timestamp, UInt, ULong
 from node.protocols.amqp10.conversion import basic, jms, stored
 from node.protocols.amqp10.errors import DecodeError
 from node.protocols.amqp10.performatives import UINT_MAX
@@ -125,6 +125,10 @@ def _delay(record: pb.Record, message: Message) -> None:
 
 def _typed(value: Any) -> tuple[pb.HeaderType, bytes | None] | None:
     """Returns None for a value that is not scalar."""
+    if type(value) in (str, Symbol):
+        return pb.HEADER_TYPE_STRING, value.encode()
+    if type(value) in (int, Int):
+        return pb.HEADER_TYPE_INT64, value.to_bytes(8, signed=True)
     if isinstance(value, list | dict | tuple):
         return None
     if isinstance(value, Timestamp):
@@ -233,10 +237,17 @@ def _annotated(message: Message, hop: _Hop, added: Mapping[str, Any] | None) -> 
     header = _header(own.durable, own.priority, own.ttl if expires else None, is_first, failures)
     annotations = message.annotations
     if route is not None:
+        if not (annotations or added) and len(route[0]) <= stored.CACHED_BYTES_MAX:
+            return header + _route_annotations(*route)
         annotations[_X_EXCHANGE], annotations[_X_ROUTING_KEY] = route
     if added:
         annotations.update((Symbol(name), value) for name, value in added.items())
     return header + section(Section.MESSAGE_ANNOTATIONS, annotations) if annotations else header
+
+
+@lru_cache(maxsize=256)
+def _route_annotations(exchange: str, key: str) -> bytes:
+    return section(Section.MESSAGE_ANNOTATIONS, {_X_EXCHANGE: exchange, _X_ROUTING_KEY: key})
 
 
 @lru_cache(maxsize=256)
