@@ -36,7 +36,7 @@ from node.protocols.amqp10.frames import WORK_PER_FRAME, WORK_PER_TURN, frame, f
 from node.protocols.amqp10.incoming import IncomingLink
 from node.protocols.amqp10.link import ATTACHED
 from node.protocols.amqp10.session import NODE_LINK_BYTES_MAX, LinkRegistry, Session
-from node.protocols.amqp10.termini import Peer, Resolver
+from node.protocols.amqp10.termini import Peer, Resolver, Transaction
 from node.protocols.connection.heartbeats import HeartbeatTimer
 from node.protocols.connection.phased import GOODBYE_S, SHUTDOWN, Phase, PhasedConnection
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
@@ -77,6 +77,7 @@ class Amqp10Connection(PhasedConnection):
         self.node_deliveries = shared.deliveries
         self.frame_bytes_max = frames.FRAME_BYTES_MIN
         self.resolvers: list[Resolver] = []
+        self.transactions: dict[bytes, Transaction] = {}
         self._shared = shared
         self._count = server.counted.count
         self._reply: p.Open | None = None  # once it has been sent

@@ -17,7 +17,7 @@ from node.protocols.amqp.topology import retrying
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.errors import Amqp10Error, Condition
 from node.protocols.amqp10.messages import outgoing
-from node.protocols.amqp10.termini import SourceLink, SourceTerminus
+from node.protocols.amqp10.termini import Retirement, SourceLink, SourceTerminus, transaction_of
 from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
 # Ready messages may be meant for other consumers, so a drain ends after so many waits in vain.
@@ -128,6 +128,10 @@ class QueueSource(SourceTerminus):
         is_final = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
         is_confirmed = is_final and self._link.reply.rcv_settle_mode == p.SETTLES_SECOND
         source.settle(receipts, disposition, on_lost=self._note_loss if is_confirmed else None)
+
+    def retire(self, retirement: Retirement) -> None:
+        within = transaction_of(self._link.peer, retirement.transaction)
+        within.retire(retirement, None if self._queue.is_stream else self.consumption)
 
     def _note_loss(self) -> None:
         self._has_lost_outcomes = True

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 
 from node.base.rpc.errors import RequestRefused, refused_of
+from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.amqp.errors import AmqpError, ReplyCode
 from node.protocols.connection.intake import InputTooLarge
 
@@ -74,6 +75,18 @@ _REPLY_CODES = {
     ReplyCode.NOT_IMPLEMENTED: Condition.NOT_IMPLEMENTED,
     ReplyCode.INTERNAL_ERROR: Condition.INTERNAL_ERROR,
 }
+_PROBLEMS = {
+    Problem.INVALID_DESTINATION: Condition.NOT_FOUND,
+    Problem.INVALID_SELECTOR: Condition.INVALID_FIELD,
+    Problem.INVALID_CLIENT_ID: Condition.INVALID_FIELD,
+    Problem.INVALID_MESSAGE: Condition.INVALID_FIELD,
+    Problem.ILLEGAL_STATE: Condition.ILLEGAL_STATE,
+    Problem.SECURITY: Condition.UNAUTHORIZED_ACCESS,
+    Problem.RESOURCE_LIMIT: Condition.RESOURCE_LIMIT_EXCEEDED,
+    Problem.ROLLED_BACK: Condition.TRANSACTION_ROLLBACK,
+    Problem.ACKNOWLEDGEMENT_LOST: Condition.DETACH_FORCED,
+    Problem.UNSUPPORTED: Condition.NOT_IMPLEMENTED,
+}
 
 
 def error_of(failure: BaseException) -> Amqp10Error:
@@ -88,7 +101,18 @@ def error_of(failure: BaseException) -> Amqp10Error:
             return ConnectionFailure(Condition.CONNECTION_FORCED, failure.text)
         condition = _REPLY_CODES.get(failure.code, Condition.PRECONDITION_FAILED)
         return Amqp10Error(condition, failure.text)
+    if isinstance(failure, DestinationError):
+        return _of_problem(failure)
     return _of_refusal(refused_of(failure))
+
+
+def _of_problem(failure: DestinationError) -> Amqp10Error:
+    problem = failure.problem
+    if problem in (Problem.OUTCOME_UNKNOWN, Problem.UNAVAILABLE):  # No outcome would be true.
+        return ConnectionFailure(Condition.CONNECTION_FORCED, failure.text)
+    if failure.refusal is not None and problem in (Problem.INVALID_MESSAGE, Problem.SECURITY):
+        return _of_refusal(failure.refusal)
+    return Amqp10Error(_PROBLEMS[problem], failure.text)
 
 
 def _of_refusal(refused: RequestRefused) -> Amqp10Error:

@@ -61,6 +61,7 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         self._partial: _Partial | None = None
         self._backlog: deque[_Postponed] = deque()
         self._backlog_bytes = 0
+        self._last_transaction = b""
         # The client settles these unanswered deliveries first. Their tags must differ.
         self._settled_second: dict[int, bytes] = {}
         self._tags: set[bytes] = set()
@@ -70,6 +71,13 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
 
     def _start(self) -> None:
         self._renew_credit()
+
+    def fail(self, failure: BaseException) -> None:
+        """No transaction may commit without the messages that the link now drops."""
+        super().fail(failure)
+        for used in {self._last_transaction, *(one.arguments[2] for one in self._backlog)}:
+            if used and (transaction := self.peer.transactions.get(used)) is not None:
+                transaction.fail("a link has failed while it sent in the transaction")
 
     def take_flow(self, flow: p.Flow) -> None:
         if flow.delivery_count is not None:
@@ -97,6 +105,8 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         self, delivery: int | None, tag: bytes | None, transfer: p.Transfer, payload: bytes
     ) -> None:
         """The id and the tag replace those of `transfer`, which must not be changed."""
+        if type(transfer.state) is p.TransactionalState:
+            self._last_transaction = transfer.state.txn_id
         if transfer.message_format:
             raise Amqp10Error(Condition.NOT_IMPLEMENTED, "only the message format 0 is supported")
         if (partial := self._partial) is not None:

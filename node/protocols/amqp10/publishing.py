@@ -10,6 +10,7 @@ from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route
 from node.base.records.wire_fields import field_head
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import LARGE_BYTES
+from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.amqp.parts import Waiting
 from node.protocols.amqp.publishing import is_overflow
 from node.protocols.amqp10 import performatives as p
@@ -22,7 +23,13 @@ from node.protocols.amqp10.errors import (
 )
 from node.protocols.amqp10.messages import envelope_of, value_after
 from node.protocols.amqp10.sections import Message, Properties
-from node.protocols.amqp10.termini import PRESETTLED, TargetLink, TargetTerminus
+from node.protocols.amqp10.termini import (
+    PRESETTLED,
+    TargetLink,
+    TargetTerminus,
+    Transaction,
+    transaction_of,
+)
 from quorumq.v1.records_pb2 import Header, Record
 
 _REMEMBERED_BYTES_MAX = 512
@@ -59,8 +66,7 @@ class ExchangeTarget(TargetTerminus):
         self.publisher.on_answers = self._answer
 
     def receive(self, delivery: int, payload: bytes, transaction: bytes | None) -> Waiting:
-        if transaction is not None:
-            raise Amqp10Error(Condition.NOT_IMPLEMENTED, "this target has no transactions")
+        within = None if transaction is None else transaction_of(self._link.peer, transaction)
         last = self._last
         if last is not None and (value := value_after(last[0], payload)) is not None:
             _, routing, fields = last
@@ -68,10 +74,12 @@ class ExchangeTarget(TargetTerminus):
             try:
                 routing, fields, value = self._open(payload)
             except Exception as failure:
-                self._reject([delivery], failure)
+                reject(self._link, [delivery], failure, within)
                 return None
         # Serialized messages merge by concatenation.
         data = b"".join((field_head(Record.VALUE_FIELD_NUMBER, len(value)), value, fields))
+        if within is not None:
+            return self._add_within(within, delivery, routing, data)
         publisher = self.publisher
         is_quick = len(data) < LARGE_BYTES and (publisher.batch or publisher.has_room)
         if is_quick and (route := publisher.route(*routing)):
@@ -89,11 +97,7 @@ class ExchangeTarget(TargetTerminus):
 
     def _open(self, payload: bytes) -> tuple[_Routing, bytes, bytes]:
         message, record, value, prefix = envelope_of(payload)
-        user = self._link.peer.user
-        if (claimed := message.properties.user_id) and claimed != user.encode():
-            shown = claimed[:200].decode(errors="replace")
-            text = f"user_id property set to '{shown}' but authenticated user was '{user}'"
-            raise SessionFailure(Condition.UNAUTHORIZED_ACCESS, text)
+        check_user_id(message.properties, self._link.peer.user)
         exchange, key = self._address_of(message.properties)
         record.subject = key
         keys = (key, *_extra_routing_keys(message))
@@ -123,6 +127,29 @@ class ExchangeTarget(TargetTerminus):
             delivery = PRESETTLED  # The publisher still counts the message, and charges for it.
         self.publisher.add((RoutedMessage(route, data),), delivery)
 
+    def _add_within(
+        self, within: Transaction, delivery: int, routing: _Routing, data: bytes
+    ) -> Waiting:
+        def add(route: Route) -> None:
+            try:
+                within.publish(RoutedMessage(route, data))
+            except DestinationError as error:
+                reject(self._link, [delivery], error, within)
+            else:
+                outcome = p.ACCEPTED if route.is_routed else p.RELEASED
+                self._link.settle([delivery], within.state_of(outcome))
+
+        async def resolve_and_add() -> None:
+            try:
+                add(await self.publisher.resolve(*routing))
+            except RequestRefused as refused:
+                reject(self._link, [delivery], refused, within)
+
+        if (known := self.publisher.route(*routing)) is None:
+            return resolve_and_add()
+        add(known)
+        return None
+
     def _release(self, delivery: int) -> None:
         self._link.settle([delivery], p.RELEASED)
 
@@ -149,11 +176,27 @@ class ExchangeTarget(TargetTerminus):
                 )
 
     def _reject(self, deliveries: list[int], failure: Exception) -> None:
-        error = error_of(failure)
-        if isinstance(error, SessionFailure | ConnectionFailure):
-            self._link.fail(error)
-        else:
-            self._link.settle(deliveries, p.Rejected(error=p.Error.of(error)))
+        reject(self._link, deliveries, failure)
+
+
+def reject(
+    link: TargetLink, deliveries: list[int], failure: Exception, within: Transaction | None = None
+) -> None:
+    error = error_of(failure)
+    if within is not None:
+        within.fail(error.text)
+    if isinstance(error, SessionFailure | ConnectionFailure):
+        link.fail(error)
+    else:
+        outcome = p.Rejected(error=p.Error.of(error))
+        link.settle(deliveries, outcome if within is None else within.state_of(outcome))
+
+
+def check_user_id(properties: Properties, user: str) -> None:
+    if (claimed := properties.user_id) and claimed != user.encode():
+        shown = claimed[:200].decode(errors="replace")
+        text = f"user_id property set to '{shown}' but authenticated user was '{user}'"
+        raise SessionFailure(Condition.UNAUTHORIZED_ACCESS, text)
 
 
 def _extra_routing_keys(message: Message) -> list[str]:

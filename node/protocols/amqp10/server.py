@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import cast
 
+from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.amqp.connection import HANDSHAKE_S_MAX
 from node.protocols.amqp.server import AmqpServer
+from node.protocols.amqp10.activemq.resolver import DestinationResolver
 from node.protocols.amqp10.connection import Amqp10Connection, Amqp10Shared
 from node.protocols.amqp10.frames import AMQP_HEADER, HEADER_BYTES
 from node.protocols.amqp10.rabbitmq.resolver import RabbitResolver
@@ -20,12 +22,13 @@ class AmqpPortServer(AmqpServer):
 
     def __init__(self, node: ServerParts, port: Port) -> None:
         super().__init__(node, port)
+        self._destinations = Destinations(node, self.tasks, self.transaction_budget)
         self.shared10 = Amqp10Shared(
             self.shared.parts, self.shared.channels, self.deliveries, self._new_resolvers
         )
 
     def _new_resolvers(self, peer: Peer) -> list[Resolver]:
-        return [RabbitResolver(peer)]
+        return [RabbitResolver(peer), DestinationResolver(peer, self._destinations)]
 
     def new_connection(self) -> asyncio.Protocol:
         return VersionSwitch(self)

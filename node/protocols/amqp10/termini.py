@@ -16,6 +16,8 @@ from typing import Any, Protocol
 
 from node.api.admin.connections.calls import ConsumerState
 from node.api.context import RequestContext
+from node.api.exchanges.publishing import RoutedMessage
+from node.api.queues.consuming import Consumption
 from node.api.queues.named_queues import QueueOwner
 from node.protocols.amqp.parts import AmqpParts, Waiting
 from node.protocols.amqp10 import performatives as p
@@ -34,6 +36,7 @@ class Peer(Protocol):
     output: Output
     open: p.Open  # as the client has sent it
     is_lost: bool
+    transactions: dict[bytes, Transaction]  # Coordinators list the open ones here.
 
     @property
     def context(self) -> RequestContext: ...
@@ -113,6 +116,33 @@ class Retirement(Protocol):
     def roll_back(self) -> None:
         """Makes the deliveries await an outcome again. If the client has settled them or the
         link has ended, the source's `settle` gets them with the default outcome instead."""
+
+
+class Transaction(Protocol):
+    """Describes an open transaction to the termini that work in it."""
+
+    id: bytes
+
+    def state_of(self, outcome: p.Outcome) -> p.TransactionalState: ...
+
+    def publish(self, message: RoutedMessage) -> None:
+        """Keeps a message for the commit. Raises DestinationError at a limit."""
+
+    def retire(self, retirement: Retirement, consumption: Consumption | None) -> None:
+        """Completes the retirement or rolls it back. With a consumption, it also settles that."""
+
+    def fail(self, why: str) -> None:
+        """Makes the commit fail, because clients do not await the outcome of each message."""
+
+
+def transaction_of(peer: Peer, transaction_id: bytes) -> Transaction:
+    if (found := peer.transactions.get(transaction_id)) is None:
+        raise unknown_transaction()
+    return found
+
+
+def unknown_transaction() -> Amqp10Error:
+    return Amqp10Error(Condition.UNKNOWN_TRANSACTION, "no open transaction has this id")
 
 
 class Terminus:

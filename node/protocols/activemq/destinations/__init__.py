@@ -1,1 +1,1 @@
-"""Maps the destinations of ActiveMQ to queues and topics, for both of its protocols."""
+"""Maps the destinations of ActiveMQ to queues and topics, for all of its protocols."""

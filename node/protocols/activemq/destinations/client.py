@@ -1,14 +1,14 @@
 """Executes what one connection asks of the destinations.
 
 `Client` is the interface of this package, the *destination model*, which implements the behaviour
-of ActiveMQ once for the STOMP and OpenWire adapters.
+of ActiveMQ once for the adapters of STOMP, OpenWire and AMQP 1.0.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Hashable, Iterator
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 
@@ -44,7 +44,8 @@ from node.protocols.activemq.destinations.temporaries import (
     TemporaryWatch,
     claimant_of,
 )
-from node.protocols.activemq.destinations.transactions import OpenTransactions
+from node.protocols.activemq.destinations.transactions import OpenTransactions, Transaction
+from quorumq.v1.messaging_pb2 import AckRequest
 
 __all__ = ["Client", "SendListener"]
 
@@ -186,6 +187,12 @@ class Client:
         client_id = client_id or self.client_id
         if client_id == self.client_id and name in self._durables:
             raise DestinationError(Problem.ILLEGAL_STATE, "Durable consumer is in use")
+        stored = await self.find_durable(name, client_id)
+        with as_errors():
+            await self._parts.retrying(partial(self._api.delete_subscriber, stored))
+
+    async def find_durable(self, name: str, client_id: str) -> Subscriber:
+        """A subscription that the user may not see counts as missing."""
         with as_errors():
             stored = await self._parts.retrying(
                 partial(self._api.find_subscriber, durable_queue(client_id, name))
@@ -195,7 +202,7 @@ class Client:
             ):
                 text = f"No durable subscription exists for clientID: {client_id} and name: {name}"
                 raise DestinationError(Problem.INVALID_DESTINATION, text)
-            await self._parts.retrying(partial(self._api.delete_subscriber, stored))
+            return stored
 
     def resume(self) -> None:
         """Wakes all subscriptions, because the socket has room again."""
@@ -230,11 +237,15 @@ class Client:
 
     # --- transactions ----------------------------------------------------------------------------
 
-    def begin(self, transaction: Hashable) -> None:
+    def begin(self, transaction: Hashable) -> Transaction:
         self._transactions.begin(transaction)
+        return self._transactions.get(transaction)
 
-    async def commit(self, transaction: Hashable) -> None:
-        """Ends the transaction in any case. After a failure, its inputs are delivered again."""
+    async def commit(self, transaction: Hashable, other_acks: Sequence[AckRequest] = ()) -> None:
+        """Ends the transaction in any case. After a failure, its inputs are delivered again.
+
+        `other_acks` settle messages that the adapter has consumed without the model.
+        """
         ended = self._transactions.pop(transaction)
         held = [one for settled in ended.settlements.values() for one in settled]
         try:
@@ -242,7 +253,7 @@ class Client:
                 raise DestinationError(Problem.ROLLED_BACK, failure.text, failure.refusal)
             with ExitStack() as stack:
                 acks, afterwards = await enlist(held, stack, lambda one: one.feed.keeps_rejected())
-                await self._sender.commit(ended, acks)
+                await self._sender.commit(ended, [*acks, *other_acks])
         except BaseException as error:
             # This is safe even if the outcome is unknown: a release does not affect a prepared
             # record, and one that arrives first makes the transaction abort.
@@ -326,6 +337,10 @@ class Client:
             if (settled := self._settlements.flush()) is not None:
                 async with asyncio.timeout(_CLOSE_S):
                     await settled
+
+    async def released(self) -> None:
+        """Follows `close`, and waits briefly until other connections can have the client id."""
+        await self._parts.owner.released()
 
 
 async def _flushed(

@@ -1,4 +1,4 @@
-"""Defines the failures that the destination model reports to STOMP and OpenWire."""
+"""Defines the failures that the destination model reports to its adapters."""
 
 from __future__ import annotations
 

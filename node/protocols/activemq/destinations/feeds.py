@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from node.api.queues.consuming import (
@@ -42,6 +43,7 @@ class SubscribeOptions:
     priority: int = 0
     # A topic's messages are left out if their id begins with the connection's id and a colon.
     is_no_local: bool = False
+    is_own: Callable[[Message], bool] | None = None  # This replaces that test of the id.
     durable_name: str = ""  # needs a client id
     new_queue: QueueConfig | None = None  # the settings of a queue that it creates
     is_browser: bool = False  # Its messages need no acknowledgement, but count for `prefetch`.
@@ -136,8 +138,8 @@ class Feed:
         self._sink = sink
         self._wall_ms = parts.api.wall_ms
         is_no_local = sink.options.is_no_local and origin.destination.is_topic
-        # Messages whose ids begin with this are left out.
-        self._own_prefix = f"{parts.connection_id}:" if is_no_local else ""
+        is_own = sink.options.is_own or partial(_has_id_prefix, f"{parts.connection_id}:")
+        self._is_own = is_own if is_no_local else None
         self._consumption: Attachment | None = None
         self._skipped: list[tuple[Any, bool]] = []  # receipts, and whether they have expired
 
@@ -156,13 +158,14 @@ class Feed:
     def deliver(self, sourced: SourcedMessage) -> None:
         record, count, receipt = sourced
         message = message_of(record, self.origin.destination)
+        message.record = record
         if not message.message_id:
             message.message_id = generated_id(
                 self.origin.storage_id, *self.source.place_of(receipt)
             )
         if self.origin.is_stream:
             message.properties[STREAM_OFFSET] = self.source.place_of(receipt)[1]
-        is_own = self._own_prefix and message.message_id.startswith(self._own_prefix)
+        is_own = self._is_own is not None and self._is_own(message)
         if is_own or (self.checks_expiry and 0 < message.expires_at_ms <= self._wall_ms()):
             self._skip(receipt, has_expired=not is_own)
             return
@@ -187,3 +190,7 @@ class Feed:
             self.source.settle(own, Disposition.ACKNOWLEDGE)
         if expired := [receipt for receipt, has_expired in skipped if has_expired]:
             self.source.settle(expired, Disposition.REJECT, reason=DISCARDED_EXPIRED)
+
+
+def _has_id_prefix(prefix: str, message: Message) -> bool:
+    return message.message_id.startswith(prefix)

@@ -1,4 +1,4 @@
-"""Defines a message as both protocols see it."""
+"""Defines a message as all adapters of the model see it."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from enum import IntEnum
 from node.base.filters.java_values import PropertyValue
 from node.protocols.activemq.destinations.destination import Destination
 from quorumq.v1.queues_pb2 import QueueConfig
+from quorumq.v1.records_pb2 import Record
 
 DEFAULT_PRIORITY = 4
 
@@ -18,7 +19,7 @@ class BodyType(IntEnum):
     NONE = 0
     TEXT = 1  # The body is UTF-8.
     BYTES = 2
-    # The broker never reads these three bodies.
+    # These three bodies are in the encoding of OpenWire.
     MAP = 3
     STREAM = 4
     OBJECT = 5
@@ -59,3 +60,4 @@ class Message:
     # An adapter gets these bytes back unchanged. Any producer may have written them.
     extra: bytes = b""
     new_queue: QueueConfig | None = None  # the settings of a queue that this send creates
+    record: Record | None = field(default=None, compare=False, repr=False)  # of a delivery

@@ -19,11 +19,13 @@ from node.protocols.connection.server import ServerParts
 class Destinations:
     """Creates the `Client` of each connection. Background work runs in the server's `tasks`."""
 
-    def __init__(self, node: ServerParts, tasks: TaskGroup) -> None:
+    def __init__(
+        self, node: ServerParts, tasks: TaskGroup, budget: TransactionBudget | None = None
+    ) -> None:
         self._api = node.api
         self._tasks = tasks
         self._targets = SendTargets(node.api.destinations, node.api.work)
-        self._budget = TransactionBudget()
+        self._budget = budget or TransactionBudget()
         self._watches: WeakValueDictionary[str, TemporaryWatch] = WeakValueDictionary()
 
     def connect(

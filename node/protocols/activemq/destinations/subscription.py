@@ -12,15 +12,13 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import partial
 from itertools import takewhile
 
 from node.api.admin.connections.calls import ConsumerState
 from node.api.queues.ack_timeouts import AckWatch
 from node.api.queues.consuming import DISCARDED_EXPIRED, Disposition
-from node.api.queues.ledger import (
-    DeliveryLedger,
-    Settlement,
-)
+from node.api.queues.ledger import DeliveryLedger, Settlement, Tagged
 from node.base.background.timing import wait_at_most
 from node.base.filters.jms_fields import EXPIRED_CAUSE
 from node.base.rpc.errors import RequestRefused
@@ -30,7 +28,7 @@ from node.protocols.activemq.destinations.feeds import Delivered, Feed, Receiver
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.settling import Settlements, fitted_cause
-from node.protocols.activemq.destinations.transactions import Held, OpenTransactions
+from node.protocols.activemq.destinations.transactions import Held, OpenTransactions, Transaction
 from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
 UNACKNOWLEDGED_MAX = 100_000
@@ -121,7 +119,24 @@ class Subscription:
     ) -> int:
         """Leaves out the tags below `first`. Rejected messages move to ActiveMQ.DLQ."""
         within = None if transaction is None else self.transactions.get(transaction)
-        if taken := self._ledger.take(tag, cumulative, first):
+        return self._settle(self._ledger.take(tag, cumulative, first), disposition, within, cause)
+
+    def settle_each(
+        self, tags: list[int], disposition: Disposition, transaction: Hashable | None, cause: str
+    ) -> int:
+        within = None if transaction is None else self.transactions.get(transaction)
+        outstanding = self._ledger.outstanding
+        taken = [(tag, outstanding.pop(tag)) for tag in tags if tag in outstanding]
+        return self._settle(taken, disposition, within, cause)
+
+    def _settle(
+        self,
+        taken: Tagged[Delivered],
+        disposition: Disposition,
+        within: Transaction | None,
+        cause: str,
+    ) -> int:
+        if taken:
             cause = cause and fitted_cause(cause)
             if within is None:
                 self.settlements.settle(taken, disposition, cause)
@@ -140,12 +155,15 @@ class Subscription:
         self.resume()
         return len(taken)
 
-    async def drain(self) -> None:
-        """Serves a pull: returns when the receiver has no room or no message is ready for it."""
+    async def drain(self, *, is_thorough: bool = False) -> None:
+        """Serves a pull: returns when the receiver has no room or no message is ready for it.
+
+        One that `is_thorough` waits for elections, and for messages that it has just requeued.
+        """
         self._delivery = delivery = self._delivery or asyncio.Event()
         for _ in range(_DRAIN_ATTEMPTS):
             delivery.clear()
-            if self.room() <= 0 or not await self._may_have_more() or self.room() <= 0:
+            if self.room() <= 0 or not await self._may_have_more(is_thorough) or self.room() <= 0:
                 return
             await wait_at_most(_DRAIN_S, delivery.wait())
 
@@ -280,13 +298,21 @@ class Subscription:
         for feed in feeds:
             feed.wake()
 
-    async def _may_have_more(self) -> bool:
+    async def _may_have_more(self, is_thorough: bool) -> bool:
         """Without a leader, no message is ready."""
 
         async def ask(feed: Feed) -> bool:
             return bool(await (feed.may_have_more or feed.source.count_ready)())
 
-        return True in await ask_all(list(self.feeds.values()), ask)
+        async def ask_after_settlements(feed: Feed, _context: object) -> bool:
+            await feed.source.flush()
+            return await ask(feed)
+
+        async def ask_thoroughly(feed: Feed) -> bool:
+            return await self.parts.retrying(partial(ask_after_settlements, feed))
+
+        feeds = list(self.feeds.values())
+        return True in await ask_all(feeds, ask_thoroughly if is_thorough else ask)
 
     def _restore(self, held: Held) -> None:
         self._ledger.restore(held)

@@ -34,11 +34,14 @@ class Transaction:
         # Each key gives the deliveries back to their subscription.
         self.settlements: dict[Callable[[Held], None], Held] = {}
         self.failure: DestinationError | None = None
+        self._is_rolled_back = False
 
     def add(
         self, messages: Sequence[RoutedMessage], schedules: Sequence[CreateScheduleRequest]
     ) -> None:
         """Raises DestinationError at a limit."""
+        if self._is_rolled_back:  # That has happened while the message waited for its route.
+            raise DestinationError(Problem.ROLLED_BACK, "the transaction has been rolled back")
         try:
             self.buffer.add(messages, sum(one.ByteSize() + OVERHEAD_BYTES for one in schedules))
         except BufferFull as full:
@@ -46,6 +49,7 @@ class Transaction:
         self.schedules += schedules
 
     def roll_back(self) -> None:
+        self._is_rolled_back = True
         self.buffer.clear()
         for restore, held in self.settlements.items():
             restore(held)

@@ -18,6 +18,7 @@ from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.codec import Array, Described, Symbol, ULong
 from node.protocols.amqp10.consuming import QueueSource
 from node.protocols.amqp10.errors import Amqp10Error, Condition
+from node.protocols.amqp10.filters import apply_selector
 from node.protocols.amqp10.publishing import ExchangeTarget
 from node.protocols.amqp10.rabbitmq.addresses import (
     MANAGEMENT,
@@ -47,7 +48,7 @@ _DELETE_ON_CLOSE = Described(ULong(0x2B), [])
 
 
 class RabbitResolver(Resolver):
-    """Leaves the dynamic links with which JMS creates temporary destinations to a later one."""
+    """Leaves the anonymous terminus, and the temporary destinations of JMS, to a later one."""
 
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
@@ -67,12 +68,9 @@ class RabbitResolver(Resolver):
             return None if is_jms else await self._dynamic_target(link, wanted)
         if wanted.address == MANAGEMENT:
             return RequestTarget(link, self._responses)
-        if not wanted.address:
-            target = ExchangeTarget(link, relayed_address)
-        elif is_rabbitmq_address(wanted.address):
-            target = AddressedTarget(link, await self._prepare(wanted.address))
-        else:
+        if not (wanted.address and is_rabbitmq_address(wanted.address)):
             return None
+        target = AddressedTarget(link, await self._prepare(wanted.address))
         await retrying(target.start)
         return target
 
@@ -121,7 +119,7 @@ class RabbitResolver(Resolver):
         priority = link.attach.properties.get("rabbitmq:priority", 0)
         if not isinstance(priority, int):
             raise invalid("rabbitmq:priority must be an integer")
-        source = kind(link, queue, priority=int(priority))
+        source = kind(link, queue, priority=int(priority), selector=apply_selector(link))
         await source.start()
         return source
 
@@ -129,7 +127,7 @@ class RabbitResolver(Resolver):
 
     async def _dynamic_target(self, link: TargetLink, reply: p.Target) -> TargetTerminus:
         async with self._new_queue() as name:
-            _describe_dynamic(reply, name)
+            describe_dynamic(reply, queue_address(name))
             target = _OwningTarget(link, Address("", name))
             await retrying(target.start)
             return target
@@ -138,12 +136,12 @@ class RabbitResolver(Resolver):
         reply.distribution_mode = "move"
         if _VOLATILE_QUEUE not in reply.capabilities:
             async with self._new_queue() as name:
-                _describe_dynamic(reply, name)
+                describe_dynamic(reply, queue_address(name))
                 return await self._consume(link, await self._find(name), _OwningSource)
         if not link.is_presettled:
             raise Amqp10Error(Condition.NOT_IMPLEMENTED, "direct replies must be sent settled")
         mailbox = self._api.queues.open_replies(self._peer.queue_owner())
-        _describe_dynamic(reply, mailbox.name)
+        describe_dynamic(reply, queue_address(mailbox.name))
         source = QueueSource(link, mailbox)
         await source.start()
         return source
@@ -244,14 +242,14 @@ def _is_missing_exchange(failure: BaseException) -> bool:
     return isinstance(failure, RequestRefused) and failure.reason == "EXCHANGE_NOT_FOUND"
 
 
-def _describe_dynamic(reply: p.Source | p.Target, queue: str) -> None:
-    reply.address = queue_address(queue)
+def describe_dynamic(reply: p.Source | p.Target, address: str, mode: str = "move") -> None:
+    reply.address = address
     reply.durable = 0
     reply.expiry_policy = "link-detach"
     reply.timeout = 0
     reply.dynamic_node_properties = {
         "lifetime-policy": _DELETE_ON_CLOSE,
-        "supported-dist-modes": Array(Symbol, ["move"]),
+        "supported-dist-modes": Array(Symbol, [mode]),
     }
 
 

@@ -1,0 +1,1 @@
+"""Serves the destinations of ActiveMQ, and local transactions, as Qpid JMS uses them."""

@@ -1,0 +1,132 @@
+"""Sends the messages of a link to ActiveMQ's destinations."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from node.protocols.activemq.destinations import message as model
+from node.protocols.activemq.destinations.destination import Destination
+from node.protocols.activemq.destinations.errors import DestinationError
+from node.protocols.activemq.destinations.scheduling import is_scheduled
+from node.protocols.amqp.parts import Waiting
+from node.protocols.amqp10 import performatives as p
+from node.protocols.amqp10.activemq.client import JmsClient
+from node.protocols.amqp10.conversion import stored
+from node.protocols.amqp10.conversion.jms import to_jms
+from node.protocols.amqp10.errors import Amqp10Error
+from node.protocols.amqp10.publishing import ExchangeTarget, check_user_id, reject
+from node.protocols.amqp10.sections import Message, Section, parse_message
+from node.protocols.amqp10.termini import TargetLink, TargetTerminus, Transaction, transaction_of
+
+_REMEMBERED_BYTES_MAX = 512
+
+
+class DestinationTarget(TargetTerminus):
+    """Accepts a message when a majority has stored it. Without a destination, it reads `to`."""
+
+    def __init__(
+        self, link: TargetLink, client: JmsClient, destination: Destination | None
+    ) -> None:
+        self._link = link
+        self._client = client
+        self._destination = destination
+        self._accepted: list[int] = []  # One frame reports those of a turn.
+
+    def receive(self, delivery: int, payload: bytes, transaction: bytes | None) -> Waiting:
+        within = None if transaction is None else transaction_of(self._link.peer, transaction)
+        try:
+            message = parse_message(payload)
+        except Amqp10Error as error:
+            reject(self._link, [delivery], error, within)
+            return None
+        return self._send(delivery, payload, message, within)
+
+    def flush(self) -> Waiting:
+        return self._client.flush()
+
+    def close(self, is_closed: bool) -> Waiting:
+        self._report_accepted()
+        wanted = self._link.attach.target
+        if isinstance(wanted, p.Target) and wanted.dynamic and self._destination is not None:
+            return self._client.model.delete_destination(self._destination)
+        return None
+
+    def _send(
+        self, delivery: int, payload: bytes, message: Message, within: Transaction | None
+    ) -> Waiting:
+        try:
+            converted = self._convert(payload, message)
+        except Amqp10Error as error:
+            reject(self._link, [delivery], error, within)
+            return None
+        done = partial(self._answer, delivery, within)
+        return self._client.model.send(converted, done, transaction=within and within.id)
+
+    def _convert(self, payload: bytes, message: Message) -> model.Message:
+        peer = self._link.peer
+        check_user_id(message.properties, peer.user)
+        destination = self._destination or stored.annotated_destination(
+            message.properties.to or "", message.annotations.get(stored.TO_KIND)
+        )
+        now_ms = peer.parts.api.wall_ms()
+        converted = to_jms(payload, message, destination, self._client.origin, now_ms)
+        # The id names a scheduled job, and only the ids of JMS are unique.
+        if is_scheduled(converted) and not str(message.properties.message_id).startswith("ID:"):
+            converted.message_id = self._client.new_message_id()
+        return converted
+
+    def _answer(
+        self, delivery: int, within: Transaction | None, failure: DestinationError | None
+    ) -> None:
+        if failure is not None:
+            reject(self._link, [delivery], failure, within)
+        elif within is not None:
+            self._link.settle([delivery], within.state_of(p.ACCEPTED))
+        else:
+            if not self._accepted:
+                asyncio.get_running_loop().call_soon(self._report_accepted)
+            self._accepted.append(delivery)
+
+    def _report_accepted(self) -> None:
+        if accepted := self._accepted:
+            self._accepted = []
+            self._link.settle(accepted, p.ACCEPTED)
+
+
+class RelayTarget(DestinationTarget):
+    """Is the anonymous terminus. It passes messages for RabbitMQ's addresses to `exchanges`."""
+
+    def __init__(self, link: TargetLink, client: JmsClient, exchanges: ExchangeTarget) -> None:
+        super().__init__(link, client, None)
+        self._exchanges = exchanges
+        # The last such message began like this, up to the end of its properties.
+        self._passed_start = b""
+
+    def receive(self, delivery: int, payload: bytes, transaction: bytes | None) -> Waiting:
+        if self._passed_start and payload.startswith(self._passed_start):
+            return self._exchanges.receive(delivery, payload, transaction)
+        return super().receive(delivery, payload, transaction)
+
+    async def flush(self) -> None:
+        for flush in (self._exchanges.flush, super().flush):
+            if (flushing := flush()) is not None:
+                await flushing
+
+    def close(self, is_closed: bool) -> Waiting:
+        self._report_accepted()
+        return self._exchanges.close(is_closed)
+
+    def _send(
+        self, delivery: int, payload: bytes, message: Message, within: Transaction | None
+    ) -> Waiting:
+        if is_destination(message.properties.to):
+            return super()._send(delivery, payload, message, within)
+        _, end = message.spans.get(Section.PROPERTIES, (0, 0))
+        self._passed_start = payload[:end] if end <= _REMEMBERED_BYTES_MAX else b""
+        return self._exchanges.receive(delivery, payload, within.id if within else None)
+
+
+def is_destination(address: str | None) -> bool:
+    """A mistyped address of RabbitMQ must not create a queue, so a leading slash needs a prefix."""
+    return address is not None and address[:1] not in ("", "/")

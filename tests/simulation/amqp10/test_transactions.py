@@ -1,0 +1,99 @@
+"""Sends and settles in local transactions, at both kinds of address."""
+
+import pytest
+
+from node.protocols.amqp10 import performatives as p
+from node.protocols.amqp10.errors import Condition
+from tests.simulation.amqp10.client import ends, message
+from tests.simulation.amqp10.harness import QUEUE, bodies_of, fill, with_queue
+
+at_both_addresses = pytest.mark.parametrize("address", [QUEUE, "q"])
+
+
+class Transaction:
+    @classmethod
+    async def begin(cls, session):
+        self = cls()
+        self.link = await session.sender(p.Coordinator(), source=p.Source(outcomes=p.OUTCOMES))
+        self.id = (await self.link.send(p.Declare().described())).txn_id
+        self.sending = p.TransactionalState(txn_id=self.id)
+        self.accepted = p.TransactionalState(txn_id=self.id, outcome=p.ACCEPTED)
+        return self
+
+    async def end(self, *, fail=False):
+        return await self.link.send(p.Discharge(txn_id=self.id, fail=fail).described())
+
+
+@at_both_addresses
+@with_queue
+async def test_sends_and_outcomes_take_effect_together(_cluster, session, channel, *, address):
+    await fill(session, "in")
+    inputs = await session.receiver(address, 9)
+    outputs = [await session.receiver(one) for one in ("out", "/exchange/amq.direct/k")]
+    senders = [await session.sender(one) for one in ("out", "/exchanges/amq.direct/k")]
+    for attempt, ending in enumerate(("rollback", "detach", "commit")):
+        transaction = await Transaction.begin(session)
+        (got,) = await inputs.take()
+        assert got.message.header.delivery_count == attempt
+        inputs.settle(got, transaction.accepted)
+        for sender, output in zip(senders, outputs, strict=True):
+            assert await sender.send(ending, state=transaction.sending) == transaction.accepted
+            assert await output.drain(9) == []
+        if ending == "detach":
+            await transaction.link.detach()
+        else:
+            assert await transaction.end(fail=ending == "rollback") == p.ACCEPTED
+    assert [bodies_of(await one.drain(9)) for one in outputs] == [["commit"]] * 2
+    await session.client.close()
+    assert await channel.count("q") == 0
+
+
+@pytest.mark.longer
+@at_both_addresses
+@with_queue
+async def test_an_unsettled_delivery_stays_after_a_rollback(cluster, session, _channel, *, address):
+    await fill(session, "a", "b")
+    receiver = await session.receiver(address, 9)
+    first, second = await receiver.take(2)
+    undone, committed, abandoned = [await Transaction.begin(session) for _ in range(3)]
+    receiver.settle(first, undone.accepted, settled=False)
+    await undone.end(fail=True)
+    assert await receiver.drain(9) == []
+    receiver.settle(first, committed.accepted)
+    receiver.settle(second, abandoned.accepted)
+    await receiver.detach()
+    assert await committed.end() == p.ACCEPTED
+    await session.client.close()
+    receiver = await (await cluster.session()).receiver(address)
+    assert bodies_of(await receiver.drain(9)) == ["b"]
+
+
+@pytest.mark.longer
+@at_both_addresses
+@with_queue
+async def test_a_refused_message_fails_the_commit(_cluster, session, _channel, *, address):
+    await fill(session, "in")
+    receiver = await session.receiver(address)
+    for payload in (b"malformed", b""):  # The first is rejected, and the second ends its link.
+        transaction = await Transaction.begin(session)
+        (got,) = await receiver.drain(9)
+        receiver.settle(got, transaction.accepted)
+        sender = await session.sender(address)
+        sender.transfer(message("out"), state=transaction.sending)
+        sender.transfer(payload, state=transaction.sending)
+        assert (await transaction.end()).error.condition == Condition.TRANSACTION_ROLLBACK
+    assert bodies_of(await receiver.drain(9)) == ["in"]
+
+
+@with_queue
+async def test_ended_and_distributed_transactions_are_refused(_cluster, session, channel):
+    transaction = await Transaction.begin(session)
+    sender = await session.sender(None)
+    sender.transfer(message(to="new,q"), state=transaction.sending)  # The commit has to wait.
+    assert await transaction.end() == p.ACCEPTED
+    assert await channel.count("q") == 1
+    assert (await transaction.end()).error.condition == Condition.UNKNOWN_TRANSACTION
+    refused = await transaction.link.send(p.Declare(global_id=b"xid").described())
+    assert refused.error.condition == Condition.NOT_IMPLEMENTED
+    with ends("link", Condition.UNKNOWN_TRANSACTION):
+        await sender.send(to="q", state=transaction.sending)
