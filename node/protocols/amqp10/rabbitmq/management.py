@@ -77,7 +77,8 @@ class RequestTarget(TargetTerminus):
         if (responses := self._responses.get(self._link.attach.name)) is None:
             text = "a management request needs a receiving link of the same name"
             raise Amqp10Error(Condition.PRECONDITION_FAILED, text)
-        request = parse_message(payload)
+        # RabbitMQ's Python client puts an empty body first, in place of the header.
+        request = parse_message(payload.removeprefix(section(Section.VALUE, None)))
         if request.properties.reply_to != "$me":
             raise Amqp10Error(Condition.INVALID_FIELD, "the reply-to of a request must be $me")
         body = request.value()
