@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from node.base.records.ingest import HEADERS_MAX
 from quorumq.v1.records_pb2 import HEADER_TYPE_STRING, Header, Record
 
 # A record without this header came through the default exchange, or through none.
 EXCHANGE_HEADER = "x-quorumq-exchange"
+_BROKER_PREFIX = "x-quorumq-"
+_HEADERS_MAX = HEADERS_MAX - 50  # A record that keeps returning must leave room for the broker's.
 
 
 def remove_headers(record: Record, matches: Callable[[str], bool]) -> None:
@@ -15,6 +18,19 @@ def remove_headers(record: Record, matches: Callable[[str], bool]) -> None:
     for place in reversed(range(len(record.headers))):
         if matches(record.headers[place].name):
             del record.headers[place]
+
+
+def with_headers(data: bytes, added: bytes) -> Record:
+    """Parses a record, and sets a consumer's headers in it, which come as a serialized Record.
+    They replace those of the same name, except for the broker's own."""
+    record = Record.FromString(data)
+    if added:
+        given = Record.FromString(added).headers
+        headers = [one for one in given if not one.name.startswith(_BROKER_PREFIX)]
+        names = {one.name for one in headers}
+        remove_headers(record, lambda name: name in names)
+        record.headers.extend(headers[: max(0, _HEADERS_MAX - len(record.headers))])
+    return record
 
 
 def exchange_of(record: Record) -> str:

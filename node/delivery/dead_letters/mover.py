@@ -23,7 +23,7 @@ from node.base.background.keyed_tasks import KeyedTasks
 from node.base.counters import NodeCounters
 from node.base.records.batches import batch_of, records_of
 from node.base.records.deaths import DEATHS_HEADER
-from node.base.records.headers import remove_headers
+from node.base.records.headers import remove_headers, with_headers
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter, dead_letter
@@ -63,6 +63,7 @@ _BATCHES_READ_MAX, _READ_BYTES_MAX = 256, 4 << 20  # for one batch of dead lette
 _RECORD_COST_BYTES = 64  # decoding takes time even for an empty record
 _DEATH_US, _DEATHS_PER_STEP = 25, 50  # to add a death to a record
 _ASK_S = 10.0
+_ADDED_BYTES_MAX = 64 << 10  # of the headers that consumers add to one routed batch
 _STUCK_FAILURES = 10  # in a row, which take about a minute
 _REJECTED = "rejected"  # the reason that protocol adapters give
 
@@ -203,8 +204,13 @@ class DeadLetterMover:
         self._check_restored(names[0], source)
         unnumbered = machine.origins.unnumbered(machine.machine_version, leader.queue)
         letters = []
+        added_bytes = 0
         for number, (row, offset, data) in enumerate(batch[: unnumbered or None], origin.number):
-            record, reason = Record.FromString(data), _death_reason(row, settings)
+            added_bytes += len(row.headers)
+            if added_bytes > _ADDED_BYTES_MAX and letters:
+                break
+            record = with_headers(data, row.headers)
+            reason = _death_reason(row, settings)
             is_explained = reason == queues_pb2.DEATH_REASON_REJECTED and row.reason != _REJECTED
             place = queues_pb2.DeathOrigin(
                 topic=source.name,

@@ -31,7 +31,7 @@ _ACTIONS: dict[Disposition, dict[str, Any]] = {
     Disposition.RETURN: {"release": pb.Release(undelivered=True)},
 }
 
-Action = Disposition | str  # Text is the reason of a rejection.
+Action = Disposition | tuple[str, bytes]  # A pair is the reason and the headers of a rejection.
 UnsentSettlement = tuple[int, Action, int]  # lease, action, offset
 
 
@@ -105,8 +105,14 @@ class PartitionHoldings:
                         request.undelivered.append(len(request.returned) // 5)
                     request.returned.extend((lease_id, first, count, 0, 0))
                 else:
-                    reason = action if isinstance(action, str) else _REJECTED
-                    request.given_up.add(lease_id=lease_id, first=first, count=count, reason=reason)
+                    reason, headers = action if isinstance(action, tuple) else ("", b"")
+                    request.given_up.add(
+                        lease_id=lease_id,
+                        first=first,
+                        count=count,
+                        reason=reason or _REJECTED,
+                        headers=headers,
+                    )
         return request
 
     def add_settlements(

@@ -157,6 +157,7 @@ class ReplicatedSource:
         disposition: Disposition,
         *,
         reason: str = "",
+        headers: bytes = b"",
         on_lost: Callable[[], None] | None = None,
     ) -> None:
         if disposition is Disposition.COMMITTED or (on_lost and self.settings() is None):
@@ -170,7 +171,7 @@ class ReplicatedSource:
         if disposition is Disposition.COMMITTED:
             shared.forget(receipts)
         else:
-            shared.settle(receipts, disposition, reason)
+            shared.settle(receipts, disposition, reason, headers)
         if disposition in (Disposition.REQUEUE, Disposition.RETURN):
             self._give_back(shared)  # These messages come before the buffered ones.
             if self._rotation.is_single_active or self.is_private:

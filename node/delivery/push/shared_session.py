@@ -110,12 +110,19 @@ class SharedSession:
         self.node_bytes.total -= lease.record_bytes
         return message
 
-    def settle(self, receipts: Sequence[Any], disposition: Disposition, reason: str = "") -> None:
+    def settle(
+        self,
+        receipts: Sequence[Any],
+        disposition: Disposition,
+        reason: str = "",
+        headers: bytes = b"",
+    ) -> None:
         """Queues settlements for `send_settlements`. Receipts of an ended session are ignored."""
         is_requeued = disposition in (Disposition.REQUEUE, Disposition.RETURN)
         action: Action = disposition
-        if reason and disposition is Disposition.REJECT:
-            action = reason.encode(errors="replace")[:_REASON_BYTES_MAX].decode(errors="ignore")
+        if (reason or headers) and disposition is Disposition.REJECT:
+            reason = reason.encode(errors="replace")[:_REASON_BYTES_MAX].decode(errors="ignore")
+            action = reason, headers
         for lease, offset in receipts:
             holdings = lease.holdings
             if not holdings.is_void:

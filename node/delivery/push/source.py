@@ -83,12 +83,14 @@ class SettlingSource(Protocol):
         disposition: Disposition,
         *,
         reason: str = "",
+        headers: bytes = b"",
         on_lost: Callable[[], None] | None = None,
     ) -> None:
         """Settles messages in the background. It does nothing if the queue is gone.
 
-        `reason` explains a rejection. If some of the messages may have returned to their queue
-        instead, `on_lost` is called, perhaps repeatedly, before a later `flush` returns.
+        `reason` explains a rejection, and `headers` is a serialized Record with headers for its
+        dead letters. If some of the messages may have returned to their queue instead,
+        `on_lost` is called, perhaps repeatedly, before a later `flush` returns.
         """
 
     def place_of(self, receipt: Any) -> tuple[int, int]:
@@ -148,6 +150,7 @@ class ReadOnlySource:
         disposition: Disposition,
         *,
         reason: str = "",
+        headers: bytes = b"",
         on_lost: Callable[[], None] | None = None,
     ) -> None:
         """Has nothing to do."""

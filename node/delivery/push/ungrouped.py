@@ -127,10 +127,11 @@ class MovableSource:
         disposition: Disposition,
         *,
         reason: str = "",
+        headers: bytes = b"",
         on_lost: Callable[[], None] | None = None,
     ) -> None:
         for source, own in self._by_source(receipts):
-            source.settle(own, disposition, reason=reason, on_lost=on_lost)
+            source.settle(own, disposition, reason=reason, headers=headers, on_lost=on_lost)
 
     @contextmanager
     def enlist(

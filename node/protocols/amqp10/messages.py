@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import lru_cache
+from itertools import islice
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -51,6 +53,9 @@ _PROPERTY_HEADERS = {
     "group_id": GROUP_HEADER,
 }
 _X_EXCHANGE, _X_ROUTING_KEY = Symbol("x-exchange"), Symbol("x-routing-key")
+ADDED_BYTES_MAX = 1_000  # of the annotations that a consumer adds to a dead letter
+_ADDED_MAX = 100
+_ADDED_PREFIX = "x-opt-"
 _NO_PROPERTIES = Properties()
 
 # This describes one delivery: the failed attempts, whether it has the first acquirer, whether the
@@ -140,6 +145,38 @@ def _typed(value: Any) -> tuple[pb.HeaderType, bytes | None] | None:
     return typed_bytes(value)
 
 
+def annotation_headers(annotations: Mapping[str, Any]) -> bytes:
+    """Returns a serialized Record with those of a consumer's annotations that fit. Refusing the
+    outcome instead would bring its message back for ever."""
+    headers = b""
+    for name, value in islice(annotations.items(), _ADDED_MAX):
+        if name.startswith(_ADDED_PREFIX) and is_ordinary_name(name) and (typed := _typed(value)):
+            header = pb.Header(name=name, type=typed[0], value=typed[1])
+            encoded = pb.Record(headers=[header]).SerializeToString()
+            if len(headers) + len(encoded) <= ADDED_BYTES_MAX:
+                headers += encoded
+    return headers
+
+
+def _added_annotations(record: pb.Record) -> dict[str, Any]:
+    """Reverses `annotation_headers`. The publisher's own values keep their exact types."""
+    headers = {one.name: one for one in record.headers if one.name.startswith(_ADDED_PREFIX)}
+    if headers and record.protocol_data[:1] == stored.PROTOCOL:
+        with suppress(DecodeError):
+            message, _, _ = stored.parse_data(record.protocol_data)
+            for name, value in (message.annotations | message.application_properties).items():
+                header = headers.get(name)
+                if header is not None and _typed(value) == (header.type, header.value):
+                    del headers[name]
+    return {name: header_value(header) for name, header in headers.items()}
+
+
+def header_value(header: pb.Header) -> Any:
+    if header.type == pb.HEADER_TYPE_TIMESTAMP_MS and len(header.value) == 8:
+        return Timestamp.from_bytes(header.value, signed=True)
+    return field_value(header)
+
+
 def outgoing(
     record: pb.Record,
     *,
@@ -160,7 +197,11 @@ def outgoing(
         if (name := header.name) == EXCHANGE_HEADER:
             exchange = header.value.decode(errors="replace")
         elif name == DEATHS_HEADER and (history := deaths_of(record)) is not None:
-            annotations = {**_death_annotations(history), **(annotations or {})}
+            annotations = {
+                **_added_annotations(record),
+                **_death_annotations(history),
+                **(annotations or {}),
+            }
             was_acquired = True
     route = (exchange, record.subject or ("" if exchange else queue)) if queue else None
     failures = delivery_count - 1 if delivery_count else 0
@@ -297,10 +338,8 @@ def _foreign_message(record: pb.Record) -> Message:
         fields[KEY_HEADER] = text_or_bytes(record.key)
     WORK.values += 2 * len(record.headers)
     for header in record.headers:
-        if header.type == pb.HEADER_TYPE_TIMESTAMP_MS and len(header.value) == 8:
-            fields.setdefault(header.name, Timestamp.from_bytes(header.value, signed=True))
-        elif header.name not in _OWN_HEADERS:
-            fields.setdefault(header.name, field_value(header))
+        if header.name not in _OWN_HEADERS:
+            fields.setdefault(header.name, header_value(header))
     for name, header_name in _PROPERTY_HEADERS.items():
         if isinstance(fields.get(header_name), str):
             setattr(message.properties, name, fields.pop(header_name))

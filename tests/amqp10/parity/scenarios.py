@@ -102,7 +102,7 @@ SCENARIOS = {
         ("send", Q),
         *(
             ("receive", Q, [outcome], ["delivery_count"])
-            for outcome in (p.RELEASED, p.Modified(), p.DELIVERY_FAILED, None, p.ACCEPTED)
+            for outcome in (p.RELEASED, p.Modified(), p.DELIVERY_FAILED, p.ACCEPTED)
         ),
     ],
     "annotated dead letters": [
@@ -142,6 +142,11 @@ def _after(outcome, field, arguments=QUORUM):
 
 # Each statement of the manual has steps, and the last one's result on RabbitMQ and on quorumq.
 DIFFERENCES = {
+    "unsettled when their link detaches count as failed": (
+        _after(None, "delivery_count"),
+        [[0]],
+        [[1]],
+    ),
     "A requeued message does not keep the annotations": (
         _after(p.Modified(message_annotations=NOTE), *NOTE),
         [["late"]],
@@ -160,7 +165,7 @@ DIFFERENCES = {
     "`/topic/KEY` is refused": ([("send", "/topic/a")], "released", ("link", "amqp:invalid-field")),
     "A dynamic source needs no capability": (
         [("receive", p.Source(dynamic=True))],
-        ("session", "amqp:not-implemented"),
+        ("link", "amqp:not-implemented"),
         [],
     ),
 }

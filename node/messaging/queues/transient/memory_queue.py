@@ -21,6 +21,7 @@ from typing import NamedTuple, Protocol
 from node.base.counters import NodeCounters
 from node.base.filters.records import record_predicate
 from node.base.records.groups import GROUP_HEADER_BYTES, group_of
+from node.base.records.headers import with_headers
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.rotation import ReceiverRotation
 from node.delivery.push.source import (
@@ -196,7 +197,7 @@ class InMemoryQueue:
         self._counts = _Counts(since_ms=host.wall_ms())
         self._ready = ReadyMessages()
         self._spilled = SpillAccount(target.name)
-        self._dead_letters: deque[tuple[HeldMessage, pb.DeathReason]] = deque()
+        self._dead_letters: deque[tuple[HeldMessage, pb.DeathReason, bytes]] = deque()
         self._consumers = ReceiverRotation(is_single_active=config.single_active_consumer)
         # Once there is one, it serves all consumers, and `_consumers` wakes none.
         self._targeted: TargetedConsumers | None = None
@@ -479,6 +480,7 @@ class InMemoryQueue:
         disposition: Disposition,
         *,
         reason: str = "",
+        headers: bytes = b"",
         on_lost: Callable[[], None] | None = None,
     ) -> None:
         """Keeps no reason, and never loses a settlement."""
@@ -500,7 +502,7 @@ class InMemoryQueue:
                 self._count_removed(cause, 1, is_dead_letter=is_kept)
                 self._forget(message)
             elif disposition is Disposition.REJECT:
-                self._drop(message, pb.DEATH_REASON_REJECTED)
+                self._drop(message, pb.DEATH_REASON_REJECTED, headers)
             elif disposition is Disposition.RETURN:
                 message.deliveries -= 1
                 self._ready.push(message)
@@ -722,13 +724,13 @@ class InMemoryQueue:
             self.unsettled_count += 1
         return SourcedMessage(Record.FromString(data), message.deliveries, message)
 
-    def _drop(self, message: HeldMessage, reason: pb.DeathReason) -> None:
+    def _drop(self, message: HeldMessage, reason: pb.DeathReason, headers: bytes = b"") -> None:
         self._host.counters.transient_dropped_messages += 1
         if not self.config.HasField("dead_letter_exchange"):
             self._count_removed(_CAUSES[reason], 1)
             self._forget(message)
             return
-        self._dead_letters.append((message, reason))
+        self._dead_letters.append((message, reason, headers))
         if len(self._dead_letters) == 1:  # Otherwise `_resume` is due.
             self._send_dead_letters()
 
@@ -738,7 +740,7 @@ class InMemoryQueue:
         for _ in range(_DROPS_PER_TURN):
             if not letters:
                 return
-            message, reason = letters[0]
+            message, reason, headers = letters[0]
             if message.page is not None and message.page.is_lost:
                 self._host.counters.transient_unreadable_messages += 1
                 self._count_removed(Cause.DAMAGE, 1)
@@ -752,7 +754,7 @@ class InMemoryQueue:
             else:
                 self._counts.letters_in_transit += 1
                 on_end = partial(self._letter_ended, _CAUSES[reason])
-                self._host.dead_letter(self, Record.FromString(data), reason, on_end)
+                self._host.dead_letter(self, with_headers(data, headers), reason, on_end)
             letters.popleft()
             self._forget(message)
         self._resume_after(0)

@@ -23,8 +23,8 @@ from node.protocols.amqp.errors import AmqpError, ReplyCode, not_found
 from node.protocols.amqp.exchanges import Exchanges, named_exchange
 from node.protocols.amqp.handshake import node_name
 from node.protocols.amqp.queues import declare_queue
-from node.protocols.amqp.record_headers import epoch_seconds, field_value, headers_of
-from node.protocols.amqp.tables import EpochSeconds, FieldTable, FieldValue
+from node.protocols.amqp.record_headers import epoch_seconds, headers_of
+from node.protocols.amqp.tables import FieldTable, FieldValue
 from node.protocols.amqp.topology import retrying
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.amqp10.codec import (
@@ -45,6 +45,7 @@ from node.protocols.amqp10.errors import (
     SessionFailure,
     error_of,
 )
+from node.protocols.amqp10.messages import header_value
 from node.protocols.amqp10.rabbitmq.addresses import checked_name, decoded_name, invalid
 from node.protocols.amqp10.termini import Peer
 from quorumq.v1 import queues_pb2 as pb
@@ -358,9 +359,7 @@ def _describe_binding(binding: Binding) -> dict[str, object]:
 def _argument_value(argument: Header) -> object:
     """A binding does not keep the width of an integer. Java's client compares it when it unbinds,
     so this returns the width of a Java literal."""
-    value = field_value(argument)
-    if isinstance(value, EpochSeconds):
-        return Timestamp(1000 * value)
+    value = header_value(argument)
     return Int(value) if type(value) is int and -(1 << 31) <= value < 1 << 31 else value
 
 
