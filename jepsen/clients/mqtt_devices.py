@@ -6,7 +6,7 @@ The fault tests run them against real nodes, and the simulation runs them on vir
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import count, cycle
@@ -83,8 +83,10 @@ class MqttDevices:
             *(_Device(f"member-{v}", v, 1, SHARED) for v in (4, 5)),
         ]
 
-    async def set_up(self) -> None:
+    async def set_up(self, bystanders: Sequence[str] = ()) -> None:
+        """First creates a session without subscriptions for each of the `bystanders`."""
         async with asyncio.timeout(DRAIN_S):
+            await asyncio.gather(*map(self._leave_session, bystanders))
             await asyncio.gather(*map(self._subscribe, self._subscribers))
 
     async def run(self) -> None:
@@ -124,6 +126,14 @@ class MqttDevices:
         record("ok")
 
     # Connections
+
+    async def _leave_session(self, client: str) -> None:
+        while True:
+            with suppress(MqttIndeterminate):
+                link = await self._connect(_Device(client, 5, 1))
+                link.socket.abort()
+                return
+            await asyncio.sleep(RETRY_S)
 
     async def _connect(self, device: _Device, will: int | None = None) -> MqttLink:
         link, device.process = MqttLink(device.version), self._around.new_process()

@@ -25,6 +25,7 @@ from jepsen.history import HistoryEvent
 from jepsen.hosts import address_of
 from jepsen.recorder import Recorder
 from jepsen.security import USER
+from jepsen.workloads.grouped_copies import FOUNDERS, until_copies_are_grouped
 from jepsen.workloads.workload import ProcessEnded, Workload, WorkloadOptions, together
 
 EXCHANGE, RELAY, DEAD_LETTER_EXCHANGE = "orders", "relay", "rejected"
@@ -88,6 +89,10 @@ class AmqpWorkload(Workload):
     async def run(self) -> None:
         publishers = (self._reconnecting(self._publish) for _ in range(PUBLISHERS))
         await together(*publishers, self._consume_all())
+
+    async def wait_until_working(self) -> None:
+        await super().wait_until_working()
+        await until_copies_are_grouped(self.cluster)
 
     async def finish(self) -> None:
         async def drain() -> list[int]:
@@ -221,7 +226,8 @@ async def _declare(link: AmqpLink) -> None:
     kinds = {EXCHANGE: "topic", RELAY: "fanout", DEAD_LETTER_EXCHANGE: "fanout"}
     for exchange, kind in kinds.items():
         await link.call("exchange_declare", exchange, kind, durable=True)
-    for queue in QUEUES:
+    # Dead letters cross between shared groups, while the other queues have one in common.
+    for queue in (FOUNDERS[0], DEAD_LETTERS, *FOUNDERS[2:], FIRST, SECOND, BACKLOG):
         arguments = {"x-dead-letter-exchange": DEAD_LETTER_EXCHANGE} if queue == SECOND else {}
         await link.call("queue_declare", queue, durable=True, arguments=arguments)
     await link.call("queue_bind", FIRST, EXCHANGE, "*.first.#")

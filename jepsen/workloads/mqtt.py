@@ -12,6 +12,7 @@ from jepsen.cluster import TestedCluster
 from jepsen.hosts import address_of
 from jepsen.recorder import Recorder
 from jepsen.security import USER
+from jepsen.workloads.grouped_copies import FOUNDERS, until_copies_are_grouped
 from jepsen.workloads.workload import Workload, WorkloadOptions
 
 LIFE_S = 6.0  # of a connection
@@ -39,7 +40,7 @@ class MqttWorkload(Workload):
     async def set_up(self) -> None:
         if (token := self.cluster.access.token) is not None:
             self.login = {"user": USER, "password": token}
-        await self._devices.set_up()
+        await self._devices.set_up(bystanders=FOUNDERS)
 
     async def run(self) -> None:
         await self._devices.run()
@@ -48,6 +49,7 @@ class MqttWorkload(Workload):
         """Leases keep devices out for seconds after each fault, so a short run achieves little."""
         while any(self._devices.checker.untested()):  # noqa: ASYNC110
             await asyncio.sleep(LOOK_S)
+        await until_copies_are_grouped(self.cluster)
 
     async def finish(self) -> None:
         await self._devices.drain()

@@ -1,0 +1,25 @@
+"""Makes the few queues of a workload get their copies from shared entries, as many queues do."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+from jepsen.cluster import TestedCluster
+from jepsen.metrics import http_get
+
+# Each of the first shared queues founds a group. Those that follow them share one.
+FOUNDERS = [f"founder-{number}" for number in range(16)]
+_COUNTER = re.compile(r"^quorumq_grouped_copies_total\S* (\S+)$", re.MULTILINE)
+_POLL_S = 0.5
+
+
+async def until_copies_are_grouped(cluster: TestedCluster) -> None:
+    """Returns at once if a node runs a release that lacks the feature."""
+    while True:
+        for node in cluster.nodes.values():
+            status, text = await http_get(node.metrics_endpoint, "/metrics", cluster.access)
+            counts = [float(count) for count in _COUNTER.findall(text)]
+            if any(counts) or (status == 200 and not counts):
+                return
+        await asyncio.sleep(_POLL_S)
