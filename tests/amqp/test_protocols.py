@@ -52,9 +52,12 @@ def test_an_sqs_client_shares_a_queue(cluster, channels, name) -> None:
     until(lambda: nodes.counts(sqs, url) == (0, 0, 0))
 
 
-@pytest.mark.parametrize("number", [0, 1])
-async def test_an_example_prints_the_documented_output(cluster, number: int) -> None:
-    page = (ROOT / "docs/protocols/amqp.md").read_text(encoding="utf-8")
+@pytest.mark.parametrize(
+    ("path", "number"),
+    [("protocols/amqp.md", 0), ("protocols/amqp.md", 1), ("guides/stream-queues.md", 0)],
+)
+async def test_an_example_prints_the_documented_output(cluster, path: str, number: int) -> None:
+    page = (ROOT / "docs" / path).read_text(encoding="utf-8")
     source, expected = re.findall(r"```python\n([^`]*)```\n\n```text\n([^`]*)```", page)[number]
     assert "127.0.0.1:5672" in source
     source = source.replace("127.0.0.1:5672", cluster.nodes[1].amqp_endpoint)

@@ -86,6 +86,8 @@ async def test_amqp_messages_keep_their_properties_and_the_topology_follows(old,
         for queue in (name, f"{name}-auto", f"other-{name[1:]}"):
             channel.queue_declare(queue, durable=True, auto_delete=queue.endswith("auto"))
             channel.queue_bind(queue, name, "a.*")
+        channel.queue_declare(f"{name}-log", durable=True, arguments={"x-queue-type": "stream"})
+        channel.queue_bind(f"{name}-log", name, "a.*")
         for body in (b"", b"same", b"same", bytes(300_000)):
             channel.basic_publish(name, "a.b", body, properties)
 
@@ -109,6 +111,7 @@ async def test_amqp_messages_keep_their_properties_and_the_topology_follows(old,
     assert [await drains.length(old.client, one) for one in (name, f"{name}-auto")] == [0, 4]
     with drains.amqp_channel(f"{url}/moved") as channel:
         channel.basic_publish(name, "a.c", b"routed", mandatory=True)
+    assert await drains.length(new.client, f"{name}-log", "moved") == 1
 
 
 @pytest.mark.parametrize("scheme", ["openwire", "stomp"])

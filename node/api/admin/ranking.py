@@ -12,6 +12,7 @@ from node.base.rpc.errors import bad_request
 from node.base.rpc.paging import PAGE_SIZE_MAX, page_size
 from node.base.work.runners import PacedItems
 from node.store.metadata.listing import ROWS_PER_TURN
+from node.store.metadata.topics.model import STREAM_PLACEHOLDER
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import queues_pb2
 from quorumq.v1.queues_pb2 import ListOrder
@@ -57,8 +58,7 @@ class Ranking:
         size = page_size(request.page_size)
         names = {one.topic for one in listed}
         sample = await self._statistics.sample_for_ranking(request.order, names, call)
-        of_topics = isinstance(request, pb.ListTopicsRequest)
-        scores = await _scores(sample, request.order, call, of_topics=of_topics)
+        scores = await _scores(sample, request, call)
         by_name = sorted({*scores, *listed})
         by_score = sorted(by_name, key=lambda one: scores.get(one, ()), reverse=True)
         found: list[T] = []
@@ -70,21 +70,24 @@ class Ranking:
 
 
 async def _scores(
-    sample: ClusterSample, order: ListOrder, call: Call, *, of_topics: bool
+    sample: ClusterSample, request: ListRequest, call: Call
 ) -> dict[Ranked, tuple[float, ...]]:
     topics = {
         one.name: one
         async for one in PacedItems(sample.topics, ITEMS_PER_TURN)
         if call.may_list(one.name, "")
     }
+    of_topics = isinstance(request, pb.ListTopicsRequest)
     backlogs = {Ranked(name): 0 for name in topics} if of_topics else {}
+    if isinstance(request, queues_pb2.ListQueuesRequest):  # Any topic may be a stream queue.
+        backlogs = {Ranked(name, STREAM_PLACEHOLDER): 0 for name in topics}
     async for one in PacedItems(sample.subscriptions, ITEMS_PER_TURN):
         if call.may_list(one.topic, one.name):
             key = Ranked(one.topic, "" if of_topics else one.name)
             backlogs[key] = max(backlogs.get(key, 0), one.backlog_records)
     hidden = pb.TopicStatistics()
     return {
-        key: _score(order, topics.get(key.topic, hidden), backlog)
+        key: _score(request.order, topics.get(key.topic, hidden), backlog)
         async for key, backlog in PacedItems(list(backlogs.items()), ITEMS_PER_TURN)
     }
 

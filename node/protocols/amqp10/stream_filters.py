@@ -17,8 +17,9 @@ from node.api.queues.streams import StartKind, StreamOptions, StreamStart, Value
 from node.base.filters.selector import SelectorError, Values, amqp_sql
 from node.base.filters.selector.amqp_sql import are_equal, binary_text, compile_sql
 from node.protocols.amqp10.codec import WORK, Described, Symbol, Timestamp
-from node.protocols.amqp10.errors import DecodeError
+from node.protocols.amqp10.errors import Amqp10Error, Condition, DecodeError
 from node.protocols.amqp10.messages import outgoing
+from node.protocols.amqp10.performatives import Source
 from node.protocols.amqp10.sections import Message, parse_message
 from quorumq.v1.records_pb2 import Record
 
@@ -54,8 +55,7 @@ class StreamFilters:
         self._tests: list[_Test] = []
         seen = set[str]()
         for name, given in wanted.items():
-            # Early clients of RabbitMQ left out the descriptor.
-            descriptor, value = given if isinstance(given, Described) else (name, given)
+            descriptor, value = _described(name, given)
             kind = _DESCRIPTORS.get(descriptor) if isinstance(descriptor, int | str) else None
             if kind is not None and kind not in seen:
                 seen.add(kind)
@@ -92,14 +92,28 @@ class StreamFilters:
             raise ValueError("it has the wrong type")
 
 
+def names_offset(source: Source | None) -> bool:
+    """Returns whether a link says where to begin, as only the consumers of streams do."""
+    filters = source.filter.items() if source else ()
+    return any(_described(name, given).descriptor == _OFFSET for name, given in filters)
+
+
+def _described(name: str, given: object) -> Described:
+    """Early clients of RabbitMQ left out the descriptor."""
+    return given if isinstance(given, Described) else Described(Symbol(name), given)
+
+
 def _start(value: object) -> StreamStart:
     if isinstance(value, Timestamp):
         return StreamStart(StartKind.TIME_MS, value)
     if isinstance(value, int) and not isinstance(value, bool) and value >= 0:
         return StreamStart(StartKind.OFFSET, value)
-    if isinstance(value, str) and (start := streams.parse_start(value)) is not None:
-        return start
-    raise ValueError("it names no offset")
+    if not isinstance(value, str):
+        raise ValueError("it names no offset")
+    if (start := streams.parse_start(value)) is None:  # RabbitMQ does not ignore this either.
+        text = f"{_OFFSET} must be first, last, next, an age such as 7D, a number or a timestamp"
+        raise Amqp10Error(Condition.INVALID_FIELD, text)
+    return start
 
 
 def _field_test(kind: str, field: object, reference: object) -> _Test:

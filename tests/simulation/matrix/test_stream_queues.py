@@ -1,6 +1,7 @@
 """Tests stream queues with the other protocols, and with the features of topics."""
 
 import asyncio
+from random import Random
 
 import pytest
 
@@ -10,6 +11,7 @@ from node.protocols.activemq.openwire.commands import WireQueue
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.tables import EpochSeconds
 from quorumq.errors import QuorumqError
+from quorumq.v1.queues_pb2 import LIST_ORDER_SIZE
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import AmqpCluster
 from tests.simulation.amqp.streams import arrived, consume, declare, fill, read
@@ -130,6 +132,26 @@ async def test_a_consumer_follows_a_move_out_of_a_shared_group(cluster, client):
     assert await arrived(channel) == []
 
 
+@with_native
+async def test_listings_redrives_and_events_treat_it_as_its_topic(cluster, client):
+    admin, routing = client.admin, client.routing
+    await routing.declare_queue("log", stream=True)
+    await client.send("log", Random(1).randbytes(10_000))
+    await routing.declare_queue(
+        "jobs", message_ttl_ms=3_000, dead_letter_exchange="", dead_letter_routing_key="log"
+    )
+    await client.send("jobs", b"job")
+    await asyncio.sleep(5)
+    ranked = await routing.list_queues(order=LIST_ORDER_SIZE, with_counts=True)
+    assert [(one.name, one.ready_messages) for one in ranked] == [("log", 2), ("jobs", 0)]
+    await admin.redrive("log")
+    assert await client.pull("jobs", "queue", 1, wait_ms=2_000)
+    await asyncio.sleep(1)
+    assert (await routing.delete_queue("log")).deleted_messages == 1
+    event = (await admin.list_events(queue="log"))[0]
+    assert (event.operation, event.subscription) == ("DeleteQueue", "")
+
+
 @history.with_history(kind=AmqpCluster)
 async def test_offloaded_messages_are_read_through_an_outage(cluster, client):
     await declare(await cluster.channel())
@@ -168,6 +190,7 @@ async def test_a_standby_serves_consumers_and_takes_over_the_bindings(east, west
     await west.promote()
     await fill(channel, b"c", exchange="amq.fanout")
     assert await arrived(channel) == [(2, b"c")]
+    assert west.machine("log").positions.count == 0
 
 
 @PLACEMENTS
@@ -182,6 +205,7 @@ async def test_a_restore_binds_the_stream_but_not_a_copy(east, west, *, placemen
     await fill(await confirming(west.cluster), b"c", exchange="amq.fanout")
     assert await read(west.cluster, 1) == [b"b", b"c"]
     assert await read(west.cluster, 1, "copy") == [b"b"]
+    assert west.machine("log").positions.count == 0
 
 
 @with_teams

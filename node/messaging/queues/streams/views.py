@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
+from functools import partial
 
 from cluster.api import Cluster, peer_method
 from node.base.records.ingest import NUMBER_MAX
 from node.base.rpc.call import Deadline
 from node.base.rpc.fan_out import ask_all
+from node.delivery.dead_letters.pending import PendingLetters
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.streams.options import StartKind, StreamStart
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.store.replica.fetching import Fetcher
@@ -32,7 +35,7 @@ class StreamViews:
         self._cluster = cluster
         self._router = router
         self._consumers = Counter[str]()  # of this node, by topic id
-        self.count = router.offer("stream.count", _count)
+        self.count = router.offer("stream.count", partial(_count, router.catalog))
         self._locate = router.offer("stream.locate", _locate)
         cluster.calls.serve(_CONSUMERS, self._serve_consumers)
 
@@ -81,9 +84,12 @@ def _clamped(number: int) -> int:
     return max(0, min(number, NUMBER_MAX))
 
 
-async def _count(local: LocalReplica, request: own.CountQueueRequest) -> QueueInfo:
+async def _count(
+    catalog: TopicCatalog, local: LocalReplica, request: own.CountQueueRequest
+) -> QueueInfo:
     await local.group.read_index()
-    info = QueueInfo(ready_messages=local.store.machine.count_records(), delayed_messages=0)
+    stored = PendingLetters(catalog, local, with_settled=True)  # without redriven dead letters
+    info = QueueInfo(ready_messages=stored.count(), delayed_messages=0)
     if (blocking := blocking_transaction(local)) is not None:
         info.withheld_messages = blocking.withheld_records
         info.blocking_transaction_id = blocking.transaction_id

@@ -31,6 +31,7 @@ from node.protocols.amqp10.rabbitmq.addresses import (
 )
 from node.protocols.amqp10.rabbitmq.management import RequestTarget, ResponseSource
 from node.protocols.amqp10.sections import Properties
+from node.protocols.amqp10.stream_filters import names_offset
 from node.protocols.amqp10.streams import StreamSource
 from node.protocols.amqp10.termini import (
     Peer,
@@ -84,6 +85,8 @@ class RabbitResolver(Resolver):
         if wanted.address == MANAGEMENT:
             return ResponseSource(link, self._responses)
         if not (wanted.address and is_rabbitmq_address(wanted.address)):
+            if wanted.address and names_offset(link.attach.source):  # RabbitMQ accepts a bare name.
+                return await self._consume(link, await self._find(wanted.address))
             return None
         address = await self._prepare(wanted.address)
         if address.exchange:

@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import TypeVar, cast
 
+from cluster import features
 from node.api.broker import BrokerApi
 from node.api.mirrors.queue_sink import own_context, refuse_own_cluster
 from node.api.mirrors.sources import MirrorRun, SourceError
@@ -160,7 +161,9 @@ class _Rabbitmq(SourceBroker):
 
     async def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
         queues, definitions = await self.queues(), await self._management.definitions()
-        plan, report = await self._management.load(definitions, _names(queues), is_dry_run=True)
+        plan, report = await self._management.load(
+            definitions, self._imported_names(queues), is_dry_run=True
+        )
         lacking: dict[tuple[str, str], str] = {}
         for one in report.findings:
             if one.level == "missing":
@@ -176,7 +179,7 @@ class _Rabbitmq(SourceBroker):
                 yield MirrorPlanItem(kind=kind, name=name)
 
     async def copy_topology(self, queues: Sequence[SourceQueue]) -> list[str]:
-        names, now = _names(queues), asyncio.get_running_loop().time()
+        names, now = self._imported_names(queues), asyncio.get_running_loop().time()
         if self._imported is None or names != self._imported[1] or now >= self._compare_at:
             definitions = await self._management.definitions()
             if (state := (hashlib.sha256(definitions).digest(), names)) != self._imported:
@@ -185,6 +188,13 @@ class _Rabbitmq(SourceBroker):
                 self._notices = [f"{one.kind} {one.name}: {one.problem}" for one in lacking]
             self._imported, self._compare_at = state, now + _TOPOLOGY_S
         return self._notices.copy()
+
+    def _imported_names(self, queues: Sequence[SourceQueue]) -> set[str]:
+        """A stream is not drained, but must exist when its publishers move here."""
+        names = {queue.name for queue in queues if not queue.blocker}
+        if self.run.context.catalog.counters.machine_version >= features.STREAM_QUEUES:
+            names.update(queue.name for queue in queues if queue.config and queue.config.stream)
+        return names
 
     async def create(self, name: str) -> str:
         if await self.api.queues.find(name, own_context(self.run)) is None:
@@ -293,10 +303,6 @@ def _taken(message: PartialMessage, has_unique_ids: bool) -> TakenMessage:
         identity = hashlib.blake2b(message_id + envelope.properties, digest_size=16)
         record.dedup_id = identity.hexdigest()
     return TakenMessage(tag, record)
-
-
-def _names(queues: Sequence[SourceQueue]) -> set[str]:
-    return {queue.name for queue in queues if not queue.blocker}
 
 
 class AmqpSource(DrainDriver):

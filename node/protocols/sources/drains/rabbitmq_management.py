@@ -120,6 +120,7 @@ def _config(item: dict[str, Any]) -> QueueConfig:
         single_active_consumer=any(_given(item, "single-active-consumer", bool)),
         delivery_limit=min(limits, default=None),
         idle_expiry_ms=min(_given(item, "expires", int), default=None),
+        stream=item.get("type") == "stream" or None,
         shows_delivery_count=item.get("type") == "quorum",
         message_ttl_ms=min(_given(item, "message-ttl", int), default=None),
         dead_letter_exchange=exchanges[0] if exchanges else None,

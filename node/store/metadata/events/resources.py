@@ -67,7 +67,7 @@ class Target(NamedTuple):
         if row is None:
             return topic_resource(topic.name)
         if (stored := self.catalog.queue_object_of(row.subscription_id)) is not None:
-            return queue_resource(stored.name, topic.name, row.name)
+            return queue_resource(stored.name, topic.name, "" if row.is_placeholder else row.name)
         if row.name == QUEUE_SUBSCRIPTION and row.kind is SubscriptionKind.QUEUE:
             return queue_resource(topic.name)
         namespace = topic.name.partition("/")[0]
