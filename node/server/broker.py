@@ -27,6 +27,7 @@ from node.store.metadata.shared.model import instance_id
 from node.store.metadata.topics.model import SHARED_TOPIC
 from node.store.metadata.write_gate import WriteGate
 from node.store.replica.attention import Attention
+from node.store.replica.instance_budget import InstanceBudget
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.shared_store import SharedStore
 from node.store.replica.store import NodeTime, PartitionStore
@@ -53,6 +54,7 @@ _TOPIC_BYTES = 400  # an estimate of the catalog's pages for one shared topic
 class BrokerOptions(ClusterOptions):
     reclaim: ReclaimOptions = field(default_factory=ReclaimOptions)
     tail_budget_bytes: int = default_of("tail_budget_bytes")
+    instance_cache_bytes: int = default_of("instance_cache_bytes")
     remote_cache_bytes: int = default_of("remote_cache_bytes")
     remote_grace_ms: int | None = default_of("remote_grace_ms")
     clock_skew_ms_max: int = default_of("clock_skew_ms_max")
@@ -87,6 +89,7 @@ class Broker:
         )
         self.controller = cluster.controller
         self._tasks = TaskGroup(f"broker-{cluster.node_id}", on_failure=cluster.task_failed)
+        self.instance_budget = InstanceBudget(options.instance_cache_bytes)
         self.remote_cache = RemoteCache(remote, self._tasks, bytes_max=options.remote_cache_bytes)
         self.reclaimer = Reclaimer(
             self.engine,
@@ -197,7 +200,8 @@ class Broker:
         new_store: Callable[..., PartitionStore] = partial(PartitionStore, tiering=tiering)
         if topic is not None and topic.name == SHARED_TOPIC:
             id_of = partial(instance_id, slot=row.partition)
-            new_store = partial(SharedStore, checkpoints=checkpoints, id_of=id_of)
+            budget = self.instance_budget
+            new_store = partial(SharedStore, checkpoints=checkpoints, id_of=id_of, budget=budget)
             self.reclaimer.follow_pages(row.group_id, checkpoints.usage)
         return new_store(
             group_id=row.group_id,

@@ -594,6 +594,7 @@ def broker_options(config: NodeConfig) -> BrokerOptions:
         reclaim=ReclaimOptions(disk_free_bytes_min=config.disk_free_bytes_min),
         tail_budget_bytes=config.tail_budget_bytes,
         remote_grace_ms=config.remote_grace_ms,
+        instance_cache_bytes=config.instance_cache_bytes,
         remote_cache_bytes=config.remote_cache_bytes,
         clock_skew_ms_max=config.clock_skew_ms_max,
         retention_interval_ms=config.retention_interval_ms,

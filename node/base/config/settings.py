@@ -526,6 +526,9 @@ class Settings:
     )
     write_buffer_bytes: int = _bytes(16 << 20, "Size of the RocksDB write buffer.", least=1 << 20)
     block_cache_bytes: int = _bytes(32 << 20, "Size of the RocksDB block cache.", least=1 << 20)
+    instance_cache_bytes: int = _bytes(
+        64 << 20, "Memory for keeping recently used shared queues and streams loaded.", least=0
+    )
 
     # --- mirrors
     mirror_secrets_dir: Path | None = _file(  # noqa: RUF009

@@ -42,7 +42,6 @@ _LATEST_SHOWN_MAX = 200  # A busy queue whose consumers keep up stores little.
 # A new leader may have thousands of parked instances. Several passes share them, and each spends
 # this long, so that none times out.
 READING_S = 1.5
-_UNUSED_MAX = 80  # in one shared group
 READ_US = 20  # the cost of one partition, or of one subscription in it
 _PARKED_US = 500
 _ROWS_PER_STEP = 50
@@ -200,9 +199,6 @@ class InstanceReader:
             return completed(read_partition(catalog, topic, local, rows, scans=True))
         except OF_ONE_GROUP:
             return None  # Requests report the damage.
-        finally:
-            if shared.loaded_count > len(shared.held) + _UNUSED_MAX:
-                shared.unload_unused()
 
     def _forget(self, group_id: int) -> None:
         self._known.pop(group_id, None)

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext
+from functools import partial
 
 from cluster.api import Cluster, Throttled
 from node.base.background.timing import QUICK_RETRY_S
@@ -20,11 +21,13 @@ from node.partition import commands as c
 from node.store.replica import codec
 from node.store.replica.instance_group import InstanceGroup
 from node.store.replica.local import LocalReplica
-from node.v1.backup_pb2 import BackupBatches
+from node.v1.backup_pb2 import BackupBatches, BackupInstance
 
 _STATE_PART_BYTES = 1 << 20
 _PENDING_BYTES_MAX = 8 << 20
 _COMMANDS_PER_STEP = 100
+
+Proposer = Callable[..., asyncio.Future[object]]  # It takes `expected_term`.
 
 
 class CommandWriter:
@@ -47,6 +50,10 @@ class CommandWriter:
 
     async def send(self, local: LocalReplica, data: bytes) -> None:
         """Proposes an encoded command."""
+        await self.submit(local, partial(local.group.propose, data), len(data))
+
+    async def submit(self, local: LocalReplica, propose: Proposer, size: int) -> None:
+        """Proposes an entry of this size."""
         self._sent += 1
         if self._sent % _COMMANDS_PER_STEP == 0:
             await asyncio.sleep(0)
@@ -54,12 +61,12 @@ class CommandWriter:
             self._pending_bytes > _PENDING_BYTES_MAX or self._pending[0][0].done()
         ):
             await self._finish_first()
-        while (future := self._propose(local, data)) is None:
+        while (future := self._propose(local, propose)) is None:
             await (self._finish_first() if self._pending else asyncio.sleep(QUICK_RETRY_S))
         # After an earlier error nobody awaits it, and asyncio would log its exception.
         future.add_done_callback(lambda done: done.cancelled() or done.exception())
-        self._pending.append((future, len(data)))
-        self._pending_bytes += len(data)
+        self._pending.append((future, size))
+        self._pending_bytes += size
 
     async def flush(self) -> None:
         """Returns when all commands are applied."""
@@ -72,12 +79,12 @@ class CommandWriter:
         if isinstance(reply := await future, c.CommandRefused):
             raise of_reply(reply)
 
-    def _propose(self, local: LocalReplica, data: bytes) -> asyncio.Future[object] | None:
+    def _propose(self, local: LocalReplica, propose: Proposer) -> asyncio.Future[object] | None:
         """Returns the future reply, or None if the command has to wait."""
         if self._engine.pressure >= 1.0:
             return None
         try:
-            return local.group.propose(data, expected_term=self._term)
+            return propose(expected_term=self._term)
         except Throttled:
             return None
 
@@ -104,30 +111,12 @@ class PartitionImporter:
         self._before_skip = before_skip
 
     async def append(self, page: BackupBatches) -> None:
-        """Adds the batches that the partition lacks, with their original offsets and times. An
-        empty batch stands for compacted or aborted records."""
-        for batch in page.batches:
-            first = max(batch.base_offset, self.next_offset)
-            end = batch.base_offset + batch.record_count
-            # Only an empty batch can be cut to the part that is not stored yet.
-            if end <= first or (batch.base_offset < first and batch.batch):
-                continue
-            await self.skip_to(first)
-            # An empty batch may be undated, but a search needs the times to rise with the offsets.
-            self.append_time_ms = batch.append_time_ms or self.append_time_ms
-            append = c.Append(
-                self._stamp_type(0, self.append_time_ms),
-                batch.batch,
-                end - first,
-                expected_next_offset=first,
-                created_count=end - first,
-                created_min_ms=batch.created_min_ms,
-                created_max_ms=batch.created_max_ms,
-                features=batch.features,
-                columns=batch.columns,
-            )
+        """Adds the batches that the partition lacks."""
+        for append in _appends(page, self._stamp_type, self.next_offset, self.append_time_ms):
+            await self.skip_to(append.expected_next_offset or 0)
             await self._writer.command(self._local, append)
-            self.next_offset = end
+            self.next_offset += append.record_count
+            self.append_time_ms = append.stamp.wall_time_ms
 
     async def skip_to(self, offset: int) -> None:
         """Passes over offsets whose records the original partition had deleted."""
@@ -146,6 +135,52 @@ class PartitionImporter:
         for number, part in enumerate(slices(state, _STATE_PART_BYTES)):
             await self.stage_part(number, part)
         return hashlib.sha256(state).hexdigest()
+
+
+def filling_commands(
+    content: BackupInstance, stamp_type: type[c.Stamp] = c.Stamp, end: int = 0
+) -> tuple[list[c.Command], str]:
+    """Returns what an importer would propose to an empty instance, if it appended the records,
+    skipped to `end` and staged the state. The second result is the state's checksum."""
+    commands: list[c.Command] = []
+    next_offset = 0
+    for append in _appends(content.batches, stamp_type, 0, 0):
+        first = append.expected_next_offset or 0
+        if first > next_offset:
+            commands.append(c.SkipOffsets(stamp_type(0, 0), next_offset, first))
+        commands.append(append)
+        next_offset = first + append.record_count
+    if end > next_offset:
+        commands.append(c.SkipOffsets(stamp_type(0, 0), next_offset, end))
+    commands.append(c.StageState(stamp_type(0, 0), 0, content.state))
+    return commands, hashlib.sha256(content.state).hexdigest()
+
+
+def _appends(
+    page: BackupBatches, stamp_type: type[c.Stamp], next_offset: int, time_ms: int
+) -> Iterator[c.Append]:
+    """Yields the batches from an offset on, with their original offsets and times. An empty batch
+    stands for compacted or aborted records."""
+    for batch in page.batches:
+        first = max(batch.base_offset, next_offset)
+        end = batch.base_offset + batch.record_count
+        # Only an empty batch can be cut to the part that is not stored yet.
+        if end <= first or (batch.base_offset < first and batch.batch):
+            continue
+        # An empty batch may be undated, but a search needs the times to rise with the offsets.
+        time_ms = batch.append_time_ms or time_ms
+        next_offset = end
+        yield c.Append(
+            stamp_type(0, time_ms),
+            batch.batch,
+            end - first,
+            expected_next_offset=first,
+            created_count=end - first,
+            created_min_ms=batch.created_min_ms,
+            created_max_ms=batch.created_max_ms,
+            features=batch.features,
+            columns=batch.columns,
+        )
 
 
 def kept_loaded(local: LocalReplica) -> InstanceGroup | nullcontext[None]:

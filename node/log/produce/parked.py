@@ -11,7 +11,7 @@ from itertools import islice
 from math import inf
 
 from cluster import features
-from cluster.api import OF_ONE_GROUP
+from cluster.api import OF_ONE_GROUP, RaftRefused
 from node.base.records.compression import COMPRESSED
 from node.base.records.ingest import FEATURES
 from node.partition.commands import ADDRESSED, Append
@@ -68,15 +68,20 @@ class ParkedAppends:
             return None
         if not topic.is_shared or self._catalog.is_passive(topic.number):
             return None
-        assert isinstance(host.store, SharedStore)
         try:
-            return self._prepare(host.store, topic, append)
+            return self._prepare(host, topic, append)
+        except RaftRefused:
+            return None  # Its opening has to wait.
         except OF_ONE_GROUP:
             return None  # Loading it reports the damage.
 
-    def _prepare(self, shared: SharedStore, topic: Topic, append: Append) -> InstanceCommand | None:
+    def _prepare(self, host: LocalReplica, topic: Topic, append: Append) -> InstanceCommand | None:
+        shared = host.store
+        assert isinstance(shared, SharedStore)
         number = topic.number
         store = shared.partial_instance(number)
+        if not store.machine.applied_index:
+            self._instances.open(host, [topic])
         settings = effective_settings(self._catalog, topic)
         rows = self._catalog.consuming_subscriptions(number)
         if len(rows) > _SUBSCRIPTIONS_MAX or _needs_services(store, settings, append):

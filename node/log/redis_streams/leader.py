@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import filterfalse
+from typing import cast
 
 from cluster import features
 from cluster.api import Throttled
@@ -59,10 +60,13 @@ from node.partition.redis_streams.ids import (
 )
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
+from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
 from node.store.replica.fetching import OptionalFetcher
+from node.store.replica.instance_group import propose_commands
 from node.store.replica.local import LocalReplica, ProposedEntries
+from node.store.replica.shared_store import SharedStore
 from node.store.replica.store import PartitionStore
 from node.store.tiering.errors import NotCached
 from node.v1 import entries_pb2 as pb
@@ -112,6 +116,30 @@ class RedisStreamLeader:
         self._check_name(local, request)
         command = ChangeEntries(store.stamp(), change.SerializeToString())
         return pb.EntryResult.FromString((await _propose(local, command, term)).result)
+
+    async def add_first(
+        self, host: LocalReplica, topic: Topic, request: pb.ChangeEntriesRequest
+    ) -> pb.EntryResult | None:
+        """Adds entries to a shared stream that has had no command, and so has no deadline, earlier
+        result or transaction. Returns None for any other change."""
+        change = request.change
+        shared = cast(SharedStore, host.store)
+        if not change.HasField("add") or change.expiry_rules or request.transaction:
+            return None
+        if any(trim.policy == RefPolicy.ACKED for trim in change.add.trims):
+            return None
+        if request.topic != topic.name or not shared.is_new(topic.number):
+            return None
+        begun_at = asyncio.get_running_loop().time()
+        append = await self._ingest(host, topic, request.batch)
+        append.entries = change.SerializeToString()
+        is_unchanged = self._router.parked_topic(host, topic.number) is topic
+        if not (is_unchanged and shared.is_new(topic.number)):
+            return None
+        if (command := self._node.parked.prepare(host, topic, append)) is None:
+            return None
+        (reply,) = cast(list[object], await propose_commands(host.raft, shared, [command]))
+        return self._count(append, _changed(reply), begun_at)
 
     async def read(self, local: LocalReplica, request: pb.ReadEntriesRequest) -> pb.EntryPage:
         await self._begin_read(local)
@@ -184,21 +212,11 @@ class RedisStreamLeader:
 
     async def _add(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
         """Validates a batch of new entries, and proposes it as an Append. Raises _Undecided."""
-        loop, store = asyncio.get_running_loop(), local.store
-        begun_at = loop.time()
+        store = local.store
+        begun_at = asyncio.get_running_loop().time()
         if (topic := self._router.catalog.topic(local.topic)) is None:
             raise topic_deleted()
-        self._router.refuse_if_full(local, disk_full=self._node.disk.full)
-        if self._node.engine.pressure >= 1.0:
-            raise LeaderNotReady("the disk is behind")
-        await pause_if_large(size := len(batch := request.batch))
-        ingested: asyncio.Future[Ingested] = loop.create_future()
-        steps = ingest_steps(batch, settings_of(topic).limits, has_producer=False)
-        self._node.pace(reporting(steps, ingested))
-        append, _ = await ingested
-        if settings_of(topic).uses_append_time:
-            mark_batch(append, APPEND_TIMED)
-        await pause_if_large(size)
+        append = await self._ingest(local, topic, request.batch)
         if request.change.add.trims:
             await _find_added_trims(store, request.change.add)
         if any(trim.policy == RefPolicy.ACKED for trim in request.change.add.trims):
@@ -213,14 +231,33 @@ class RedisStreamLeader:
             raise LeaderNotReady("the length of the queue is not known yet")
         with _announcing(local, request.change.writer, append):
             reply = await _propose(local, append, store.leader_term)
+        return self._count(append, reply, begun_at)
+
+    async def _ingest(self, local: LocalReplica, topic: Topic, batch: bytes) -> Append:
+        """Validates a batch, unless the replica cannot take records now."""
+        self._router.refuse_if_full(local, disk_full=self._node.disk.full)
+        if self._node.engine.pressure >= 1.0:
+            raise LeaderNotReady("the disk is behind")
+        await pause_if_large(len(batch))
+        settings = settings_of(topic)
+        ingested: asyncio.Future[Ingested] = asyncio.get_running_loop().create_future()
+        steps = ingest_steps(batch, settings.limits, has_producer=False)
+        self._node.pace(reporting(steps, ingested))
+        append, _ = await ingested
+        if settings.uses_append_time:
+            mark_batch(append, APPEND_TIMED)
+        await pause_if_large(len(batch))
+        return append
+
+    def _count(self, append: Append, reply: EntriesChanged, begun_at: float) -> pb.EntryResult:
         result, counters = pb.EntryResult.FromString(reply.result), self._node.counters
         if not reply.is_repeat:
             count = append.record_count
             stored = result.outcomes.count(AddOutcome.STORED) if result.outcomes else count
             counters.produce_requests += 1
-            counters.produce_seconds.observe(loop.time() - begun_at)
+            counters.produce_seconds.observe(asyncio.get_running_loop().time() - begun_at)
             counters.produce_records += stored
-            counters.produce_bytes += size * stored // count
+            counters.produce_bytes += len(append.batch) * stored // count
         return result
 
 
@@ -247,6 +284,10 @@ async def _propose(
         reply = await local.group.propose(codec.encode(command), command, expected_term=term)
     except Throttled as error:
         raise LeaderNotReady(str(error)) from error
+    return _changed(reply)
+
+
+def _changed(reply: object) -> EntriesChanged:
     if isinstance(reply, CommandRefused):
         raise _Undecided if reply == UNDECIDED else of_reply(reply)
     assert isinstance(reply, EntriesChanged), f"{reply!r} to a change of entries"

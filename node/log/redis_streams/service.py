@@ -111,7 +111,11 @@ class RedisStreamService:
         self.await_removals = expiry.await_removals
         self._deadline = router.offer("entries.deadline", expiry.deadline)
         self._change = router.offer(
-            "entries.change", expiry.change, changes=True, edits_request=True
+            "entries.change",
+            expiry.change,
+            changes=True,
+            edits_request=True,
+            run_parked=leader.add_first,
         )
         self._read = router.offer("entries.read", leader.read)
         self._describe = router.offer("entries.describe", leader.describe)

@@ -14,7 +14,13 @@ from google.protobuf.message import DecodeError
 from cluster.api import Cluster
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.work.runners import PacedItems
-from node.log.copying.importer import CommandWriter, PartitionImporter, kept_loaded
+from node.log.copying.bulk import BulkWriter
+from node.log.copying.importer import (
+    CommandWriter,
+    PartitionImporter,
+    filling_commands,
+    kept_loaded,
+)
 from node.messaging.backup.captures import BATCHES_MAX
 from node.messaging.backup.shared_exporter import shared_store_of
 from node.partition import commands
@@ -51,7 +57,9 @@ class PartitionRestore:
         self, local: LocalReplica, request: pb.ImportPartitionRequest
     ) -> pb.ImportPartitionResponse:
         if not local.store.machine.imports.is_complete:
-            self._check_writable(local, needs_room=bool(request.batches or request.state))
+            self._require_hidden(local.topic)
+            if request.batches or request.state:
+                self._require_room(local)
             if request.batches:
                 await self._append(local, parsed(pb.BackupBatches, request.batches, "batches"))
             writer = CommandWriter(self._cluster, local)
@@ -81,22 +89,37 @@ class PartitionRestore:
         if any(one.number >= self._catalog.numbers.next_topic for one in request.instances):
             raise LeaderNotReady("the topics are not known here yet")
         writer = CommandWriter(self._cluster, host)
+        bulk = BulkWriter(self._router, writer, host)
         missing = []
         try:
             async for instance in PacedItems(request.instances, _TOPICS_PER_STEP):
+                if instance.state and await self._import_new(bulk, host, instance):
+                    continue
                 if not _is_imported(store, instance.number):
                     missing.append(instance.number)
                     if instance.state:
                         await self._import_instance(writer, store, instance)
+            await bulk.send()
             await writer.flush()
             is_complete = all(_is_imported(store, number) for number in missing)
         except RequestRefused as refused:
             if refused.reason != "EXPECTED_OFFSET":
                 raise
             is_complete = False  # An earlier attempt has stored some of the same batches.
-        finally:
-            store.unload_unused()
         return pb.ImportInstancesResponse(is_complete=is_complete)
+
+    async def _import_new(
+        self, bulk: BulkWriter, host: LocalReplica, instance: pb.BackupInstance
+    ) -> bool:
+        """Returns False if the instance has to be loaded instead."""
+        topic = self._catalog.topic(instance.number)
+        if topic is None or not bulk.may_import(topic.number, instance):
+            return False
+        self._require_hidden(topic.number)
+        self._require_room(host)
+        _check_batches(instance.batches)
+        filling, digest = filling_commands(instance)
+        return await bulk.add_import(topic, [*filling, commands.FinishImport(UNSTAMPED, digest)])
 
     async def _import_instance(
         self, writer: CommandWriter, store: SharedStore, instance: pb.BackupInstance
@@ -106,7 +129,8 @@ class PartitionRestore:
         local = self._router.instances.get(store.id_of(instance.number), is_brief=True)
         if local is None:
             raise LeaderNotReady("the partition is not ready")
-        self._check_writable(local, needs_room=True)
+        self._require_hidden(local.topic)
+        self._require_room(local)
         _check_batches(instance.batches)
         importer = PartitionImporter(writer, local)
         with kept_loaded(local):
@@ -114,13 +138,14 @@ class PartitionRestore:
             digest = await importer.stage(instance.state)
             await writer.command(local, commands.FinishImport(UNSTAMPED, digest))
 
-    def _check_writable(self, local: LocalReplica, *, needs_room: bool) -> None:
-        if not self._catalog.is_hidden(local.topic):
+    def _require_hidden(self, number: int) -> None:
+        if not self._catalog.is_hidden(number):
             raise RequestRefused("OPERATION_CONFLICT", "the topic is not being restored")
-        if needs_room:
-            self._router.refuse_if_full(local, disk_full=self._disk.full)
-            if self._cluster.platform.engine.pressure >= 1.0:
-                raise RequestRefused("THROTTLED", "the disk is behind")
+
+    def _require_room(self, local: LocalReplica) -> None:
+        self._router.refuse_if_full(local, disk_full=self._disk.full)
+        if self._cluster.platform.engine.pressure >= 1.0:
+            raise RequestRefused("THROTTLED", "the disk is behind")
 
     async def _wait_for_backlog(self, store: SharedStore, slot: int) -> None:
         """Pauses while many revealed topics wait to be loaded once, because they occupy memory."""
@@ -133,7 +158,7 @@ class PartitionRestore:
 
 
 def _is_imported(store: SharedStore, number: int) -> bool:
-    return store.exists(number) and store.instance(number).machine.imports.is_complete
+    return store.exists(number) and store.partial_instance(number).machine.imports.is_complete
 
 
 def _check_batches(page: pb.BackupBatches) -> None:

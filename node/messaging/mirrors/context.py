@@ -13,7 +13,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.log.copying.importer import CommandWriter
+from node.log.copying.importer import CommandWriter, Proposer
 from node.messaging.policies.arrivals import ArrivalEstimator
 from node.partition.commands import (
     UNSTAMPED,
@@ -147,14 +147,14 @@ class MirrorWriter(CommandWriter):
         """Raises RequestRefused if the disks cannot take records."""
         self._context.router.refuse_if_full(local, disk_full=self._context.disk.full)
 
-    def _propose(self, local: LocalReplica, data: bytes) -> asyncio.Future[object] | None:
+    def _propose(self, local: LocalReplica, propose: Proposer) -> asyncio.Future[object] | None:
         known = self._context.catalog.mirrors.get(self._row.number)
         if known is None or known.revision != self._row.revision:
             raise RaftRefused("the mirror has changed")
         held_until = max(local.letters_held_until, self._host.letters_held_until)
         if known.phase in COPYING_PHASES and asyncio.get_running_loop().time() < held_until:
             return None  # A backup needs a moment in which no dead letter or commit arrives.
-        return super()._propose(local, data)
+        return super()._propose(local, propose)
 
 
 async def until(

@@ -32,6 +32,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.matching import MATCHED_PER_TURN
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.queue_settings import NotForStreams
+from node.store.shared.openings import DECLARATION_MS_MAX
 from quorumq.v1 import queues_pb2 as pb
 
 _DECLARATIONS_MAX = 5  # if other callers create or delete the queue meanwhile
@@ -224,8 +225,9 @@ class NamedQueues:
     ) -> QueueHandle | None:
         """Returns None if another caller has taken the key."""
         if owner is None:
+            recent = Deadline(DECLARATION_MS_MAX / 1000)
             row = await self.replicated.create(key, name, spec, call)
-            return None if row is None else self._replicated(row)
+            return None if row is None else self._replicated(row, recent)
         if spec.is_stream:
             raise NotForStreams("exclusive use")
         assert spec.config is not None, "an exclusive queue has typed settings"
@@ -236,10 +238,10 @@ class NamedQueues:
         queue = await self.transient.lookup(key, owner, Deadline.of(call))
         return None if queue is None else self._exclusive(queue.target, queue)
 
-    def _replicated(self, row: NamedQueue) -> ReplicatedQueue:
+    def _replicated(self, row: NamedQueue, recent: Deadline | None = None) -> ReplicatedQueue:
         if row.is_stream:
             return StreamQueue(row, self.replicated, self.streams)
-        return ReplicatedQueue(row, self.replicated)
+        return ReplicatedQueue(row, self.replicated, recent)
 
     def _exclusive(
         self, target: TransientTarget, owned: InMemoryQueue | None = None

@@ -216,6 +216,11 @@ def _shared(catalog: TopicCatalog, replicas: Iterable[LocalReplica]) -> Iterator
         sum(store.loaded_count for store in stores),
     )
     yield gauge(
+        "loaded_instance_bytes",
+        "Estimated memory of the loaded shared topics, including those that are in use.",
+        sum(store.memory_bytes() for store in stores),
+    )
+    yield gauge(
         "awake_instances",
         "Shared topics that this node leads and has not parked since their last change.",
         sum(len(store.awake) for store in stores if store.leader_term),

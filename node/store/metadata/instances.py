@@ -5,6 +5,10 @@ one has a LocalReplica and a timer. When the timer finds it unused, it asks the 
 they have no work for it. If that is long enough, it is unloaded, and a leader *parks* it with the
 time at which it is due again. Otherwise it is *busy*, and is checked at growing intervals.
 
+An instance counts as unused after IDLE_S if the memory budget has room for it, and otherwise
+almost at once. Services poll what is loaded, and a new leader loads what is not parked, so an idle
+one does not stay even if there is room.
+
 To its holders, an unloaded instance is like a replica that has left this node. They look it up
 again, which loads it.
 """
@@ -13,23 +17,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import inf
 
-from cluster.api import OF_ONE_GROUP, Changes, Cluster
+from cluster.api import OF_ONE_GROUP, Changes, Cluster, NotLeader, RaftRefused, Transferring
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.shared.model import FIRST_INSTANCE_ID, topic_of_instance
-from node.store.replica.instance_group import InstanceGroup
+from node.store.metadata.topics.model import Topic
+from node.store.replica.instance_group import InstanceGroup, propose_commands
 from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.shared_entries import InstanceCommand
 from node.store.replica.shared_store import ParkedChange, SharedStore
+from node.v1.shared_pb2 import InstanceImage
 
 logger = logging.getLogger(__name__)
 
 IDLE_S = 30.0
-BRIEF_IDLE_S = 0.5  # for an instance that no client has asked for, or beyond LOADED_MAX
-LOADED_MAX = 500  # not counting those that were found busy
+BRIEF_IDLE_S = 0.5  # for an instance that no client has asked for, or that exceeds the budget
 WAKE_EARLY_MS = 3_000  # A queue's new leader waits this long for clients before it expires.
 _BUSY_PAUSE_S_MAX = 60.0
 
@@ -44,6 +50,16 @@ class _Loaded:
     timer: asyncio.Handle
     is_brief: bool
     busy_pause_s: float = 0.0
+    reserved_bytes: int = 0
+
+    def reserve(self) -> None:
+        """Takes its present size from the budget, if that has room."""
+        self.release()
+        self.reserved_bytes = self.group.shared.budget.reserve(self.group.store.memory_bytes())
+
+    def release(self) -> None:
+        self.group.shared.budget.release(self.reserved_bytes)
+        self.reserved_bytes = 0
 
 
 class Instances:
@@ -51,9 +67,11 @@ class Instances:
 
     - Each of `rests` returns for how many milliseconds a service has no work in an instance that
       is led here, unless it changes. It is 0 while the instance has to stay loaded.
-    - `led_watchers` receive the id of an instance whose leadership here may have begun or ended.
+    - `led_watchers` receive the id of an instance whose leadership here may have begun or ended,
+      or that was imported.
     - `parked_watchers` receive the changes of the parked instances that are led here.
     - `on_parked` receives the group, the topic's number and the due time of each unloaded leader.
+    - `open` proposes the first commands of new instances; see node/store/shared/openings.py.
     """
 
     def __init__(self, cluster: Cluster, catalog: TopicCatalog, replicas: LocalReplicas) -> None:
@@ -61,11 +79,11 @@ class Instances:
         self.led_watchers: list[Callable[[int], None]] = []
         self.parked_watchers: list[Callable[[ParkedChange], None]] = []
         self.on_parked: Callable[[int, int, int], None] = lambda _group, _number, _due_at_ms: None
+        self.open: Callable[[LocalReplica, Iterable[Topic]], None] = lambda _host, _topics: None
         self._cluster = cluster
         self._catalog = catalog
         self._replicas = replicas
         self._loaded: dict[int, _Loaded] = {}
-        self._busy_count = 0
         cluster.on_change(self._catalog_changed)
         cluster.watch_leaders(self._leader_changed)
 
@@ -86,38 +104,57 @@ class Instances:
             loaded.group.end()
         try:
             return self._load(group_id, is_brief)
+        except RaftRefused:
+            return None  # Its opening has to wait.
         except OF_ONE_GROUP as error:
             logger.critical("instance %d cannot be loaded: %r", group_id, error, exc_info=error)
             return None
 
     def _load(self, group_id: int, is_brief: bool) -> LocalReplica | None:
         number, host = topic_of_instance(group_id), self.host(group_id)
-        if host is None or host.group.failure is not None or not self._is_listed(group_id):
+        topic = self._topic_of(group_id)
+        if host is None or host.group.failure is not None or topic is None:
             return None
         shared = host.store
         assert isinstance(shared, SharedStore)
         if not shared.may_serve(number):
             return None
+        if not shared.partial_instance(number).machine.applied_index:
+            self.open(host, [topic])
         group = InstanceGroup(host.raft, shared, number, self._ended)
         group.gate = partial(self._replicas.gate, number, shared)
         local = LocalReplica(group, group.store, host.log, number, 0)
-        idle_s = BRIEF_IDLE_S if is_brief or self._is_crowded else IDLE_S
-        self._loaded[group_id] = _Loaded(
-            local, group, self._check_later(idle_s, group_id), is_brief
-        )
+        timer = self._check_later(min(BRIEF_IDLE_S, IDLE_S), group_id)
+        self._loaded[group_id] = _Loaded(local, group, timer, is_brief)
         self._replicas.instances[group_id] = local
         if shared.leader_term:
-            self._notify(group_id)
+            self.notify(group_id)
         return local
 
-    def _is_listed(self, group_id: int) -> bool:
-        """Returns whether the catalog has a shared topic with this instance."""
-        topic = self._catalog.topic(topic_of_instance(group_id))
-        return topic is not None and topic.is_shared and topic.group_ids[0] == group_id
+    def propose(
+        self,
+        host: LocalReplica,
+        commands: Sequence[InstanceCommand],
+        images: Sequence[InstanceImage],
+        *,
+        expected_term: int,
+    ) -> asyncio.Future[object]:
+        """Works like `propose_commands`, for commands that may have become outdated."""
+        shared = host.store
+        assert isinstance(shared, SharedStore)
+        if shared.leader_term != expected_term:
+            raise NotLeader("leadership was lost meanwhile")
+        for number, data in {one.number: one.data for one in commands}.items():
+            may_change = shared.is_new(number) if images else shared.may_serve(number)
+            if not may_change or self._topic_of(shared.id_of(number)) is None:
+                raise Transferring("a topic has changed meanwhile")
+            self._replicas.gate(number, shared, data)
+        return propose_commands(host.raft, shared, commands, images=images)
 
-    @property
-    def _is_crowded(self) -> bool:
-        return len(self._loaded) - self._busy_count > LOADED_MAX
+    def _topic_of(self, group_id: int) -> Topic | None:
+        """Returns the shared topic with this instance, if the catalog has one."""
+        topic = self._catalog.topic(topic_of_instance(group_id))
+        return topic if topic and topic.is_shared and topic.group_ids[0] == group_id else None
 
     def _check_later(self, delay_s: float, group_id: int) -> asyncio.Handle:
         return asyncio.get_running_loop().call_later(delay_s, self._check, group_id)
@@ -126,15 +163,18 @@ class Instances:
         """Unloads the instance if it is idle, and otherwise schedules the next check."""
         loaded = self._loaded[group_id]
         group, pause_s = loaded.group, loaded.busy_pause_s
-        self._set_busy(loaded, 0.0)
-        idle_s = BRIEF_IDLE_S if loaded.is_brief or self._is_crowded else IDLE_S
+        loaded.busy_pause_s = 0.0
+        if not loaded.is_brief:
+            loaded.reserve()
+        idle_s = IDLE_S if loaded.reserved_bytes else BRIEF_IDLE_S
         left_s = group.used_at + idle_s - asyncio.get_running_loop().time()
         if group.failure is not None:
             group.end()
         elif left_s > 0.001:
             loaded.timer = self._check_later(left_s, group_id)
         elif (due_at_ms := self.due_at_ms(self._rest_ms(loaded))) is None:
-            self._set_busy(loaded, min(max(2 * pause_s, BRIEF_IDLE_S), _BUSY_PAUSE_S_MAX))
+            loaded.release()
+            loaded.busy_pause_s = min(max(2 * pause_s, BRIEF_IDLE_S), _BUSY_PAUSE_S_MAX)
             loaded.timer = self._check_later(loaded.busy_pause_s, group_id)
         else:
             if group.is_leader:
@@ -150,10 +190,6 @@ class Instances:
             return None
         time = self._cluster.time
         return time.now_ms() + int(time.real_wait_ms(rest_ms)) - WAKE_EARLY_MS
-
-    def _set_busy(self, loaded: _Loaded, pause_s: float) -> None:
-        self._busy_count += bool(pause_s) - bool(loaded.busy_pause_s)
-        loaded.busy_pause_s = pause_s
 
     def _rest_ms(self, loaded: _Loaded) -> float:
         """Returns for how long nothing needs the instance, or 0 if it must stay loaded."""
@@ -182,21 +218,21 @@ class Instances:
         loaded = self._loaded.pop(group.group_id)
         del self._replicas.instances[group.group_id]
         loaded.timer.cancel()
-        self._set_busy(loaded, 0.0)
-        self._notify(group.group_id)
+        loaded.release()
+        self.notify(group.group_id)
 
-    def _notify(self, group_id: int) -> None:
+    def notify(self, group_id: int) -> None:
         for changed in self.led_watchers:
             changed(group_id)
 
     def _leader_changed(self, host_id: int) -> None:
         if (host := self._replicas.get(host_id)) and isinstance(host.store, SharedStore):
             for store, _ in list(host.store.held.values()):
-                self._notify(store.group_id)
+                self.notify(store.group_id)
 
     def _catalog_changed(self, changes: Changes) -> None:
         for group_id in list(self._loaded if changes.everything else self._catalog.changed_shared):
-            if (loaded := self._loaded.get(group_id)) and not self._is_listed(group_id):
+            if (loaded := self._loaded.get(group_id)) and self._topic_of(group_id) is None:
                 loaded.group.end()
 
     def close(self) -> None:

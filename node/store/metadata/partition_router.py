@@ -28,6 +28,7 @@ from cluster.api import (
     PeerMethod,
     ProposalLost,
     ProposalOutcomeUnknown,
+    Throttled,
     Transferring,
     peer_method,
 )
@@ -42,7 +43,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.instances import Instances
 from node.store.metadata.leaderships import Leaderships
 from node.store.metadata.read_only import read_only_state
-from node.store.metadata.shared.model import topic_of_instance
+from node.store.metadata.shared.model import FIRST_INSTANCE_ID, topic_of_instance
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic, is_topic_name
 from node.store.metadata.workers import worker_of
 from node.store.replica import codec
@@ -50,6 +51,7 @@ from node.store.replica.fetching import Fetcher
 from node.store.replica.instance import InstanceStore
 from node.store.replica.instance_group import InstanceGroup
 from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.shared_store import SharedStore
 from node.store.storage.iteration import is_table_damage
 from node.store.tiering.errors import DamagedDescriptor, NotCached
 from node.v1 import forward_pb2 as wire
@@ -78,6 +80,9 @@ class PartitionOperation(Generic[Q, R]):
     A leader on the caller's node receives the caller's own request, which may be sent again or to
     other partitions. `run` must not change it, unless `edits_request` gives each attempt a copy.
     The response belongs to the caller, so `run` must not keep it.
+
+    For a parked instance, `run_parked(shared group, topic, request)` is tried first, without the
+    guards. If it returns None, the instance is loaded for `run`.
     """
 
     method: Method[Q, R]
@@ -85,6 +90,7 @@ class PartitionOperation(Generic[Q, R]):
     changes: bool = False
     relays: bool = False
     edits_request: bool = False
+    run_parked: Callable[[LocalReplica, Topic, Q], Awaitable[R | None]] | None = None
 
 
 @dataclass(slots=True)
@@ -360,6 +366,7 @@ class PartitionRouter:
         changes: bool = False,
         relays: bool = False,
         edits_request: bool = False,
+        run_parked: Callable[[LocalReplica, Topic, M], Awaitable[N | None]] | None = None,
     ) -> PartitionOperation[M, N]:
         """Registers an operation on this node, and returns the handle to pass to `ask`.
 
@@ -367,9 +374,8 @@ class PartitionRouter:
         """
         function = run.func if isinstance(run, partial) else run
         request, response = _message_types(getattr(function, "__func__", function))
-        operation = PartitionOperation(
-            method(path, Kind.UNARY, request, response), run, changes, relays, edits_request
-        )
+        unary = method(path, Kind.UNARY, request, response)
+        operation = PartitionOperation(unary, run, changes, relays, edits_request, run_parked)
 
         async def serve(asked: wire.OperationRequest) -> wire.OperationResponse:
             group_id, decoded = asked.group_id, operation.method.decode_request(asked.request)
@@ -528,18 +534,18 @@ class PartitionRouter:
     async def _serve_locally(
         self, group_id: int, operation: PartitionOperation[Q, R], request: Q
     ) -> R | wire.OperationResponse:
-        local = self.led_here(group_id)
-        if local is None and (host := self.instances.host(group_id)) and host.store.leader_term:
-            # The caller may have learned of a new topic just before this node.
-            if self.catalog.numbers.next_topic <= topic_of_instance(group_id):
-                with suppress(RequestRefused):
-                    await self._refresh(Deadline(_REFRESH_TIMEOUT_S), "the topic")
-            if (local := self.led_here(group_id)) is None:
-                return _retry_response(wire.RETRY_REASON_BUSY, "the partition is not ready")
-        if local is None:
-            text = f"node {self.node_id} does not lead"
-            return _retry_response(wire.RETRY_REASON_NOT_LEADER, text)
         try:
+            if group_id >= FIRST_INSTANCE_ID and group_id not in self._replicas.instances:
+                response = await self._serve_unloaded(group_id, operation, request)
+                if response is not None:
+                    return response
+            if (local := self.led_here(group_id)) is None:
+                if (host := self.instances.host(group_id)) and host.store.leader_term:
+                    raise LeaderNotReady("the partition is not ready")
+                raise NotLeader(f"node {self.node_id} does not lead")
+            if not local.store.machine.applied_index and (opening := local.opening) is not None:
+                await asyncio.wait([opening])
+                return await self._serve_locally(group_id, operation, request)
             for prefixes, check in self._guards:
                 if operation.method.path.startswith(prefixes):
                     check(local)
@@ -553,6 +559,39 @@ class PartitionRouter:
             return _retry_response(wire.RETRY_REASON_IN_DOUBT, str(error))
         except Exception as error:  # It becomes the response, and `refused_of` logs any bug.
             return wire.OperationResponse(error=refused_of(error).error)
+
+    async def _serve_unloaded(
+        self, group_id: int, operation: PartitionOperation[Q, R], request: Q
+    ) -> R | None:
+        """Returns None unless the operation has succeeded without loading the instance."""
+        host = self.instances.host(group_id)
+        if host is None or not host.store.leader_term:
+            return None
+        number = topic_of_instance(group_id)
+        # The caller may have learned of a new topic just before this node.
+        if self.catalog.numbers.next_topic <= number:
+            with suppress(RequestRefused):
+                await self._refresh(Deadline(_REFRESH_TIMEOUT_S), "the topic")
+        if operation.run_parked is None:
+            return None
+        assert isinstance(host.store, SharedStore)
+        with suppress(CorruptRow, Throttled):  # The loaded instance handles both.
+            if (topic := self.parked_topic(host, number)) is not None:
+                self.instances.open(host, [topic])
+            if (opening := host.store.openings.get(number)) is not None:
+                await asyncio.wait([opening])
+                topic = self.parked_topic(host, number) if host.store.exists(number) else None
+            if topic is not None and number not in host.store.proposed:
+                return await operation.run_parked(host, topic, request)
+        return None
+
+    def parked_topic(self, host: LocalReplica, number: int) -> Topic | None:
+        """Returns a writable topic whose instance is parked in a shared group that is led here."""
+        assert isinstance(host.store, SharedStore)
+        if self.catalog.counters.machine_version < features.PARKED_CREATIONS:
+            return None
+        topic = self.catalog.topic(number) if host.store.is_parked(number) else None
+        return topic if topic and topic.is_shared and not self.catalog.is_passive(number) else None
 
     async def _run_with_repair(
         self, local: LocalReplica, operation: PartitionOperation[Q, R], request: Q

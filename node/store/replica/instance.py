@@ -33,7 +33,15 @@ from cluster.interfaces import (
     WriteBatch,
 )
 from cluster.pages import Pages
-from node.partition.commands import Append, Command, Configure, OpenQueue, Stamp
+from node.partition.commands import (
+    Append,
+    ChangeMqttSession,
+    Command,
+    Configure,
+    MarkIdle,
+    OpenQueue,
+    Stamp,
+)
 from node.partition.partial import PartialMachine
 from node.partition.state import FrozenPartition, UnknownFormat
 from node.store.replica.shared_entries import ADDRESS, FOR_INSTANCE
@@ -51,8 +59,13 @@ _RECENT_APPENDS_MAX = 256
 BATCH_OVERHEAD_BYTES = 100  # the keys, the row and the header of the command, once compressed
 _PAGES_OVERHEAD_BYTES = 100  # the key of the head, and the group's small pages about the instance
 _SEGMENT_PAGE_BYTES = 1 << 10
+# These add up to the memory of an instance. The services of its leader are mostly those of queues.
+_PARTIAL_BYTES = 8 << 10
+_COMPLETE_BYTES = 12 << 10
+_DECODED_SEGMENT_BYTES = 1 << 10
+_SERVED_QUEUE_BYTES = 24 << 10
 
-_NEED_FEW_TABLES = frozenset((Append, Configure, OpenQueue))
+_NEED_FEW_TABLES = frozenset((Append, ChangeMqttSession, Configure, MarkIdle, OpenQueue))
 
 UNSWEPT = b"x"
 
@@ -160,6 +173,7 @@ class InstanceStore(PartitionStore):
         machine = PartialMachine(head.applied_index, self.saved, read)
         super().__init__(is_only_partition=True, finished=_NO_ENTRIES, machine=machine, **arguments)
         self.number = number
+        self.was_read = head.applied_index > 0  # from its pages
         self.recoveries = head.recoveries
         self.saved_bytes = head.saved_bytes  # `disk_bytes` as the stored head has it
         # While the machine is partial, appends add to this, which saves reading the index.
@@ -182,6 +196,14 @@ class InstanceStore(PartitionStore):
     @property
     def is_partial(self) -> bool:
         return self.machine.is_partial
+
+    def memory_bytes(self) -> int:
+        """Estimates the memory of the instance, and of its services while it is led here."""
+        if self.machine.is_partial:
+            return _PARTIAL_BYTES
+        served_queues = len(self.machine.queues) if self.leader_term else 0
+        size = _COMPLETE_BYTES + len(self.saved) * _DECODED_SEGMENT_BYTES
+        return size + served_queues * _SERVED_QUEUE_BYTES
 
     def complete(self) -> None:
         """Restores the remaining tables. Raises CorruptRow or UnknownFormat."""

@@ -16,7 +16,7 @@ from node.store.replica.instance import InstanceStore
 from node.store.replica.shared_entries import InstanceCommand, for_instance, for_instances
 from node.store.replica.shared_store import NOTHING_PROPOSED, Proposed, SharedStore
 from node.store.replica.store import PartitionStore
-from node.v1.shared_pb2 import CopiesReceipt
+from node.v1.shared_pb2 import CopiesReceipt, InstanceImage
 
 # An instance may fill only a part of its group's window, so that a flood leaves room for others.
 UNAPPLIED_BYTES_MAX = 4 << 20
@@ -137,8 +137,10 @@ def propose_commands(
     shared: PartitionStore,
     commands: Sequence[InstanceCommand],
     receipt: CopiesReceipt | None = None,
+    images: Sequence[InstanceImage] = (),
 ) -> asyncio.Future[object]:
     """Proposes commands for several instances as one entry, whose reply is the list of theirs.
+    With `images`, the list is empty.
 
     The caller must have checked that their topics are shared and writable. It raises the errors of
     `Group.propose`.
@@ -155,7 +157,7 @@ def propose_commands(
             index = index or shared.command_count(one.number)
             unheld[one.number] = Proposed(index + 1, records, size)
     decoded = [one.command for one in commands]
-    data = for_instances(commands, receipt)
+    data = for_instances(commands, receipt, images)
     future = host.propose(data, decoded, expected_term=shared.leader_term)
     shared.proposed.update(unheld)
     for one in commands:

@@ -89,6 +89,12 @@ class LocalReplica:
         """Whether appends from before the instance was loaded are still in flight."""
         return isinstance(self.group, InstanceGroup) and self.topic in self.group.shared.proposed
 
+    @property
+    def opening(self) -> asyncio.Future[object] | None:
+        """The proposal of an instance's first commands, while it is in flight."""
+        group = self.group
+        return group.shared.openings.get(self.topic) if isinstance(group, InstanceGroup) else None
+
     def note_pull(self, subscription_id: str) -> None:
         """Notes a pull, which leaves no session behind once its records are settled."""
         if subscription_id not in self._pulled_at:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from cluster.interfaces import Entry, EntryKind
 from node.partition.commands import Append, Command
-from node.v1.shared_pb2 import CopiesReceipt, InstanceChanges, InstanceCommands
+from node.v1.shared_pb2 import CopiesReceipt, InstanceChanges, InstanceCommands, InstanceImage
 
 FOR_INSTANCE, CHANGES, FOR_INSTANCES = 1, 2, 3
 ADDRESS = struct.Struct("<BQ")  # FOR_INSTANCE, and the topic's number
@@ -38,9 +38,13 @@ def for_instance(number: int, command: bytes) -> bytes:
     return ADDRESS.pack(FOR_INSTANCE, number) + command
 
 
-def for_instances(commands: Sequence[InstanceCommand], receipt: CopiesReceipt | None) -> bytes:
+def for_instances(
+    commands: Sequence[InstanceCommand],
+    receipt: CopiesReceipt | None,
+    images: Sequence[InstanceImage] = (),
+) -> bytes:
     """Returns the data of an entry with all these commands, which holds equal batches once."""
-    message = InstanceCommands(receipt=receipt)
+    message = InstanceCommands(receipt=receipt, images=images)
     places: dict[bytes, int] = {}
     for one in commands:
         batch = bytes(one.command.batch) if type(one.command) is Append else b""

@@ -24,6 +24,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from heapq import nlargest
 from itertools import chain
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from cluster.interfaces import (
@@ -49,6 +50,7 @@ from node.store.replica.instance import (
     segment_name,
     unswept_name,
 )
+from node.store.replica.instance_budget import InstanceBudget
 from node.store.replica.instance_sizes import InstanceSizes
 from node.store.replica.shared_entries import (
     ADDRESS,
@@ -56,30 +58,34 @@ from node.store.replica.shared_entries import (
     FOR_INSTANCE,
     FOR_INSTANCES,
     RecentIndexes,
+    command_at,
 )
 from node.store.replica.store import PartitionStore, is_recovery
 from node.store.replica.tiered import FrozenWithPages
 from node.store.replica.transfers import RecentTransfers, marks_of
 from node.store.storage.checkpoints import CheckpointStore
-from node.store.storage.record_index import OFFSET_MAX
+from node.store.storage.record_index import OFFSET_MAX, RecordRow
 from node.v1.shared_pb2 import (
     AddressedCommand,
     InstanceChanges,
     InstanceCommands,
     InstanceHead,
+    InstanceImage,
     SharedGroupState,
 )
 
 STATE = b"g"
 # A checkpoint is requested after this many loads, which bounds memory and the work of a replay.
 LOADS_PER_CHECKPOINT = 128
-SPARE_INSTANCES = 64  # So many stay loaded although nothing needs them.
-_LARGE_KEPT_MS = 60_000  # As many of the largest stay this long, since they are slow to load.
+REUSE_MS = 60_000  # An instance that had to be read again stays this long, within the budget.
+SPARE_INSTANCES = 64  # So many of the others stay too.
+_LARGE_KEPT_MS = 60_000  # As many of the largest may exceed the budget, as they are slow to load.
 # A small entry can have many commands, so Raft's limits on entries and bytes do not bound the work
 # of a turn or of a replay. A command counts once more for each _COMMAND_BYTES.
 COMMANDS_PER_TURN = 128
 COMMANDS_PER_CHECKPOINT = 4_096
 _COMMAND_BYTES = 16 << 10
+_row_fields = attrgetter(*RecordRow._fields)
 
 
 class Proposed(NamedTuple):
@@ -113,7 +119,9 @@ class SharedStore(PartitionStore):
       a deleted instance for a new one.
     - `proposed` has the commands in flight that the leader has proposed without holding their
       instances, and `parking` the due times that it has yet to log. `log_parking` does so now.
+    - `openings` has the proposals of first commands that are in flight.
     - `on_parked_change` tells the leader that a command has left an instance parked.
+    - `on_import` gives it the id of one that an image has filled.
     """
 
     def __init__(
@@ -122,18 +130,22 @@ class SharedStore(PartitionStore):
         reader: Engine,
         checkpoints: CheckpointStore,
         id_of: Callable[[int], int],
+        budget: InstanceBudget,
         **arguments: Any,
     ) -> None:
         super().__init__(reader=reader, **arguments)
         self.id_of = id_of
+        self.budget = budget
         self.awake: dict[int, None] = {}
         self.held: dict[int, tuple[InstanceStore, Callable[[], None]]] = {}
         self.sealed: dict[int, int] = {}
         self.may_create = False
         self.proposed: dict[int, Proposed] = {}
+        self.openings: dict[int, asyncio.Future[object]] = {}
         self.parking: dict[int, int] = {}
         self.log_parking: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
         self.on_parked_change: Callable[[ParkedChange], None] = lambda _change: None
+        self.on_import: Callable[[int], None] = lambda _group_id: None
         self.pages = Pages()
         self.pages.attach(checkpoints)
         self.sizes = InstanceSizes(self.pages)
@@ -149,6 +161,7 @@ class SharedStore(PartitionStore):
             if name not in ("group_id", "is_only_partition")
         }
         self._recoveries = self._loads = self._saved_bytes = 0
+        self._imported_bytes = 0  # of the images since the last checkpoint
         self._loaded: OrderedDict[int, InstanceStore] = OrderedDict()
         self._changed: dict[int, InstanceStore] = {}
         self._saving: dict[int, InstanceStore] = {}  # by the checkpoint that is being built
@@ -159,11 +172,17 @@ class SharedStore(PartitionStore):
     def loaded_count(self) -> int:
         return len(self._loaded)
 
+    def memory_bytes(self) -> int:
+        """Estimates the memory of the loaded instances."""
+        return sum(store.memory_bytes() for store in self._loaded.values())
+
     def disk_bytes(self) -> int:
         """Estimates the space of all instances, as of the applied index."""
         unsaved = (self._saving | self._changed).values()
         size = self._saved_bytes + sum(one.disk_bytes() - one.saved_bytes for one in unsaved)
-        return max(0, size - sum(gone.saved_bytes for _, gone in self._deleted))
+        return max(
+            0, size + self._imported_bytes - sum(gone.saved_bytes for _, gone in self._deleted)
+        )
 
     # --- cluster.interfaces.Machine --------------------------------------------------------------
 
@@ -238,6 +257,11 @@ class SharedStore(PartitionStore):
         """Applies an entry for several instances, and returns the reply to each command."""
         message = InstanceCommands.FromString(bytes(entry.data[1:]))
         decoded, entry.command = entry.command, None
+        if message.images:
+            self._import(entry, message, batch)
+            # This ends the turn, because later commands must find the rows in the engine.
+            self._unsaved_commands += COMMANDS_PER_TURN
+            return []
         batches = message.batches[:]
         replies = []
         for place, addressed in enumerate(message.commands):
@@ -261,6 +285,49 @@ class SharedStore(PartitionStore):
         if self._unsaved_commands >= COMMANDS_PER_CHECKPOINT:
             self.pages.request_checkpoint()
         return replies
+
+    def _import(self, entry: Entry, message: InstanceCommands, batch: WriteBatch) -> None:
+        """Stores each image, or applies its commands if the instance is not simply absent."""
+        places = range(0)
+        for image in message.images:
+            size = image.size
+            number = size.number
+            places = range(places.stop, places.stop + image.head.applied_index)
+            if number in self._loaded or self._recoveries:
+                store = self.partial_instance(number)
+                for place in places:
+                    data = command_at(message, place)
+                    self._apply_to(store, entry, data, codec.decode(data), batch)
+            else:
+                commands = [command_at(message, places[row.entry_index - 1]) for row in image.rows]
+                self._store_image(entry, image, commands, batch)
+            self.sizes.set(number, size.namespace, size.stored_bytes)
+            if size.backlog_records:
+                self.sizes.set_backlog(number, size.backlog_records)
+            if self.proposed.get(number, NOTHING_PROPOSED).last_index == len(places):
+                del self.proposed[number]
+            if self.leader_term:
+                self.on_import(self.id_of(number))
+
+    def _store_image(
+        self, entry: Entry, image: InstanceImage, commands: list[bytes], batch: WriteBatch
+    ) -> None:
+        """Takes the command of each row."""
+        number = image.size.number
+        index = self._new_index(number, is_new=True)
+        for row, command in zip(image.rows, commands, strict=True):
+            index.command = command
+            index.put(batch, RecordRow(*_row_fields(row)))
+        for name, data in zip(image.page_names, image.pages, strict=True):
+            self.pages.put(name, data)
+        head = image.head
+        head.group_index = entry.index
+        self.pages.put(head_name(number), head.SerializeToString())
+        self._imported_bytes += head.saved_bytes
+        self.recent.indexes.extend(range(1, head.applied_index + 1))
+        self.recent.counts[-1] += head.applied_index
+        if image.is_transfer:
+            self.transfers.add(self.transfers.letters, number, entry.index)
 
     def _update_parked(
         self,
@@ -309,6 +376,8 @@ class SharedStore(PartitionStore):
             sealed=self.sealed,
             seal_terms=self.sealed.values(),
         )
+        self._saved_bytes += self._imported_bytes
+        self._imported_bytes = 0
         self._saving = self._changed
         self._changed = {}
         self._loads = 0
@@ -350,6 +419,7 @@ class SharedStore(PartitionStore):
         self.recent = RecentIndexes()
         state = SharedGroupState.FromString(self.pages.get(STATE) or b"")
         self._saved_bytes = state.saved_bytes
+        self._imported_bytes = 0
         self.awake, self._recoveries = dict.fromkeys(state.awake), state.recoveries
         self.sealed = dict(zip(state.sealed, state.seal_terms, strict=True))
         self._loaded = OrderedDict()
@@ -361,6 +431,7 @@ class SharedStore(PartitionStore):
         super().set_leader_term(term)
         self.may_create = False
         self.proposed = {}
+        self.openings = {}
         self.parking = {}
         for store, end_use in list(self.held.values()):
             if store.machine.applied_index:
@@ -407,6 +478,13 @@ class SharedStore(PartitionStore):
         with suppress(CorruptRow):
             return not self.exists(number)
         return False
+
+    def is_new(self, number: int) -> bool:
+        """Returns whether this replica may propose the first command of an instance that nothing
+        holds. Raises CorruptRow."""
+        if number in self.held or number in self.proposed or number in self.sealed:
+            return False
+        return self.may_create and not self.exists(number)
 
     def may_serve(self, number: int) -> bool:
         """Returns whether an instance that the catalog lists may be used. Raises CorruptRow."""
@@ -455,10 +533,19 @@ class SharedStore(PartitionStore):
 
     def unload_unused(self) -> None:
         """Unloads the least recently used of the instances that are saved and not held."""
-        needed = self.held, self._changed, self._saving
-        unused = [one for n, one in self._loaded.items() if not any(n in among for among in needed)]
-        kept_since_ms = self._time.clock.monotonic_ms() - _LARGE_KEPT_MS
-        older = unused[: max(0, len(unused) - SPARE_INSTANCES)]
+        needed = {*self.held, *self._changed, *self._saving}
+        unused = [store for number, store in self._loaded.items() if number not in needed]
+        now_ms = self._time.clock.monotonic_ms()
+        room_bytes = self.budget.share_bytes
+        older = []
+        for place, store in enumerate(reversed(unused)):
+            is_reused = store.was_read and now_ms - store.used_at_ms < REUSE_MS
+            is_wanted = is_reused or place < SPARE_INSTANCES
+            if is_wanted and (size := store.memory_bytes()) <= room_bytes:
+                room_bytes -= size
+            else:
+                older.append(store)
+        kept_since_ms = now_ms - _LARGE_KEPT_MS
         large = (one for one in older if one.used_at_ms >= kept_since_ms and one.paged_names)
         kept = set(nlargest(SPARE_INSTANCES, large, key=lambda one: len(one.paged_names)))
         for store in older:

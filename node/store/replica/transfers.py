@@ -54,10 +54,13 @@ class RecentTransfers:
             return
         for table, old, new in zip((self.letters, self.transactions), before, after, strict=True):
             if old != new:
-                table[number] = index
-                table.move_to_end(number)
-                if len(table) > INSTANCES_MAX:
-                    self.floor = max(self.floor, table.popitem(last=False)[1])
+                self.add(table, number, index)
+
+    def add(self, table: OrderedDict[int, int], number: int, index: int) -> None:
+        table[number] = index
+        table.move_to_end(number)
+        if len(table) > INSTANCES_MAX:
+            self.floor = max(self.floor, table.popitem(last=False)[1])
 
 
 def above(table: OrderedDict[int, int], index: int) -> Iterator[tuple[int, int]]:

@@ -3,20 +3,21 @@
 An *instance* is the partition of a shared topic; replica/shared_store.py defines its states. A
 *notice* is a page of the catalog that names a topic whose rows have changed.
 
-It handles the catalog's notices, loads the instances that are awake or due, parks those that have
-been unloaded, and seals those that are moving. All of that follows from replicated state, so a new
-leader simply continues.
+It handles the catalog's notices, opens new instances, loads those that are awake or due, parks
+those that have been unloaded, and seals those that are moving. All of that follows from replicated
+state, so a new leader simply continues.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 
 from cluster import features
 from cluster.api import (
+    OF_ONE_GROUP,
     Changes,
     Cluster,
     ControllerUnavailable,
@@ -40,6 +41,8 @@ from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.progress import read_progress
 from node.store.replica.shared_entries import encode_changes
 from node.store.replica.shared_store import ParkedChange, SharedStore
+from node.store.shared.openings import InstanceOpener
+from node.store.shared.restored import time_to_work_ms
 from node.v1.shared_pb2 import InstanceChanges, InstanceSize
 
 _PAUSE_S = 0.1  # Changes that arrive within it share an entry.
@@ -73,6 +76,7 @@ class SharedReconcilers:
         self._instances = instances
         self._tasks = tasks
         self._reconcilers: dict[int, _Reconciler] = {}  # by group
+        instances.open = InstanceOpener(catalog, instances).open
         instances.on_parked = self._park
         cluster.watch_leaders(self._leader_changed)
         cluster.on_change(self._catalog_changed)
@@ -92,6 +96,7 @@ class SharedReconcilers:
         for reconciler in self._reconcilers.values():
             if reconciler.has_notices:
                 reconciler.woken.set()
+                asyncio.get_running_loop().call_soon(reconciler.open_new)
 
     def _park(self, group_id: int, number: int, due_at_ms: int) -> None:
         if (reconciler := self._reconcilers.get(group_id)) is not None:
@@ -115,6 +120,7 @@ class _Reconciler:
         self._slot = host.partition
         self._term = host.store.leader_term
         self._handled_notices = 0
+        self._opened_notices = 0
         self._sizes: dict[int, InstanceSize] = {}  # of those in `parking`
         self._to_load = dict(self._store.awake)
         self._to_delete: dict[int, None] = {}
@@ -122,6 +128,7 @@ class _Reconciler:
         self._unsettled: dict[int, float] = {}  # loop times
         self._proposing = asyncio.Lock()
         host.store.log_parking = self._log_parking
+        host.store.on_import = instances.notify
         host.store.on_parked_change = self._parked_changed
 
     @property
@@ -136,6 +143,21 @@ class _Reconciler:
         counters = self._catalog.shared.counters
         first = max(self._handled_notices, counters.first_notices[self._slot])
         return range(first, counters.next_notices[self._slot])
+
+    def open_new(self) -> None:
+        """Opens new instances ahead of the next round, because their clients will use them now."""
+        if not (self.leads and self._store.may_create):
+            return
+        pending = self._notices()
+        fresh = range(max(pending.start, self._opened_notices), pending.stop)[:_CHANGES_PER_ENTRY]
+        with suppress(RaftRefused, CorruptRow):
+            notices = (self._catalog.shared.notice(self._slot, number) for number in fresh)
+            self._open([one.numbers[0] for one in notices if one.is_new])
+            self._opened_notices = fresh.stop
+
+    def _open(self, numbers: Iterable[int]) -> None:
+        topics = map(self._catalog.topic, dict.fromkeys(numbers))
+        self._instances.open(self._host, filter(None, topics))
 
     def park(self, number: int, due_at_ms: int) -> None:
         if self._store.may_create:
@@ -211,20 +233,23 @@ class _Reconciler:
         if not self.leads:
             return
         store, changes = self._store, InstanceChanges()
+        with suppress(CorruptRow):  # They are woken instead, and loading reports the damage.
+            self._open(noticed)
+        openings = {store.openings[number]: None for number in noticed if number in store.openings}
         parking = dict(islice(self.parking.items(), _CHANGES_PER_ENTRY))
         for number, due_at_ms in parking.items():
             if number not in store.held and self._changes_parking(number, due_at_ms):
-                changes.parked.append(number)
+                self._add_parked(changes, number, due_at_ms)
                 if number in self._sizes:
                     changes.sizes.append(self._sizes[number])
-                changes.due_at_ms.append(due_at_ms)
-                self._next_due = min(self._next_due, (due_at_ms, 0) if due_at_ms else _NEVER)
-        for number in dict.fromkeys(noticed):
+        for number, is_new in noticed.items():
             topic = self._catalog.topic(number)
             if topic is None or not (topic.is_shared or topic.founders):
                 self._to_delete[number] = None
             elif topic.founders or topic.is_hidden or topic.mirror:
                 continue  # The end of the move, restore or mirror leaves another notice.
+            elif is_new and self._park_new(topic, changes):
+                continue
             elif number not in store.held or number not in store.awake:
                 changes.woken.append(number)
         changes.sealed.extend(self._unsealed())
@@ -233,6 +258,8 @@ class _Reconciler:
             await self._host.group.propose(encode_changes(changes), expected_term=self._term)
         if changes.sealed:
             self._host.raft.announce_commit()  # The other founders wait for it.
+        for opening in openings:  # If one is lost, the next leader needs its notices.
+            await asyncio.shield(opening)
         self._handled_notices = max(self._handled_notices, notices_end)
         for number, due_at_ms in parking.items():
             if self.parking.get(number) == due_at_ms and not self._is_parked_again(number, changes):
@@ -242,19 +269,42 @@ class _Reconciler:
             del self._to_delete[number]
         self._to_load.update(dict.fromkeys(changes.woken))
 
-    async def _noticed(self) -> tuple[list[int], int]:
-        """Returns the topics of the next notices, and the first notice that is not done with them.
-        One for forgotten topics is done only when none of their instances is left."""
+    def _park_new(self, topic: Topic, changes: InstanceChanges) -> bool:
+        """Gives a restored instance its due time, which any other has from its opening. Returns
+        False if the instance has to be loaded for that."""
+        store = self._store
+        number = topic.number
+        with suppress(*OF_ONE_GROUP):
+            if not topic.restored_by:
+                return number in store.openings or store.exists(number)
+            if store.is_parked(number) and number not in store.proposed:
+                rest_ms = time_to_work_ms(self._catalog, topic, store.partial_instance(number))
+                due_at_ms = self._instances.due_at_ms(rest_ms)
+                if due_at_ms and not 0 < store.due_at_ms(number) < due_at_ms:
+                    self._add_parked(changes, number, due_at_ms)
+                return due_at_ms is not None
+        return False
+
+    def _add_parked(self, changes: InstanceChanges, number: int, due_at_ms: int) -> None:
+        changes.parked.append(number)
+        changes.due_at_ms.append(due_at_ms)
+        self._next_due = min(self._next_due, (due_at_ms, 0) if due_at_ms else _NEVER)
+
+    async def _noticed(self) -> tuple[dict[int, bool], int]:
+        """Returns the topics of the next notices, each with whether it is merely new, and the first
+        notice that is not done with them. One for forgotten topics is done only when none of their
+        instances is left."""
         notices = self._notices()[: _CHANGES_PER_ENTRY if len(self._to_load) < _TO_LOAD_MAX else 0]
-        found: list[int] = []
+        found: dict[int, bool] = {}
         for notice in notices:
-            if len(numbers := self._catalog.shared.notice(self._slot, notice)) == 1:
-                found += numbers
+            numbers, is_new = self._catalog.shared.notice(self._slot, notice)
+            if len(numbers) == 1:
+                found[numbers[0]] = is_new and numbers[0] not in found
                 continue
             await self._cluster.checkpoint(self._host.raft, lambda: None)  # It writes all heads.
             forgotten = list(islice(self._unlisted(numbers), _FORGOTTEN_PER_ENTRY))
             # The catalog may have changed meanwhile, so the following notices wait.
-            return found + forgotten, notice if forgotten else notice + 1
+            return found | dict.fromkeys(forgotten, False), notice if forgotten else notice + 1
         return found, notices.stop
 
     def _unlisted(self, numbers: range) -> Iterator[int]:
@@ -325,6 +375,10 @@ class _Reconciler:
                 self._to_load[number] = None
             elif self._catalog.is_group_deleted(store.id_of(number)):
                 self._to_delete[number] = None
+            elif (
+                (topic := self._catalog.topic(number)) and topic.is_shared and store.is_new(number)
+            ):
+                self._to_load[number] = None  # Its opening was refused.
         return 0.0 if self._to_load else wait_s
 
     def _take_due(self, count: int) -> float | None:

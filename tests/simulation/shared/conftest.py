@@ -3,6 +3,7 @@ import pytest
 from node.store.metadata import instances
 from node.store.metadata.shared import apply, rows
 from node.store.replica import shared_store
+from node.store.replica.instance import InstanceStore
 from node.store.shared import reconciler
 
 
@@ -14,5 +15,20 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(rows, "CACHED_TOPICS_MAX", 3)
     monkeypatch.setattr(shared_store, "LOADS_PER_CHECKPOINT", 4)
     monkeypatch.setattr(shared_store, "SPARE_INSTANCES", 1)
+    monkeypatch.setattr(shared_store, "REUSE_MS", 0)
     monkeypatch.setattr(instances, "IDLE_S", 1.0)
     monkeypatch.setattr(reconciler, "FORGET_NOTICES_MIN", 2)
+
+
+@pytest.fixture
+def built(monkeypatch):
+    """Collects the numbers of the topics whose complete machine any replica builds."""
+    numbers = set()
+    complete = InstanceStore.complete
+
+    def observed(store):
+        numbers.add(store.number)
+        complete(store)
+
+    monkeypatch.setattr(InstanceStore, "complete", observed)
+    return numbers

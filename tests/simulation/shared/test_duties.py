@@ -8,8 +8,8 @@ from cluster import cluster_time
 from node.base.impact_text import described_loss
 from node.delivery.idle_subscriptions import SubscriptionUseProbe
 from node.messaging.policies import impact, sweeper
-from node.store.metadata import instances
 from node.store.metadata.shared.rows import SharedTopics
+from node.store.replica import instance
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1.policies_pb2 import POLICY_TARGET_TOPICS
@@ -170,7 +170,7 @@ def test_the_estimate_asks_a_bounded_number_of_shared_queues(monkeypatch):
 
 
 def test_a_connected_consumer_keeps_its_stream_loaded_on_a_crowded_node(monkeypatch):
-    monkeypatch.setattr(instances, "LOADED_MAX", 0)
+    monkeypatch.setattr(instance, "_COMPLETE_BYTES", 1 << 30)
 
     async def scenario(cluster):
         client = cluster.connect()
@@ -237,7 +237,7 @@ async def test_receipts_delays_and_duplicates_outlast_unloading(cluster):
 @pytest.mark.longer
 @pytest.mark.parametrize("skew_ms", [-200, 200])
 def test_log_time_keeps_pace_although_every_command_loads_the_stream(monkeypatch, skew_ms):
-    monkeypatch.setattr(instances, "LOADED_MAX", 0)
+    monkeypatch.setattr(instance, "_COMPLETE_BYTES", 1 << 30)
 
     async def scenario(cluster):
         client, now = cluster.connect(), asyncio.get_running_loop().time

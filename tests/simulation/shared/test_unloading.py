@@ -1,7 +1,10 @@
 """Checks that a replica keeps few of the instances that nothing uses."""
 
+import asyncio
+
 import pytest
 
+from node.store.metadata import instances
 from node.store.metadata.shared import apply
 from node.store.replica import instance, shared_store
 from tests.simulation.redis.harness import with_redis
@@ -32,3 +35,45 @@ def test_instances_with_large_segments_are_unloaded(monkeypatch, command):
         assert shared_replicas(cluster)[0].store.loaded_count <= loaded_max
 
     with_redis.run(scenario, nodes=1)
+
+
+@with_redis(nodes=1, broker={"instance_cache_bytes": 60_000})
+async def test_a_stream_in_regular_use_stays_loaded_through_a_flood(cluster, *, monkeypatch):
+    monkeypatch.setattr(instances, "IDLE_S", 5.0)
+    client = cluster.connect()
+    (broker,) = cluster.brokers()
+    for key in KEYS:
+        await client.call("XADD", key, "*", "f", "v")
+    await client.call("XLEN", KEYS[0])
+    (regular,) = broker.replicas.instances.values()
+    for _ in range(4):
+        for key in KEYS:
+            await client.call("XLEN", key)
+        await asyncio.sleep(3)
+        assert regular.group.failure is None
+        sizes = [local.store.memory_bytes() for local in broker.replicas.instances.values()]
+        assert 30_000 < sum(sizes) <= 60_000
+    await until_parked(cluster)
+    assert broker.instance_budget.reserved_bytes == 0
+
+
+@with_redis(nodes=1)
+async def test_a_replica_keeps_what_it_has_read_again_within_the_budget(cluster, *, monkeypatch):
+    async def read_all():
+        for number in broker.catalog.shared.numbers(0):
+            host.store.partial_instance(number)
+        await broker.cluster.checkpoint(host.group, lambda: None)
+        host.store.unload_unused()
+        return host.store.loaded_count
+
+    monkeypatch.setattr(apply, "SHARED_GROUPS", 1)
+    monkeypatch.setattr(shared_store, "REUSE_MS", 60_000)
+    monkeypatch.setattr(shared_store, "SPARE_INSTANCES", 0)
+    monkeypatch.setattr(shared_store, "LOADS_PER_CHECKPOINT", 1_000)
+    for key in KEYS:
+        await cluster.connect().call("XADD", key, "*", "f", "v")
+    (broker,) = cluster.brokers()
+    (host,) = shared_replicas(cluster)
+    assert [await read_all(), await read_all()] == [0, len(KEYS)]
+    broker.instance_budget.bytes_max = 16 * host.store.memory_bytes() // 2
+    assert await read_all() == len(KEYS) // 2

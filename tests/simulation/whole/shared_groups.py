@@ -11,7 +11,7 @@ from node.store.metadata import instances
 from node.store.metadata.shared import apply, rows
 from node.store.metadata.shared.model import slot_of_instance
 from node.store.metadata.topics.model import namespace_of
-from node.store.replica import shared_store
+from node.store.replica import instance, shared_store
 from node.store.replica.instance import segment_name
 from node.store.shared import reconciler
 from node.store.storage.log_meta import unseal
@@ -30,13 +30,14 @@ _LIMITS = (
     (shared_store, "SPARE_INSTANCES", (0, 1, 64)),
     (instances, "IDLE_S", (0.05, 0.3, 1.0)),
     (instances, "BRIEF_IDLE_S", (0.05, 0.5)),
-    (instances, "LOADED_MAX", (1, 500)),
+    (instance, "_COMPLETE_BYTES", (12 << 10, 40 << 20)),  # Only one then fits the budget.
     (reconciler, "FORGET_NOTICES_MIN", (1, 4, 128)),
     (small_topics, "LISTED_MAX", (0, 2, 64)),
     (small_topics, "PACK_TOPICS", (2, 512)),
     (shared_store, "COMMANDS_PER_TURN", (1, 128)),
     (shared_store, "COMMANDS_PER_CHECKPOINT", (3, 4_096)),
     (parked, "UNATTENDED_COMMANDS_MAX", (5, 1_000)),
+    (shared_store, "REUSE_MS", (0, 0, 60_000)),
     (send_queue, "_BUSY_S", (0.001, 0.1)),
 )
 

@@ -113,6 +113,8 @@ class DispatcherRegistry:
 
     def admit(self, local: LocalReplica, append: Append) -> tuple[QueueLeader, Overflow] | bool:
         """Asks the queues of a partition that this node leads. See `Dispatcher.admit`."""
+        if not local.store.machine.applied_index and local.opening is not None:
+            return False
         return not self._has_served_queues(local) or self._dispatcher(local).admit(append)
 
     def has_room(self, local: LocalReplica, append: Append) -> bool:

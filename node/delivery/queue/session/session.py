@@ -43,6 +43,7 @@ from node.v1 import consume_pb2 as own
 from quorumq.v1 import messaging_pb2 as pb
 
 SETTLES_MAX = 1_000  # A consumer with this many unanswered Settle messages is not read further.
+_SILENT_RETRIES_MAX = 25
 _RETRY_S, _ERROR_RETRY_S = 0.02, 0.25  # The second applies after errors other than a leader change.
 _LOST_S_MAX = 5.0  # The credit of a partition without a leader then goes to the others.
 _SETTLE_S_MAX = 5.0  # Other results wait for a settlement, so it then fails and must be repeated.
@@ -83,6 +84,7 @@ class ServedPartition:
     was_attached: bool = False
     is_answered: bool = False  # That leader has responded.
     is_error_reported: bool = False
+    silent_retries: int = 0
     presence: own.PresenceResult | None = None  # the last answer
 
 
@@ -533,6 +535,8 @@ class ConsumeSession(ConsumerSession):
             return
         if refused.reason == "NOT_LEADER" and served.leadership is not None:
             self._router.lost(served.group_id, served.leadership)
+        elif refused.reason == "NO_LEADER" and served.silent_retries < _SILENT_RETRIES_MAX:
+            served.silent_retries += 1  # The leader is about to open a new queue.
         else:
             self._report_error(served, refused)
         self._leader_lost(served)

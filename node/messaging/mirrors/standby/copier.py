@@ -13,7 +13,7 @@ from itertools import pairwise
 from node.base.background.timing import wait_at_most
 from node.base.work.runners import PacedItems
 from node.log.copying.capture_reader import CaptureReader
-from node.log.copying.importer import PartitionImporter, kept_loaded
+from node.log.copying.importer import PartitionImporter, filling_commands, kept_loaded
 from node.messaging.mirrors.context import OWN_STAMP, MirrorWriter
 from node.messaging.mirrors.run import MirrorRun, SourceError
 from node.messaging.mirrors.standby.link import SourceLink
@@ -21,6 +21,8 @@ from node.partition import commands as c
 from node.partition.cleanup.holes import Hole
 from node.partition.imports import unpack_segments
 from node.partition.machine import PartitionMachine
+from node.partition.partial import PartialMachine
+from node.store.metadata.topics.model import Topic
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.v1 import backup_pb2 as pb
@@ -82,10 +84,7 @@ class PartitionCopier:
     async def _begin(self, end: int) -> PartitionImporter:
         """Begins or resumes a copy of a source whose records end at `end`."""
         topic, store = self.run.context.catalog.topic(self.local.topic), self.local.store
-        # A topic that is younger than the mirror should arrive from its first record on.
-        is_new = topic is not None and topic.created_at_ms > self.run.row.created_at_ms
-        stamp = c.MirroredStamp(0, topic.created_at_ms if topic and is_new else 0)
-        await self.writer.command(self.local, c.BeginCopy(stamp, self.lineage))
+        await self.writer.command(self.local, _beginning(self.run, topic, self.lineage))
         await self.writer.flush()
         note_gap = self.note_gap if store.machine.mirror.is_continued else None
         importer = PartitionImporter(self.writer, self.local, c.MirroredStamp, note_gap)
@@ -120,6 +119,24 @@ class PartitionCopier:
         finish = c.FinishCopy(OWN_STAMP, digest, index, numbers, at_ms)
         await self.writer.command(self.local, finish)
         await self.writer.flush()
+
+
+def first_copy(
+    run: MirrorRun, topic: Topic, instance: pb.BackupInstance, index: int
+) -> list[c.Command]:
+    """Returns the commands of `copy_instance` for an empty instance. They name no holes, so the
+    last one is refused if the source has any."""
+    segments = dict(unpack_segments(instance.state))
+    end = PartialMachine(0, segments, segments.__getitem__).next_offset
+    filling, digest = filling_commands(instance, c.MirroredStamp, end)
+    finish = c.FinishCopy(OWN_STAMP, digest, index, (), run.context.now_ms())
+    return [_beginning(run, topic, ""), *filling, finish]
+
+
+def _beginning(run: MirrorRun, topic: Topic | None, lineage: str) -> c.BeginCopy:
+    """A topic that is younger than the mirror should arrive from its first record on."""
+    is_new = topic is not None and topic.created_at_ms > run.row.created_at_ms
+    return c.BeginCopy(c.MirroredStamp(0, topic.created_at_ms if topic and is_new else 0), lineage)
 
 
 async def located(writer: MirrorWriter, local: LocalReplica, gaps: _Ranges) -> list[Hole]:

@@ -11,7 +11,7 @@ in the log, all topics are checked again.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -20,9 +20,10 @@ from cluster.controller.model import number_of
 from node.base.rpc.backup_methods import EXPORT_INSTANCES
 from node.base.rpc.fan_out import for_each
 from node.base.work.runners import PacedItems
+from node.log.copying.bulk import BulkWriter
 from node.messaging.mirrors.context import MirrorWriter
 from node.messaging.mirrors.feed.logs import PROBED_MAX
-from node.messaging.mirrors.standby.copier import Diverged, PartitionCopier
+from node.messaging.mirrors.standby.copier import Diverged, PartitionCopier, first_copy
 from node.messaging.mirrors.standby.follower import Follower, Following, NotYet, missed_notice
 from node.partition.commands import UNSTAMPED, MoveCursor
 from node.store.metadata.topics.model import Topic
@@ -33,6 +34,7 @@ from node.v1 import mirror_feed_pb2 as pb
 
 _INSTANCES_AT_ONCE = 32
 _LOADS_PER_STEP = 8
+_ENTRIES_PER_STEP = 128
 _CURSOR_ENTRIES = 200  # The stored cursor may be so far behind.
 _OUTDATED_MS = 1_000  # After so long, a result no longer shows where the source's log ends.
 
@@ -173,7 +175,7 @@ class SharedFollower(Follower):
         """Returns how many of the source's commands an instance has, or -1 during a copy."""
         if not self._store.command_count(topic.number):
             return 0
-        table = self._local(topic, is_brief=True).store.machine.mirror
+        table = self._store.partial_instance(topic.number).machine.mirror
         if table.lineage:  # Only a salvage gives an instance one.
             raise Diverged
         return -1 if table.copy_index else table.source_index
@@ -198,10 +200,15 @@ class SharedFollower(Follower):
         if behind := [one for id_, one in topics.items() if needed[id_] > indexes[id_]]:
             await self._copy(result, behind)
             indexes |= await self._source_indexes(behind)
-        for entry in result.entries:
+        bulk = BulkWriter(self._context.router, writer, self._host)
+        async for entry in PacedItems(result.entries, _ENTRIES_PER_STEP):
             topic = topics.get(entry.topic_id)
-            if topic and entry.index > indexes[entry.topic_id] and entry.data:
+            if not (topic and entry.index > indexes[entry.topic_id] and entry.data):
+                continue
+            if entry.awaited or not await bulk.add_repeated(topic, entry.data, entry.index):
+                await bulk.send()
                 await self._repeat(writer, partial(self._local, topic), entry, result.changes)
+        await bulk.send()
         await writer.flush()
 
     async def _source_indexes(self, topics: Sequence[Topic]) -> dict[str, int]:
@@ -261,9 +268,32 @@ class SharedFollower(Follower):
                 await copier.copy_instance(instance, index)
 
         small = backup_pb2.BackupInstances.FromString(response.instances).instances
-        await for_each(small, lambda one: copy(one.number, one), _INSTANCES_AT_ONCE)
+        others = await self._copy_new(topics, small, response.instance_indexes)
+        await for_each(others, lambda one: copy(one.number, one), _INSTANCES_AT_ONCE)
         for number in response.large:
             await copy(number)
+
+    async def _copy_new(
+        self,
+        topics: Mapping[int, Topic],
+        instances: Sequence[backup_pb2.BackupInstance],
+        indexes: Mapping[int, int],
+    ) -> list[backup_pb2.BackupInstance]:
+        """Fills empty instances in bulk, and returns those that have to be loaded instead."""
+        writer = MirrorWriter(self._context, self._run.row, self._host)
+        bulk = BulkWriter(self._context.router, writer, self._host)
+        others = []
+        async for instance in PacedItems(instances, _LOADS_PER_STEP):
+            topic = topics[instance.number]
+            index = indexes[instance.number]
+            if index and bulk.may_import(topic.number, instance):
+                writer.check_room(self._host)
+                if await bulk.add_import(topic, first_copy(self._run, topic, instance, index)):
+                    continue
+            others.append(instance)
+        await bulk.send()
+        await writer.flush()
+        return others
 
     async def _note_gap(self, writer: MirrorWriter, records: int) -> None:
         """Stores the count before the gap, so that no failure can hide it."""

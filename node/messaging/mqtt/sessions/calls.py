@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
+from typing import cast
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -18,17 +19,23 @@ from node.base.rpc.errors import RequestRefused, of_reply
 from node.log.produce.publisher import BatchingPublisher
 from node.log.queue_opening import due_opening
 from node.messaging.mqtt.sessions.leader import (
+    CHECK_S,
     RECORDS_MAX,
     SessionLeader,
     propose_change,
     read_records,
 )
-from node.partition.commands import StageInputs
-from node.partition.mqtt_session import CONNECTED, ENDED, FENCED
+from node.partition.commands import ChangeMqttSession, CommandRefused, StageInputs
+from node.partition.mqtt_session import CONNECTED, ENDED, FENCED, NEVER_EXPIRES
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
 from node.store.metadata.read_only import require_writable
+from node.store.metadata.topics.model import Topic
 from node.store.replica import codec
+from node.store.replica.instance import InstanceStore
+from node.store.replica.instance_group import propose_commands
 from node.store.replica.local import LocalReplica
+from node.store.replica.shared_entries import InstanceCommand
+from node.store.replica.shared_store import SharedStore
 from node.v1 import mqtt_sessions_pb2 as pb
 
 _LANES, _REQUESTS_PER_LANE = 61, 8
@@ -41,9 +48,20 @@ class SessionCalls:
         self._router = router
         self._leader = leader
         self.open = router.offer(
-            "mqtt.session.open", self._open, changes=True, relays=True, edits_request=True
+            "mqtt.session.open",
+            self._open,
+            changes=True,
+            relays=True,
+            edits_request=True,
+            run_parked=self._open_parked,
         )
-        self.change = router.offer("mqtt.session.change", self._change, changes=True, relays=True)
+        self.change = router.offer(
+            "mqtt.session.change",
+            self._change,
+            changes=True,
+            relays=True,
+            run_parked=self._close_parked,
+        )
         self.stage = router.offer("mqtt.session.stage", self._stage, changes=True, relays=True)
         self.fetch = router.offer("mqtt.session.fetch", self._fetch, relays=True)
         self.describe = router.offer("mqtt.session.describe", self._describe, relays=True)
@@ -70,6 +88,52 @@ class SessionCalls:
             has_backlog = bool(status.ready_records or status.state.held)
             self._leader.fetched(local, 0, has_more=has_backlog)
         return status
+
+    async def _open_parked(
+        self, host: LocalReplica, topic: Topic, change: pb.MqttSessionChange
+    ) -> pb.MqttSessionStatus | None:
+        """Begins a new session. Its first record will load it."""
+        opening = change.open
+        if _instance(host, topic).machine.mqtt.is_used or not opening.expiry_s:
+            return None
+        expiry_ms = self._expiry_ms(opening.subscription_id, opening.expiry_s)
+        rest_ms = inf if expiry_ms == inf else CHECK_S * 1000
+        if not await self._change_parked(host, topic, change, rest_ms):
+            return None
+        table = _instance(host, topic).machine.mqtt
+        return pb.MqttSessionStatus(state=table.state) if table.serves(change.epoch) else None
+
+    async def _close_parked(
+        self, host: LocalReplica, topic: Topic, change: pb.MqttSessionChange
+    ) -> Empty | None:
+        """Logs the end of a connection that has received nothing."""
+        if not change.progress.HasField("closing_expiry_s"):
+            return None
+        subscription_id = _instance(host, topic).machine.mqtt.state.subscription_id
+        rest_ms = self._expiry_ms(subscription_id, change.progress.closing_expiry_s)
+        return Empty() if await self._change_parked(host, topic, change, rest_ms) else None
+
+    def _expiry_ms(self, subscription_id: str, expiry_s: int) -> float:
+        own_ms = inf if expiry_s == NEVER_EXPIRES else expiry_s * 1000
+        return min(own_ms, self._leader.offline_ms_max(subscription_id) or inf)
+
+    async def _change_parked(
+        self, host: LocalReplica, topic: Topic, change: pb.MqttSessionChange, rest_ms: float
+    ) -> bool:
+        """Changes a session that has never had a record, and makes it due after `rest_ms`.
+        Returns False if it has to be loaded, also if a record or a request has come meanwhile."""
+        shared = cast(SharedStore, host.store)
+        store = _instance(host, topic)
+        stamp = store.parked_stamp()
+        due_at_ms = self._router.instances.due_at_ms(rest_ms)
+        if store.machine.next_offset or stamp is None or due_at_ms is None:
+            return False
+        command = ChangeMqttSession(stamp, change.SerializeToString())
+        addressed = InstanceCommand(topic.number, command, codec.encode(command), True, due_at_ms)
+        (reply,) = cast(list[object], await propose_commands(host.raft, shared, [addressed]))
+        if isinstance(reply, CommandRefused) or topic.number in shared.proposed:
+            return False
+        return shared.is_parked(topic.number) and not _instance(host, topic).machine.next_offset
 
     def _open_queue(self, local: LocalReplica, subscription_id: str) -> None:
         """Proposes the opening of a new queue, which then shares a round with the session's."""
@@ -120,6 +184,10 @@ class SessionCalls:
         if (left_ms := self._leader.expires_in_ms(local)) != inf:
             status.expires_in_ms = int(left_ms)
         return status
+
+
+def _instance(host: LocalReplica, topic: Topic) -> InstanceStore:
+    return cast(SharedStore, host.store).partial_instance(topic.number)
 
 
 def _ignore(done: asyncio.Future[object]) -> None:

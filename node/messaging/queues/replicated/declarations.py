@@ -50,8 +50,8 @@ class QueueDeclarations:
     until every partition has opened the subscription, and whoever finds the mark completes that
     step. A node can therefore die at any point without leaving an unusable queue.
 
-    A queue with a new shared topic needs no mark, because the leader loads such a topic at once,
-    and opens the queue no later than its first use (node/log/queue_opening.py).
+    A queue with a new shared topic needs no mark, because the leader opens it no later than its
+    first use (node/store/shared/openings.py, or node/log/queue_opening.py in an older cluster).
     """
 
     def __init__(
@@ -96,7 +96,8 @@ class QueueDeclarations:
         if (stored := await write(partial(self._declaration, key, name, spec), deadline)) is None:
             return None
         queue = self.directory.get(key)
-        if queue is not None and not (queue.is_opening or queue.is_stream or counts_next):
+        opens_itself = self._catalog.counters.machine_version >= features.PARKED_CREATIONS
+        if queue and not (queue.is_opening or queue.is_stream or counts_next or opens_itself):
             await self._begin(queue, deadline)
         queue = await self._opened(key, deadline)
         return queue if queue and queue.subscription_id == stored.subscription_id else None

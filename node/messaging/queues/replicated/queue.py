@@ -26,6 +26,7 @@ from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.subjects import queue_subject
 from node.store.metadata.topics import queue_settings, subscription_settings
 from node.store.metadata.topics.model import namespace_of
+from node.store.shared.openings import expires_while_parked
 from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.channel import Q, R
 from quorumq.v1 import queues_pb2 as pb
@@ -71,12 +72,17 @@ class ReplicatedServices:
 
 
 class ReplicatedQueue:
-    """Implements `QueueHandle`. The leaders of the queue's partitions have its counts."""
+    """Implements `QueueHandle`. The leaders of the queue's partitions have its counts.
+
+    The handle of the declaration that has created the queue knows for how long that is `recent`.
+    """
 
     is_exclusive = False
     is_stream = False
 
-    def __init__(self, row: NamedQueue, services: ReplicatedServices) -> None:
+    def __init__(
+        self, row: NamedQueue, services: ReplicatedServices, recent: Deadline | None = None
+    ) -> None:
         self.name = row.name
         self.key = row.key
         self.storage_id = row.topic_id
@@ -84,6 +90,7 @@ class ReplicatedQueue:
         self.subscription = row.subscription
         self._row = row
         self._services = services
+        self._recent = recent
 
     @property
     def is_single_active(self) -> bool:
@@ -158,6 +165,8 @@ class ReplicatedQueue:
         row = self._row
         if spec.config is None and not self._may_be_unwanted():
             return self.settings()
+        if self._needs_no_leader():
+            return self._as_created()
         # This comes first, because an abandoned queue's settings cause no conflict.
         info = await self._review(self._services.views.claim, call, renew=True)
         if info is None or spec.config is None:
@@ -219,6 +228,27 @@ class ReplicatedQueue:
         request = CountQueueRequest(renew=renew)
         if (info := await self._counted(operation, request, call, Deadline.of(call))) is None:
             await services.spread()
+        return info
+
+    def _needs_no_leader(self) -> bool:
+        """Returns whether this declaration has created a shared queue, and need not renew it."""
+        row = self._row
+        version = self._services.router.catalog.counters.machine_version
+        if self._recent is None or version < features.PARKED_CREATIONS:
+            return False
+        if not row.owns_topic or row.topic_config.placement != PLACEMENT_SHARED:
+            return False
+        if (settings := self._settings_in_force()) is None:
+            return False
+        if settings.rules is None or not settings.rules.idle_expiry_ms:
+            return True
+        return expires_while_parked(settings) and self._recent.left_s() > 0
+
+    def _as_created(self) -> pb.QueueInfo:
+        """Returns the settings with the counts that the queue had at its creation."""
+        info = self.settings()
+        info.MergeFrom(_NO_COUNTS)
+        info.account.since_ms = self._row.created_at_ms
         return info
 
     def _may_be_unwanted(self) -> bool:
@@ -298,6 +328,9 @@ def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
             meter.total = sum(share.total for share in shares)
             meter.per_second = sum(share.per_second for share in shares)
     return info
+
+
+_NO_COUNTS = total_counts([pb.QueueInfo(delayed_messages=0, activity={})])
 
 
 def _refuse_other(queue: NamedQueue, asked: pb.QueueConfig) -> None:

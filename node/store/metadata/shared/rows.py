@@ -9,6 +9,7 @@
     h  restore mark                 see restore/apply.py
     m  mirror number u64            see mirrors/tables.py
     n  slot u8, notice number u64   the number of the topic that it names, or the ends of a range
+                                    A further byte marks a topic that is new.
 
 What the cache holds never affects a result.
 """
@@ -20,7 +21,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from heapq import merge
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from cluster.controller.table import Table
 from cluster.pages import Pages
@@ -35,8 +36,16 @@ from node.store.metadata.topics.model import (
 )
 
 CACHED_TOPICS_MAX = 8_192
+_NEW = b"\x01"
 _NAME_END = b"\xff"  # Names are ASCII.
 _by_number, _by_name = attrgetter("number"), attrgetter("name")
+
+
+class Notice(NamedTuple):
+    """Names topics that have changed. One that `is_new` was just created or restored."""
+
+    numbers: range
+    is_new: bool
 
 
 @dataclass(slots=True)
@@ -146,10 +155,13 @@ class SharedTopics:
         page = self._pages.get(b"c" + namespace.encode(errors="replace")) if self.factor else None
         return int.from_bytes(page or b"")
 
-    def notice(self, slot: int, number: int) -> range:
-        """Returns the numbers of the topics that an existing notice names."""
+    def notice(self, slot: int, number: int) -> Notice:
+        """Returns a notice, which must exist."""
         page = self._pages.get(_notice_name(slot, number))
-        return range(int.from_bytes(page[:8]), int.from_bytes(page[-8:]) + 1)
+        first = int.from_bytes(page[:8])
+        is_new = page[8:] == _NEW
+        last = first if is_new else int.from_bytes(page[-8:])
+        return Notice(range(first, last + 1), is_new)
 
     # --- listings --------------------------------------------------------------------------------
     # They bypass the cache. An iterator must not be used after the event loop has run.
@@ -183,8 +195,11 @@ class SharedTopics:
 
     # --- changes ---------------------------------------------------------------------------------
 
-    def put_topic(self, topic: Topic) -> None:
-        if (one := self.numbered(topic.number)) is None:
+    def put_topic(self, topic: Topic) -> Topic | None:
+        """Returns the row that it replaces, if any."""
+        one = self.numbered(topic.number)
+        old = None if one is None else one.topic
+        if one is None:
             one = SharedTopic(topic)
             self._count(topic, 1)
         else:
@@ -195,9 +210,11 @@ class SharedTopics:
                 self._count(one.topic, -1)
                 self._count(topic, 1)
         one.topic = topic
-        self._pages.put(b"#" + _u64(topic.number), topic.name.encode())
+        if old is None or old.name != topic.name:
+            self._pages.put(b"#" + _u64(topic.number), topic.name.encode())
         self._cached[topic.number] = self._by_name[topic.name] = one
         self._touch(one)
+        return old
 
     def drop_topic(self, one: SharedTopic) -> None:
         """Deletes a topic that has no other rows left."""
@@ -241,8 +258,9 @@ class SharedTopics:
         else:
             del one.idle_marks[row.subscription]
 
-    def add_notice(self, topic: Topic) -> None:
-        self._add_notice(slot_of_instance(topic.group_ids[0]), _u64(topic.number))
+    def add_notice(self, topic: Topic, *, is_new: bool = False) -> None:
+        page = _u64(topic.number) + (_NEW if is_new else b"")
+        self._add_notice(slot_of_instance(topic.group_ids[0]), page)
 
     def add_forgotten(self, slot: int, numbers: range) -> None:
         """Adds one notice for all topics that a forced recovery may have forgotten."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from cluster import features
 from cluster.controller.model import CatalogGroup, number_of
 from cluster.controller.table import Table
 from cluster.controller.tables import Changes, Tables
@@ -24,6 +25,7 @@ from node.store.metadata.shared.rows import SharedTopic, SharedTopics
 from node.store.metadata.topics.model import (
     DELETED_TOPICS_MAX,
     INTERNAL_TOPICS,
+    SESSION_QUEUE_PREFIX,
     SHARED_TOPIC,
     STREAM_PLACEHOLDER,
     TRANSACTIONS_TOPIC,
@@ -132,6 +134,7 @@ class TopicTables(Tables):
         )
         self.changed_shared: Mapping[int, Topic] = {}
         self._noticed: tuple[int, int] = (-1, 0)  # the version and the topic of the last notice
+        self._created: tuple[int, int] = (-1, 0)  # the same for the last new shared topic
 
         self._add(Table("object_numbers", ObjectCounters, lambda _: 0, block_rows=1))
         self._objects = _ObjectTable()
@@ -192,11 +195,12 @@ class TopicTables(Tables):
             if old is not None and self._shared_topic_of(old) is not self._shared_topic_of(row):
                 TopicTables.drop(self, old)  # Its bindings stay.
         if isinstance(row, Topic) and row.is_shared:
-            self.shared.put_topic(row)
-            self._shared_changed(row)
+            self._shared_stored(row, self.shared.put_topic(row))
         elif isinstance(row, _SHARED_PARTS) and (shared := self._shared_topic_of(row)) is not None:
+            if not self._replaces_session(shared, row):
+                self._shared_stored(shared.topic, shared.topic)
             self.shared.put(shared, row)
-            self._shared_changed(shared.topic)
+            self.changed = True
         else:
             super().put(row)
 
@@ -249,12 +253,35 @@ class TopicTables(Tables):
         """Returns whether such an object is stored with a shared topic, and not in memory."""
         return kind == QUEUE_KIND and self.shared.numbered(number_of(topic_id)) is not None
 
-    def _shared_changed(self, topic: Topic) -> None:
+    def _replaces_session(self, shared: SharedTopic, row: object) -> bool:
+        """Returns whether the row changes an MQTT session's filters or owner, which its leader
+        does not use."""
+        if not isinstance(row, StoredObject) or row.name not in shared.objects:
+            return False
+        is_enabled = self.counters.machine_version >= features.PARKED_CREATIONS
+        return is_enabled and f"/{SESSION_QUEUE_PREFIX}" in row.name
+
+    def _shared_stored(self, topic: Topic, old: Topic | None) -> None:
+        """Adds the notice for a stored row of a topic, whose own row was `old` before.
+
+        A new topic without other rows gives its leader no work. The end of a restore or a mirror
+        changes the topic again.
+        """
+        self.changed = True
+        if self.counters.machine_version < features.PARKED_CREATIONS:
+            self._shared_changed(topic)
+        elif old is None:
+            self._created = self.version, topic.number
+        elif not (topic.is_hidden or topic.mirror):
+            is_new = old.is_hidden or self._created == (self.version, topic.number)
+            self._shared_changed(topic, is_new=is_new)
+
+    def _shared_changed(self, topic: Topic, *, is_new: bool = False) -> None:
         """Adds one notice for consecutive changes of a topic within a command."""
         self.changed = True
         if self._noticed != (self.version, topic.number):
             self._noticed = self.version, topic.number
-            self.shared.add_notice(topic)
+            self.shared.add_notice(topic, is_new=is_new)
 
     def take_changes(self) -> Changes | None:
         self.changed_shared = self.shared.take_changed()

@@ -1,0 +1,105 @@
+"""Fills many instances of a shared group with few entries, and leaves them parked."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from cluster import features
+from node.log.copying.importer import CommandWriter
+from node.partition import commands as c
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.read_only import id_in
+from node.store.metadata.topics.model import Topic, namespace_of
+from node.store.replica import codec
+from node.store.replica.instance_images import image_of
+from node.store.replica.local import LocalReplica
+from node.store.replica.progress import read_progress
+from node.store.replica.shared_entries import InstanceCommand
+from node.store.replica.shared_store import SharedStore
+from node.v1.backup_pb2 import BackupInstance
+from node.v1.shared_pb2 import InstanceImage
+
+# An entry ends once it has reached either. Neither may be exceeded by a single instance.
+_ENTRY_COMMANDS = 128
+_ENTRY_BYTES = 256 << 10
+
+
+class BulkWriter:
+    """Collects commands for hidden or mirrored topics, until `send` passes them to the writer.
+
+    An entry has either imports or repeated commands, so one object serves only one of the two. The
+    methods that return False have done nothing, and all raise the errors of the writer.
+    """
+
+    def __init__(self, router: PartitionRouter, writer: CommandWriter, host: LocalReplica) -> None:
+        assert isinstance(host.store, SharedStore)
+        self._catalog = router.catalog
+        self._instances = router.instances
+        self._writer = writer
+        self._host = host
+        self._store = host.store
+        self._is_enabled = self._catalog.counters.machine_version >= features.PARKED_CREATIONS
+        self._commands: list[InstanceCommand] = []
+        self._images: list[InstanceImage] = []
+        self._imported: set[int] = set()
+        self._bytes = 0
+
+    def may_import(self, number: int, content: BackupInstance) -> bool:
+        """Returns whether the instance is empty, and its content small. Raises CorruptRow."""
+        if len(content.batches.batches) > _ENTRY_COMMANDS or content.ByteSize() > _ENTRY_BYTES:
+            return False
+        return self._is_enabled and number not in self._imported and self._store.is_new(number)
+
+    async def add_import(self, topic: Topic, commands: Sequence[c.Command]) -> bool:
+        """Adds all commands of an instance that `may_import` has accepted."""
+        addressed = [InstanceCommand(topic.number, one, codec.encode(one)) for one in commands]
+        if (built := image_of(topic.number, commands)) is None:
+            return False
+        image, machine = built
+        rows = self._catalog.consuming_subscriptions(topic.number)
+        backlogs = (read_progress(machine, id_in(machine, row)).backlog_records for row in rows)
+        image.size.backlog_records = max(backlogs, default=0)
+        image.size.namespace = namespace_of(topic.name)
+        self._images.append(image)
+        self._imported.add(topic.number)
+        await self._add(addressed)
+        return True
+
+    async def add_repeated(self, topic: Topic, data: bytes, source_index: int) -> bool:
+        """Adds an encoded command of a mirror's source, if it opens or appends to a parked copy."""
+        if not self._is_enabled or len(data) > _ENTRY_BYTES:
+            return False
+        if not self._store.is_parked(topic.number):
+            return False
+        data = codec.mirrored(data, source_index)
+        command = codec.decode(data)
+        is_plain_append = isinstance(command, c.Append) and command.transaction is None
+        if not (is_plain_append or isinstance(command, c.OpenQueue | c.MarkIdle | c.Configure)):
+            return False
+        addressed = InstanceCommand(
+            topic.number,
+            command,
+            data,
+            stays_parked=True,
+            namespace=namespace_of(topic.name),
+            has_subscriptions=bool(self._catalog.consuming_subscriptions(topic.number)),
+        )
+        await self._add([addressed])
+        return True
+
+    async def send(self) -> None:
+        if not self._commands:
+            return
+        propose = partial(self._instances.propose, self._host, self._commands, self._images)
+        size = self._bytes
+        self._commands = []
+        self._images = []
+        self._bytes = 0
+        await self._writer.submit(self._host, propose, size)
+
+    async def _add(self, commands: list[InstanceCommand]) -> None:
+        self._commands += commands
+        self._bytes += sum(len(one.data) for one in commands)
+        if len(self._commands) >= _ENTRY_COMMANDS or self._bytes >= _ENTRY_BYTES:
+            await self.send()

@@ -1,0 +1,100 @@
+"""Logs the first commands of new instances, without loading them.
+
+The *opening* of an instance applies its topic's settings, and starts the queue for which the topic
+was created. It follows from the catalog, and precedes every other command of the instance. A topic
+that has default settings and no queue needs none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from functools import partial
+
+from cluster import features
+from node.partition.commands import Command, Configure, MarkIdle, OpenQueue
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.instances import Instances
+from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.policies.subjects import owning_queue
+from node.store.metadata.topics.model import SubscriptionKind, Topic
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.metadata.topics.topic_settings import settings_of
+from node.store.replica import codec
+from node.store.replica.instance_group import propose_commands
+from node.store.replica.local import LocalReplica
+from node.store.replica.shared_entries import InstanceCommand
+from node.store.replica.shared_store import SharedStore
+
+_PARKED_EXPIRY_MS_MIN = 60_000  # A queue that expires sooner is loaded at once.
+# The idle time begins at the opening, but the client counts it from the end of its declaration.
+DECLARATION_MS_MAX = 1_000
+
+
+def expires_while_parked(settings: QueueSettings) -> bool:
+    """Returns whether the opening of a queue starts its idle time."""
+    rules = settings.rules
+    return rules is not None and (rules.idle_expiry_ms or 0) >= _PARKED_EXPIRY_MS_MIN
+
+
+class InstanceOpener:
+    """Serves the shared groups that this node leads."""
+
+    def __init__(self, catalog: TopicCatalog, instances: Instances) -> None:
+        self._catalog = catalog
+        self._instances = instances
+
+    def open(self, host: LocalReplica, topics: Iterable[Topic]) -> None:
+        """Proposes one entry for those of the distinct topics whose instances have had no command.
+        Raises RaftRefused and CorruptRow."""
+        shared = host.store
+        assert isinstance(shared, SharedStore)
+        if self._catalog.counters.machine_version < features.PARKED_CREATIONS:
+            return
+        commands: list[InstanceCommand] = []
+        for topic in topics:
+            is_writable = topic.is_shared and not self._catalog.is_passive(topic.number)
+            if is_writable and shared.is_new(topic.number):
+                commands += self._commands(shared, topic)
+        if commands:
+            proposal = propose_commands(host.raft, shared, commands)
+            openings = dict.fromkeys((one.number for one in commands), proposal)
+            shared.openings.update(openings)
+            proposal.add_done_callback(partial(_forget, shared.openings, openings))
+
+    def _commands(self, shared: SharedStore, topic: Topic) -> list[InstanceCommand]:
+        store = shared.partial_instance(topic.number)
+        stamp = store.parked_stamp()
+        assert stamp is not None, "an empty instance has no time to correct"
+        commands: list[Command] = []
+        due_at_ms = 0
+        row = owning_queue(self._catalog, topic)
+        if row is not None and row.kind is SubscriptionKind.QUEUE:
+            version = features.ACCOUNTS
+            commands.append(OpenQueue(stamp, row.subscription_id, 0, machine_version=version))
+            settings = settings_with_policies(self._catalog, row)
+            expiry_ms = settings.rules.idle_expiry_ms if settings.rules else None
+            if expiry_ms and expires_while_parked(settings) and not settings.idle_expiry_ms:
+                # A queue's number is the index of the command that has opened it.
+                commands.append(MarkIdle(stamp, queue=1, is_idle=True, idle_ms=0))
+                due_at_ms = self._instances.due_at_ms(expiry_ms + DECLARATION_MS_MAX) or 0
+            elif expiry_ms or settings.idle_expiry_ms:
+                due_at_ms = stamp.wall_time_ms
+        if store.lacks_settings(machine_settings := settings_of(topic).machine):
+            commands.append(Configure(stamp, machine_settings))
+        return [
+            InstanceCommand(topic.number, command, codec.encode(command), True, due_at_ms)
+            for command in commands
+        ]
+
+
+def _forget(
+    openings: dict[int, asyncio.Future[object]],
+    numbers: Iterable[int],
+    proposal: asyncio.Future[object],
+) -> None:
+    """A lost opening needs no handling, since the next leader finds the instance empty."""
+    if not proposal.cancelled():
+        proposal.exception()
+    for number in numbers:
+        openings.pop(number, None)

@@ -1,0 +1,125 @@
+"""Checks that new queues, sessions and streams work before any replica has built their machines."""
+
+import asyncio
+
+import pytest
+
+from node.protocols.amqp import methods as m
+from node.store.metadata.shared import apply
+from node.store.shared import openings, reconciler
+from tests.simulation.amqp.harness import with_amqp
+from tests.simulation.mqtt.harness import with_mqtt
+from tests.simulation.policies.harness import set_policy
+from tests.simulation.redis.harness import with_redis
+from tests.simulation.shared.admin import topic_of
+from tests.simulation.shared.harness import lead_on, restart_all, stop_catalog
+
+
+@pytest.fixture(autouse=True)
+def one_group(monkeypatch, small_limits):
+    monkeypatch.setattr(apply, "SHARED_GROUPS", 1)
+
+
+def shared_group(cluster):
+    return cluster.brokers()[0].catalog.shared_groups().group_ids[0]
+
+
+@with_amqp
+async def test_queues_are_built_when_they_are_consumed(cluster, *, built):
+    declared = {
+        "plain": {},
+        "limited": {"x-max-length": 5, "x-message-ttl": 60_000},
+        "expiring": {"x-expires": 60_000},
+    }
+    channel = await cluster.channel(2)
+    await channel.call(m.ConfirmSelect())
+    for name, arguments in declared.items():
+        assert (await channel.declare(name, arguments)).message_count == 0
+        await asyncio.sleep(0.5 if name == "plain" else 0)  # Its group has to elect a leader.
+        channel.publish(name, name.encode())
+        await channel.take(kind=m.BasicAck)
+    await asyncio.sleep(1)
+    assert not built
+    assert [(await channel.get(name)).body.decode() for name in declared] == list(declared)
+    assert len(built) == len(declared)
+
+
+@with_redis
+async def test_streams_are_built_when_they_are_read(cluster, *, built):
+    client = cluster.connect(2)
+    await client.call("XADD", "plain", "5-1", "f", "v")
+    await client.call("XADD", "capped", "MAXLEN", 10, "5-1", "f", "v")
+    await asyncio.sleep(1)
+    assert not built
+    await restart_all(cluster)
+    for key in ("plain", "capped"):
+        assert await cluster.connect().call("XRANGE", key, "-", "+") == [[b"5-1", [b"f", b"v"]]]
+    assert len(built) == 2
+
+
+@with_mqtt(nodes=1)
+async def test_a_session_is_built_for_its_first_delivery(cluster, *, built):
+    online = await cluster.resume("online")
+    offline = await cluster.resume("offline")
+    await online.subscribe("online")
+    await offline.subscribe("offline")
+    await offline.disconnect()
+    sender = await cluster.connect("sender")
+    await asyncio.sleep(1)
+    await sender.publish("offline", b"later", 1)
+    await asyncio.sleep(1)
+    assert not built
+    await sender.publish("online", b"now", 1)
+    assert [one.payload for one in await online.take()] == [b"now"]
+    returned = await cluster.resume("offline")
+    assert [one.payload for one in await returned.take()] == [b"later"]
+
+
+@with_amqp
+async def test_the_first_use_finds_the_queue_open(cluster, *, monkeypatch):
+    monkeypatch.setattr(reconciler._Reconciler, "open_new", lambda _self: None)
+    monkeypatch.setattr(reconciler, "_PAUSE_S", 100)
+    channel = await cluster.channel(2)
+    await channel.call(m.ConfirmSelect())
+    await channel.declare("first")
+    assert await channel.count("first") == 0
+    await channel.declare("full", {"x-max-length": 0, "x-overflow": "reject-publish"})
+    channel.publish("full", b"refused")
+    await channel.take(kind=m.BasicNack)
+    await channel.declare("consumed")
+    async with asyncio.timeout(0.15):
+        await channel.consume("consumed")
+        channel.publish("consumed", b"body")
+        assert [one.body for one in await channel.take()] == [b"body"]
+
+
+@pytest.mark.longer
+@with_amqp
+async def test_an_unused_queue_expires_although_its_first_leader_never_heard_of_it(
+    cluster, *, monkeypatch, built
+):
+    monkeypatch.setattr(openings, "_PARKED_EXPIRY_MS_MIN", 12_000)
+    (controller,) = (b.router.node_id for b in cluster.brokers() if b.cluster.controller.is_leader)
+    lagging = controller % 3 + 1
+    channel = await cluster.channel(controller)
+    await channel.declare("first")
+    await channel.count("first")
+    await lead_on(cluster, shared_group(cluster), lagging)
+    await asyncio.sleep(0.5)
+    resume = stop_catalog(cluster, lagging)
+    await channel.declare("s", {"x-expires": 12_000})
+    await lead_on(cluster, shared_group(cluster), controller)
+    resume()
+    await asyncio.sleep(8)
+    assert topic_of(cluster).number not in built
+    await asyncio.sleep(4)
+    assert topic_of(cluster) is not None
+    await cluster.until(lambda: topic_of(cluster) is None, "expiry", within_s=4)
+
+
+@with_amqp(nodes=1)
+async def test_a_later_policy_expires_a_queue_that_was_never_loaded(cluster):
+    await (await cluster.channel(1)).declare("s")
+    await asyncio.sleep(1)
+    await set_policy(cluster, idle_expiry_ms=1_000)
+    await cluster.until(lambda: topic_of(cluster) is None, "expiry", within_s=5)
