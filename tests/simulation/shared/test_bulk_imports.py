@@ -8,6 +8,7 @@ from node.cli.backup import restore, small_topics
 from node.store.metadata.shared import apply
 from node.store.replica import instance
 from node.store.replica.shared_store import SharedStore
+from quorumq import RecordOptions
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.integration.backups import produce
 from tests.simulation.backup.harness import BackupScene, drain
@@ -74,7 +75,7 @@ async def test_what_is_restored_expires_without_being_used(cluster):
         await client.routing.declare_queue("dated", placement="shared")
         await client.send("aged", b"body")
         await client.send("limited", b"body")
-        await client.send("dated", b"body", ttl_ms=15_000)
+        await client.send("dated", b"body", options=RecordOptions(ttl_ms=15_000))
         await (await back_up_and_delete(cluster, client)).restore(client)
     await asyncio.sleep(5)
     assert topic_of(cluster) is not None

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.base.rpc.paging import after_of
+from node.delivery.subscriptions import readings
 from node.delivery.subscriptions.readings import InstanceReader
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.redis import key_listing
@@ -191,7 +192,10 @@ async def test_parked_queues_show_their_backlog_and_stay_parked(cluster):
 
 @pytest.mark.usefixtures("crowded")
 @with_api(nodes=1)
-async def test_among_many_the_statistics_cover_a_parked_queue_if_it_is_named(cluster):
+async def test_among_many_the_statistics_cover_a_parked_queue_if_it_is_named(
+    cluster, *, monkeypatch
+):
+    monkeypatch.setattr(readings, "_LATEST_SHOWN_MAX", 0)
     for queue in (Declared(cluster, name) for name in "abc"):
         await queue.declare()
         await queue.publish(b"job")

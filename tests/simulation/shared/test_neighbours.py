@@ -22,6 +22,7 @@ def test_a_flood_is_throttled_before_its_group_is(monkeypatch, small_limits):
         client = cluster.connect()
         monkeypatch.setattr(InstanceGroup, "propose", recording)
         for key in ("flooded", "calm"):
+            await client.call("XADD", key, "*", "f", "v")  # Only the second entry loads it.
             await client.call("XADD", key, "*", "f", VALUE)
         (flooded, flood), (calm, message) = [one for one in proposed if len(one[1]) > len(VALUE)]
         assert flooded.host is calm.host
@@ -32,6 +33,6 @@ def test_a_flood_is_throttled_before_its_group_is(monkeypatch, small_limits):
             propose(flooded, flood)
         await propose(calm, message)
         await client.call("XADD", "flooded", "*", "f", VALUE)
-        assert await client.call("XLEN", "flooded") == 2
+        assert await client.call("XLEN", "flooded") == 3
 
     with_redis.run(scenario)

@@ -27,7 +27,8 @@ async def test_a_leader_parks_nothing_until_its_catalog_is_current(cluster, *, m
         await asyncio.sleep(0.1)
         raise ControllerUnavailable("cut off")
 
-    await cluster.connect().call("XADD", "key", 1, "f", "v")
+    for entry_id in (1, 2):  # The second one wakes it.
+        await cluster.connect().call("XADD", "key", entry_id, "f", "v")
     with monkeypatch.context() as patch:
         for broker in cluster.brokers():
             patch.setattr(broker.cluster.controller, "refresh", unavailable)
@@ -45,7 +46,7 @@ async def test_a_deleted_instance_is_not_parked_afterwards(cluster):
     number = broker.catalog.topic_by_name("default/key").number
     (local,) = shared_replicas(cluster)
     await client.call("DEL", "key")
-    await until_parked(cluster)
+    await cluster.until(lambda: not local.store.exists(number), "the deletion")
     late = InstanceChanges(parked=[number], due_at_ms=[cluster.clock.wall_ms() + _DAY_MS])
     await local.group.propose(encode_changes(late))
     assert await stored_pages(broker, local.group) == [b"g"]
