@@ -12,7 +12,7 @@ from tests.simulation.mqtt.harness import with_mqtt
 from tests.simulation.policies.harness import set_policy
 from tests.simulation.redis.harness import with_redis
 from tests.simulation.shared.admin import topic_of
-from tests.simulation.shared.harness import lead_on, restart_all, stop_catalog
+from tests.simulation.shared.harness import lead_on, restart_all, stop_catalog, until_parked
 
 
 @pytest.fixture(autouse=True)
@@ -33,9 +33,11 @@ async def test_queues_are_built_when_they_are_consumed(cluster, *, built):
     }
     channel = await cluster.channel(2)
     await channel.call(m.ConfirmSelect())
+    await channel.declare("first")  # It creates the group, and waits for its leader.
+    await until_parked(cluster)
+    built.clear()
     for name, arguments in declared.items():
         assert (await channel.declare(name, arguments)).message_count == 0
-        await asyncio.sleep(0.5 if name == "plain" else 0)  # Its group has to elect a leader.
         channel.publish(name, name.encode())
         await channel.take(kind=m.BasicAck)
     await asyncio.sleep(1)
@@ -119,7 +121,9 @@ async def test_an_unused_queue_expires_although_its_first_leader_never_heard_of_
 
 @with_amqp(nodes=1)
 async def test_a_later_policy_expires_a_queue_that_was_never_loaded(cluster):
-    await (await cluster.channel(1)).declare("s")
+    channel = await cluster.channel(1)
+    for name in ("first", "s"):
+        await channel.declare(name)
     await asyncio.sleep(1)
     await set_policy(cluster, idle_expiry_ms=1_000)
     await cluster.until(lambda: topic_of(cluster) is None, "expiry", within_s=5)

@@ -96,11 +96,19 @@ class QueueDeclarations:
         if (stored := await write(partial(self._declaration, key, name, spec), deadline)) is None:
             return None
         queue = self.directory.get(key)
-        opens_itself = self._catalog.counters.machine_version >= features.PARKED_CREATIONS
-        if queue and not (queue.is_opening or queue.is_stream or counts_next or opens_itself):
+        is_unopened = queue and not (queue.is_opening or queue.is_stream or counts_next)
+        if queue and is_unopened and not self.opens_itself(queue):
             await self._begin(queue, deadline)
         queue = await self._opened(key, deadline)
         return queue if queue and queue.subscription_id == stored.subscription_id else None
+
+    def opens_itself(self, queue: NamedQueue) -> bool:
+        """Returns whether a new queue has a leader, which opens it without being asked."""
+        topic = self._catalog.topic_by_id(queue.topic_id)
+        if topic is None or not (topic.is_shared and queue.owns_topic):
+            return False
+        is_enabled = self._catalog.counters.machine_version >= features.PARKED_CREATIONS
+        return is_enabled and self._subscriptions.router.reaches_leader(topic.group_ids[0])
 
     async def update(
         self, key: str, change: Callable[[NamedQueue], QueueChange], call: Call

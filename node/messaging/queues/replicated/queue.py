@@ -232,11 +232,7 @@ class ReplicatedQueue:
 
     def _needs_no_leader(self) -> bool:
         """Returns whether this declaration has created a shared queue, and need not renew it."""
-        row = self._row
-        version = self._services.router.catalog.counters.machine_version
-        if self._recent is None or version < features.PARKED_CREATIONS:
-            return False
-        if not row.owns_topic or row.topic_config.placement != PLACEMENT_SHARED:
+        if self._recent is None or not self._services.declarations.opens_itself(self._row):
             return False
         if (settings := self._settings_in_force()) is None:
             return False
