@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from cluster import features
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from jepsen.clients import mqtt_packets as p
 from node.delivery.queue.leader.dispatcher import Dispatcher
@@ -286,6 +287,8 @@ async def test_an_operator_can_purge_move_and_delete_the_queue_of_a_connected_se
 async def test_a_session_opens_although_the_term_ends_before_its_first_entry_is_applied(
     cluster, *, monkeypatch
 ):
+    # Only an older cluster loads an instance for its first entry.
+    monkeypatch.setattr(features, "PARKED_CREATIONS", features.MACHINE_VERSION + 1)
     propose, ended = InstanceGroup.propose, []
 
     def propose_and_end(group, *arguments, **named):
