@@ -22,7 +22,7 @@ from node.partition.mirrors.table import Role
 from node.partition.queues.idle_marks import IdleMarks
 from node.partition.succession import abort_open_transactions, take_ids
 from node.partition.transaction_steps import end_transaction
-from node.store.metadata.topics.model import NUMBER_MAX
+from node.store.metadata.topics.model import NUMBER_MAX, STREAM_PLACEHOLDER
 from node.v1 import backup_pb2 as pb
 from node.v1 import command_pb2
 from node.v1.catalog_pb2 import SUBSCRIPTION_KIND_QUEUE, Subscription
@@ -97,6 +97,8 @@ class Translation:
     def _begin_new_subscriptions(self, machine: PartitionMachine, older_below: int) -> None:
         """Starts the subscriptions that the partition had not opened when it was captured."""
         for number, row in enumerate(self.subscriptions):
+            if row.name == STREAM_PLACEHOLDER:
+                continue
             old_id = row.subscription_id
             if machine.queues.get(old_id) is not None or machine.positions.get(old_id) is not None:
                 continue

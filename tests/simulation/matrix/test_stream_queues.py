@@ -208,19 +208,27 @@ async def test_a_restore_binds_the_stream_but_not_a_copy(east, west, *, placemen
     assert west.machine("log").positions.count == 0
 
 
+@pytest.mark.parametrize("is_exchange_denied", [False, True])
 @with_teams
-async def test_a_consumer_needs_the_right_on_the_whole_topic_throughout(teams):
-    await teams.user("owner", "admin default/log")
-    await teams.user("writer", "produce default/log")
-    await teams.user("reader", "consume default/log")
-    await declare(await teams.channel("owner"))
+async def test_a_consumer_needs_the_right_on_the_whole_topic_throughout(
+    teams, *, is_exchange_denied
+):
+    await teams.user("owner", "admin default/*")
+    await teams.user("writer", "produce default/log", "consume default/log queue")
+    await teams.user("reader", "consume default/*")
+    owner = await teams.channel("owner")
+    await declare(owner)
+    await owner.call(BIND)
     with closes("channel", 403):
         await consume(await teams.channel("writer"))
     writer, reader = await teams.channel("writer"), await teams.channel("reader")
     await consume(reader)
     writer.publish("log", b"granted")
     assert await arrived(reader) == [(0, b"granted")]
-    await teams.revoke("reader", "consume default/log")
+    if is_exchange_denied:
+        await teams.grant("reader", "deny consume amq.fanout")
+    else:
+        await teams.revoke("reader", "consume default/*")
     writer.publish("log", b"revoked")
     with closes("channel", 403):
         await reader.take()
