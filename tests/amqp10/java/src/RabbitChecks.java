@@ -68,10 +68,22 @@ final class RabbitChecks {
   private void topology() throws Exception {
     expect(3, management.queue(name).quorum().queue().declare().members().size());
     management.exchange(name).type(Management.ExchangeType.HEADERS).declare();
-    management.binding().sourceExchange(name).destinationQueue(name).key("a b").argument("n", 1).bind();
+    management
+        .binding()
+        .sourceExchange(name)
+        .destinationQueue(name)
+        .key("a b")
+        .argument("n", 1)
+        .bind();
     var publisher = connection.publisherBuilder().exchange(name).build();
     expect(Publisher.Status.ACCEPTED, send(publisher, publisher.message().property("n", 1)));
-    management.unbind().sourceExchange(name).destinationQueue(name).key("a b").argument("n", 1).unbind();
+    management
+        .unbind()
+        .sourceExchange(name)
+        .destinationQueue(name)
+        .key("a b")
+        .argument("n", 1)
+        .unbind();
     expect(Publisher.Status.RELEASED, send(publisher, publisher.message().property("n", 1)));
     expect(1L, management.queuePurge(name).messageCount());
     management.exchangeDelete(name);
@@ -101,8 +113,12 @@ final class RabbitChecks {
   }
 
   private void requests() throws Exception {
-    connection.responderBuilder().requestQueue(name)
-        .handler((context, request) -> context.isRequesterAlive(request) ? context.message(request.body()) : null)
+    connection
+        .responderBuilder()
+        .requestQueue(name)
+        .handler(
+            (context, request) ->
+                context.isRequesterAlive(request) ? context.message(request.body()) : null)
         .build();
     var requester = connection.requesterBuilder().requestAddress().queue(name).requester().build();
     var reply = requester.publish(requester.message("ping".getBytes(UTF_8))).get(60, SECONDS);
