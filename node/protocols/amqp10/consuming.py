@@ -16,7 +16,7 @@ from node.protocols.amqp.parts import Waiting
 from node.protocols.amqp.topology import retrying
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.errors import Amqp10Error, Condition
-from node.protocols.amqp10.messages import outgoing
+from node.protocols.amqp10.messages import annotation_headers, outgoing
 from node.protocols.amqp10.termini import Retirement, SourceLink, SourceTerminus, transaction_of
 from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
@@ -127,7 +127,11 @@ class QueueSource(SourceTerminus):
         # A client that settles second is told when its outcome is in effect.
         is_final = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
         is_confirmed = is_final and self._link.reply.rcv_settle_mode == p.SETTLES_SECOND
-        source.settle(receipts, disposition, on_lost=self._note_loss if is_confirmed else None)
+        headers = b""
+        if isinstance(outcome, p.Modified) and outcome.undeliverable_here:
+            headers = annotation_headers(outcome.message_annotations)
+        on_lost = self._note_loss if is_confirmed else None
+        source.settle(receipts, disposition, headers=headers, on_lost=on_lost)
 
     def retire(self, retirement: Retirement) -> None:
         within = transaction_of(self._link.peer, retirement.transaction)

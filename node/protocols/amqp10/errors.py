@@ -51,6 +51,10 @@ class Amqp10Error(Exception):
         self.info = info or {}
 
 
+class LinkFailure(Amqp10Error):
+    """Detaches the link, even where another error would only reject a message."""
+
+
 class SessionFailure(Amqp10Error):
     """Ends the whole session, even if a link raises it."""
 

@@ -18,6 +18,7 @@ from node.protocols.amqp10.errors import (
     Amqp10Error,
     Condition,
     ConnectionFailure,
+    LinkFailure,
     SessionFailure,
     error_of,
 )
@@ -185,7 +186,7 @@ def reject(
     error = error_of(failure)
     if within is not None:
         within.fail(error.text)
-    if isinstance(error, SessionFailure | ConnectionFailure):
+    if isinstance(error, LinkFailure | SessionFailure | ConnectionFailure):
         link.fail(error)
     else:
         outcome = p.Rejected(error=p.Error.of(error))
@@ -196,11 +197,13 @@ def check_user_id(properties: Properties, user: str) -> None:
     if (claimed := properties.user_id) and claimed != user.encode():
         shown = claimed[:200].decode(errors="replace")
         text = f"user_id property set to '{shown}' but authenticated user was '{user}'"
-        raise SessionFailure(Condition.UNAUTHORIZED_ACCESS, text)
+        raise LinkFailure(Condition.UNAUTHORIZED_ACCESS, text)
 
 
 def _extra_routing_keys(message: Message) -> list[str]:
     keys = message.annotations.get("x-cc", [])
-    if type(keys) is not list or not all(type(key) is str and len(key) < 256 for key in keys):
+    if type(keys) is not list or not all(
+        type(key) is str and len(key.encode()) < 256 for key in keys
+    ):
         raise Amqp10Error(Condition.INVALID_FIELD, "x-cc must be a list of routing keys")
     return keys

@@ -126,6 +126,27 @@ async def test_priorities_and_the_single_active_consumer(cluster):
         assert [one.message.header.delivery_count for one in await waiting.take(3)] == [1, 1, 1]
 
 
+@with_amqp10(nodes=1)
+async def test_a_consumers_annotations_route_and_follow_its_dead_letter(cluster):
+    session, management = await managed(cluster)
+    await management.declare("dead")
+    await management.bind("amq.headers", "dead", "", {"x-match": "all-with-x", "x-opt-why": "late"})
+    letters = await session.receiver("/queues/dead", 2)
+    added = {"x-opt-large": "x" * 1_000, "x-opt-why": "late", "reply-to": "other"}
+    for name, exclusive in (("replicated", False), ("own", True)):
+        await management.declare(
+            name, {"x-dead-letter-exchange": "amq.headers"}, exclusive=exclusive
+        )
+        sender = await session.sender(f"/queues/{name}")
+        await sender.send(annotations={"x-opt-why": "new", "x-opt-n": UInt(1)})
+        receiver = await session.receiver(f"/queues/{name}", 1)
+        (delivery,) = await receiver.take()
+        receiver.settle(delivery, p.Modified(undeliverable_here=True, message_annotations=added))
+        annotations = (await letters.take())[0].message.annotations
+        assert [*map(annotations.get, added)] == [None, "late", None]
+        assert type(annotations["x-opt-n"]) is UInt
+
+
 @pytest.mark.longer
 @with_amqp10
 async def test_reply_queues_work_across_nodes_and_end_with_their_link(cluster):
