@@ -13,6 +13,8 @@ from aiokafka import AIOKafkaProducer
 from aiokafka.errors import KafkaError
 
 from node.local_cluster import LocalCluster
+from node.protocols.amqp10.frames import SASL_FRAME, SASL_HEADER, frame
+from node.protocols.amqp10.performatives import SaslInit, SaslOutcome
 from quorumq.v1 import security_pb2, security_pb2_grpc
 from tests.unit.protocols.test_proxies import V1, v2
 
@@ -71,6 +73,13 @@ class RejectedClients:
         with pytest.raises(pika.exceptions.ProbableAuthenticationError):
             await asyncio.to_thread(pika.BlockingConnection, parameters)
 
+    async def amqp10(self, port, _headers):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=self.trust)
+        init = SaslInit(mechanism="PLAIN", initial_response=b"\0nobody\0wrong")
+        with contextlib.closing(writer):
+            writer.write(SASL_HEADER + frame(0, init.encode(), SASL_FRAME))
+            assert (await reader.read()).endswith(SaslOutcome(code=1).encode())
+
     async def kafka(self, port, _headers):
         producer = AIOKafkaProducer(
             bootstrap_servers=f"127.0.0.1:{port}",
@@ -96,9 +105,10 @@ async def test_the_audit_log_has_the_address_of_the_client(tmp_path, secure):
     ports = dict.fromkeys(("http", "sqs", "kafka", "amqp"), True)
     async with LocalCluster(1, secure=secure, settings=settings, **ports) as cluster:
         clients, forwarded = RejectedClients(cluster), {"x-forwarded-for": "198.51.100.7"}
-        for name in ("grpc", *ports):
-            endpoint = cluster.nodes[1].settings[f"{name}_listen".removeprefix("grpc_")]
-            via_proxy = "192.0.2.1" if name in ("kafka", "amqp") else "198.51.100.7"
+        for name in ("grpc", *ports, "amqp10"):
+            listener = name.removesuffix("10")
+            endpoint = cluster.nodes[1].settings[f"{listener}_listen".removeprefix("grpc_")]
+            via_proxy = "192.0.2.1" if listener in ("kafka", "amqp") else "198.51.100.7"
             for header, host in ((V1, via_proxy), (v2("2001:db8::1"), "2001:db8::1")):
                 known = audit.stat().st_size
                 async with balancer(endpoint, header) as port:

@@ -142,6 +142,20 @@ async def test_a_bad_handle_or_window_ends_only_its_session(_cluster, first, cha
         assert await channel.count("q") == 1
 
 
+@with_queue
+async def test_a_name_is_stolen_and_links_are_limited(_cluster, session, _channel, *, monkeypatch):
+    monkeypatch.setattr("node.protocols.amqp10.session.LINKS_MAX", 3)
+    first = await session.sender(None, name="same")
+    second = await (await session.client.session()).sender(None, name="same")
+    with ends("link", Condition.STOLEN):
+        await first.failure()
+    for twin in [await session.sender(QUEUE, name="same") for _ in range(2)]:
+        assert await twin.send() == p.ACCEPTED
+    with ends("session", Condition.RESOURCE_LIMIT_EXCEEDED):
+        await session.sender(QUEUE)
+    assert await second.send(to=QUEUE) == p.ACCEPTED
+
+
 @pytest.mark.longer
 @with_queue
 async def test_many_messages_share_their_dispositions(_cluster, session, channel):

@@ -149,6 +149,26 @@ async def test_a_message_is_accepted_only_when_a_majority_has_it(cluster):
     assert await sender.outcome(delivery) == p.ACCEPTED
 
 
+@pytest.mark.exhaustive
+@with_amqp10
+async def test_what_a_lost_majority_leaves_in_doubt_gets_no_outcome(cluster):
+    queue = Declared(cluster, "q")
+    await queue.declare()
+    leader = queue.leader_node
+    waiting, leaving = [
+        await (await cluster.session(leader.node_id)).sender(QUEUE) for _ in range(2)
+    ]
+    await waiting.send("first")
+    for node in [one for one in cluster.nodes.values() if one is not leader]:
+        await node.crash()
+    delivery = waiting.transfer(message("second"))
+    leaving.transfer(message("third"), settled=True)
+    with ends("connection", Condition.INTERNAL_ERROR, "could not be completed"):
+        await leaving.client.close()
+    with ends("connection", Condition.CONNECTION_FORCED):
+        await waiting.outcome(delivery)
+
+
 @pytest.mark.longer
 @with_queue
 async def test_a_standby_consumer_is_drained_without_messages(_cluster, session, channel):

@@ -18,6 +18,7 @@ from quorumq import RecordOptions
 from quorumq.errors import QuorumqError
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.amqp.client import closes
+from tests.simulation.amqp10.client import ends
 from tests.simulation.groups.harness import coordinator_for
 from tests.simulation.groups.test_wire import enter, join_request
 from tests.simulation.kafka import records as kafka
@@ -108,6 +109,11 @@ async def check_refusals(site, clients, name):
         channel.publish(name, b"x", exchange=exchange)
         with closes("channel", 406, "read-only"):
             await channel.until(lambda channel=channel: channel.events)
+
+    sender = await clients.amqp10.sender(f"/queues/{name}")
+    assert "read-only" in (await sender.send(b"x")).error.description
+    with ends("link", "amqp:precondition-failed", "read-only"):
+        await clients.amqp10.receiver(f"/queues/{name}")
 
     for call in clients.sqs.send(name, "x"), clients.sqs.receive(name, WaitTimeSeconds=20):
         with fails("UnsupportedOperation", "read-only"):

@@ -2,6 +2,7 @@
 
 from tests.simulation.rights.protocols import (
     amqp,
+    amqp10,
     grpc,
     http,
     kafka,
@@ -15,5 +16,5 @@ from tests.simulation.rights.protocols import (
 
 PROTOCOLS = {
     module.__name__.rpartition(".")[2]: module
-    for module in (amqp, grpc, http, kafka, mqtt, openwire, pubsub, redis, sqs, stomp)
+    for module in (amqp, amqp10, grpc, http, kafka, mqtt, openwire, pubsub, redis, sqs, stomp)
 }

@@ -4,7 +4,9 @@ from contextlib import closing
 
 from jepsen.clients.mqtt_packets import FAILURE
 from node.protocols.amqp import methods as m
+from node.protocols.amqp10 import performatives as p
 from tests.simulation.amqp.test_publishing import confirmed
+from tests.simulation.amqp10.client import address_of
 from tests.simulation.kafka import records
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.sqs.harness import Sqs
@@ -49,6 +51,25 @@ async def amqp(site, routing_key, value):
         channel.publish(routing_key, value, exchange=EXCHANGE)
         if await confirmed(channel, 1) != [True]:
             raise Refused("basic.nack")
+    finally:
+        client.drop()
+
+
+async def amqp10(site, routing_key, value):
+    await _transfer(site, address_of(routing_key, EXCHANGE), value)
+
+
+async def amqp10_topic(site, name, value):
+    await _transfer(site, f"topic://{name}", value)
+
+
+async def _transfer(site, address, value):
+    client = site.cluster.socket10((await site.node()).node_id)
+    try:
+        await client.open()
+        sender = await (await client.session()).sender(address)
+        if (outcome := await sender.send(value)) != p.ACCEPTED:
+            raise Refused(outcome)
     finally:
         client.drop()
 

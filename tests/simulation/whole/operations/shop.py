@@ -23,8 +23,14 @@ FAILED = "failed"
 DEAD_LETTER_QUEUES = FAILED, subscribers.NativeWorker.dead_letter_topic
 CLERK, CLERKS_TOPICS = "clerk", f"default/{JOBS}*"
 _SENDERS = {
-    ORDERS: (senders.native, senders.kafka, senders.redis, senders.stomp_topic),
-    JOBS: (senders.amqp, senders.sqs, senders.kafka),
+    ORDERS: (
+        senders.native,
+        senders.kafka,
+        senders.redis,
+        senders.stomp_topic,
+        senders.amqp10_topic,
+    ),
+    JOBS: (senders.amqp, senders.amqp10, senders.sqs, senders.kafka),
     PARCELS: (senders.redis, senders.redis, senders.kafka),
     ALERTS: (senders.mqtt,),
 }

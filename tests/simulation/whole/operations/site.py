@@ -13,6 +13,7 @@ from quorumq.errors import (
     Unauthenticated,
 )
 from tests.simulation.amqp.client import ClosedByServer
+from tests.simulation.amqp10.client import Ended
 from tests.simulation.mqtt.client import MqttFailure
 from tests.simulation.mqtt.harness import MqttCluster
 from tests.simulation.openwire.client import Thrown
@@ -32,7 +33,7 @@ class Refused(Exception):
 
 FAILURES = (
     *(QuorumqError, ClosedByServer, MqttFailure, Thrown, ErrorReply, CallError, StompFailure),
-    *(Refused, ConnectionError, TimeoutError),
+    *(Ended, Refused, ConnectionError, TimeoutError),
 )
 
 
