@@ -60,7 +60,17 @@ class Scenario:
     tiered: bool = False
 
 
-PHASES = ("create", "existing", "idle", "latency", "kill", "catch-up", "backup", "expire")
+PHASES = (
+    "create",
+    "existing",
+    "idle",
+    "latency",
+    "kill",
+    "catch-up",
+    "backup",
+    "expire",
+    "recreate",
+)
 
 # Buffers that fill slowly, and a constant on the disk, would hide growth.
 _SMALL_BUFFERS = {
@@ -259,6 +269,7 @@ SCENARIOS: Mapping[str, Scenario] = {
             Target("restart_ms", "<=", 5_000),
             Target("catch_up_rss_mb", "<=", 400),
             Target("restore_rss_mb", "<=", 400),
+            Target("restore_million_min", "<=", 15),
         ),
         amqp=True,
         redis=True,

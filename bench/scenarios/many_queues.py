@@ -43,7 +43,10 @@ _Call = Callable[[bytes], Awaitable[object]]
 
 async def run(setup: Setup) -> Result:
     began, queues = perf_counter(), ManyQueues(setup)
-    phases = [phase for phase in PHASES if phase in (setup.phases or PHASES)]
+    chosen = set(setup.phases or PHASES)
+    if "recreate" in chosen:
+        chosen.add("expire")
+    phases = [phase for phase in PHASES if phase in chosen]
     if "expire" in phases:
         await queues.footprint("empty")
     await queues.create()
@@ -72,6 +75,7 @@ class ManyQueues:
             "catch-up": self._catch_up,
             "backup": self._back_up_and_restore,
             "expire": self._expire,
+            "recreate": self._recreate,
         }
         self._setup = setup
         self._cluster = setup.cluster
@@ -154,9 +158,13 @@ class ManyQueues:
             )
             async with LaunchedCluster(amqp=True, redis=True) as target:
                 began = perf_counter()
+                before_s = _cpu_with_commands_s(target)
                 await run_command(target, "backup", "restore", folder)
+                restore_s = perf_counter() - began
                 self._report(
-                    restore_s=perf_counter() - began,
+                    restore_s=restore_s,
+                    restore_million_min=restore_s / 60 * QUEUES / self.count,
+                    restore_cpu_ms=1000 * (_cpu_with_commands_s(target) - before_s) / self.count,
                     restore_rss_mb=max(map(peak_rss_mb, target.pids.values())),
                     command_rss_mb=resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss / 1e3,
                 )
@@ -177,6 +185,17 @@ class ManyQueues:
         self._report(expiry_s=time.time() - due_at, expiry_rss_mb=self._peak_mb())
         await asyncio.sleep(self._setup.warmup_s * _UNLOADING_WARMUPS)
         await self.footprint("expired")
+
+    async def _recreate(self) -> None:
+        """Shows whether a second burst reuses the memory of the one that has expired."""
+        if self._setup.protocol == "amqp":
+            async with self._cluster.access.channel(self._cluster.servers.split(",")[0]) as channel:
+                request = policies_pb2.DeletePolicyRequest(name="expiry")
+                await policies_pb2_grpc.PolicyServiceStub(channel).DeletePolicy(request)
+        self._reset_peaks()
+        async with connected(self._nodes()) as clients:
+            await self._timed("created again", [client.create for client in clients], self.count)
+        self._report(recreation_rss_mb=self._peak_mb())
 
     async def _set_deadlines(self) -> float:
         due_at = time.time() + _DEADLINE_MARGIN * self.count / self.figures["created_per_s"]
@@ -271,6 +290,12 @@ class ManyQueues:
         for name, value in figures.items():
             self.figures[name] = round(value, 2)
             _tell(f"{name} {self.figures[name]:,}")
+
+
+def _cpu_with_commands_s(cluster: MeasuredCluster) -> float:
+    """Returns the CPU time of the nodes, and of the commands that have ended."""
+    commands = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return sum(map(cpu_s, cluster.pids.values())) + commands.ru_utime + commands.ru_stime
 
 
 def _tell(text: str) -> None:

@@ -23,6 +23,10 @@ OWNERS = 3  # for each protocol
 ADDS_MAX = 10  # in one generation
 STEP_SHARE = 0.1  # of the rate
 MOVED, EXPIRING = 0.2, 0.3  # of the generations
+# In these generations, the first XADD creates a stream, or a queue has limits that it never
+# reaches. Either is stored without being loaded.
+VARIED = 0.5
+DISTANT_LIMITS = {"x-expires": 3_600_000, "x-max-length": 1_000, "x-overflow": "reject-publish"}
 RECONNECTING = 0.15  # of the steps
 EXPIRIES_MS = (1_000, 1_000, 6_000)
 RETRY_S = 0.2
@@ -96,10 +100,13 @@ class _Owner(ABC):
         random = self.random
         self.confirmed = set()
         self.expiry_ms = random.choice(EXPIRIES_MS) if random.random() < EXPIRING else 0
-        if not await self._step("create", self.create):
+        # A move needs a topic, which an XADD without an answer may not have created.
+        is_moved = random.random() < MOVED
+        is_varied = not is_moved and random.random() < VARIED
+        if not await self._step("create", self.create, is_varied=is_varied):
             return False
         async with asyncio.TaskGroup() as tasks:
-            moving = tasks.create_task(self._move()) if random.random() < MOVED else None
+            moving = tasks.create_task(self._move()) if is_moved else None
             for _ in range(random.randint(1, ADDS_MAX)):
                 await self._step("add", self._add, value=next(self._workload.numbers))
         is_certain = moving is None or moving.result()
@@ -208,6 +215,8 @@ class _RedisOwner(_Owner):
         await self._link.pipeline([("XADD", scratch, "*", "n", 0), ("DEL", scratch)])
 
     async def create(self, op: dict[str, Any]) -> None:
+        if op["is_varied"]:
+            return
         await self._link.call("XGROUP", "CREATE", self.name, "group", "0", "MKSTREAM")
 
     async def send(self, value: int) -> None:
@@ -238,7 +247,9 @@ class _AmqpOwner(_Owner):
         await self._link.call("queue_delete", scratch)
 
     async def create(self, op: dict[str, Any]) -> None:
-        arguments = {"x-expires": self.expiry_ms} if self.expiry_ms else {}
+        arguments = dict(DISTANT_LIMITS) if op["is_varied"] else {}
+        if self.expiry_ms:
+            arguments["x-expires"] = self.expiry_ms
         await self._link.call("queue_declare", self.name, durable=True, arguments=arguments)
 
     async def send(self, value: int) -> None:

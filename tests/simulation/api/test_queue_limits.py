@@ -229,6 +229,7 @@ async def test_dead_letters_arrive_once_and_in_order_when_the_source_leader_dies
 ):
     dead = await declared(cluster, "dead")
     queue = await declared(cluster, message_ttl_ms=500, **into("dead"))
+    await asyncio.gather(dead.info(), queue.info())  # Both are open afterwards.
     leader = queue.avoid_leader()
     dead.via = queue.via
     (state,) = cluster.leader(queue.group_id).store.machine.queues
