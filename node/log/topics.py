@@ -48,7 +48,7 @@ from node.store.metadata.topics.model import (
     Topic,
     TopicGrowth,
 )
-from node.store.metadata.topics.queue_settings import refuse_lifetime
+from node.store.metadata.topics.queue_settings import check_partitionable
 from node.store.metadata.topics.replication import pending_factor
 from node.store.metadata.topics.subscription_settings import effective_config
 from node.store.metadata.topics.topic_settings import (
@@ -292,7 +292,7 @@ class AdminTopics:
         if new.partitions > topic.partitions:
             for row in self.access.catalog.subscriptions_of(topic.number):
                 subscription = pb.SubscriptionConfig.FromString(row.settings)
-                refuse_lifetime(effective_config(subscription), "config.partitions")
+                check_partitionable(effective_config(subscription), "config.partitions")
         factor = self._replication_factor(new)
         active = self.access.catalog.active_machine_count()
         if factor > max(active, topic.replication_factor):

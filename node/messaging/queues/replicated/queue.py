@@ -64,8 +64,8 @@ class ReplicatedServices:
             if topic is not None:
                 _refuse_other_partitions(name, topic.partitions, spec)
             if (spec.topic_config.partitions if topic is None else topic.partitions) > 1:
-                queue_settings.refuse_lifetime(spec.config, "config")
-                queue_settings.refuse_lifetime(spec.subscription_config.policy, "policy")
+                queue_settings.check_partitionable(spec.config, "config")
+                queue_settings.check_partitionable(spec.subscription_config.policy, "policy")
         return await self.declarations.declare(
             key, name, spec, call, counts_next=spec.config is not None
         )
@@ -358,7 +358,7 @@ def _policy_change(
                 "policy", "needs a queue that DeclareQueue has created"
             )
         if queue.partitions > 1:
-            queue_settings.refuse_lifetime(policy, "policy")
+            queue_settings.check_partitionable(policy, "policy")
         return QueueChange(
             subscription_config=queue_settings.subscription_config_of(
                 queue.subscription_config.declared, policy

@@ -100,7 +100,7 @@ def check_values(settings: Message, prefix: str, ranges: Mapping[str, tuple[int,
                 raise bad_config(name, f"{value} is not within {least} to {most}")
 
 
-def refuse_lifetime(config: pb.QueueConfig, field: str) -> None:
+def check_partitionable(config: pb.QueueConfig, field: str) -> None:
     """Raises RequestRefused BAD_CONFIG, for `field`, unless several partitions are possible."""
     for setting, _ in config.ListFields():
         if setting.name in ("auto_delete", "idle_expiry_ms"):

@@ -41,8 +41,12 @@ class _Consumer:
 
 async def operate(world, random):
     is_skipped = world.skips("stream_queues", random, 0.5) and world.focus != "stream_queues"
-    if is_skipped or world.changes_site or not world.upgraded.is_set():
+    if is_skipped or world.changes_site:
         return
+    while not world.upgraded.is_set():
+        if not world.is_running:
+            return
+        await asyncio.sleep(0.5)
     with world.tolerating(ClosedByServer):
         async with open_channel(world, random) as channel:
             await streams.declare(channel, _NAME)
