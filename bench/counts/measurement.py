@@ -105,18 +105,18 @@ class _Probes:
 
 async def _count(probes: _Probes, client: _Client, operations: int) -> dict[str, Counts]:
     async def one_pass(request: str, cost: str) -> dict[str, Counts]:
-        """Keeps the cheapest round of each process. A busy machine only adds work, such as
-        announcements of commits, and so does a rare periodic task."""
+        """Keeps the cheapest round of each process, and its median idle period. Other load only
+        adds work to a round, such as announcements of commits, and so does a rare periodic task."""
         busy, idle = [], []
         for _ in range(_ROUNDS):
             busy.append(await probes.during(request, lambda: client.perform(operations)))
             idle.append(await probes.during(request, lambda: asyncio.sleep(_IDLE_S)))
 
-        def cheapest(samples: list[dict[str, Counts]], role: str) -> Counts:
-            return min((sample[role] for sample in samples), key=lambda one: one.get(cost, 0))
+        def ranked(samples: list[dict[str, Counts]], role: str) -> list[Counts]:
+            return sorted((sample[role] for sample in samples), key=lambda one: one.get(cost, 0))
 
         return {
-            role: per_operation(cheapest(busy, role), cheapest(idle, role), operations)
+            role: per_operation(ranked(busy, role)[0], ranked(idle, role)[_ROUNDS // 2], operations)
             for role in busy[0]
         }
 
