@@ -15,13 +15,11 @@ class RunningClock:
     """
 
     def __init__(self, clock: Clock, *, tick_ms: int) -> None:
+        self.wall_ms = clock.wall_ms
         self._clock = clock
         self._gap_ms_max = _STALL_TICKS * tick_ms
         self._ticked_at_ms = clock.monotonic_ms()
         self._ran_ms = 0
-
-    def wall_ms(self) -> int:
-        return self._clock.wall_ms()
 
     def monotonic_ms(self) -> int:
         # The bound applies here too, because other timers may fire before the tick after a pause.

@@ -206,9 +206,11 @@ class ExchangePublisher(OrderedPublisher):
                 size += len(data) * max(1, len(route.destinations))
             self._admission.quotas.charge(self._context.principal, Traffic.PRODUCE, size)
         # Replicated queues have budgets of their own, so only copies for transient queues count.
-        if held := sum(
-            len(m.data) + COPY_BYTES * len(m.route.targets) for m in messages if m.route.targets
-        ):
+        held = 0
+        for route, data, _ in messages:
+            if route.targets:
+                held += len(data) + COPY_BYTES * len(route.targets)
+        if held:
             self._held_bytes += held
             done = partial(self._release_and_answer, held, done)
         # A caller without a deadline may never retry, so it is blocked instead of refused.

@@ -140,6 +140,19 @@ async def test_a_priority_overtakes_whatever_was_stored_before_anybody_consumed(
         assert values(consumer) == [b"urgent"]
 
 
+@pytest.mark.parametrize("pause_s", [0, 1])
+@with_topic(nodes=1)
+async def test_an_idle_queue_finds_a_priority_among_plain_records(cluster, *, pause_s):
+    await create_newest(cluster)
+    for fields in ({}, {}, {"value": b"urgent", "priority": 9}, {}, {}):
+        await store_each(cluster, fields)
+        await asyncio.sleep(pause_s)
+    await asyncio.sleep(1)
+    async with SimConsumer(cluster, 1, window_records=1) as consumer:
+        await consumer.until(1)
+        assert values(consumer) == [b"urgent"]
+
+
 @pytest.mark.longer
 @with_topic(nodes=1)
 async def test_records_with_delays_of_all_lengths_hold_up_no_other(cluster: SimCluster) -> None:

@@ -249,3 +249,16 @@ def test_retained_messages_that_a_client_does_not_read_are_read_again(monkeypatc
         assert waiting.total == 0
 
     with_mqtt.run(scenario)
+
+
+@both_sessions
+@with_mqtt(nodes=3)
+async def test_a_new_subscriber_gets_the_next_message_of_a_busy_topic(cluster, *, expiry):
+    await (await cluster.resume("early")).subscribe("a/+", 1)
+    late = await cluster.connect("late", 2, session_expiry=expiry)
+    publisher = await cluster.connect("p")
+    for _ in range(3):
+        await publisher.publish("a/b", b"before")
+    await late.subscribe("a/#", 1)
+    await publisher.publish("a/b", b"after")
+    assert [one.payload for one in await late.take_within(0.5)] == [b"after"]

@@ -286,3 +286,9 @@ def test_a_clock_that_is_moved_does_not_set_the_time_of_a_partition(nodes: int, 
         await cluster.close()
 
     run_simulation(scenario, seed=1)
+
+
+@simulated(nodes=1, host={"founding_wait_ms": 0})
+async def test_a_sole_founder_waits_for_no_election_timeout(cluster):
+    # The harness starts the node within 0.1 s, and the shortest timeout is 0.5 s.
+    assert asyncio.get_running_loop().time() < 0.15

@@ -16,6 +16,7 @@ from cluster.raft.messages import InstallSnapshot
 from cluster.snapshot import CatchUpFetcher
 from cluster.tasks import TaskGroup
 from cluster.transfers import Transfers
+from cluster.turn import TurnBatch
 from tests.tiers import tiered
 from tests.unit.group_harness import GroupHarness
 
@@ -158,3 +159,39 @@ async def test_a_replica_need_not_wait_for_the_catch_up_of_the_one_it_replaces()
             group.stop(ConnectionError("the replica was removed"))
         tasks.cancel()
     assert sender.asked_by == [1, 2]
+
+
+async def test_a_vote_is_stored_at_once_and_the_commit_index_once_per_tick() -> None:
+    harness = GroupHarness(Random(1))
+    harness.elect(1)
+    harness.settle()
+    follower = harness.groups[3]
+    hints = []
+    for has_ticked in (True, False, True):
+        if has_ticked:
+            follower.tick()
+        harness.groups[1].propose(b"x")
+        harness.settle()
+        hints.append(follower.log.hard_state.commit_index)
+    assert hints == [1, 1, 3]
+    harness.cut = {1}
+    harness.elect(2)
+    assert follower.log.hard_state[:2] == (harness.groups[2].term, 2)
+
+
+async def test_a_turn_keeps_the_order_of_writes_and_drops_those_of_a_stopped_group() -> None:
+    running, stopped, _ = GroupHarness(Random(1)).groups.values()
+    turn = TurnBatch()
+    for key in (b"~a", b"~b", b"~c", b"~d"):
+        turn.put(key, b"old")
+    turn.delete_range(b"~a", b"~c")
+    turn.put(b"~b", b"new")
+    turn.put(b"~c", b"new")
+    turn.delete(b"~c")
+    turn.assign_to(running)
+    turn.delete(b"~d")
+    turn.put(b"~e", b"new")
+    turn.assign_to(stopped)
+    stopped.stop(ValueError("a bug"))
+    turn.move_to(running.engine.open_batch())
+    assert list(running.engine.scan(b"~", b"~~")) == [(b"~b", b"new"), (b"~d", b"old")]

@@ -129,6 +129,17 @@ class Dispatcher:
         if self._lingering and self._in_flight is None and not self._end_if_deposed():
             self._propose()
 
+    @property
+    def admits_all(self) -> bool:
+        """Whether the leaders are up to date, and none of them would refuse or delay an Append."""
+        leaders = self._leaders
+        return (
+            not (self.has_ended or leaders.rejecting)
+            and self.term == self.local.store.leader_term
+            and leaders.catalog_version == self._node.catalog_version()
+            and leaders.is_complete
+        )
+
     def admit(self, append: Append) -> tuple[QueueLeader, Overflow] | bool:
         """Returns the full queue that refuses the next Append. False means that it must wait."""
         self._leaders.sync()

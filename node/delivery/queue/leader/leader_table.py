@@ -53,8 +53,8 @@ class LeaderTable:
         self.is_adding = False  # Some queues still wait for their leaders.
         self.has_ended = False
         self.ticks = TickRequests(self.node.tick_due, self.local.group_id)
-        self._settings: dict[int, QueueSettings] = {}  # as of `_catalog_version`
-        self._catalog_version = self.node.catalog_version()
+        self._settings: dict[int, QueueSettings] = {}  # as of `catalog_version`
+        self.catalog_version = self.node.catalog_version()
         self._synced_changes = -1  # the state machine's count of added and removed queues
         self._complete_changes = -1  # that count when no leader was missing
         self._polled_state = (0, 0)  # the applied index and the alarms when the polls began
@@ -124,8 +124,8 @@ class LeaderTable:
 
     def follow_settings(self) -> None:
         """Gives a turn to each queue whose settings have changed, even if it is idle."""
-        if self._catalog_version != (version := self.node.catalog_version()):
-            self._catalog_version = version
+        if self.catalog_version != (version := self.node.catalog_version()):
+            self.catalog_version = version
             for number, leader in self.by_number.items():
                 settings, known = leader.settings(), self._settings[number]
                 if settings is not known and settings != known:

@@ -115,6 +115,9 @@ class DispatcherRegistry:
         """Asks the queues of a partition that this node leads. See `Dispatcher.admit`."""
         if not local.store.machine.applied_index and local.opening is not None:
             return False
+        known = self._dispatchers.get(local.group.group_id)
+        if known is not None and known.local is local and known.admits_all:
+            return True
         return not self._has_served_queues(local) or self._dispatcher(local).admit(append)
 
     def has_room(self, local: LocalReplica, append: Append) -> bool:
