@@ -101,6 +101,10 @@ class Probe:
         await receiver.detach()
         return [[_field(one, name) for name in fields] for one in deliveries]
 
+    async def namesakes(self, address):
+        senders = [await self.session.sender(address, name="same") for _ in range(2)]
+        return [await sender.send() for sender in senders]
+
     async def reply(self, source):
         """Sends a message to a dynamic source."""
         receiver = await self.session.receiver(source, snd_settle_mode=p.SENDS_SETTLED)

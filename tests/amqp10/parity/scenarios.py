@@ -87,6 +87,7 @@ SCENARIOS = {
         ("call", "PUT", "/exchanges/topic", {}),
         ("send", "/exchanges/topic", b"", {}, "/exchanges/topic"),
     ],
+    "links with one name": [declare("q"), ("namesakes", Q)],
     "a full queue": [
         declare("q", {"x-max-length": 1, "x-overflow": "reject-publish"}),
         *[("send", Q)] * 2,

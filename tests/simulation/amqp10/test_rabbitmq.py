@@ -86,6 +86,7 @@ async def test_bad_requests_and_addresses_are_explained(cluster):
 @with_amqp10(nodes=1)
 async def test_responses_wait_for_credit_without_delaying_a_close(cluster):
     session, management = await managed(cluster)
+    await Management.on(await session.client.session())  # Its links have the same name.
     for name in "abc":
         management.requests.transfer(request("PUT", f"/queues/{name}", {}), settled=True)
     await management.responses.echo(0)

@@ -23,18 +23,20 @@ REQUEST_BYTES_MAX = 128 << 10
 _CATCH_UP_S_MAX = 2.0
 _HTTP_VERSION = section(Section.APPLICATION_PROPERTIES, {"http:response": "1.1"})
 
+PairKey = tuple[int, str]  # the channel of the session, and the name of both links
+
 
 class ResponseSource(SourceTerminus):
     """Is listed in `attached` while its link lasts."""
 
-    def __init__(self, link: SourceLink, attached: dict[str, ResponseSource]) -> None:
+    def __init__(self, link: SourceLink, attached: dict[PairKey, ResponseSource]) -> None:
         _confirm_pairing(link)
         link.reply.snd_settle_mode = p.SENDS_SETTLED
         self._link = link
         self._attached = attached
         self._changed = asyncio.Event()
         self._is_stopped = False
-        attached[link.attach.name] = self
+        attached[_pair_key(link)] = self
 
     def wake(self) -> None:
         self._changed.set()
@@ -42,8 +44,8 @@ class ResponseSource(SourceTerminus):
     def stop(self) -> None:
         self._is_stopped = True
         self._changed.set()
-        if self._attached.get(self._link.attach.name) is self:
-            del self._attached[self._link.attach.name]
+        if self._attached.get(_pair_key(self._link)) is self:
+            del self._attached[_pair_key(self._link)]
 
     async def _wait_for_room(self) -> bool:
         """Returns False if the link has ended."""
@@ -62,7 +64,7 @@ class ResponseSource(SourceTerminus):
 class RequestTarget(TargetTerminus):
     """Executes one request at a time, while the connection's other links continue."""
 
-    def __init__(self, link: TargetLink, responses: dict[str, ResponseSource]) -> None:
+    def __init__(self, link: TargetLink, responses: dict[PairKey, ResponseSource]) -> None:
         _confirm_pairing(link)
         self._link = link
         self._responses = responses
@@ -74,7 +76,7 @@ class RequestTarget(TargetTerminus):
         if len(payload) > REQUEST_BYTES_MAX:
             text = f"a management request may have {REQUEST_BYTES_MAX} bytes"
             raise Amqp10Error(Condition.MESSAGE_SIZE_EXCEEDED, text)
-        if (responses := self._responses.get(self._link.attach.name)) is None:
+        if (responses := self._responses.get(_pair_key(self._link))) is None:
             text = "a management request needs a receiving link of the same name"
             raise Amqp10Error(Condition.PRECONDITION_FAILED, text)
         # RabbitMQ's Python client puts an empty body first, in place of the header.
@@ -104,3 +106,7 @@ def _confirm_pairing(link: Link) -> None:
     if link.attach.properties.get("paired") is not True:
         raise Amqp10Error(Condition.INVALID_FIELD, "a management link needs the property 'paired'")
     link.reply.properties = {"paired": True}
+
+
+def _pair_key(link: Link) -> PairKey:
+    return link.channel, link.attach.name

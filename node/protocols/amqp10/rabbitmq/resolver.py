@@ -29,7 +29,7 @@ from node.protocols.amqp10.rabbitmq.addresses import (
     parse_address,
     queue_address,
 )
-from node.protocols.amqp10.rabbitmq.management import RequestTarget, ResponseSource
+from node.protocols.amqp10.rabbitmq.management import PairKey, RequestTarget, ResponseSource
 from node.protocols.amqp10.sections import Properties
 from node.protocols.amqp10.stream_filters import names_offset
 from node.protocols.amqp10.streams import StreamSource
@@ -54,7 +54,7 @@ class RabbitResolver(Resolver):
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
         self._api = peer.parts.api
-        self._responses: dict[str, ResponseSource] = {}  # by the name of their link pair
+        self._responses: dict[PairKey, ResponseSource] = {}
 
     async def open(self, reply: p.Open) -> None:
         offered = reply.offered_capabilities
