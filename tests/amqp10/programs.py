@@ -1,6 +1,7 @@
 """Lists the client programs. Each takes a mode, the nodes as HOST:PORT,... and a unique name.
 
-In the mode `checks`, a program prints the name of each check that has passed.
+In the mode `checks`, a program prints the name of each check that has passed. To save launches,
+those of Vert.x and Spring lack this mode, and make their checks in the other.
 
 In the mode `failover`, it connects to the first node and sends the bodies 0 to 19 to the existing
 queue of that name. It prints `ready` and reads a line, before which that node is killed. It then
@@ -18,6 +19,9 @@ PYTHON = ("env", f"PYTHONPATH={_FOLDER}/build/python", sys.executable)
 
 PROGRAMS = {
     "java": (*JAVA_PROGRAM, "RabbitChecks"),
+    "jms": (*JAVA_PROGRAM, "JmsChecks"),
+    "vertx": (*JAVA_PROGRAM, "VertxChecks"),
+    "spring": (*JAVA_PROGRAM, "SpringChecks"),
     "go": (_FOLDER / "build/go-client",),
     "python": (*PYTHON, _FOLDER / "python/rabbit_checks.py"),
     "proton": (*PYTHON, _FOLDER / "python/proton_checks.py"),

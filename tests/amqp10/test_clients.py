@@ -1,4 +1,4 @@
-"""Runs RabbitMQ's clients, Proton and rhea against three nodes."""
+"""Runs RabbitMQ's clients, Qpid JMS, Proton and rhea against three nodes."""
 
 import re
 
@@ -9,6 +9,7 @@ from tests.kafka.programs import output_of
 from tests.tidy.source import ROOT
 
 CHECKS = {
+    "jms": "bodies queues topics requests transactions",
     **dict.fromkeys(("java", "go", "python"), "topology outcomes requests stream"),
     **dict.fromkeys(("proton", "rhea"), "bodies outcomes requests"),
 }

@@ -2,10 +2,12 @@
 
 import pytest
 
+from node.api.auth.options import AuthMode
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.errors import Condition
 from tests.simulation.amqp10.client import ends, message
 from tests.simulation.amqp10.harness import QUEUE, bodies_of, fill, with_queue
+from tests.simulation.api.secured import Secured
 
 at_both_addresses = pytest.mark.parametrize("address", [QUEUE, "q"])
 
@@ -97,3 +99,39 @@ async def test_ended_and_distributed_transactions_are_refused(_cluster, session,
     assert refused.error.condition == Condition.NOT_IMPLEMENTED
     with ends("link", Condition.UNKNOWN_TRANSACTION):
         await sender.send(to="q", state=transaction.sending)
+
+
+@pytest.mark.longer
+@with_queue(auth=AuthMode.PERMISSIVE)
+async def test_destinations_and_transactions_need_the_usual_rights(cluster, anyone, channel):
+    await channel.declare("secret")
+    durable = p.Source(address="topic://news", durable=2)
+    await (await anyone.receiver(durable, name="kept")).detach(closed=False)
+    owner = f"client-{anyone.client.socket.get_extra_info('peername')[1]}"
+    await anyone.client.close()
+    setup = Secured(cluster)
+    await setup.user("bob", "produce default/q")
+    login = {"user": "bob", "password": setup.tokens["bob"].secret}
+    session = await cluster.session(container_id=owner, **login)
+    for source in ("q", "missing", p.Source(address="q", distribution_mode="copy"), durable):
+        with ends("link", Condition.UNAUTHORIZED_ACCESS):
+            await session.receiver(source, name="kept")
+    with ends("link", Condition.NOT_FOUND):
+        await session.receiver(None, name="kept")
+    for target in ("secret", "missing", "topic://news"):
+        with ends("link", Condition.UNAUTHORIZED_ACCESS):
+            await session.sender(target)
+    sender = await session.sender(None)
+    for to, reply_to in (
+        ("secret", None),
+        ("/queues/secret", None),
+        ("q", "secret"),
+        (QUEUE, "secret"),
+    ):
+        refused = await sender.send(to=to, reply_to=reply_to)
+        assert refused.error.condition == Condition.UNAUTHORIZED_ACCESS
+        transaction = await Transaction.begin(session)
+        await sender.send(to=to, reply_to=reply_to, state=transaction.sending)
+        assert (await transaction.end()).error.condition == Condition.TRANSACTION_ROLLBACK
+    assert await sender.send(to="q") == p.ACCEPTED
+    assert [await channel.count(one) for one in ("q", "secret")] == [1, 0]
