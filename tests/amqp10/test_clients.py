@@ -9,7 +9,7 @@ from tests.kafka.programs import output_of
 from tests.tidy.source import ROOT
 
 CHECKS = {
-    "jms": "bodies queues topics requests transactions",
+    "jms": "bodies queues topics requests transactions redelivery",
     **dict.fromkeys(("java", "go", "python"), "topology outcomes requests stream"),
     **dict.fromkeys(("proton", "rhea"), "bodies outcomes requests"),
 }

@@ -9,14 +9,22 @@ from random import Random
 from types import SimpleNamespace
 from uuid import UUID
 
+from node.api.records import WireProtocol
 from node.base.shares import UserShares
+from node.protocols.activemq.destinations.destination import Destination, Kind
+from node.protocols.activemq.destinations.records import record_of
+from node.protocols.activemq.openwire.primitive_maps import write_map
 from node.protocols.amqp.deliveries import NodeDeliveries
+from node.protocols.amqp.messages import outgoing as basic_outgoing
 from node.protocols.amqp.parts import Waiting
+from node.protocols.amqp.properties import BasicProperty, split_properties
+from node.protocols.amqp.tables import decode_table
 from node.protocols.amqp10 import codec, frames
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.codec import Array, Decoder, Described, Symbol, decode, encode
 from node.protocols.amqp10.composites import composite_of
 from node.protocols.amqp10.connection import Amqp10Connection, Amqp10Shared
+from node.protocols.amqp10.conversion.jms import ORIGIN_BYTES, to_jms
 from node.protocols.amqp10.errors import Amqp10Error, Condition, DecodeError
 from node.protocols.amqp10.messages import envelope_of, outgoing
 from node.protocols.amqp10.sections import Header, Properties, Section, parse_message, section
@@ -101,7 +109,20 @@ def check_message(payload: bytes) -> bool:
         return False
     envelope.record.value = envelope.value
     assert _bare(outgoing(envelope.record, delivery_count=2, queue="q")) == _bare(payload)
+    _check_conversions(payload, envelope.record)
     return True
+
+
+def _check_conversions(payload: bytes, record: Record) -> None:
+    """Requires that the other protocols can read the message, and send it back."""
+    _, properties, body = basic_outgoing(record)
+    decode_table(split_properties(properties).get(BasicProperty.HEADERS, b""))
+    parse_message(outgoing(Record(value=body, protocol_data=WireProtocol.AMQP.value + properties)))
+    queue = Destination(Kind.QUEUE, "q")
+    converted = to_jms(payload, parse_message(payload), queue, bytes(ORIGIN_BYTES), 1)
+    write_map(converted.properties)
+    assert parse_message(outgoing(record_of(converted, queue))).body == parse_message(payload).body
+    parse_message(outgoing(record_of(replace(converted, extra=b""), queue)))
 
 
 def _message_seeds() -> list[bytes]:
@@ -111,6 +132,8 @@ def _message_seeds() -> list[bytes]:
     return [
         annotated + properties + section(Section.DATA, b"data"),
         properties + section(Section.APPLICATION_PROPERTIES, named) + section(Section.VALUE, "a"),
+        section(Section.VALUE, named),
+        section(Section.SEQUENCE, SCALARS),
         section(Section.SEQUENCE, _COMPOUNDS) + section(Section.FOOTER, {Symbol("x-a"): 1}),
     ]
 

@@ -51,7 +51,7 @@ def _begin(channel: int = 0) -> bytes:
 
 
 def _attach(queue: bytes, role: bytes, handle: int = 0) -> bytes:
-    address = _sized(0xB1, b"/queues/" + queue)
+    address = _sized(0xB1, queue if queue.startswith(b"jms.") else b"/queues/" + queue)
     termini = _list(_SOURCE, address), _list(_TARGET, address)
     return _frame(_list(_ATTACH, address, _uint(handle), role, _NULL, _NULL, *termini))
 
@@ -154,6 +154,17 @@ async def most_sections(node: ProbedNode) -> str:
 async def largest_messages_in_smallest_frames(node: ProbedNode) -> str:
     await _sent(node, b"large10", [_DATA + _sized(0xB0, bytes(16_000_000))] * 3)
     return await _consumed(node, b"large10", 100_000, frame_bytes=512)
+
+
+async def jms_maps(node: ProbedNode) -> str:
+    message = _APPLICATION + _map(4_900) + b"\0\x53\x77" + _map(4_900)
+    await _sent(node, b"jms.maps10", [message] * 10)
+    return await _consumed(node, b"jms.maps10", 10)
+
+
+async def jms_largest_texts(node: ProbedNode) -> str:
+    await _sent(node, b"jms.large10", [b"\0\x53\x77" + _sized(0xB1, "é".encode() * 8_000_000)] * 2)
+    return await _consumed(node, b"jms.large10", 200)
 
 
 async def smallest_transfers(node: ProbedNode) -> str:

@@ -76,10 +76,21 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
     def default_outcome(self) -> p.Outcome:
         """After a failure, the client's choice could discard messages that it never got, or spare
         a message that crashes it from the delivery limit."""
-        if self.error is not None or self._wire.has_failed or self._host.has_failed:
+        if self._has_failed:
             return p.DELIVERY_FAILED
         source = self.reply.source
         return (source.default_outcome if source else None) or p.DELIVERY_FAILED
+
+    @property
+    def _has_failed(self) -> bool:
+        return self.error is not None or self._wire.has_failed or self._host.has_failed
+
+    @property
+    def _last_outcome(self) -> p.Outcome:
+        """Qpid JMS settles what its application has seen before it ends a link. The rest was only
+        prefetched, and would reach the delivery limit if each receive used a new consumer."""
+        is_unseen = self.peer.open.properties.get("product") == "QpidJMS" and not self._has_failed
+        return p.RELEASED if is_unseen else self.default_outcome
 
     def ack_timeout_ms(self) -> int:
         return self.terminus.ack_timeout_ms() if self.phase is ATTACHED else 0
@@ -278,7 +289,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
                 await asyncio.sleep(0)
             outstanding = self._ledger.outstanding
             taken = [(tag, outstanding.pop(tag)) for tag in tags if tag in outstanding]
-            self.conclude(taken, None, True)
+            self.conclude(taken, self._last_outcome, True)
         if (confirming := self._confirming) is not None:
             self._note(await self._host.closing_step(lambda: asyncio.wait([confirming])))
             confirming.cancel()

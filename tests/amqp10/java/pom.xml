@@ -10,7 +10,7 @@
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
   </properties>
 
-  <!-- The clients share one class path, and would each bring another release of Netty. -->
+  <!-- The clients share one class path, and would each bring another release of these. -->
   <dependencyManagement>
     <dependencies>
       <dependency>
@@ -19,6 +19,11 @@
         <version>4.2.20.Final</version>
         <type>pom</type>
         <scope>import</scope>
+      </dependency>
+      <dependency>
+        <groupId>org.apache.qpid</groupId>
+        <artifactId>proton-j</artifactId>
+        <version>0.35.0</version>
       </dependency>
     </dependencies>
   </dependencyManagement>

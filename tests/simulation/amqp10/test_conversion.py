@@ -146,5 +146,6 @@ async def test_a_redriven_dead_letter_is_as_sent(cluster, session, channel, *, p
     assert (death["queue"], death["reason"], death["count"]) == ("jobs", "rejected", 1)
     assert letter.payload.endswith(bare)
     await letters.detach()
-    await cluster.api().admin.redrive(RedriveRequest(dead_letter_topic="q"), RequestContext())
+    admin = cluster.nodes[1].services.api.admin
+    await admin.redrive(RedriveRequest(dead_letter_topic="q"), RequestContext())
     assert (await jobs.take())[0].payload.endswith(bare)

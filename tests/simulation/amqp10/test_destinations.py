@@ -12,6 +12,7 @@ from node.protocols.amqp10.sections import Header
 from tests.simulation.amqp10.client import ends
 from tests.simulation.amqp10.harness import QUEUE, bodies_of, fill, with_amqp10, with_queue
 from tests.simulation.api.declared import Declared
+from tests.simulation.connections.test_amqp_clients import listed
 
 NO_LOCAL = {"no-local": Described(filters.NO_LOCAL[0], "NoLocalFilter{}")}
 
@@ -117,13 +118,14 @@ async def test_a_delayed_message_arrives_when_due_and_as_sent(cluster, session, 
 
 @pytest.mark.longer
 @with_queue
-async def test_a_group_stays_with_one_consumer(_cluster, session, _channel):
+async def test_a_group_stays_with_one_consumer(cluster, session, _channel):
     receivers = [await session.receiver("jobs", 20) for _ in range(2)]
     sender = await session.sender("jobs")
     for group in "aabbab":
         await sender.send(group, group_id=group)
     await asyncio.sleep(1)
     assert sorted("".join(bodies_of(one.deliveries)) for one in receivers) == ["aaa", "bbb"]
+    assert ["jobs"] in [one.sources for one in await listed(cluster)]
 
 
 @pytest.mark.longer

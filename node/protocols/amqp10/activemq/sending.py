@@ -61,7 +61,7 @@ class DestinationTarget(TargetTerminus):
             reject(self._link, [delivery], error, within)
             return None
         done = partial(self._answer, delivery, within)
-        return self._client.model.send(converted, done, transaction=within and within.id)
+        return self._client.model.send(converted, done, transaction=within.id if within else None)
 
     def _convert(self, payload: bytes, message: Message) -> model.Message:
         peer = self._link.peer

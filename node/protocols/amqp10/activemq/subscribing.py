@@ -130,4 +130,4 @@ class DestinationSource(SourceTerminus):
         link = self._link
         prefetch = min(link.credit + link.unsettled, p.UINT_MAX)
         for state in self._subscription.states():
-            yield state._replace(channel=link.channel, prefetch=prefetch)
+            yield replace(state, channel=link.channel, prefetch=prefetch)

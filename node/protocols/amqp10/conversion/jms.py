@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
+from node.api.queues.streams import FILTER_VALUE_HEADER
 from node.base.filters import java_values as java
 from node.base.work.steps import completed, is_utf8
 from node.protocols.activemq.destinations import message as model
@@ -102,6 +103,8 @@ def _java_properties(message: Message, now_ms: int) -> dict[str, java.PropertyVa
         values.setdefault("content-type", content_type)
     if content_encoding := message.properties.content_encoding:
         values.setdefault("content-encoding", content_encoding)
+    if isinstance(filter_value := message.annotations.get(FILTER_VALUE_HEADER), str):
+        values[FILTER_VALUE_HEADER] = filter_value
     due_ms = milliseconds(message, DELIVERY_TIME)
     delay_ms = due_ms - now_ms if due_ms else milliseconds(message, DELIVERY_DELAY)
     if delay_ms > 0:

@@ -54,6 +54,7 @@ final class JmsChecks {
         checks.topics(puller);
         checks.requests(puller);
         checks.transactions();
+        checks.redelivery(new JmsConnectionFactory(uri));
       }
     }
   }
@@ -151,6 +152,25 @@ final class JmsChecks {
       Checks.expect(List.of("1", "0"), rest(session.createConsumer(queue)));
     }
     System.out.println("transactions");
+  }
+
+  private void redelivery(JmsConnectionFactory factory) throws JMSException {
+    var queue = session.createQueue(name);
+    send(queue, 0, 2);
+    for (int mode : List.of(Session.CLIENT_ACKNOWLEDGE, Session.SESSION_TRANSACTED)) {
+      try (var own = factory.createConnection()) {
+        own.start();
+        try (var closed = own.createSession(mode); var consumer = closed.createConsumer(queue)) {
+          next(consumer);
+        }
+        next(own.createSession(mode).createConsumer(queue));
+      }
+    }
+    try (var consumer = session.createConsumer(queue)) {
+      Checks.expect(5, next(consumer).getIntProperty("JMSXDeliveryCount"));
+      Checks.expect(1, next(consumer).getIntProperty("JMSXDeliveryCount"));
+    }
+    System.out.println("redelivery");
   }
 
   private void failover() throws Exception {
