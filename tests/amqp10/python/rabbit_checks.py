@@ -12,7 +12,8 @@ class Inbox(rmq.AMQPMessagingHandler):
         self.bodies = []
 
     def on_amqp_message(self, event):
-        self.delivery_context.accept(event)
+        if not event.delivery.settled:
+            self.delivery_context.accept(event)
         self.bodies.append(bytes(event.message.body).decode())
 
     def wait(self, connection):
@@ -73,8 +74,7 @@ def checks(connection, name):
 
 def connect(nodes):
     uris = [f"amqp://guest:guest@{node}/" for node in nodes.split(",")]
-    recovery = rmq.RecoveryConfiguration(active_recovery=False)
-    connection = rmq.Environment(uris=uris, recovery_configuration=recovery).connection()
+    connection = rmq.Environment(uris=uris).connection()
     connection.dial()
     return connection
 
@@ -84,7 +84,7 @@ def main(mode, nodes, name):
     if mode == "failover":
         send_numbers(connection, f"/queues/{name}", range(20))
         input("ready\n")
-        connection = connect(nodes)
+        connection = connect(nodes)  # The library itself recovers only from an orderly close.
         send_numbers(connection, f"/queues/{name}", range(20, 40))
         print(*receive(connection, f"/queues/{name}", 40), sep="\n")
     else:
