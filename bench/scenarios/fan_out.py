@@ -15,7 +15,6 @@ from bench.latencies import Latencies
 from bench.mqtt_client import MqttClient
 from bench.setup import Result, Setup
 from bench.usage import cpu_s
-from node.base.rpc.fan_out import for_each
 
 QUEUES = 100
 NEIGHBOURS = 200
@@ -86,12 +85,17 @@ async def _resume(setup: Setup, number: int) -> MqttClient:
 
 
 async def _create_sessions(setup: Setup, numbers: range, *filters: str) -> None:
-    async def create(number: int) -> None:
-        client = await _resume(setup, number)
-        await client.subscribe(*filters)
-        await client.disconnect()
+    remaining = iter(numbers)
 
-    await for_each(numbers, create, _AT_ONCE)
+    async def create() -> None:
+        for number in remaining:
+            client = await _resume(setup, number)
+            await client.subscribe(*filters)
+            await client.disconnect()
+
+    async with asyncio.TaskGroup() as tasks:
+        for _ in range(_AT_ONCE):
+            tasks.create_task(create())
 
 
 async def _latencies(setup: Setup, kind: str) -> dict[str, float]:
@@ -111,7 +115,8 @@ async def _latencies(setup: Setup, kind: str) -> dict[str, float]:
             await asyncio.sleep(_DELIVERY_PAUSE_S)
             began = perf_counter()
             await sender.publish(topic, _BODY)
-            measured.add(await asyncio.wait_for(arrivals.get(), _WAIT_S_MAX) - began)
+            async with asyncio.timeout(_WAIT_S_MAX):
+                measured.add(await arrivals.get() - began)
     await sender.disconnect()
     await receiver.disconnect()
     alone_ms, beside_ms = (one.figures()["p50_ms"] for one in latencies.values())

@@ -148,6 +148,7 @@ LIBRARIES = {
     "bench.compare": "confluent_kafka pika rocksdict",
     "bench.counts": "aio_pika",
     "bench.object_store": "boto3 botocore",
+    "bench.scenarios.fan_out": "pika",
     "bench.worst_input": "cramjam google_crc32c kafka zstandard",
     "jepsen": "grpc boto3 botocore click confluent_kafka pika redis rich uvloop",
 }

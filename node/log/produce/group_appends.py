@@ -50,6 +50,7 @@ COPIES_MAX = 128
 COPIED_BYTES_MAX = 4 << 20  # unless there is only one copy
 _TOPICS_PER_STEP = 32
 _LOADS_PER_STEP = 8
+_KEPT_BYTES_MAX = 64 << 10  # of the latest valid batch
 _fields_of = attrgetter(*Append.__match_args__)  # `replace` copies several times more slowly.
 
 _Reply = Appended | AppendedInPart | CommandRefused
@@ -75,6 +76,8 @@ class GroupAppender:
         self._router = node.router
         self._catalog = node.router.catalog
         self._serving: set[tuple[int, int, int]] = set()  # group, term and producer id
+        # The groups of a fan-out get the same batch in turn. It is kept with its topic's settings.
+        self._latest: dict[tuple[bytes, bytes], Append] = {}
         self._operation = node.router.offer("shared.append_copies", self._serve, changes=True)
 
     async def append(
@@ -159,6 +162,8 @@ class GroupAppender:
 
     async def _check(self, topic: Topic, data: bytes) -> Append | None:
         """Returns None unless the batch is valid, and fits into one command."""
+        if (known := self._latest.get((data, topic.settings))) is not None:
+            return known
         batch = ProducedBatch(
             topic=topic,
             partition=0,
@@ -169,12 +174,16 @@ class GroupAppender:
             finished=lambda: None,
             begun_at=0.0,
         )
+        version = self._catalog.counters.machine_version
         try:
-            await in_turns(batch.check(self._catalog.counters.machine_version))
+            if not batch.check_at_once(version):
+                await in_turns(batch.check(version))
         except BatchRefused:
             return None
         if batch.append is None or not all(batch.append.dedup_ids):
             return None  # Storing a part of it would make the sender repeat the others.
+        if len(data) <= _KEPT_BYTES_MAX:
+            self._latest = {(data, topic.settings): batch.append}
         return batch.append
 
     async def _prepare(self, host: LocalReplica, term: int, copies: list[_Copy]) -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from cluster import features
 from jepsen.clients import mqtt_packets as p
+from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
 from node.log.produce import fan_out_window, group_batcher
 from node.log.produce.group_appends import GroupAppender
@@ -13,6 +14,7 @@ from node.protocols.amqp import methods as m
 from node.store.metadata.shared import apply
 from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED
 from tests.simulation.amqp.harness import with_amqp
+from tests.simulation.amqp.test_full_disks import set_full
 from tests.simulation.amqp.test_publishing import bodies, confirmed, confirming
 from tests.simulation.api.test_publisher import held_bytes
 from tests.simulation.mqtt.harness import with_mqtt
@@ -157,6 +159,22 @@ async def test_waiting_copies_block_their_publisher_and_time_out(cluster, *, req
     assert (await confirmed(channel, 4))[-1]
     assert await contents(cluster) == ["3"] * 4
     assert held_bytes(cluster) == 0
+
+
+@longer
+@with_amqp
+async def test_full_disks_delay_copies_unless_their_caller_has_a_deadline(cluster):
+    channel = await bound(cluster)
+    await set_full(cluster, True)
+    await send(channel, "", "a", "")
+    await asyncio.sleep(1)
+    deadline = asyncio.get_running_loop().time() + 10
+    caller = RoutingCaller(cluster, context=lambda: RequestContext(deadline=deadline))
+    with pytest.raises(RequestRefused, match="THROTTLED"):
+        await caller.publish("amq.fanout", value=b"x")
+    await set_full(cluster, False)
+    assert all(await confirmed(channel, 3))
+    assert await contents(cluster) == ["012", "02", "02", "02"]
 
 
 @with_amqp(nodes=1)
