@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from node.api.queues.consuming import SourcedMessage
@@ -45,7 +46,7 @@ class StreamSource(QueueSource):
     async def drain(self) -> None:
         cursor = self.consumption.source
         assert isinstance(cursor, StreamCursor)
-        await retrying(cursor.catch_up)
+        await retrying(partial(cursor.catch_up, self.room))
 
     def settle(self, receipts: list[Any], outcome: p.Outcome) -> None:
         """No outcome changes a stream."""

@@ -2,6 +2,7 @@
 
 import pytest
 
+from node.api.auth.options import AuthMode
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.properties import BasicProperty, join_properties
 from node.protocols.amqp.tables import encode_fields
@@ -12,6 +13,7 @@ from tests.simulation.amqp.test_publishing import confirmed, confirming, leader
 from tests.simulation.amqp10.client import ends
 from tests.simulation.amqp10.harness import with_amqp10
 from tests.simulation.amqp10.stream_cases import CASES, INVALID, MESSAGES, offset, sql
+from tests.simulation.api.secured import Secured
 
 
 async def receiver(session, filters):
@@ -79,3 +81,17 @@ async def test_a_drain_finds_a_rare_match_during_a_failover(cluster):
     link = await receiver(await cluster.session(lost % 3 + 1), sql("n % 998 = 0"))
     await cluster.nodes[lost].crash()
     assert offsets(await link.drain(5)) == [0, 998]
+
+
+@pytest.mark.longer
+@with_amqp10(nodes=1, auth=AuthMode.REQUIRED)
+async def test_a_quota_delays_a_drain_but_does_not_end_it(cluster):
+    secured = Secured(cluster)
+    await secured.user("app", "admin default/*")
+    await secured.quota(principal="app", consume_bytes_per_s=10_000)
+    login = {"user": "app", "password": secured.tokens["app"].secret}
+    channel = await confirming(cluster, **login)
+    await streams.declare(channel)
+    await streams.fill(channel, *[bytes(10_000)] * 6)
+    link = await receiver(await cluster.session(**login), offset("first"))
+    assert offsets(await link.drain(9)) == list(range(6))

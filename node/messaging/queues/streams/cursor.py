@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from node.base.background.timing import wait_at_most
 from node.base.filters.jms_fields import selector_lookup
@@ -50,14 +51,17 @@ class StreamCursor(TopicCursor):
             self._views.remove_consumer(self.topic.topic_id)
         super().detach(receiver)
 
-    async def catch_up(self) -> None:
-        """Returns when it has passed all messages that are stored now, or its receiver has no
-        room. Raises RequestRefused."""
+    async def catch_up(self, room: Callable[[], int]) -> None:
+        """Returns when it has passed all messages that are stored now, or the client has no
+        `room`. It waits out a quota, which only the receiver's room reflects. Raises RequestRefused.
+        """
         (end,) = await self._end()
-        while self._receiver and self._receiver.room() > 0 and self._next_offset < end:
+        while self._receiver and room() > 0 and self._next_offset < end:
             self._has_worked.clear()
             await wait_at_most(_STALLED_S, self._has_worked.wait())
-            is_stalled = not self._has_worked.is_set() and self._next_offset < end
+            is_stalled = (
+                not (self._has_worked.is_set() or self._batches) and self._next_offset < end
+            )
             # A Read does not report aborted or deleted records at the end of a partition.
             if is_stalled and not await self._readers.has_record(self.topic, self._next_offset):
                 return
