@@ -53,7 +53,9 @@ class StreamCursor(TopicCursor):
 
     async def catch_up(self, room: Callable[[], int]) -> None:
         """Returns when it has passed all messages that are stored now, or the client has no
-        `room`. It waits out a quota, which only the receiver's room reflects. Raises RequestRefused.
+        `room`. Unlike the receiver's room, that stays during a quota's pause.
+
+        Raises RequestRefused.
         """
         (end,) = await self._end()
         while self._receiver and room() > 0 and self._next_offset < end:
