@@ -193,7 +193,7 @@ class InstanceReader:
         shared = host.store
         assert isinstance(shared, SharedStore)
         try:
-            store = shared.instance(topic.number)
+            store = shared.partial_instance(topic.number)
             local = LocalReplica(host.group, store, host.log, topic.number, 0)
             rows = monitored_subscriptions(catalog, topic)
             return completed(read_partition(catalog, topic, local, rows, scans=True))

@@ -63,7 +63,7 @@ _SEGMENT_PAGE_BYTES = 1 << 10
 _PARTIAL_BYTES = 8 << 10
 _COMPLETE_BYTES = 12 << 10
 _DECODED_SEGMENT_BYTES = 1 << 10
-_SERVED_QUEUE_BYTES = 24 << 10
+_SERVED_QUEUE_BYTES = 30 << 10
 
 _NEED_FEW_TABLES = frozenset((Append, ChangeMqttSession, Configure, MarkIdle, OpenQueue))
 

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.protocols.amqp import methods as m
 from node.store.metadata.shared import apply
 from node.store.shared import openings, reconciler
@@ -101,7 +102,7 @@ async def test_an_unused_queue_expires_although_its_first_leader_never_heard_of_
     cluster, *, monkeypatch, built
 ):
     monkeypatch.setattr(openings, "_PARKED_EXPIRY_MS_MIN", 12_000)
-    (controller,) = (b.router.node_id for b in cluster.brokers() if b.cluster.controller.is_leader)
+    controller, _ = cluster.brokers()[0].cluster.host.peers.leader_of(CONTROLLER_GROUP_ID)
     lagging = controller % 3 + 1
     channel = await cluster.channel(controller)
     await channel.declare("first")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.model import QUEUE_KIND
@@ -23,6 +24,7 @@ from quorumq.v1 import admin_pb2 as pb
 
 SUBSCRIPTION = "queue"
 CACHED_QUEUES_MAX = 2_000
+_subscription_config = lru_cache(maxsize=64)(subscription_settings.with_defaults)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -128,7 +130,7 @@ class QueueDirectory:
             subscription=row.name,
             subscription_id=row.subscription_id,
             topic_config=topic_config(topic),
-            subscription_config=subscription_settings.with_defaults(row.kind, row.settings),
+            subscription_config=_subscription_config(row.kind, row.settings),
             attributes=dict(definition.attributes),
             revision=stored.revision if stored else 0,
             owns_topic=definition.owns_topic,

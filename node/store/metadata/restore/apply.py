@@ -46,10 +46,11 @@ def create_hidden_topic(tables: RoutingTables, command: r.CreateHiddenTopic) -> 
         if command.growths:
             topic = replace(topic, partitions=len(command.growths[0].boundary_offsets))
             topic = reduce(grown, command.growths, topic)
+        history = history_of(tables, command)
         topic = replace(
-            topic, restored_by=mark, is_hidden=True, created_at_ms=command.created_at_ms
+            topic, restored_by=mark, is_hidden=True, created_at_ms=command.created_at_ms, **history
         )
-        tables.put(replace(topic, **history_of(tables, command)))
+        tables.put(topic)
         _count_hidden(tables, topic, 1)
         # A restored partition that has had a redrive remembers it as operation 1.
         if tables.counters.next_operation == 1:
@@ -105,6 +106,8 @@ def _create_hidden_shared(
         **history_of(tables, one),
     )
     reply = create_hidden_topic(tables, hidden)
+    if not (one.subscriptions or one.queues):
+        return reply
     if not isinstance(reply, TopicCreated) or tables.hidden_topic(one.name) is None:
         return reply
     topic_id, ids = reply.topic_id, {}

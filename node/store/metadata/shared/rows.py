@@ -32,10 +32,12 @@ from node.store.metadata.topics.model import (
     Subscription,
     SubscriptionKind,
     Topic,
+    is_topic_name,
     namespace_of,
 )
 
 CACHED_TOPICS_MAX = 8_192
+_ABSENT_NAMES_MAX = 256
 _NEW = b"\x01"
 _NAME_END = b"\xff"  # Names are ASCII.
 _by_number, _by_name = attrgetter("number"), attrgetter("name")
@@ -112,6 +114,7 @@ class SharedTopics:
         self._cached: OrderedDict[int, SharedTopic] = OrderedDict()
         self._by_name: dict[str, SharedTopic] = {}
         self._by_subscription: dict[int, SharedTopic] = {}
+        self._absent: set[str] = set()  # A creation asks for its name many times.
         self._unsaved: dict[int, SharedTopic] = {}
         self._changed: dict[int, Topic] = {}  # by instance id
 
@@ -140,7 +143,13 @@ class SharedTopics:
         if (found := self._by_name.get(name)) is not None:
             self._cached.move_to_end(found.topic.number)
             return found
-        return self._load(name.encode(errors="replace")) if self.factor else None
+        if not self.factor or name in self._absent:
+            return None
+        if (found := self._load(name.encode(errors="replace"))) is None and is_topic_name(name):
+            if len(self._absent) >= _ABSENT_NAMES_MAX:
+                self._absent.clear()
+            self._absent.add(name)
+        return found
 
     def with_subscription(self, number: int) -> SharedTopic | None:
         found = self._by_subscription.get(number)
@@ -210,6 +219,7 @@ class SharedTopics:
                 self._count(one.topic, -1)
                 self._count(topic, 1)
         one.topic = topic
+        self._absent.discard(topic.name)
         if old is None or old.name != topic.name:
             self._pages.put(b"#" + _u64(topic.number), topic.name.encode())
         self._cached[topic.number] = self._by_name[topic.name] = one

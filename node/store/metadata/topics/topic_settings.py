@@ -15,7 +15,7 @@ from node.partition import commands
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.kafka_configs import uses_append_time
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
-from node.v1.definitions_pb2 import StoredKafkaConfigs
+from node.v1.definitions_pb2 import StoredKafkaConfigs, StoredRedisKey
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.policies_pb2 import PolicySettings
 
@@ -152,7 +152,15 @@ def with_defaults(config: pb.TopicConfig) -> pb.TopicConfig:
 
 @lru_cache(maxsize=1024)
 def parse(settings: bytes, version: int) -> TopicSettings:
-    """Parses the stored settings of a topic."""
+    """Parses the stored settings of a topic. They may include its Redis key, so the result is also
+    cached without that."""
+    stored = StoredRedisKey.FromString(settings)  # It keeps the other fields.
+    stored.ClearField("redis_key")
+    return _parse_common(stored.SerializeToString(), version)
+
+
+@lru_cache(maxsize=64)
+def _parse_common(settings: bytes, version: int) -> TopicSettings:
     config = with_defaults(pb.TopicConfig.FromString(settings))
     return TopicSettings(
         limits=BatchLimits(
