@@ -36,7 +36,8 @@ def test_they_leave_the_disk_and_the_storage_quota(monkeypatch):
         survivor = max(cluster.nodes.keys() - {leader})
         lost = sorted(cluster.nodes.keys() - {survivor})
         broker = cluster.nodes[survivor].broker
-        size = sum(one.store.sizes.total("default") for one in shared_replicas(cluster)) // 3
+        leaders = [one.store for one in shared_replicas(cluster) if one.group.is_leader]
+        size = sum(store.sizes.total("default") for store in leaders)
         for group_id in broker.catalog.shared_groups().group_ids:
             await lead_on(cluster, group_id, leader)
         resume = stop_catalog(cluster, survivor)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from cluster.controller.model import CONTROLLER_GROUP_ID
+from cluster.api import Transferring
 from node.protocols.amqp import methods as m
 from node.store.metadata.shared import apply
 from node.store.shared import openings, reconciler
@@ -13,7 +13,7 @@ from tests.simulation.mqtt.harness import with_mqtt
 from tests.simulation.policies.harness import set_policy
 from tests.simulation.redis.harness import with_redis
 from tests.simulation.shared.admin import topic_of
-from tests.simulation.shared.harness import lead_on, restart_all, stop_catalog, until_parked
+from tests.simulation.shared.harness import lead_on, restart_all, until_parked
 
 
 @pytest.fixture(autouse=True)
@@ -98,21 +98,21 @@ async def test_the_first_use_finds_the_queue_open(cluster, *, monkeypatch):
 
 @pytest.mark.longer
 @with_amqp
-async def test_an_unused_queue_expires_although_its_first_leader_never_heard_of_it(
+async def test_an_unused_queue_expires_although_its_first_leader_cannot_open_it(
     cluster, *, monkeypatch, built
 ):
+    def refuse(_host, _topics):
+        raise Transferring("the leadership is moving")
+
     monkeypatch.setattr(openings, "_PARKED_EXPIRY_MS_MIN", 12_000)
-    controller, _ = cluster.brokers()[0].cluster.host.peers.leader_of(CONTROLLER_GROUP_ID)
-    lagging = controller % 3 + 1
-    channel = await cluster.channel(controller)
+    channel = await cluster.channel(1)
     await channel.declare("first")
-    await channel.count("first")
-    await lead_on(cluster, shared_group(cluster), lagging)
+    await lead_on(cluster, shared_group(cluster), 2)
     await asyncio.sleep(0.5)
-    resume = stop_catalog(cluster, lagging)
-    await channel.declare("s", {"x-expires": 12_000})
-    await lead_on(cluster, shared_group(cluster), controller)
-    resume()
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster.nodes[2].broker.router.instances, "open", refuse)
+        await channel.declare("s", {"x-expires": 12_000})
+        await lead_on(cluster, shared_group(cluster), 3)
     await asyncio.sleep(8)
     assert topic_of(cluster).number not in built
     await asyncio.sleep(4)
