@@ -7,6 +7,8 @@ import pytest
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import WorkPace
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.ready_bytes import ReadyBytes
 from node.delivery.subscriptions.readings import InstanceReader
 from node.log.produce import group_appends, parked
 from node.partition.commands import Settings
@@ -256,6 +258,26 @@ async def test_a_group_forgets_an_idle_sender(cluster):
     await cluster.until(lambda: not machine.producers.count, "the expiry", within_s=200)
     with pytest.raises(RequestRefused, match="PRODUCER_EXPIRED"):
         await copies.ask(request)
+
+
+@longer
+@with_api(nodes=1)
+async def test_a_load_measures_the_backlog_of_a_byte_limit_in_steps(cluster, *, monkeypatch):
+    """The priority puts all batches into one waiting row."""
+    copies = await parked_queues(cluster, {"length_bytes_max": 60_000, "priority_max": 1})
+    for _ in range(599):
+        await copies.send(bytes(100))
+    await copies.send(Record(value=bytes(100), priority=1), Record())
+    await copies.queues[0].info()
+    await until_parked(cluster)
+    steps = [[]]
+    sync = ReadyBytes._sync_rows
+    read = BatchReader.records
+    monkeypatch.setattr(ReadyBytes, "_sync_rows", lambda *a: steps.append([]) or sync(*a))
+    monkeypatch.setattr(BatchReader, "records", lambda *a: steps[-1].append(1) or read(*a))
+    await copies.send(bytes(200))
+    await cluster.until(lambda: backlogs(copies) == [600], "two evictions")
+    assert max(map(len, steps)) < 500 < sum(map(len, steps))
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=exhaustive) for n in range(1, 8))])

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from array import array
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import accumulate
 
@@ -97,15 +97,14 @@ class ReadyBytes:
             self.in_rows -= sum(self._rows.pop(row_id)[1])
         for row_id, row in waiting.items():
             known = self._rows.get(row_id)
-            if known is None or known[0] is not row:  # Rows are never changed in place.
-                if not has_time():
-                    return False
-                self._measure(row_id, row)
+            is_changed = known is None or known[0] is not row  # Rows are never changed in place.
+            if is_changed and not (has_time() and self._measure(row_id, row, has_time)):
+                return False
         return True
 
-    def _measure(self, row_id: int, row: Waiting) -> None:
+    def _measure(self, row_id: int, row: Waiting, has_time: Callable[[], bool]) -> bool:
         """Updates the sizes of a changed row: it removes the records that have left, and reads
-        those that have joined."""
+        those that have joined. Returns False if the time slice ends first."""
         known = self._rows.get(row_id)
         before, sizes = (known[0].bits, known[1][:]) if known else (0, array("I"))
         change = 0
@@ -129,10 +128,13 @@ class ReadyBytes:
                     sizes[at:at] = added
                     change += sum(added)
                 unread ^= share
+                if not has_time():  # A row may span thousands of batches.
+                    break
         finally:  # A row may span more offloaded batches than a cache holds.
             self._reader.budget.spend(RECORD_US * (before ^ row.bits ^ unread).bit_count())
             self._rows[row_id] = replace(row, bits=row.bits ^ unread) if unread else row, sizes
             self.in_rows += change
+        return not unread
 
 
 class UnstableBytes:
