@@ -45,6 +45,7 @@ from cluster.raft.messages import (
     AppendEntriesReply,
     Entry,
     EntryKind,
+    HardState,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
@@ -132,8 +133,7 @@ class Group:
             is_away=is_away,
         )
         self.checkpoint_index = applied
-        self.entries_since_checkpoint = 0
-        self.bytes_since_checkpoint = 0
+        self.entries_since_checkpoint = self.bytes_since_checkpoint = 0
         self.checkpointing = False  # a checkpoint is being built or fetched
         self.gate: Callable[[bytes], None] | None = None  # may refuse a proposal by raising
         self.pinned: list[int] = []  # indexes from which outgoing catch-ups need the log
@@ -147,9 +147,7 @@ class Group:
         self._unsynced: list[Ready] = []
         self.postpones_apply = False  # It leaves its committed entries for a later turn.
         self._postponable_bytes = 0  # what remains of _POSTPONED_BYTES_MAX
-        # The stored commit index is only a hint for a restart, so it is written once per tick. The
-        # controller writes it always, because a node acts on its catalog before it finds a leader.
-        self._is_hint_due = True
+        self._deferred_hint: HardState | None = None  # see `tick`
         self._notified_leader_term = 0  # the term in which the machine was told that it leads
 
     # --- status ----------------------------------------------------------------------------------
@@ -304,10 +302,17 @@ class Group:
         """Delays campaigning in a new group, whose first leader is another replica."""
         self.core.expect_leader()
 
-    def tick(self) -> None:
-        """Releases the work that a busy group does at most once per tick."""
-        self._is_hint_due = True
+    def tick(self) -> bool:
+        """Catches up on deferred work. Returns whether it has added to the engine's open batch.
+
+        The stored commit index is only a hint for a restart, so a partition writes it once per
+        tick. The controller does not wait, because a node acts on its catalog without a leader.
+        """
         self.apply_soon()
+        hint, self._deferred_hint = self._deferred_hint, None
+        if hint is not None:
+            self.log.put_hard_state(self.engine.open_batch(), hint)
+        return hint is not None
 
     def apply_soon(self) -> None:
         """Ends `postpones_apply` until entries have been applied."""
@@ -362,9 +367,12 @@ class Group:
             self.log.append(batch, ready.entries)
         if (hard := ready.hard_state) is not None:
             stored = self.log.hard_state
-            if self._is_hint_due or (hard.term, hard.voted_for) != (stored.term, stored.voted_for):
+            is_hint = (hard.term, hard.voted_for) == (stored.term, stored.voted_for)
+            if is_hint and not self.core.options.announce_commit:
+                self._deferred_hint = hard
+            else:
+                self._deferred_hint = None  # It may have an older term or vote.
                 self.log.put_hard_state(batch, hard)
-                self._is_hint_due = self.core.options.announce_commit
         for context, index in ready.reads:
             assert isinstance(context, asyncio.Future)
             self._reads.append((index, context))

@@ -58,7 +58,7 @@ from cluster.salvaged import SalvageMarks
 from cluster.snapshot import CatchUpFetcher, CatchUpServer
 from cluster.tasks import TaskGroup
 from cluster.transfers import Transfers
-from cluster.turn import GROUP_BYTES, Outbox, TurnBatch
+from cluster.turn import GROUP_BYTES, ROW_BYTES, Outbox, TurnBatch
 
 logger = logging.getLogger(__name__)
 
@@ -500,7 +500,8 @@ class Host:
 
     def _tick_group(self, group: Group) -> None:
         self.checkpointer.consider(group)
-        group.tick()
+        if group.tick():
+            self._open_bytes += ROW_BYTES
         if self._ticks % _LAGGARD_TICKS == 0:
             self._laggards.notice(group)
         if self._clocks.tick(group):

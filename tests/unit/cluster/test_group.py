@@ -166,16 +166,16 @@ async def test_a_vote_is_stored_at_once_and_the_commit_index_once_per_tick() -> 
     harness.elect(1)
     harness.settle()
     follower = harness.groups[3]
-    hints = []
-    for has_ticked in (True, False, True):
-        if has_ticked:
-            follower.tick()
+    for commit_index in (1, 2, 3):
+        follower.tick()
+        assert follower.log.hard_state.commit_index == commit_index - 1
         harness.groups[1].propose(b"x")
         harness.settle()
-        hints.append(follower.log.hard_state.commit_index)
-    assert hints == [1, 1, 3]
+        assert follower.log.hard_state.commit_index == commit_index - 1
     harness.cut = {1}
     harness.elect(2)
+    assert follower.log.hard_state[:2] == (harness.groups[2].term, 2)
+    follower.tick()  # The hint of the former term must not replace the vote.
     assert follower.log.hard_state[:2] == (harness.groups[2].term, 2)
 
 
