@@ -13,10 +13,13 @@ from node.base.background.coalescer import Coalescer
 T = TypeVar("T")
 R = TypeVar("R")
 
-# A request that gets no answer holds up only the callers of the same period.
+# Callers are grouped by the period in which they arrive. Each period has its own calls of `serve`,
+# so a call that gets no answer does not hold up the callers of later periods.
 _PERIOD_S = 0.1
 
+# An item and its answer. The answer holds one result, or is `_NOT_SERVED`. None could be a result.
 _Caller = tuple[T, "asyncio.Future[Sequence[R]]"]
+_NOT_SERVED = ()
 
 
 class SharedRounds(Generic[T, R]):
@@ -42,19 +45,23 @@ class SharedRounds(Generic[T, R]):
 
     async def ask(self, item: T) -> R:
         loop = asyncio.get_running_loop()
-        results: Sequence[R] = ()
+        results: Sequence[R] = _NOT_SERVED
         if self._waiting is not None:
             future: asyncio.Future[Sequence[R]] = loop.create_future()
+            period = int(loop.time() / _PERIOD_S)
             try:
-                self._waiting[int(loop.time() / _PERIOD_S)].append((item, future))
+                self._waiting[period].append((item, future))
             except TaskGroupClosing:
-                future.set_result(())
+                future.set_result(_NOT_SERVED)
             results = await future
-        return (results or await self._serve((item,)))[0]
+        if not results:
+            results = await self._serve((item,))
+        return results[0]
 
     async def _serve_next(self, _period: int, waiting: deque[_Caller[T, R]]) -> None:
         taken = (waiting.popleft() for _ in range(min(len(waiting), self._items_max)))
-        if not (callers := [caller for caller in taken if not caller[1].done()]):
+        callers = [(item, future) for item, future in taken if not future.done()]
+        if not callers:
             return
         try:
             results = await self._serve([item for item, _ in callers])
@@ -72,5 +79,6 @@ class SharedRounds(Generic[T, R]):
 
 def _abandon(caller: _Caller[T, R]) -> None:
     """Answers with no result, which makes the caller call `serve` by itself."""
-    if not caller[1].done():
-        caller[1].set_result(())
+    _, future = caller
+    if not future.done():
+        future.set_result(_NOT_SERVED)

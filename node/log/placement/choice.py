@@ -38,8 +38,10 @@ def shared_creation(
     cluster: Cluster, catalog: TopicCatalog, name: str, factor: int, settings: bytes
 ) -> CreateTopic:
     """Returns the command for a shared topic. Its groups inherit a pending replication factor."""
-    assignment, group_settings = tuple[int, ...](), b""
-    if (missing := missing_groups(catalog)) and factor <= catalog.active_machine_count():
+    assignment: tuple[int, ...] = ()
+    group_settings = b""
+    missing = missing_groups(catalog)
+    if missing and factor <= catalog.active_machine_count():
         assignment = assign_replicas(cluster, missing, factor, catalog.numbers.next_topic)
         config = pb.TopicConfig(feature_level=1)
         if pending := pb.TopicConfig.FromString(settings).replication_factor:
@@ -61,7 +63,8 @@ def is_placed_shared(
 ) -> bool:
     """Raises RequestRefused if `config` asks for a shared topic that cannot be one."""
     placement = policy_placement(catalog, subject, config.placement)
-    if not (placement == pb.PLACEMENT_SHARED if placement else by_default):
+    wants_sharing = (placement == pb.PLACEMENT_SHARED) if placement else by_default
+    if not wants_sharing:
         return False
     refusal = _sharing_refusal(catalog, config, policy_factor(catalog, subject))
     if refusal is not None and config.placement == pb.PLACEMENT_SHARED:
@@ -77,19 +80,28 @@ def _sharing_refusal(
         text = "shared placement needs a newer version of quorumq on all nodes"
         feature = f"machine_version_{features.SHARED_GROUPS}"
         return RequestRefused("FEATURE_NOT_ENABLED", text, feature=feature)
-    current, final = shared_factors(catalog)
+    why: str | None
     if config.partitions > 1:
         why = "a shared topic has one partition"
     elif config.compaction:
         why = "a shared topic cannot be compacted"
     elif asks_for_tiering(config):
         why = "a shared topic cannot be tiered"
-    elif not (wanted := max(config.replication_factor, by_policy)):
+    else:
+        why = _factor_conflict(catalog, config, by_policy)
+    return None if why is None else bad_config("config.placement", why)
+
+
+def _factor_conflict(catalog: TopicCatalog, config: pb.TopicConfig, by_policy: int) -> str | None:
+    """Returns why the replication factor of the shared groups does not suit a topic, or None."""
+    wanted = max(config.replication_factor, by_policy)
+    if not wanted:
         return None
-    elif wanted != current:
-        why = f"a shared topic has {current} replicas, but this one needs {wanted}"
-    elif wanted in (by_policy, final) or config.placement == pb.PLACEMENT_SHARED:
-        return None
-    else:  # Its creator did not agree to the replicas that it would get later.
-        why = f"a shared topic will have {final} replicas"
-    return bad_config("config.placement", why)
+    current, final = shared_factors(catalog)
+    if wanted != current:
+        return f"a shared topic has {current} replicas, but this one needs {wanted}"
+    # A policy's factor is a minimum, and whoever asks for sharing accepts that of the groups.
+    accepts_change = wanted == by_policy or config.placement == pb.PLACEMENT_SHARED
+    if wanted != final and not accepts_change:
+        return f"a shared topic will have {final} replicas"
+    return None

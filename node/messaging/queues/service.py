@@ -112,26 +112,30 @@ class NamedQueues:
         `check` may refuse the queue before it is used. An equal declaration writes nothing.
         """
         for _ in range(_DECLARATIONS_MAX):
-            queue, is_new = None, False
+            queue = None
             if self.known(key) is not None:
                 # Only typed settings are confirmed by the leader, which reveals a deleted queue.
                 queue = await self.find(key, owner, call, fresh=spec.config is None)
-            if queue is None:
+            is_new = queue is None
+            if is_new:
                 queue = await self._create(key, name, spec, call, owner)
-                is_new = True
             if queue is None:
-                continue
+                continue  # Another caller has created it first.
             check(queue)
             if owner is not None and not queue.is_exclusive:
                 if await queue.claim(call):
                     raise QueueLocked(name)
-                continue
-            if is_new:  # This wait can be long, and must not count as the queue's idle time.
+                continue  # Its automatic deletion was due, so the name is free now.
+            # `spread` waits until all nodes route to the queue. That can take long, and must not
+            # count as a new queue's idle time, which `confirm` restarts.
+            if is_new:
                 await self.replicated.spread()
-            if (info := await queue.confirm(spec, call)) is not None:
-                if not is_new:
-                    await self.replicated.spread()
-                return pb.DeclareQueueResponse(queue=info, already_existed=not is_new)
+            info = await queue.confirm(spec, call)
+            if info is None:
+                continue  # It was deleted meanwhile.
+            if not is_new:
+                await self.replicated.spread()
+            return pb.DeclareQueueResponse(queue=info, already_existed=not is_new)
         raise RequestRefused("OPERATION_CONFLICT", f"queue {key} was deleted", retriable=True)
 
     async def delete(
@@ -144,10 +148,14 @@ class NamedQueues:
         check: Callable[[QueueHandle], None],
     ) -> int | None:
         """Returns the number of ready messages, or None if there was no such queue."""
-        if (queue := await self._owned(key, owner, call) if owner else None) is None:
-            await self.declarations.current(key, call)  # Unlike `find`, this needs no partition.
-            queue = None if request.force else await self._owned(key, owner, call)
-            queue = queue or self.known(key)
+        queue = await self._owned(key, owner, call) if owner else None
+        if queue is None:
+            # This updates the node's catalog. Unlike `find`, it needs no partition.
+            await self.declarations.current(key, call)
+            if not request.force:  # Only `force` deletes another connection's exclusive queue.
+                queue = await self._owned(key, owner, call)
+        if queue is None:
+            queue = self.known(key)
         if queue is None:
             return None
         check(queue)

@@ -44,6 +44,7 @@ _ONE_VALUE, _ALL_VALUES = b"\1", b"\0"  # In a checkpoint, one of these precedes
 _DIGITS = [bytes(b"01"[byte >> bit & 1] for byte in range(256)) for bit in range(8)]
 _MARKS = bytes.maketrans(b"ab", b"\0\1")
 _BYTES = bytes(range(256))
+_FEW_ROWS = 64  # With fewer rows, `restore` simply loops over the offsets.
 _COUNT = struct.Struct("<H")
 assert sys.byteorder == "little", "checkpoints store the columns as they are in memory"
 
@@ -248,7 +249,7 @@ class Chunk:
                 column.frombytes(reader.take(column.itemsize) * count)
             else:
                 column.frombytes(reader.take(column.itemsize * count))
-        if count < 64 or count == CHUNK_OFFSETS:
+        if count < _FEW_ROWS or count == CHUNK_OFFSETS:
             self.bits = self._rows = bitmap(self.base, self.offsets)
         else:  # This has the same result without a loop over the offsets.
             self.bits = self._rows = int(self._spread(b"\1" * count).translate(_DIGITS[0]), 2)
@@ -270,14 +271,18 @@ class Chunk:
     def _spread(self, by_row: bytes) -> bytes:
         """Returns a byte for each offset, highest first, which is 0 where there is no row.
 
-        A translation table from the offsets' lowest bytes places 256 values without a loop.
+        `bytes.maketrans(places, values)` returns 256 bytes with each value at its place, which
+        avoids a loop over the rows. An offset's lowest byte is its place among 256 offsets. The
+        last value for a place wins, so the arguments begin by setting every place to 0.
         """
         if len(by_row) == CHUNK_OFFSETS:
             return by_row[::-1]
-        low = self.offsets.tobytes()[:: self.offsets.itemsize]
+        places = self.offsets.tobytes()[:: self.offsets.itemsize]
         ends = [bisect_left(self.offsets, self.base + n) for n in range(0, CHUNK_OFFSETS + 1, 256)]
-        parts = starmap(slice, pairwise(ends))
-        tables = [bytes.maketrans(_BYTES + low[one], bytes(256) + by_row[one]) for one in parts]
+        tables = [
+            bytes.maketrans(_BYTES + places[first:end], bytes(256) + by_row[first:end])
+            for first, end in pairwise(ends)
+        ]
         return b"".join(tables)[::-1]
 
 
@@ -307,10 +312,15 @@ def by_chunk(runs: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
 def _marks(rows: int, bits: int) -> bytes:
     """Returns a byte for each of `rows`, which is 1 if it is among `bits`.
 
-    Adding the ASCII digits of both gives "`" for no row, "a" for a row and "b" for a chosen one.
+    For example, the rows 0b1011 and the bits 0b1000 give the bytes 0, 0, 1.
+
+    To avoid a loop, both bitmaps are written as ASCII digits and added byte by byte. The sum is
+    "`" ("0" + "0") for no row, "a" ("1" + "0") for a row and "b" ("1" + "1") for a chosen one.
     """
-    total = sum(int.from_bytes(f"{one:0{CHUNK_OFFSETS}b}".encode()) for one in (rows, bits))
-    return total.to_bytes(CHUNK_OFFSETS, "little").translate(_MARKS, b"`")
+    row_digits = int.from_bytes(f"{rows:0{CHUNK_OFFSETS}b}".encode())
+    chosen_digits = int.from_bytes(f"{bits:0{CHUNK_OFFSETS}b}".encode())
+    sums = (row_digits + chosen_digits).to_bytes(CHUNK_OFFSETS, "little")  # lowest offset first
+    return sums.translate(_MARKS, delete=b"`")
 
 
 def _counted(column: array[int], rows: int, bits: int) -> Iterator[tuple[int, int]]:

@@ -14,6 +14,7 @@ from node.protocols.kafka.routes import KafkaCall
 # It is served here for this long, so that it advances even if two nodes disagree.
 RETURNED_S = 15.0
 _RECHECK_S = 1.0
+_NO_NODE = 0
 
 _DueTimes = dict[tuple[str, int], float]  # loop times, by topic and partition
 
@@ -25,6 +26,7 @@ class ReadReplicas:
         self._log = log
         self._brokers = brokers
         self._node_id = node_id
+        # When each connection may next be redirected. Its `closed` future identifies it.
         self._due: WeakKeyDictionary[asyncio.Future[None], _DueTimes] = WeakKeyDictionary()
         self._turn = 0
 
@@ -32,7 +34,8 @@ class ReadReplicas:
         self, call: KafkaCall, zone: str, partitions: Sequence[FetchedPartition]
     ) -> dict[FetchedPartition, int]:
         """Returns where to fetch those partitions that the zone can serve instead of this node."""
-        now, due_at = asyncio.get_running_loop().time(), self._due.get(call.closed, {})
+        now = asyncio.get_running_loop().time()
+        due_at = self._due.get(call.closed, {})
         due = [one for one in partitions if due_at.get((one.name, one.partition), now) <= now]
         if not due:
             return {}
@@ -41,6 +44,7 @@ class ReadReplicas:
         chosen: dict[FetchedPartition, int] = {}
         is_remote = bool(nearby) and self._node_id not in nearby
         if is_remote:
+            # This waits for no records. It checks each partition, and sets `refused`.
             await self._log.wait(due, call.context, min_bytes=0, wait_s=0, woken=asyncio.Event())
         self._due[call.closed] = due_at = {key: at for key, at in due_at.items() if at > now}
         for one in due:
@@ -56,9 +60,9 @@ class ReadReplicas:
         """Only the leader knows which replicas keep up, so other nodes refer to it."""
         replicas = self._log.replicas(one)
         if replicas.leader != self._node_id:
-            return replicas.leader if nearby.intersection(replicas.voters) else 0
+            return replicas.leader if nearby.intersection(replicas.voters) else _NO_NODE
         usable = [node_id for node_id in replicas.in_sync if node_id in nearby]
-        return usable[one.partition % len(usable)] if usable else 0
+        return usable[one.partition % len(usable)] if usable else _NO_NODE
 
     async def instead(
         self, call: KafkaCall, refused: Sequence[FetchedPartition]
@@ -67,7 +71,8 @@ class ReadReplicas:
         leave librdkafka here for minutes, since the leader has not changed."""
         if not refused:
             return {}
-        live, is_cut_off = self._brokers.live(), self._brokers.is_cut_off()
+        live = self._brokers.live()
+        is_cut_off = self._brokers.is_cut_off()
         known = self._brokers.all()
         chosen: dict[FetchedPartition, int] = {}
         self._turn += 1
@@ -78,7 +83,8 @@ class ReadReplicas:
                 chosen[one] = replicas.leader
             elif is_cut_off or replicas.leader != self._node_id:
                 others = [n for n in replicas.voters if n in known and n != self._node_id]
-                # The client may reach nodes that this one cannot. Each answer tries another one.
-                if others := others if is_cut_off else [n for n in others if n in live]:
+                if not is_cut_off:  # Otherwise the client may reach nodes that this one cannot.
+                    others = [n for n in others if n in live]
+                if others:  # Each answer tries another one.
                     chosen[one] = others[self._turn % len(others)]
         return chosen

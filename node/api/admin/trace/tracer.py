@@ -9,6 +9,7 @@ which marks the trace as partial.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from node.api.admin.scans import PARTITIONS_PER_PAGE, ask_briefly
 from node.api.admin.trace.operations import TraceOperations, unavailable
@@ -42,6 +43,12 @@ _Link = tuple[str, int, int, str]  # The topic, partition, offset and subscripti
 _Position = tuple[int, int]  # A partition and an offset.
 
 
+class _LetterPosition(NamedTuple):
+    topic: str
+    partition: int
+    offset: int
+
+
 class Tracer:
     """Serves one request. It reports only the subscriptions that the caller may describe."""
 
@@ -53,7 +60,7 @@ class Tracer:
         self._deadline = deadline
         self._targets = TargetFinder(self._catalog)
         # The positions of dead letters and copies that were met on the way back to an original.
-        self._known_letters: dict[_Link, tuple[str, int, int]] = {}
+        self._known_letters: dict[_Link, _LetterPosition] = {}
         self._known_copies: dict[_Link, _Position] = {}
 
     async def trace(
@@ -91,7 +98,9 @@ class Tracer:
             if origin.kind == pb.ORIGIN_KIND_REDRIVE:
                 self._known_copies[link] = trace.partition, trace.offset
             elif trace.presence == pb.RECORD_PRESENCE_STORED:
-                self._known_letters[link] = trace.topic, trace.partition, trace.offset
+                self._known_letters[link] = _LetterPosition(
+                    trace.topic, trace.partition, trace.offset
+                )
             found[topic.number] = topic, origin.partition, origin.offset
             trace = (await self._inspect(*found[topic.number], []))[0]
         return list(found.values())
@@ -168,7 +177,8 @@ class Tracer:
         inspected: own.Inspected,
     ) -> _Position | None:
         """Adds the dead letter of a finished record, and returns the position of any copy."""
-        delivery, caveats = inspected.delivery, list[str]()
+        delivery = inspected.delivery
+        caveats: list[str] = []
         link = topic.name, partition, delivery.offset, row.name
         request = _link_request(self._catalog, topic, partition, row, delivery)
         # A copy is stored before its dead letter leaves, so this order cannot miss both.
@@ -189,23 +199,9 @@ class Tracer:
         if copy.HasField("details"):
             delivery.state = pb.TRACE_STATE_REDRIVEN
             return partition, copy.copy_offset
-        if letter.has_departed:
-            delivery.notes.append("The dead letter was purged or redriven; no copy was found.")
-        elif letter.HasField("details"):
-            return None
-        elif delivery.HasField("removal_cause") and not inspected.was_moved:
-            delivery.state = pb.TRACE_STATE_DEAD_LETTERED
-            if not caveats:
-                delivery.notes.append(
-                    "The dead letter was not found, and may have been deleted since."
-                )
-        elif caveats and delivery.state == pb.TRACE_STATE_SETTLED:
-            delivery.state = pb.TRACE_STATE_UNSPECIFIED
-            delivery.notes[:] = ["It is settled or dead-lettered."]
-        elif delivery.state == pb.TRACE_STATE_DELETED and (letter.has_gaps or request.is_routed):
-            delivery.notes.append(_MAY_BE_GIVEN_UP)
-        elif letter.has_gaps:
-            delivery.notes.append("Dead letters that have been deleted since are not shown.")
+        if letter.HasField("details") and not letter.has_departed:
+            return None  # The trace ends at a dead letter that is still there.
+        _explain_missing_link(inspected, request, letter, caveats)
         if copy.has_gaps:
             delivery.notes.append("Copies that an earlier release redrove cannot be linked to it.")
         delivery.notes.extend(caveats)
@@ -216,16 +212,18 @@ class Tracer:
         self,
         row: Subscription,
         request: own.LinkRequest,
-        known: tuple[str, int, int] | None,
+        known: _LetterPosition | None,
         caveats: list[str],
     ) -> own.LinkResponse:
         """Returns the first dead letter that it finds, since an exchange may have made several."""
-        names, places = self._targets.targets_of(row), list[tuple[Topic, int]]()
-        if known is not None and known[0] in names:
-            names, request.from_offset = [known[0]], known[2]
+        names = self._targets.targets_of(row)
+        places: list[tuple[Topic, int]] = []
+        if known is not None and known.topic in names:
+            names = [known.topic]
+            request.from_offset = known.offset
         for target in filter(None, map(self._catalog.topic_by_name, names)):
-            if known is not None and known[0] == target.name:
-                places.append((target, known[1]))
+            if known is not None and known.topic == target.name:
+                places.append((target, known.partition))
             elif request.is_routed:
                 places += [(target, partition) for partition in range(target.partitions)]
             else:
@@ -256,7 +254,8 @@ class Tracer:
         """A copy is in the partition of its original, or has followed its key to an added one."""
         added = range(max(topic.initial_partitions, request.partition + 1), topic.partitions)
         places = [(request.partition, request.offset + 1), *((partition, 0) for partition in added)]
-        request.is_hinted, has_gaps = known is not None, False
+        request.is_hinted = known is not None
+        has_gaps = False
         for partition, offset in [known] if known else places[:LINK_PARTITIONS_MAX]:
             request.from_offset = offset
             copy = await self._find_copy(topic.group_ids[partition], request, caveats)
@@ -345,6 +344,7 @@ class Tracer:
         """Asks the leader of partition 0, which alone knows the names of a stream's consumers."""
         if not (session_id := delivery.holder.session_id):
             return
+        # A page begins after its token, and a prefix of the id sorts shortly before the id.
         request = pb.ListSessionsRequest(
             subscription=row.subscription_id, page_token=session_id[:-1], page_size=100
         )
@@ -380,6 +380,26 @@ def _link_request(
         not_before_ms=max(0, delivery.append_time_ms - _CLOCK_MARGIN_MS),
         is_routed=rules is not None and rules.dead_letter_exchange is not None,
     )
+
+
+def _explain_missing_link(
+    inspected: own.Inspected, request: own.LinkRequest, letter: own.LinkResponse, caveats: list[str]
+) -> None:
+    """Sets the state and notes of a record for which no waiting dead letter or copy was found."""
+    delivery = inspected.delivery
+    if letter.has_departed:
+        delivery.notes.append("The dead letter was purged or redriven; no copy was found.")
+    elif delivery.HasField("removal_cause") and not inspected.was_moved:
+        delivery.state = pb.TRACE_STATE_DEAD_LETTERED
+        if not caveats:
+            delivery.notes.append("The dead letter was not found, and may have been deleted since.")
+    elif caveats and delivery.state == pb.TRACE_STATE_SETTLED:
+        delivery.state = pb.TRACE_STATE_UNSPECIFIED
+        delivery.notes[:] = ["It is settled or dead-lettered."]
+    elif delivery.state == pb.TRACE_STATE_DELETED and (letter.has_gaps or request.is_routed):
+        delivery.notes.append(_MAY_BE_GIVEN_UP)
+    elif letter.has_gaps:
+        delivery.notes.append("Dead letters that have been deleted since are not shown.")
 
 
 def _dead_letter_topic(row: Subscription) -> str:

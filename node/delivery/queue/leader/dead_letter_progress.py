@@ -1,7 +1,11 @@
 """Records in the log which dead letters of a queue have reached their destination.
 
 Dead letters are numbered consecutively, so the progress of their mover (dead_letters/mover.py) is
-one number, which the queue's next turn carries into the log.
+one number, which the queue's next turn carries into the log. A turn is one command of the
+queue's leader.
+
+A queue can lose its dead-letter exchange while dead letters still wait for it. This module
+therefore also remembers the settings by which those move.
 """
 
 from __future__ import annotations
@@ -25,8 +29,10 @@ class DeadLetterProgress(LeaderPart):
         self._discarded: tuple[int, ...] = ()
         self.waiters: list[asyncio.Future[None]] = []
         self._has_ended = False
-        self._routed_by: QueueSettings | None = None  # the last ones with a dead-letter exchange
-        self._routed_below: int | None = None  # the number of the first dead letter after those
+        # The latest settings that had a dead-letter exchange, and the number of the first dead
+        # letter after the exchange was removed. That number is None while the exchange is set.
+        self._exchange_settings: QueueSettings | None = None
+        self._exchange_ends_at: int | None = None
 
     def may_be_in_transit(self, below_offset: int) -> bool:
         """Returns whether records below the offset may be on their way to another queue."""
@@ -47,32 +53,34 @@ class DeadLetterProgress(LeaderPart):
 
     async def until_moved(self, below: int) -> None:
         """Returns when no dead letter with a lower number is left, or the leader has ended."""
-        while self._has_any(below) and not self._has_ended:
+        while self._has_letters_below(below) and not self._has_ended:
             await self._new_waiter()
 
     def settings_for_next(self) -> QueueSettings:
         """Returns the settings by which the next dead letters move. Those that were given up for an
         exchange still go there if the queue has no target now, as after a policy's deletion."""
         current = self._settings()
-        if self._routed_by is None or current.keeps_dead_letters:
+        if self._exchange_settings is None or current.keeps_dead_letters:
             return current
-        is_earlier = self._routed_below is None or self._has_any(self._routed_below)
-        return self._routed_by if is_earlier else current
+        if self._exchange_ends_at is None or self._has_letters_below(self._exchange_ends_at):
+            return self._exchange_settings
+        return current
 
     def forget_former_exchange(self) -> None:
-        self._routed_by = None
+        self._exchange_settings = None
 
     def add_to(self, turn: QueueTurn, settings: QueueSettings) -> None:
+        """Puts the progress into a turn, and notes whether the queue still has its exchange."""
         if settings.rules is not None and settings.rules.dead_letter_exchange is not None:
-            self._routed_by = settings
-            self._routed_below = None
-        elif self._routed_below is None:
-            self._routed_below = self._queue.next_dead_letter
+            self._exchange_settings = settings
+            self._exchange_ends_at = None
+        elif self._exchange_ends_at is None:
+            self._exchange_ends_at = self._queue.next_dead_letter
         turn.dead_lettered_below = self._moved_below
         turn.discarded_letters = self._discarded
 
     def turn_ended(self) -> None:
-        if self.waiters and not self._has_any(self._moved_below):
+        if self.waiters and not self._has_letters_below(self._moved_below):
             self._moved_below = 0
             self._discarded = ()
             self._resume_waiters()
@@ -81,7 +89,7 @@ class DeadLetterProgress(LeaderPart):
         self._has_ended = True
         self._resume_waiters()
 
-    def _has_any(self, below: int) -> bool:
+    def _has_letters_below(self, below: int) -> bool:
         first = next(iter(self._queue.dead_letters.values()), None)
         return first is not None and first.first_number < below
 

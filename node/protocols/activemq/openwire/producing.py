@@ -79,9 +79,14 @@ class Producing:
             self.remove(producer)
 
     def send(self, frame: bytes, asked: Asked) -> None:
-        """Raises MalformedFrame."""
+        """Decodes a message and submits it. `done` reports the outcome to the client later.
+
+        Later commands wait if decoding takes several steps, or if the model cannot take the
+        message at once. Raises MalformedFrame.
+        """
         head, at = self._heads.read(frame)
-        size, transaction = len(frame), None
+        size = len(frame)
+        transaction = None
         try:
             if head.transaction is not None:
                 transaction = self._transactions.find(head.transaction)
@@ -93,8 +98,7 @@ class Producing:
                 frame, head, at, head.destination
             )
             size = len(content or b"") + len(properties or b"")
-            encoded = content, properties, is_compressed
-            is_filled = self._fill_quickly(message, *encoded)
+            is_decoded = self._decode_quickly(message, content, properties, is_compressed)
         except JmsError as error:
             self._conclude(head, size, asked, transaction, error)
             return
@@ -102,13 +106,15 @@ class Producing:
             done = partial(self._respond, asked)
         else:
             done = partial(self._conclude, head, size, asked, transaction)
-        may_be_repeated = self._fails_over and transaction is None
-        may_be_repeated &= asked is not None or message.is_persistent
+        # A `failover:` client resends after it reconnects, so the model must detect duplicates.
+        is_reliable = asked is not None or message.is_persistent
+        may_be_repeated = self._fails_over and transaction is None and is_reliable
         submit = partial(
             self._client.send, message, transaction=transaction, may_be_repeated=may_be_repeated
         )
-        if not is_filled:
-            slowly = partial(self._send_slowly, message, encoded, submit, done)
+        if not is_decoded:
+            decoding = filling(message, content, properties, is_compressed)
+            slowly = partial(self._send_slowly, message, decoding, is_compressed, submit, done)
             self._run_blocking(slowly, len(frame))
         elif (waiting := submit(done)) is not None:
             self._run_blocking(lambda: waiting, max(len(frame), len(message.body or b"")))
@@ -116,15 +122,15 @@ class Producing:
     async def _send_slowly(
         self,
         message: Message,
-        encoded: tuple[bytes | None, bytes | None, bool],
+        decoding: Steps[None],
+        is_compressed: bool,
         submit: Callable[[SendListener], Awaitable[None] | None],
         done: Callable[[DestinationError | JmsError | None], None],
     ) -> None:
         """Decodes in steps. A large inflated body keeps its reservation until it is stored."""
-        is_compressed = encoded[2]
         async with self._link.inflating() if is_compressed else nullcontext():
             try:
-                await self._link.work.run(filling(message, *encoded))
+                await self._link.work.run(decoding)
             except JmsError as error:
                 done(error)
                 return
@@ -149,7 +155,7 @@ class Producing:
             error = other
         self._conclude(head, size, asked, transaction, error)
 
-    def _fill_quickly(
+    def _decode_quickly(
         self, message: Message, content: bytes | None, properties: bytes | None, is_compressed: bool
     ) -> bool:
         """Returns False if the work has to be spread over several turns. Raises JmsError."""

@@ -1,4 +1,8 @@
-"""Holds the catalog's sweeps, and applies their commands deterministically."""
+"""Holds the catalog's sweeps, and applies their commands deterministically.
+
+A sweep visits the shared topics in name order, and wakes the idle ones that a change of policies or
+of the clock affects. One sweep runs at a time, and later changes collect in one queued sweep.
+"""
 
 from __future__ import annotations
 
@@ -40,10 +44,14 @@ class SweepTables(RoutingTables):
 
     def _policy_changed(self, row: StoredObject) -> None:
         if self.shared.count_in(namespace_of(row.name)):
-            self.request_sweep(filter(None, (self.objects.get((row.kind, row.name)), row)))
+            stored = self.objects.get((row.kind, row.name))
+            self.request_sweep((row,) if stored is None else (stored, row))
 
     def move_sweep(self, after: str) -> None:
-        """Does not count among the `edits`, each of which makes services review their caches."""
+        """Records that the running sweep has visited the topics up to the name `after`.
+
+        This does not count among the `edits`, each of which makes services review their caches.
+        """
         self._sweeps.put(replace(self.sweeps[RUNNING], after=after))
         self.changed = True
 
@@ -70,11 +78,12 @@ def wake_all(tables: SweepTables, _command: WakeAll) -> CatalogReply:
 def advance_sweep(tables: SweepTables, command: AdvanceSweep) -> CatalogReply:
     sweep = tables.sweeps.get(RUNNING)
     if sweep is None or (sweep.version, sweep.after) != (command.version, command.before):
-        return Done()
+        return Done()  # The command is a repeat, or belongs to an earlier sweep.
     for topic in map(tables.topic, command.topics):
         if topic is not None and topic.is_shared:
             tables.shared.add_notice(topic)
-    if command.after:
+    has_more_topics = bool(command.after)
+    if has_more_topics:
         tables.move_sweep(command.after)
     elif (following := tables.sweeps.get(QUEUED)) is not None:
         tables.drop(following)
