@@ -77,30 +77,31 @@ func (ConsumerKind) EnumDescriptor() ([]byte, []int) {
 }
 
 type ConnectionInfo struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ConnectionId  string                 `protobuf:"bytes,1,opt,name=connection_id,json=connectionId,proto3" json:"connection_id,omitempty"`
-	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Protocol      string                 `protobuf:"bytes,3,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	Host          string                 `protobuf:"bytes,4,opt,name=host,proto3" json:"host,omitempty"`
-	Port          uint32                 `protobuf:"varint,5,opt,name=port,proto3" json:"port,omitempty"`
-	User          string                 `protobuf:"bytes,6,opt,name=user,proto3" json:"user,omitempty"`
-	ClientName    string                 `protobuf:"bytes,7,opt,name=client_name,json=clientName,proto3" json:"client_name,omitempty"`
-	ClientLibrary string                 `protobuf:"bytes,8,opt,name=client_library,json=clientLibrary,proto3" json:"client_library,omitempty"`
-	ConnectedAtMs int64                  `protobuf:"varint,9,opt,name=connected_at_ms,json=connectedAtMs,proto3" json:"connected_at_ms,omitempty"`
-	State         string                 `protobuf:"bytes,10,opt,name=state,proto3" json:"state,omitempty"`
-	IsEncrypted   bool                   `protobuf:"varint,11,opt,name=is_encrypted,json=isEncrypted,proto3" json:"is_encrypted,omitempty"`
-	Namespace     string                 `protobuf:"bytes,12,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	ChannelCount  uint32                 `protobuf:"varint,13,opt,name=channel_count,json=channelCount,proto3" json:"channel_count,omitempty"`
-	ConsumerCount uint32                 `protobuf:"varint,14,opt,name=consumer_count,json=consumerCount,proto3" json:"consumer_count,omitempty"`
-	Sources       []string               `protobuf:"bytes,15,rep,name=sources,proto3" json:"sources,omitempty"`
-	HeldMessages  uint64                 `protobuf:"varint,16,opt,name=held_messages,json=heldMessages,proto3" json:"held_messages,omitempty"`
-	Totals        *ConnectionTraffic     `protobuf:"bytes,17,opt,name=totals,proto3" json:"totals,omitempty"`
-	Rates         *ConnectionRates       `protobuf:"bytes,18,opt,name=rates,proto3" json:"rates,omitempty"`
-	HeartbeatMs   int64                  `protobuf:"varint,19,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
-	Worker        uint32                 `protobuf:"varint,20,opt,name=worker,proto3" json:"worker,omitempty"`
-	WaitReason    string                 `protobuf:"bytes,21,opt,name=wait_reason,json=waitReason,proto3" json:"wait_reason,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	ConnectionId    string                 `protobuf:"bytes,1,opt,name=connection_id,json=connectionId,proto3" json:"connection_id,omitempty"`
+	NodeId          uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Protocol        string                 `protobuf:"bytes,3,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	Host            string                 `protobuf:"bytes,4,opt,name=host,proto3" json:"host,omitempty"`
+	Port            uint32                 `protobuf:"varint,5,opt,name=port,proto3" json:"port,omitempty"`
+	User            string                 `protobuf:"bytes,6,opt,name=user,proto3" json:"user,omitempty"`
+	ClientName      string                 `protobuf:"bytes,7,opt,name=client_name,json=clientName,proto3" json:"client_name,omitempty"`
+	ClientLibrary   string                 `protobuf:"bytes,8,opt,name=client_library,json=clientLibrary,proto3" json:"client_library,omitempty"`
+	ConnectedAtMs   int64                  `protobuf:"varint,9,opt,name=connected_at_ms,json=connectedAtMs,proto3" json:"connected_at_ms,omitempty"`
+	State           string                 `protobuf:"bytes,10,opt,name=state,proto3" json:"state,omitempty"`
+	IsEncrypted     bool                   `protobuf:"varint,11,opt,name=is_encrypted,json=isEncrypted,proto3" json:"is_encrypted,omitempty"`
+	Namespace       string                 `protobuf:"bytes,12,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	ChannelCount    uint32                 `protobuf:"varint,13,opt,name=channel_count,json=channelCount,proto3" json:"channel_count,omitempty"`
+	ConsumerCount   uint32                 `protobuf:"varint,14,opt,name=consumer_count,json=consumerCount,proto3" json:"consumer_count,omitempty"`
+	Sources         []string               `protobuf:"bytes,15,rep,name=sources,proto3" json:"sources,omitempty"`
+	HeldMessages    uint64                 `protobuf:"varint,16,opt,name=held_messages,json=heldMessages,proto3" json:"held_messages,omitempty"`
+	Totals          *ConnectionTraffic     `protobuf:"bytes,17,opt,name=totals,proto3" json:"totals,omitempty"`
+	Rates           *ConnectionRates       `protobuf:"bytes,18,opt,name=rates,proto3" json:"rates,omitempty"`
+	HeartbeatMs     int64                  `protobuf:"varint,19,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
+	Worker          uint32                 `protobuf:"varint,20,opt,name=worker,proto3" json:"worker,omitempty"`
+	WaitReason      string                 `protobuf:"bytes,21,opt,name=wait_reason,json=waitReason,proto3" json:"wait_reason,omitempty"`
+	ProtocolVersion string                 `protobuf:"bytes,22,opt,name=protocol_version,json=protocolVersion,proto3" json:"protocol_version,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ConnectionInfo) Reset() {
@@ -276,6 +277,13 @@ func (x *ConnectionInfo) GetWorker() uint32 {
 func (x *ConnectionInfo) GetWaitReason() string {
 	if x != nil {
 		return x.WaitReason
+	}
+	return ""
+}
+
+func (x *ConnectionInfo) GetProtocolVersion() string {
+	if x != nil {
+		return x.ProtocolVersion
 	}
 	return ""
 }
@@ -1317,7 +1325,7 @@ var File_quorumq_v1_connections_proto protoreflect.FileDescriptor
 const file_quorumq_v1_connections_proto_rawDesc = "" +
 	"\n" +
 	"\x1cquorumq/v1/connections.proto\x12\n" +
-	"quorumq.v1\"\xbe\x05\n" +
+	"quorumq.v1\"\xe9\x05\n" +
 	"\x0eConnectionInfo\x12#\n" +
 	"\rconnection_id\x18\x01 \x01(\tR\fconnectionId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x1a\n" +
@@ -1342,7 +1350,8 @@ const file_quorumq_v1_connections_proto_rawDesc = "" +
 	"\fheartbeat_ms\x18\x13 \x01(\x03R\vheartbeatMs\x12\x16\n" +
 	"\x06worker\x18\x14 \x01(\rR\x06worker\x12\x1f\n" +
 	"\vwait_reason\x18\x15 \x01(\tR\n" +
-	"waitReason\"\xb7\x01\n" +
+	"waitReason\x12)\n" +
+	"\x10protocol_version\x18\x16 \x01(\tR\x0fprotocolVersion\"\xb7\x01\n" +
 	"\x11ConnectionTraffic\x12-\n" +
 	"\x12published_messages\x18\x01 \x01(\x04R\x11publishedMessages\x12-\n" +
 	"\x12delivered_messages\x18\x02 \x01(\x04R\x11deliveredMessages\x12%\n" +

@@ -274,6 +274,8 @@ type QueueConfig struct {
 	MessageGroups        bool                   `protobuf:"varint,14,opt,name=message_groups,json=messageGroups,proto3" json:"message_groups,omitempty"`
 	Selector             string                 `protobuf:"bytes,15,opt,name=selector,proto3" json:"selector,omitempty"`
 	AckTimeoutMs         *int64                 `protobuf:"varint,16,opt,name=ack_timeout_ms,json=ackTimeoutMs,proto3,oneof" json:"ack_timeout_ms,omitempty"`
+	Stream               *bool                  `protobuf:"varint,17,opt,name=stream,proto3,oneof" json:"stream,omitempty"`
+	RetentionMs          *int64                 `protobuf:"varint,18,opt,name=retention_ms,json=retentionMs,proto3,oneof" json:"retention_ms,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -416,6 +418,20 @@ func (x *QueueConfig) GetSelector() string {
 func (x *QueueConfig) GetAckTimeoutMs() int64 {
 	if x != nil && x.AckTimeoutMs != nil {
 		return *x.AckTimeoutMs
+	}
+	return 0
+}
+
+func (x *QueueConfig) GetStream() bool {
+	if x != nil && x.Stream != nil {
+		return *x.Stream
+	}
+	return false
+}
+
+func (x *QueueConfig) GetRetentionMs() int64 {
+	if x != nil && x.RetentionMs != nil {
+		return *x.RetentionMs
 	}
 	return 0
 }
@@ -1865,7 +1881,7 @@ var File_quorumq_v1_queues_proto protoreflect.FileDescriptor
 const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\n" +
 	"\x17quorumq/v1/queues.proto\x12\n" +
-	"quorumq.v1\"\xfb\x06\n" +
+	"quorumq.v1\"\xdc\a\n" +
 	"\vQueueConfig\x12\x18\n" +
 	"\adurable\x18\x01 \x01(\bR\adurable\x12\x1f\n" +
 	"\vauto_delete\x18\x02 \x01(\bR\n" +
@@ -1885,7 +1901,10 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x14shows_delivery_count\x18\r \x01(\bR\x12showsDeliveryCount\x12%\n" +
 	"\x0emessage_groups\x18\x0e \x01(\bR\rmessageGroups\x12\x1a\n" +
 	"\bselector\x18\x0f \x01(\tR\bselector\x12)\n" +
-	"\x0eack_timeout_ms\x18\x10 \x01(\x03H\bR\fackTimeoutMs\x88\x01\x01B\x11\n" +
+	"\x0eack_timeout_ms\x18\x10 \x01(\x03H\bR\fackTimeoutMs\x88\x01\x01\x12\x1b\n" +
+	"\x06stream\x18\x11 \x01(\bH\tR\x06stream\x88\x01\x01\x12&\n" +
+	"\fretention_ms\x18\x12 \x01(\x03H\n" +
+	"R\vretentionMs\x88\x01\x01B\x11\n" +
 	"\x0f_message_ttl_msB\x11\n" +
 	"\x0f_idle_expiry_msB\x0f\n" +
 	"\r_priority_maxB\r\n" +
@@ -1894,7 +1913,9 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x15_dead_letter_exchangeB\x1a\n" +
 	"\x18_dead_letter_routing_keyB\x11\n" +
 	"\x0f_delivery_limitB\x11\n" +
-	"\x0f_ack_timeout_ms\"\x84\x02\n" +
+	"\x0f_ack_timeout_msB\t\n" +
+	"\a_streamB\x0f\n" +
+	"\r_retention_ms\"\x84\x02\n" +
 	"\x05Death\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12/\n" +
 	"\x06reason\x18\x02 \x01(\x0e2\x17.quorumq.v1.DeathReasonR\x06reason\x12\x14\n" +
