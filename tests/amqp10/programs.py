@@ -20,6 +20,8 @@ PYTHON = ("env", f"PYTHONPATH={_FOLDER}/build/python", sys.executable)
 PROGRAMS = {
     "java": (*JAVA_PROGRAM, "RabbitChecks"),
     "jms": (*JAVA_PROGRAM, "JmsChecks"),
+    "vertx": (*JAVA_PROGRAM, "VertxChecks"),
+    "spring": (*JAVA_PROGRAM, "SpringChecks"),
     "go": (_FOLDER / "build/go-client",),
     "python": (*PYTHON, _FOLDER / "python/rabbit_checks.py"),
     "proton": (*PYTHON, _FOLDER / "python/proton_checks.py"),

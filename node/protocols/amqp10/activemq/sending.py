@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 
+from node.base.work.budget import LARGE_BYTES
 from node.protocols.activemq.destinations import message as model
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.errors import DestinationError
@@ -61,7 +63,9 @@ class DestinationTarget(TargetTerminus):
             reject(self._link, [delivery], error, within)
             return None
         done = partial(self._answer, delivery, within)
-        return self._client.model.send(converted, done, transaction=within.id if within else None)
+        transaction = within.id if within else None
+        send = partial(self._client.model.send, converted, done, transaction=transaction)
+        return send() if len(payload) < LARGE_BYTES else _in_next_turn(send)
 
     def _convert(self, payload: bytes, message: Message) -> model.Message:
         peer = self._link.peer
@@ -125,6 +129,13 @@ class RelayTarget(DestinationTarget):
         _, end = message.spans.get(Section.PROPERTIES, (0, 0))
         self._passed_start = payload[:end] if end <= _REMEMBERED_BYTES_MAX else b""
         return self._exchanges.receive(delivery, payload, within.id if within else None)
+
+
+async def _in_next_turn(send: Callable[[], Waiting]) -> None:
+    """Converting a large message has used up this turn."""
+    await asyncio.sleep(0)
+    if (waiting := send()) is not None:
+        await waiting
 
 
 def is_destination(address: str | None) -> bool:

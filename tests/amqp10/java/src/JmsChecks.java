@@ -35,7 +35,8 @@ final class JmsChecks {
   }
 
   public static void main(String[] args) throws Exception {
-    var uri = "failover:(amqp://" + args[1].replace(",", ",amqp://") + ")?failover.maxReconnectDelay=500";
+    var uri =
+        "failover:(amqp://" + args[1].replace(",", ",amqp://") + ")?failover.maxReconnectDelay=500";
     try (var connection = new JmsConnectionFactory(uri).createConnection()) {
       connection.setClientID(args[2]);
       connection.start();
@@ -44,8 +45,10 @@ final class JmsChecks {
         checks.failover();
         return;
       }
-      var otherNode = new JmsConnectionFactory("amqp://" + args[1].split(",")[1] + "?jms.prefetchPolicy.all=0");
-      try (var same = otherNode.createConnection(); var other = otherNode.createConnection()) {
+      var otherNode =
+          new JmsConnectionFactory("amqp://" + args[1].split(",")[1] + "?jms.prefetchPolicy.all=0");
+      try (var same = otherNode.createConnection();
+          var other = otherNode.createConnection()) {
         expectFailure(InvalidClientIDException.class, () -> same.setClientID(args[2]));
         other.start();
         var puller = new JmsChecks(other, args[2]);
@@ -83,11 +86,13 @@ final class JmsChecks {
     var queue = session.createQueue(name);
     send(queue, 0, 5);
     var browsed = new ArrayList<String>();
-    for (var all = session.createBrowser(queue, "n > 2").getEnumeration(); all.hasMoreElements(); ) {
+    for (var all = session.createBrowser(queue, "n > 2").getEnumeration();
+        all.hasMoreElements(); ) {
       browsed.add(((Message) all.nextElement()).getBody(String.class));
     }
     Checks.expect(List.of("3", "4"), browsed);
-    Checks.expect(List.of("1", "2"), rest(puller.session.createConsumer(queue, "n BETWEEN 1 AND 2")));
+    Checks.expect(
+        List.of("1", "2"), rest(puller.session.createConsumer(queue, "n BETWEEN 1 AND 2")));
     // Spring's JmsTemplate receives like this. What is only prefetched must not count as delivered.
     for (var number : List.of(0, 3, 4)) {
       try (var consumer = session.createConsumer(queue)) {
@@ -123,7 +128,8 @@ final class JmsChecks {
     var queue = session.createQueue(name);
     var temporary = session.createTemporaryQueue();
     for (var replies : List.of(temporary, session.createTemporaryTopic())) {
-      try (var inbox = session.createConsumer(replies); var requests = responder.session.createConsumer(queue)) {
+      try (var inbox = session.createConsumer(replies);
+          var requests = responder.session.createConsumer(queue)) {
         var request = session.createMessage();
         request.setJMSReplyTo(replies);
         producer.send(queue, request);
@@ -160,7 +166,8 @@ final class JmsChecks {
     for (int mode : List.of(Session.CLIENT_ACKNOWLEDGE, Session.SESSION_TRANSACTED)) {
       try (var own = factory.createConnection()) {
         own.start();
-        try (var closed = own.createSession(mode); var consumer = closed.createConsumer(queue)) {
+        try (var closed = own.createSession(mode);
+            var consumer = closed.createConsumer(queue)) {
           next(consumer);
         }
         next(own.createSession(mode).createConsumer(queue));
@@ -212,7 +219,8 @@ final class JmsChecks {
     return bodies;
   }
 
-  private static void expectFailure(Class<? extends JMSException> kind, Call call) throws JMSException {
+  private static void expectFailure(Class<? extends JMSException> kind, Call call)
+      throws JMSException {
     try {
       call.run();
     } catch (JMSException failure) {

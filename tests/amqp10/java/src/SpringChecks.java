@@ -3,6 +3,7 @@ import static java.util.concurrent.TimeUnit.SECONDS;
 import com.rabbitmq.client.amqp.Address;
 import com.rabbitmq.client.amqp.AmqpException;
 import java.net.URI;
+import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
 import java.util.concurrent.BlockingQueue;
@@ -56,10 +57,14 @@ final class SpringChecks {
     @Bean
     static AmqpEnvironmentCustomizer failover() {
       var attempts = new AtomicInteger();
-      return builder -> builder.connectionSettings().addressSelector(configured -> {
-        var node = nodes.get(attempts.getAndIncrement() % nodes.size());
-        return new Address(node.getHost(), node.getPort());
-      });
+      return builder ->
+          builder
+              .connectionSettings()
+              .addressSelector(
+                  configured -> {
+                    var node = nodes.get(attempts.getAndIncrement() % nodes.size());
+                    return new Address(node.getHost(), node.getPort());
+                  });
     }
 
     @Bean
@@ -78,9 +83,11 @@ final class SpringChecks {
   public static void main(String[] args) throws Exception {
     nodes = Arrays.stream(args[1].split(",")).map(one -> URI.create("amqp://" + one)).toList();
     name = args[2];
-    try (var rabbit = start(Rabbit.class, "spring.amqp.rabbitmq"); var generic = start(Generic.class, "spring.amqp")) {
+    try (var rabbit = start(Rabbit.class, "spring.amqp.rabbitmq");
+        var generic = start(Generic.class, "spring.amqp")) {
       var client = generic.getBean(AmqpClient.class);
       var template = rabbit.getBean(RabbitAmqpTemplate.class);
+      var received = new ArrayList<String>();
       for (int number = 0; number < 40; number++) {
         if (number == 20) {
           Checks.awaitNodeLoss();
@@ -90,9 +97,9 @@ final class SpringChecks {
         Checks.expect(true, client.to(name + "-rabbit").body(body).send().get(60, SECONDS));
         await(RABBIT_INBOX, body);
         publish(template, body);
-        await(GENERIC_INBOX, body);
-        System.out.println(body);
+        received.add(await(GENERIC_INBOX, body));
       }
+      received.forEach(System.out::println);
     }
   }
 
@@ -118,11 +125,13 @@ final class SpringChecks {
   }
 
   /** Skips earlier messages, which return if the lost node had their acknowledgements. */
-  private static void await(BlockingQueue<String> inbox, String body) throws InterruptedException {
+  private static String await(BlockingQueue<String> inbox, String body)
+      throws InterruptedException {
     String received;
     do {
       received = inbox.poll(60, SECONDS);
     } while (Integer.parseInt(received) < Integer.parseInt(body));
     Checks.expect(body, received);
+    return received;
   }
 }

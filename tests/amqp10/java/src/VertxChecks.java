@@ -4,6 +4,7 @@ import io.vertx.amqp.AmqpClient;
 import io.vertx.amqp.AmqpClientOptions;
 import io.vertx.amqp.AmqpConnection;
 import io.vertx.amqp.AmqpMessage;
+import io.vertx.amqp.AmqpReceiver;
 import io.vertx.amqp.AmqpReceiverOptions;
 import io.vertx.core.Vertx;
 import io.vertx.core.json.JsonObject;
@@ -18,7 +19,8 @@ final class VertxChecks {
 
   private VertxChecks(Vertx vertx, String node, String name) {
     var uri = URI.create("amqp://" + node);
-    var options = new AmqpClientOptions().setHost(uri.getHost()).setPort(uri.getPort()).setContainerId(name);
+    var options =
+        new AmqpClientOptions().setHost(uri.getHost()).setPort(uri.getPort()).setContainerId(name);
     connection = AmqpClient.create(vertx, options).connect().await();
   }
 
@@ -27,8 +29,14 @@ final class VertxChecks {
     var name = args[2];
     var vertx = Vertx.vertx();
     try {
+      var topic = "news." + name;
+      var earlier = new VertxChecks(vertx, nodes[1], name);
+      earlier.subscribe(topic).close().await();
+      earlier.send("topic://" + topic, 0, 3);
+      earlier.connection.close().await();
       var first = new VertxChecks(vertx, nodes[0], name);
-      first.topics("news." + name);
+      first.subscribe(topic).handler(first.inbox::add);
+      Checks.expect("1", first.next());
       first.replies();
       first.send(name, 0, 20);
       Checks.awaitNodeLoss();
@@ -43,13 +51,11 @@ final class VertxChecks {
     }
   }
 
-  private void topics(String topic) throws InterruptedException {
-    var options = new AmqpReceiverOptions().setDurable(true).setLinkName("kept").setSelector("n = 1");
+  private AmqpReceiver subscribe(String topic) {
+    var options =
+        new AmqpReceiverOptions().setDurable(true).setLinkName("kept").setSelector("n = 1");
     options.addCapability("topic");
-    connection.createReceiver(topic, options).await().close().await();
-    send("topic://" + topic, 0, 3);
-    connection.createReceiver(topic, options).await().handler(inbox::add);
-    Checks.expect("1", next());
+    return connection.createReceiver(topic, options).await();
   }
 
   private void replies() throws InterruptedException {
