@@ -29,6 +29,7 @@ COMMITS = {
     "df9194ee": "df9194ee0e572909466ddd12a30c4047dd747335",
     "60ec274c": "60ec274c43e671f81c3277d1cb457a1174e0928c",
     "5d78f39d": "5d78f39d0ede137865cf68976808af9e291eebcb",
+    "e3a3ca73": "e3a3ca73b0b5a20ea28ba935a393dbd3f9182f10",  # It has the formats of 0.4.0.
 }
 _TIMEOUT_S = 200
 _LOCATE_PACKAGES = (
