@@ -19,11 +19,11 @@ from node.base.rpc.errors import RequestRefused, of_reply
 from node.log.produce.publisher import BatchingPublisher
 from node.log.queue_opening import due_opening
 from node.messaging.mqtt.sessions.leader import (
-    CHECK_S,
     RECORDS_MAX,
     SessionLeader,
     propose_change,
     read_records,
+    time_to_check_ms,
 )
 from node.partition.commands import ChangeMqttSession, CommandRefused, StageInputs
 from node.partition.mqtt_session import CONNECTED, ENDED, FENCED, NEVER_EXPIRES
@@ -97,8 +97,7 @@ class SessionCalls:
         if _instance(host, topic).machine.mqtt.is_used or not opening.expiry_s:
             return None
         expiry_ms = self._expiry_ms(opening.subscription_id, opening.expiry_s)
-        rest_ms = inf if expiry_ms == inf else CHECK_S * 1000
-        if not await self._change_parked(host, topic, change, rest_ms):
+        if not await self._change_parked(host, topic, change, time_to_check_ms(expiry_ms)):
             return None
         table = _instance(host, topic).machine.mqtt
         return pb.MqttSessionStatus(state=table.state) if table.serves(change.epoch) else None

@@ -51,6 +51,11 @@ async def propose_change(local: LocalReplica, change: pb.MqttSessionChange) -> N
     await propose(local, ChangeMqttSession(local.store.stamp(), change.SerializeToString()))
 
 
+def time_to_check_ms(expiry_ms: float) -> float:
+    """Returns for how long a connected session with this expiry may stay parked."""
+    return inf if expiry_ms == inf else CHECK_S * 1000
+
+
 @dataclass(slots=True, eq=False)
 class _LedSession:
     """Holds what the leader knows of a session while it is loaded. All of it may be lost."""
@@ -235,7 +240,7 @@ class SessionLeader:
             return self.expires_in_ms(local)
         if led.is_queued or led.check_at <= self._loop.time() + _FIRST_CHECK_S:
             return 0 if self._router.reaches(state.node_id) else _UNREACHED_MS
-        return inf if self._expiry_ms(local) == inf else CHECK_S * 1000
+        return time_to_check_ms(self._expiry_ms(local))
 
     # --- ending ----------------------------------------------------------------------------------
 
