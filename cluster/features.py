@@ -124,3 +124,4 @@ PARKED_BACKLOGS: Final = 23  # A shared group knows the backlogs of its parked i
 PARKED_APPENDS: Final = 24  # One entry appends to many instances, which can stay parked.
 STREAM_QUEUES: Final = 24  # A named queue can be a topic that consumers read from any offset.
 PARKED_CREATIONS: Final = 24  # New and imported instances are stored without being loaded.
+HIDDEN_FILTERS: Final = 24  # No node returns to a release without format 6 of the data folder.

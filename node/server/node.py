@@ -22,7 +22,7 @@ from typing import Any, Protocol
 
 from prometheus_client.core import Metric
 
-from cluster import worker_names
+from cluster import features, worker_names
 from cluster.api import (
     Bootstrap,
     ControllerReplaced,
@@ -48,6 +48,7 @@ from cluster.transport import TcpTransport
 from node.api.auth.options import SecurityOptions
 from node.api.mqtt.parts import SubscriptionLimits
 from node.base import startup
+from node.base.background.timing import poll_until
 from node.base.config import NodeConfig
 from node.base.counters import NodeCounters, watch_loop
 from node.base.encryption.key_source import KeySource
@@ -223,6 +224,7 @@ class Node:
         self._tasks.start(watch.run(), name="disk watch")
         if self._encryption is not None:
             self._tasks.start(self._encryption.convert(), name="conversion")
+            self._tasks.start(_raise_format_after_upgrade(folder, broker), name="folder format")
         advertised = partial(
             await_advertised, broker.catalog, config.node_id, config.protocol_endpoints
         )
@@ -610,6 +612,14 @@ def _name_from_catalog(config: NodeConfig, broker: Broker) -> None:
 
 def _key_source(config: NodeConfig) -> KeySource | None:
     return KeySource.of(config.encryption_key_file, config.encryption_key_command)
+
+
+async def _raise_format_after_upgrade(folder: DataFolder, broker: Broker) -> None:
+    def is_upgraded() -> bool:
+        return broker.catalog.counters.machine_version >= features.HIDDEN_FILTERS
+
+    await poll_until(is_upgraded, interval_s=1.0)
+    folder.raise_encrypted_format()
 
 
 async def _open_folder(config: NodeConfig, supervision: Supervision | None) -> DataFolder:

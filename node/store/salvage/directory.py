@@ -101,6 +101,9 @@ def build(
     try:
         _require_space(source, target)
         data_key.copy_key(source, target)
+        if key and keyring and not known.hides_filters:
+            # The rows are copied under their keys, so the node must convert the result.
+            replace(key, has_clear_text=True).save(target, keyring)
         return asyncio.run(_build(source, target, known, key, cancelled or threading.Event()))
     except BaseException as error:
         shutil.rmtree(target, ignore_errors=True)
@@ -198,7 +201,8 @@ async def _build(
         _copy(rows, engine, cancelled)
         spare = SpareEntries(source / ENGINE, rows.superseded, rows.cipher)
         replicas = Replicas(engine, known, spare)
-        identity = replace(replicas.repair(), format_version=folder.FORMAT_SALVAGED)
+        version = folder.FORMAT_HIDDEN_FILTERS if key else folder.FORMAT_SALVAGED
+        identity = replace(replicas.repair(), format_version=version)
         await engine.sync()
     folder.write_identity(target, identity)
     findings = replicas.findings

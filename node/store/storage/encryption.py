@@ -31,6 +31,7 @@ from node.store.storage.folder import (
     SET_ASIDE,
     DataFolder,
 )
+from node.store.storage.set_aside import may_reveal_filters
 
 logger = logging.getLogger(__name__)
 
@@ -173,7 +174,8 @@ class Encryption:
                         key.save(other, keyring)
                 copies = wrapped_keys(other)
                 key_ids.update(one.key_id for one in copies)
-                if not copies or any(one.has_clear_text for one in copies):
+                is_unconverted = not copies or any(one.has_clear_text for one in copies)
+                if is_unconverted or may_reveal_filters(other):
                     clear.append(str(other.absolute()))
             self._survey = _Survey(sorted(key_ids), sorted(clear), problems)
 

@@ -67,6 +67,8 @@ class SealedEngine(_Reader):
         super().__init__(inner, ValueCipher(key, has_clear_text=has_clear_text))
         self._inner = inner
         self._open_batch = _Batch(inner.new_batch(), self.cipher)
+        # A page tree calls this before it takes a page that format 5 has among the keys.
+        self.before_hiding_filter: Callable[[], None] = lambda: None
         # These involve no values.
         self.sync = inner.sync
         self.start_sync = inner.start_sync

@@ -57,7 +57,9 @@ _log = logging.getLogger(__name__)
 # Format 3 is format 2 with the folders of workers, which older releases would ignore.
 # Format 4 is format 3 with salvaged replicas, which older releases would let vote.
 # Format 5 is format 4 with sealed values, which older releases would take for damage.
-FORMAT_VERSION = FORMAT_ENCRYPTED = 5
+# Format 6 is format 5 with MQTT filters in the page tree, where older releases would miss them.
+FORMAT_VERSION = FORMAT_HIDDEN_FILTERS = 6
+FORMAT_ENCRYPTED = 5
 FORMAT_SALVAGED = 4
 _FORMAT_WITHOUT_WORKERS, _FORMAT_WITH_WORKERS = 2, 3
 _LOCK, _IDENTITY, ENGINE, MARK = "lock", "identity.json", "engine", "durable.mark"
@@ -107,6 +109,11 @@ class FolderIdentity:
     @property
     def needs_key(self) -> bool:
         return self.ready and self.format_version >= FORMAT_ENCRYPTED
+
+    @property
+    def hides_filters(self) -> bool:
+        """Returns False if the files may hold MQTT filters, whatever the key files say."""
+        return self.format_version >= FORMAT_HIDDEN_FILTERS
 
 
 @dataclass(eq=False, repr=False)
@@ -195,6 +202,19 @@ class DataFolder:
         if self._identity.format_version < _FORMAT_WITH_WORKERS:
             (self.path / WORKERS_DIRECTORY).mkdir(exist_ok=True)
             self._write_identity(replace(self._identity, format_version=_FORMAT_WITH_WORKERS))
+
+    def raise_encrypted_format(self) -> None:
+        """Durably gives an encrypted folder format 6. Raises StorageError.
+
+        A folder keeps format 5, so that the node can return to its former release, until it hides
+        a filter or the cluster rejects that release. Until then, every start converts it.
+        """
+        if self._identity.hides_filters:
+            return
+        try:
+            self._write_identity(replace(self._identity, format_version=FORMAT_HIDDEN_FILTERS))
+        except OSError as error:
+            raise StorageError(f"cannot write {self.path / _IDENTITY}: {error}") from error
 
     def set_aside(self, reason: str, *, rejoins: str | None = None) -> None:
         """Quarantines all data after a loss, such as a corrupt log or checkpoint, and continues
@@ -294,7 +314,7 @@ class DataFolder:
                 self._seal(DataKey(Key.generate()))
         except StorageError as error:
             raise DataFolderUnusable(str(error)) from error
-        self._write_identity(replace(identity, ready=True))
+        self._write_identity(replace(self._identity, ready=True))
 
     def _open_engine(self) -> None:
         try:
@@ -310,6 +330,8 @@ class DataFolder:
         key = self.data_key
         if key is None and self.keyring is not None:
             key = DataKey(Key.generate(), has_clear_text=True)
+        elif key is not None and not self._identity.hides_filters:
+            key = replace(key, has_clear_text=True)  # Even deleted filters may be in the files.
         settings = replace(self._settings, renews_manifest=key is not None and key.has_clear_text)
         self.engine = self.database = RocksEngine.open(
             self.path / ENGINE, mark_path=self.path / MARK, settings=settings
@@ -333,9 +355,10 @@ class DataFolder:
         assert self.keyring is not None
         key.save(self.path, self.keyring)
         self.data_key = key
-        if self._identity.format_version < FORMAT_ENCRYPTED:
-            self._write_identity(replace(self._identity, format_version=FORMAT_ENCRYPTED))
-        self.engine = key.seal(self.database)
+        if not self._identity.needs_key:
+            self.raise_encrypted_format()
+        self.engine = sealed = key.seal(self.database)
+        sealed.before_hiding_filter = self.raise_encrypted_format
         if key.has_clear_text:
             hide_names(self.engine)
 
@@ -442,7 +465,7 @@ def write_identity(folder: Path, identity: FolderIdentity) -> None:
     if identity.format_version == FORMAT_SALVAGED:
         version = FORMAT_SALVAGED
     if data_key.has_key_file(folder):
-        version = FORMAT_ENCRYPTED
+        version = max(FORMAT_ENCRYPTED, identity.format_version)
     content = asdict(replace(identity, format_version=version))
     write_durably(path, json.dumps(content, indent=2).encode() + b"\n", via=temporary)
 

@@ -45,7 +45,10 @@ RECLAIMED = b"x"
 IDENTITY = b"i"
 
 # The names of pages that begin with these letters hold users' text, which no other key may.
-TEXT_PAGE_KINDS = b"chmqtu"
+# Another letter needs a new format of the data folder.
+TEXT_PAGE_KINDS = b"cfghmqtu"
+FILTER_PAGE_KINDS = b"fg"  # Format 5 has these among the keys.
+SHARED_STATE_PAGE = b"g"  # This exact name holds no text, and is a key in every format.
 DESCRIPTOR_PAGE = b"o"
 PAGE_TREE = b"\xfe"  # It is above the name of every page.
 
@@ -90,7 +93,7 @@ def page_prefix(group_id: int, epoch: int) -> bytes:
 
 
 def is_text_page(name: bytes) -> bool:
-    return bool(name) and name[0] in TEXT_PAGE_KINDS
+    return bool(name) and name[0] in TEXT_PAGE_KINDS and name != SHARED_STATE_PAGE
 
 
 def has_text_pages(begin: bytes, end: bytes) -> bool:

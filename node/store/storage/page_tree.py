@@ -19,6 +19,7 @@ from itertools import accumulate, islice, pairwise
 
 from cluster.interfaces import CorruptRow, Engine, EngineReader, LostDurableData, WriteBatch
 from node.store.storage import keys
+from node.store.storage.engine_sealed import SealedEngine
 from node.store.storage.log_meta import seal, unseal
 
 NODE_BYTES_MAX = 3_000  # A larger node has few entries. From 4 KiB on, it would go to a blob file.
@@ -107,7 +108,7 @@ class PageTree:
     def scan(self, begin: bytes, end: bytes) -> Iterator[Page]:
         """Yields the pages with begin <= name < end in ascending order."""
         end = min(end, keys.PAGE_TREE)
-        if begin[:1] in _KINDS and end <= keys.prefix_end(begin[:1]):
+        if keys.is_text_page(begin) and end <= keys.prefix_end(begin[:1]):
             return self.scan_tree(begin, end)
         rows = self._reader.scan(self._prefix + min(begin, end), self._prefix + end)
         others = ((key[_PAGE_PREFIX_BYTES:], row) for key, row in rows)
@@ -125,6 +126,8 @@ class PageTree:
 
     def put(self, name: bytes, row: bytes | None) -> None:
         """Replaces a page of the tree at the next `write`. None deletes it."""
+        if name[0] in keys.FILTER_PAGE_KINDS and isinstance(self._reader, SealedEngine):
+            self._reader.before_hiding_filter()
         node = self._open(node_id := _ROOT)
         while not node.is_leaf:
             node = self._open(node_id := node.values[node.child_at(name)])
@@ -152,10 +155,11 @@ class PageTree:
         self._opened, self._changed = {}, set()
 
     def take_clear_pages(self, engine: Engine) -> None:
-        """Moves the pages that were written before the engine was encrypted into the tree."""
+        """Moves the pages that still have text in their keys into the tree."""
         for kind in _KINDS:
-            begin = first = self._prefix + kind
-            end = keys.prefix_end(first)
+            lowest_name = kind if keys.is_text_page(kind) else kind + b"\0"
+            begin = first = self._prefix + lowest_name
+            end = keys.prefix_end(self._prefix + kind)
             while rows := list(islice(engine.scan(begin, end), _PAGES_PER_BATCH)):
                 for key, row in rows:
                     self.put(key[_PAGE_PREFIX_BYTES:], row)
@@ -270,7 +274,7 @@ class PageTree:
 
 
 def hide_names(engine: Engine) -> None:
-    """Moves the pages that were written before the engine was encrypted into their trees.
+    """Moves the pages that still have text in their keys into their trees.
 
     It must precede every CheckpointStore, and be repeated if it was interrupted. Raises
     LostDurableData if a page is corrupt, or StorageError.

@@ -64,6 +64,12 @@ def unreplaced(folder: Path) -> Path | None:
     return None
 
 
+def may_reveal_filters(aside: Path) -> bool:
+    """Returns whether the directory's format is unknown, or has MQTT filters in its keys."""
+    identity = _identity(aside)
+    return identity is None or not identity.hides_filters
+
+
 def reason_of(aside: Path, keyring: Keyring | None = None) -> str:
     with contextlib.suppress(OSError):
         return open_note(aside, REASON, keyring).strip()

@@ -17,7 +17,7 @@ from tests.simulation.amqp10.harness import Amqp10Cluster
 from tests.simulation.broker_faults import Faults
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.protocol_servers import SERVERS, ProtocolNode
-from tests.simulation.whole import shared_groups
+from tests.simulation.whole import engine_keys, shared_groups
 
 
 class WholeNode(ProtocolNode):
@@ -57,6 +57,7 @@ class WholeNode(ProtocolNode):
         if 0 < first <= run:
             key = Key(self.node_id.to_bytes(32))
             self.engine = SealedEngine(disk, key, has_clear_text=first > 1)
+            engine_keys.watch(self.engine, self.cluster.violations)
             if first > 1:
                 hide_names(self.engine)
         try:
@@ -85,6 +86,7 @@ class WholeCluster(Amqp10Cluster, KafkaCluster):
     def __init__(self, random, *, nodes):
         self.faults = None
         self.first_encrypted_run = 0  # of each node, or 0 for none
+        self.violations = []
         self.store_users = []  # These clusters share the remote store.
         super().__init__(
             random,

@@ -4,6 +4,7 @@ import asyncio
 
 
 def prepare(world, random):
+    world.cluster.violations = world.violations
     if random.random() < 0.25:
         world.cluster.first_encrypted_run = random.choice([1, 2]) if world.has_faults else 1
 

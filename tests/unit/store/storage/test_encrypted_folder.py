@@ -5,6 +5,7 @@ import contextlib
 import itertools
 import json
 import shutil
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -23,6 +24,7 @@ from node.store.storage import folder as folders
 from node.store.storage.encryption import Encryption
 from node.store.storage.engine import EngineSettings, RocksEngine
 from node.store.storage.folder import DataFolder, FolderLimits
+from node.store.storage.page_tree import PageTree
 from node.store.storage.set_aside import SetAsideData
 from tests import file_damage
 from tests.conformance.storage_backends import copy_at_rest, put
@@ -130,7 +132,7 @@ def test_a_new_folder_holds_no_clear_text_and_is_refused_by_earlier_releases(
         put(folder.engine, [(entry(1, 1), b"later")])
         assert entries_of(snapshot) == rows
         assert next(folder.engine.scan(b"", entry(1, 2), reverse=True))[1] == b"later"
-    monkeypatch.setattr(folders, "FORMAT_VERSION", folders.FORMAT_SALVAGED)
+    monkeypatch.setattr(folders, "FORMAT_VERSION", folders.FORMAT_ENCRYPTED)
     with pytest.raises(NewerFormat):
         opened(path)
 
@@ -392,3 +394,54 @@ def test_either_key_opens_a_folder_whose_rotation_was_interrupted(path, source):
         (path / "data.key.copy").write_bytes(copy)
         with opened(path, keyring) as reopened:
             assert reopened.engine.get(b"a") == b"1"
+
+
+FILTER_PAGES = {b"facme\0/" + SECRET: b"counts", b"g\3" + SECRET: b"options"}
+STATE_KEY = keys.page_prefix(1, 0) + b"g"
+
+
+def folder_of_format_5(path, source, pages):
+    with opened(path, source) as folder:
+        put(folder.engine, [(keys.page_prefix(0, 0) + name, row) for name, row in pages.items()])
+        put(folder.engine, [(STATE_KEY, b"state")])
+    folders.write_identity(path, replace(folders.read_identity(path), format_version=5))
+
+
+@pytest.mark.parametrize("syncs", tiered([2, 0, 1], quick=1, longer=2))
+async def test_the_filters_of_format_5_are_hidden_despite_a_crash(path, source, syncs, monkeypatch):
+    folder_of_format_5(path, source, FILTER_PAGES)
+    assert files_with_secret(path)
+    count = itertools.count()
+    with monkeypatch.context() as patch:
+        patch.setattr(durability, "sync_directory", lambda _: 1 / (syncs - next(count)))
+        with pytest.raises(ZeroDivisionError):
+            opened(path, source)
+    await check_conversion(path, source, {})
+    with opened(path, source) as folder:
+        tree = PageTree(folder.engine, keys.page_prefix(0, 0))
+        assert dict(tree.scan(b"f", b"h")) == FILTER_PAGES
+
+
+async def test_format_5_loses_deleted_filters_and_stays_until_a_new_one(path, source):
+    folder_of_format_5(path, source, FILTER_PAGES)
+    database = RocksEngine.open(path / folders.ENGINE, mark_path=path / folders.MARK)
+    with contextlib.closing(database):
+        database.open_batch().delete_range(*keys.group_bounds(0))
+        put(database, [])
+    with opened(path, source) as folder:
+        await encryption_of(folder, source).convert()
+        assert not files_with_secret(path)
+        assert folder.engine.get(STATE_KEY) == b"state"
+        tree = PageTree(folder.engine, keys.page_prefix(1, 0))
+        assert list(tree.scan(b"g", b"h")) == [(b"g", b"state")]
+        tree.put(b"tname", b"topic")
+        assert folders.read_identity(path).format_version == 5
+        tree.put(b"gname", b"options")
+        assert folders.read_identity(path).format_version == 6
+
+
+def test_set_aside_data_of_format_5_counts_as_clear_text(path, source):
+    folder_of_format_5(path, source, FILTER_PAGES)
+    aside = folders.move_aside(path, "damaged")
+    with opened(path, source) as folder:
+        assert encryption_of(folder, source).status().clear_text_paths == [str(aside)]
