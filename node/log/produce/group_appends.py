@@ -90,6 +90,9 @@ class GroupAppender:
         self, host: LocalReplica, request: pb.AppendCopiesRequest
     ) -> pb.AppendCopiesResponse:
         _check_request(host, request)
+        # This precedes any refusal, since that attempt is stored even if its producer has expired.
+        if (host.group_id, host.store.leader_term, request.producer_id) in self._serving:
+            raise LeaderNotReady("an earlier attempt is in flight")
         answer = earlier_answer(host.store.machine, request.producer_id, request.sequence)
         awaited: list[int] = []
         if answer is None:
@@ -110,8 +113,6 @@ class GroupAppender:
         the topics whose consumers were waiting."""
         term = host.store.leader_term
         key = host.group_id, term, request.producer_id
-        if key in self._serving:
-            raise LeaderNotReady("an earlier attempt is in flight")
         self._serving.add(key)
         begun_at = asyncio.get_running_loop().time()
         try:

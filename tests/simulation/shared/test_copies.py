@@ -11,8 +11,9 @@ from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.ready_bytes import ReadyBytes
 from node.delivery.subscriptions.readings import InstanceReader
 from node.log.produce import group_appends, parked
-from node.partition.commands import Settings
+from node.partition.commands import PRODUCER_IDLE_MS_MIN, ExpireProducers, Settings, Stamp
 from node.partition.partial import PartialMachine
+from node.store.metadata.partition_router import propose
 from node.store.metadata.shared import apply
 from node.store.replica import shared_store
 from node.store.replica.instance_sizes import Figure
@@ -115,6 +116,31 @@ async def test_a_repeat_stores_nothing_and_lists_the_same_exceptions(cluster):
         await copies.ask(first)
     assert await copies.queues[0].values() == [b"a", bytes(20)]
     assert await copies.queues[1].values() == []
+
+
+@with_api(nodes=1)
+async def test_a_repeat_waits_for_the_first_attempt_although_its_sender_expires(
+    cluster, *, monkeypatch
+):
+    """After a refusal, the sender would store the copies again under another producer id."""
+    copies = await parked_queues(cluster, {})
+    await copies.send(b"earlier")
+    validate = group_appends.GroupAppender._valid_copies
+
+    async def validate_slowly(*arguments):
+        await asyncio.sleep(1)
+        return await validate(*arguments)
+
+    monkeypatch.setattr(group_appends.GroupAppender, "_valid_copies", validate_slowly)
+    request = copies.request(batch(b"once"))
+    first = asyncio.create_task(copies.ask(request))
+    await asyncio.sleep(0.1)
+    store = copies.leader.store
+    later = Stamp(store.stamp().log_time_ms + PRODUCER_IDLE_MS_MIN, 0)
+    await propose(copies.leader, ExpireProducers(later, producer_ids=(1,), idle_ms=0))
+    assert not store.machine.producers.count
+    assert await asyncio.gather(first, copies.ask(request)) == [[], []]
+    assert await copies.values() == [[b"earlier", b"once"]]
 
 
 @with_api(nodes=1)
