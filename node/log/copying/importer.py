@@ -76,8 +76,11 @@ class CommandWriter:
     async def _finish_first(self) -> None:
         future, size = self._pending.popleft()
         self._pending_bytes -= size
-        if isinstance(reply := await future, c.CommandRefused):
-            raise of_reply(reply)
+        result = await future
+        replies = result if isinstance(result, list) else [result]  # See `propose_commands`.
+        for reply in replies:
+            if isinstance(reply, c.CommandRefused):
+                raise of_reply(reply)
 
     def _propose(self, local: LocalReplica, propose: Proposer) -> asyncio.Future[object] | None:
         """Returns the future reply, or None if the command has to wait."""

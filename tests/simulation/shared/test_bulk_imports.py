@@ -4,9 +4,13 @@ import asyncio
 
 import pytest
 
+from node.base.rpc.errors import RequestRefused
 from node.cli.backup import restore, small_topics
+from node.log.copying.bulk import BulkWriter
+from node.log.copying.importer import CommandWriter
+from node.partition.commands import UNSTAMPED, Configure, Settings
 from node.store.metadata.shared import apply
-from node.store.replica import instance
+from node.store.replica import codec, instance
 from node.store.replica.shared_store import SharedStore
 from quorumq import RecordOptions
 from tests.conformance.delivery_backends import ClusterBackend
@@ -121,3 +125,20 @@ async def test_a_standby_copies_old_and_new_topics_without_loading_them(source, 
     assert [await standby.drain(name) for name in ("old", "new")] == [[b"body"]] * 2
     for key in KEYS:
         assert await standby.cluster.connect().call("XRANGE", key, "-", "+") == [ENTRY]
+
+
+@two_sites(nodes=1)
+async def test_a_refused_command_fails_its_whole_entry(source, standby):
+    """The standby would otherwise move its cursor past a command that it lacks."""
+    await fill(source.cluster, source.client, (), "jobs")
+    await standby.mirror()
+    await standby.caught_up()
+    (broker,) = standby.cluster.brokers()
+    (host,) = shared_replicas(standby.cluster)
+    writer = CommandWriter(broker.cluster, host)
+    bulk = BulkWriter(broker.router, writer, host)
+    topic = broker.catalog.topic_by_name("default/jobs")
+    assert await bulk.add_repeated(topic, codec.encode(Configure(UNSTAMPED, Settings())), 99)
+    await bulk.send()
+    with pytest.raises(RequestRefused, match="not the next entry"):
+        await writer.flush()
