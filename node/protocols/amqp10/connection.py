@@ -35,8 +35,9 @@ from node.protocols.amqp10.errors import Amqp10Error, Condition, SessionFailure,
 from node.protocols.amqp10.frames import WORK_PER_FRAME, WORK_PER_TURN, frame, framing_error
 from node.protocols.amqp10.incoming import IncomingLink
 from node.protocols.amqp10.link import ATTACHED
+from node.protocols.amqp10.released import ReleasedMessages
 from node.protocols.amqp10.session import NODE_LINK_BYTES_MAX, LinkRegistry, Session
-from node.protocols.amqp10.termini import Peer, Resolver, Transaction
+from node.protocols.amqp10.termini import Peer, Resolver, Transaction, fail_transaction
 from node.protocols.connection.heartbeats import HeartbeatTimer
 from node.protocols.connection.phased import GOODBYE_S, SHUTDOWN, Phase, PhasedConnection
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
@@ -60,6 +61,7 @@ class Amqp10Shared:
     deliveries: NodeDeliveries
     new_resolvers: Callable[[Peer], list[Resolver]]
     link_bytes: UserShares = field(default_factory=lambda: UserShares(NODE_LINK_BYTES_MAX))
+    released: ReleasedMessages = field(default_factory=ReleasedMessages)
 
 
 class Amqp10Connection(PhasedConnection):
@@ -75,6 +77,7 @@ class Amqp10Connection(PhasedConnection):
         super().__init__(server, self._input, "AmqpConnect")
         self.parts = shared.parts
         self.node_deliveries = shared.deliveries
+        self.released = shared.released
         self.frame_bytes_max = frames.FRAME_BYTES_MIN
         self.resolvers: list[Resolver] = []
         self.transactions: dict[bytes, Transaction] = {}
@@ -137,6 +140,10 @@ class Amqp10Connection(PhasedConnection):
     def _backlog_tasks(self) -> list[asyncio.Task[None]]:
         links = self._links.sizes
         return [one.passing for one in links if isinstance(one, IncomingLink) and one.passing]
+
+    def is_receiving(self, transaction: bytes) -> bool:
+        links = self._links.sizes
+        return any(isinstance(one, IncomingLink) and one.is_receiving(transaction) for one in links)
 
     async def catch_up(self) -> None:
         for link in list(self._links.sizes):
@@ -281,6 +288,8 @@ class Amqp10Connection(PhasedConnection):
             self._block(self._end(session), 0, self.fail)
         elif session.wire.is_open:
             session.take(body, payload, size)
+        elif isinstance(body, p.Transfer | p.Disposition):
+            fail_transaction(self, body.state, "a session has failed during the transaction")
 
     async def _open(self, wanted: p.Open) -> None:
         node = self.server.node

@@ -23,7 +23,6 @@ from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 # Ready messages may be meant for other consumers, so a drain ends after so many waits in vain.
 _DRAIN_WAITS_MAX = 8
 _DRAIN_WAIT_S = 0.25
-_RELEASED_MAX = 1_000
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND")
 
 
@@ -46,8 +45,8 @@ class QueueSource(SourceTerminus):
         self._is_cancelled = False
         self._has_lost_outcomes = False
         self._delivered: asyncio.Event | None = None  # during a drain
-        # A queue keeps no trace of a release, but such a message has had its first acquirer.
-        self._released: set[tuple[int, int]] = set()
+        self._released = link.peer.released
+        self._queue_id = queue.storage_id, queue.subscription
 
     async def start(self) -> None:
         peer = self._link.peer
@@ -63,7 +62,9 @@ class QueueSource(SourceTerminus):
     def deliver(self, message: SourcedMessage) -> None:
         record, count, receipt = message
         source = self.consumption.source
-        was_acquired = source.place_of(receipt) in self._released if self._released else False
+        was_acquired = not self._released.is_empty and self._released.has(
+            self._queue_id, source.place_of(receipt)
+        )
         payload = outgoing(
             record, delivery_count=count, queue=self._queue.name, was_acquired=was_acquired
         )
@@ -121,9 +122,7 @@ class QueueSource(SourceTerminus):
         source = self.consumption.source
         disposition = disposition_of(outcome)
         if disposition is Disposition.RETURN:
-            if len(self._released) >= _RELEASED_MAX:
-                self._released.clear()
-            self._released.update(map(source.place_of, receipts[:_RELEASED_MAX]))
+            self._released.add(self._queue_id, map(source.place_of, receipts))
         # A client that settles second is told when its outcome is in effect.
         is_final = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
         is_confirmed = is_final and self._link.reply.rcv_settle_mode == p.SETTLES_SECOND

@@ -73,8 +73,15 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         self._renew_credit()
 
     def fail(self, failure: BaseException) -> None:
-        """No transaction may commit without the messages that the link now drops."""
         super().fail(failure)
+        self._fail_transactions()
+
+    def is_receiving(self, transaction: bytes) -> bool:
+        state = self._partial.transfer.state if self._partial else None
+        return isinstance(state, p.TransactionalState) and state.txn_id == transaction
+
+    def _fail_transactions(self) -> None:
+        """No transaction may commit without the messages that the link now drops."""
         for used in {self._last_transaction, *(one.arguments[2] for one in self._backlog)}:
             if used and (transaction := self.peer.transactions.get(used)) is not None:
                 transaction.fail("a link has failed while it sent in the transaction")
@@ -255,10 +262,14 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
             self._wire.send(body)
 
     async def _wind_down(self) -> None:
+        if self.is_receiving(self._last_transaction):
+            self._fail_transactions()
         self._drop_partial()
         if (passing := self.passing) is not None:
             if self.error is None:
                 self._note(await self._host.closing_step(lambda: asyncio.wait([passing])))
+            if self._backlog:
+                self._fail_transactions()
             passing.cancel()
             await asyncio.wait([passing])
 

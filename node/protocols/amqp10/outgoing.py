@@ -31,6 +31,7 @@ Delivery = tuple["OutgoingLink", Any]  # the link and the receipt
 class SessionLedger(DeliveryLedger[Delivery]):
     """Sorts itself once after a rollback, which may return thousands of deliveries one by one."""
 
+    last_abandoned = 0  # the highest tag that was unsettled when its link ended
     _is_sorted = True
 
     def put_back(self, taken: Tagged[Delivery]) -> None:
@@ -277,6 +278,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         if self._answering is not None:
             self._answering.cancel()
         self._note(await self._host.closing_step(self.terminus.stop))
+        self._ledger.last_abandoned = max([self._ledger.last_abandoned, *self._tags])
         if self._wire.is_sending(self.attach.handle):
             self._wire.abandon()
             # The client has not got the whole message, so no outcome of its choice may apply.

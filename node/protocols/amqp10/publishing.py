@@ -124,7 +124,7 @@ class ExchangeTarget(TargetTerminus):
     def _add(self, delivery: int, route: Route, data: bytes) -> None:
         self._activity.published += 1
         if not route.is_routed:
-            self._release(delivery)
+            self._release(delivery, p.RELEASED)
             delivery = PRESETTLED  # The publisher still counts the message, and charges for it.
         self.publisher.add((RoutedMessage(route, data),), delivery)
 
@@ -137,8 +137,10 @@ class ExchangeTarget(TargetTerminus):
             except DestinationError as error:
                 reject(self._link, [delivery], error, within)
             else:
-                outcome = p.ACCEPTED if route.is_routed else p.RELEASED
-                self._link.settle([delivery], within.state_of(outcome))
+                if route.is_routed:
+                    self._link.settle([delivery], within.state_of(p.ACCEPTED))
+                else:
+                    self._release(delivery, within.state_of(p.RELEASED))
 
         async def resolve_and_add() -> None:
             try:
@@ -151,8 +153,8 @@ class ExchangeTarget(TargetTerminus):
         add(known)
         return None
 
-    def _release(self, delivery: int) -> None:
-        self._link.settle([delivery], p.RELEASED)
+    def _release(self, delivery: int, state: p.DeliveryState) -> None:
+        self._link.settle([delivery], state)
 
     def _answer(self, deliveries: list[int], refusals: list[RequestRefused | None]) -> None:
         if not any(refusals):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterator
+from dataclasses import replace
 
 from node.api.queues.ack_timeouts import AckWatch
 from node.api.queues.ledger import SETTLED_PER_TURN, Tagged
@@ -23,8 +24,9 @@ from node.protocols.amqp10.errors import (
 )
 from node.protocols.amqp10.frames import framing_error, serial_distance
 from node.protocols.amqp10.incoming import IncomingLink
-from node.protocols.amqp10.link import ATTACHED
+from node.protocols.amqp10.link import ATTACHED, LinkPhase
 from node.protocols.amqp10.outgoing import Delivery, OutgoingLink, SessionLedger
+from node.protocols.amqp10.termini import fail_transaction
 from node.protocols.amqp10.wire import INCOMING_WINDOW, OUTGOING_WINDOW, Host, SessionWire
 from quorumq.v1.connections_pb2 import ChannelInfo
 
@@ -33,6 +35,8 @@ LINKS_MAX = 10_000  # of a connection
 NODE_LINK_BYTES_MAX = 256 << 20
 _LINK_BYTES = 4 << 10
 _ENDED_PER_TURN = 50
+_ATTACH_HOLD_S = 0.5  # Later frames wait so long for an attach that they may overtake.
+_RETURNED = "a message had returned to its queue before its outcome arrived"
 
 AnyLink = IncomingLink | OutgoingLink
 
@@ -81,6 +85,8 @@ class Session:
         self._host = host
         self._registry = registry
         self._links: dict[int, AnyLink] = {}
+        self._openings: dict[AnyLink, asyncio.Task[None]] = {}  # of the links that are attaching
+        self._early_flows: dict[AnyLink, p.Flow] = {}  # the latest for each of them
         self._handle_max = begin.handle_max
         self._ack_watch = AckWatch(self.ledger, _time_out)
         # Clients send a disposition for each message, so a run of equal ones is applied at once.
@@ -157,9 +163,24 @@ class Session:
             link = OutgoingLink(self.wire, attach, self.ledger)
         earlier = self._registry.add(link, attach_bytes)
         self._links[attach.handle] = link
-        await link.open(earlier)
+        opening = self._host.parts.tasks.start(self._open(link, earlier), name="attach")
+        self._openings[link] = opening
+        # The model of ActiveMQ's destinations expects one command of a client at a time.
+        may_overtake = link.address.startswith("/")
+        await asyncio.wait([opening], timeout=_ATTACH_HOLD_S if may_overtake else None)
+
+    async def _open(self, link: AnyLink, namesake: AnyLink | None) -> None:
+        try:
+            await link.open(namesake)
+        except Exception as failure:
+            self.fail(failure)
+        finally:
+            del self._openings[link]
+            flow = self._early_flows.pop(link, None)
         if isinstance(link, OutgoingLink) and self.wire.is_open:
             self._host.parts.api.ack_timeouts.add(self._ack_watch, link)
+        if flow is not None:
+            _pass_flow(link, flow)
 
     async def _detach(self, detach: p.Detach) -> None:
         link = self._link(detach.handle)
@@ -187,11 +208,10 @@ class Session:
         elif "txn-id" in flow.properties:
             text = "messages cannot be acquired in a transaction"
             link.fail(Amqp10Error(Condition.NOT_IMPLEMENTED, text))
-        elif link.phase is ATTACHED:
-            try:
-                link.take_flow(flow)
-            except Exception as failure:
-                link.fail(failure)
+        elif link in self._openings:
+            self._early_flows[link] = replace(flow, properties={})
+        else:
+            _pass_flow(link, flow)
         if has_reopened:
             self.resume()
 
@@ -207,6 +227,10 @@ class Session:
                 link.take_transfer(delivery, tag, rest, payload)
             except Exception as failure:
                 link.fail(failure)
+        else:
+            fail_transaction(self._host, rest.state, "a message was sent on a link that had failed")
+            if link.phase is LinkPhase.ATTACHING:
+                link.fail(Amqp10Error(Condition.TRANSFER_LIMIT_EXCEEDED, "the link has no credit"))
 
     # --- dispositions
 
@@ -241,6 +265,9 @@ class Session:
 
     async def _conclude_many(self, first: int, last: int, rest: p.Disposition) -> None:
         tags = list(filter(range(first, last + 1).__contains__, self.ledger.outstanding))
+        checked_to = min(last, self.ledger.last_abandoned)
+        if sum(tag <= checked_to for tag in tags) <= checked_to - first:
+            fail_transaction(self._host, rest.state, _RETURNED)
         for some in slices(tags, SETTLED_PER_TURN):
             self._conclude(some, rest)
             await asyncio.sleep(0)
@@ -252,6 +279,8 @@ class Session:
             if tag in outstanding:
                 delivery = outstanding.pop(tag)
                 by_link[delivery[0]].append((tag, delivery))
+            elif tag <= self.ledger.last_abandoned:
+                fail_transaction(self._host, rest.state, _RETURNED)
         for link, taken in by_link.items():
             link.conclude(taken, rest.state, rest.settled)
 
@@ -279,6 +308,7 @@ class Session:
         links = list(self._links.values())
         attached = [link for link in links if link.phase is ATTACHED]
         if tasks := [link.end(None) async for link in PacedItems(links, _ENDED_PER_TURN)]:
+            await self._end_openings()
             await asyncio.wait(tasks)
         for link in links:
             self._remove(link)
@@ -287,6 +317,20 @@ class Session:
         if end is not None:
             end.error = p.Error.of(self.error) if self.error else None
             self.wire.send(end.encode())
+
+    async def _end_openings(self) -> None:
+        if openings := list(self._openings.values()):
+            await self._host.closing_step(lambda: asyncio.wait(openings))
+            for opening in openings:
+                opening.cancel()
+
+
+def _pass_flow(link: AnyLink, flow: p.Flow) -> None:
+    if link.phase is ATTACHED:
+        try:
+            link.take_flow(flow)
+        except Exception as failure:
+            link.fail(failure)
 
 
 def _time_out(link: OutgoingLink, timeout_ms: int) -> None:

@@ -4,8 +4,9 @@ A *terminus* is the node's end of a link: a *target* takes the client's messages
 sends messages to it. A `Resolver` creates them for the addresses that it knows.
 
 The frames of a connection are handled in order, and later ones wait while a link attaches or
-detaches. An exception from a resolver or a terminus refuses or detaches its link, unless
-`errors.error_of` makes it a SessionFailure or a ConnectionFailure.
+detaches. Only a slow attach to one of RabbitMQ's addresses lets them pass. An exception from a
+resolver or a terminus refuses or detaches its link, unless `errors.error_of` makes it a
+SessionFailure or a ConnectionFailure.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from node.api.queues.named_queues import QueueOwner
 from node.protocols.amqp.parts import AmqpParts, Waiting
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.errors import Amqp10Error, Condition
+from node.protocols.amqp10.released import ReleasedMessages
 from node.protocols.connection.login import Login
 from node.protocols.connection.output import Output
 
@@ -36,6 +38,7 @@ class Peer(Protocol):
     output: Output
     open: p.Open  # as the client has sent it
     is_lost: bool
+    released: ReleasedMessages  # of the whole node
     transactions: dict[bytes, Transaction]  # Coordinators list the open ones here.
 
     @property
@@ -55,6 +58,9 @@ class Peer(Protocol):
     async def pass_backlogs(self) -> None:
         """Waits until the targets have received all messages that have arrived. Only a target
         that `holds_connection` may call this, as another would wait for itself."""
+
+    def is_receiving(self, transaction: bytes) -> bool:
+        """Returns whether only a part of one of the transaction's messages has arrived."""
 
     async def catch_up(self) -> None:
         """Waits for `flush` of all termini."""
@@ -139,6 +145,12 @@ def transaction_of(peer: Peer, transaction_id: bytes) -> Transaction:
     if (found := peer.transactions.get(transaction_id)) is None:
         raise unknown_transaction()
     return found
+
+
+def fail_transaction(peer: Peer, state: p.DeliveryState | None, why: str) -> None:
+    """Fails the transaction of a frame that cannot take effect, if it names an open one."""
+    if isinstance(state, p.TransactionalState) and state.txn_id in peer.transactions:
+        peer.transactions[state.txn_id].fail(why)
 
 
 def unknown_transaction() -> Amqp10Error:

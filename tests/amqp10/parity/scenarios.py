@@ -102,7 +102,7 @@ SCENARIOS = {
         declare("q", QUORUM),
         ("send", Q),
         *(
-            ("receive", Q, [outcome], ["delivery_count"])
+            ("receive", Q, [outcome], ["delivery_count", "first_acquirer"])
             for outcome in (p.RELEASED, p.Modified(), p.DELIVERY_FAILED, p.ACCEPTED)
         ),
     ],
@@ -157,11 +157,6 @@ DIFFERENCES = {
         _after(p.DELIVERY_FAILED, "delivery_count", {}),
         [[0]],
         [[1]],
-    ),
-    "is still `first-acquirer` on other links": (
-        _after(p.RELEASED, "first_acquirer"),
-        [[False]],
-        [[True]],
     ),
     "`/topic/KEY` is refused": ([("send", "/topic/a")], "released", ("link", "amqp:invalid-field")),
     "A dynamic source needs no capability": (

@@ -178,3 +178,42 @@ async def test_a_standby_consumer_is_drained_without_messages(_cluster, session,
     assert await standby.drain(5) == []
     await active.detach()
     assert bodies_of(await standby.drain(5)) == ["a"]
+
+
+@pytest.mark.parametrize("address", [QUEUE, "q"])
+@with_queue
+async def test_a_released_message_has_had_its_first_acquirer(cluster, session, _, *, address):
+    await fill(session, "released", "new", address=address)
+    receiver = await session.receiver(address, 1)
+    receiver.settle(*await receiver.take(), p.RELEASED)
+    await receiver.detach()
+    again = await (await (await cluster.session()).receiver(address)).drain(9)
+    is_first = {one.body: one.message.header.first_acquirer for one in again}
+    assert is_first == {"released": False, "new": True}
+
+
+@pytest.mark.longer
+@with_amqp10
+async def test_a_connection_continues_while_an_attach_waits(cluster):
+    session, leaving = await cluster.session(), await cluster.session()
+    replies = await session.receiver(p.Source(dynamic=True), 1)
+    sender = await session.sender(replies.reply.source.address)
+    for node_id in (2, 3):
+        await cluster.nodes[node_id].crash()
+    wanted = {"role": p.RECEIVER, "source": p.Source(address="/queue/new"), "target": p.Target()}
+    waiting = session.attach(**wanted)
+    waiting.flow(1)
+    leaving.attach(**wanted)
+    async with asyncio.timeout(3):
+        assert await sender.send("meanwhile") == p.ACCEPTED
+        assert bodies_of(await replies.take()) == ["meanwhile"]
+    assert waiting.reply is None
+    leaving.client.drop()
+    for node_id in (2, 3):
+        cluster.nodes[node_id].start()
+    await fill(session, "later", address="/queue/new")
+    assert bodies_of(await waiting.take()) == ["later"]
+    await session.client.close()
+    await asyncio.sleep(5)
+    channel = await cluster.channel()
+    assert (await channel.call(m.QueueDeclare(queue="new", passive=True))).consumer_count == 0

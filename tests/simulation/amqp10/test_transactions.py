@@ -3,6 +3,7 @@
 import pytest
 
 from node.api.auth.options import AuthMode
+from node.protocols.amqp import methods as m
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.errors import Condition
 from tests.simulation.amqp10.client import ends, message
@@ -135,3 +136,42 @@ async def test_destinations_and_transactions_need_the_usual_rights(cluster, anyo
         assert (await transaction.end()).error.condition == Condition.TRANSACTION_ROLLBACK
     assert await sender.send(to="q") == p.ACCEPTED
     assert [await channel.count(one) for one in ("q", "secret")] == [1, 0]
+
+
+@with_queue
+async def test_no_commit_lacks_a_message_that_was_sent_for_it(_cluster, session, channel):
+    whole = await session.sender(QUEUE)
+    results = {}
+    for loss in ("failed link", "failed session", "incomplete", "detached", "deleted queue"):
+        await channel.declare("out")
+        transaction = await Transaction.begin(session)
+        await whole.send(state=transaction.sending)
+        other = await session.client.session()
+        sender = await other.sender("/queues/out")
+        if loss == "failed link":
+            sender.transfer(b"")
+        elif loss == "failed session":
+            other.flow(handle=99)
+        elif loss == "deleted queue":
+            await channel.call(m.QueueDelete(queue="out"))
+        has_more = loss in ("incomplete", "detached")
+        sender.transfer(message("lost"), state=transaction.sending, more=has_more)
+        if loss == "detached":
+            await sender.detach()
+        results[loss] = type(await transaction.end())
+    assert results == dict.fromkeys(results, p.Rejected)
+    assert await channel.count("q") == 0
+
+
+@at_both_addresses
+@with_queue
+async def test_no_commit_accepts_a_message_that_has_returned(_cluster, session, _, *, address):
+    await fill(session, "in")
+    receiver = await session.receiver(address, 1)
+    (got,) = await receiver.take()
+    transaction = await Transaction.begin(session)
+    await (await session.sender(address)).send("out", state=transaction.sending)
+    await receiver.detach()
+    receiver.settle(got, transaction.accepted)
+    assert (await transaction.end()).error.condition == Condition.TRANSACTION_ROLLBACK
+    assert bodies_of(await (await session.receiver(address)).drain(9)) == ["in"]

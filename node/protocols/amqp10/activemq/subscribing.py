@@ -21,8 +21,6 @@ from node.protocols.amqp10.errors import Amqp10Error, Condition
 from node.protocols.amqp10.messages import outgoing
 from node.protocols.amqp10.termini import Retirement, SourceLink, SourceTerminus, transaction_of
 
-_RELEASED_MAX = 1_000
-
 
 class DestinationSource(SourceTerminus):
     """Implements the model's `Receiver`. A receipt is a delivery's tag and the hash of its id."""
@@ -38,8 +36,8 @@ class DestinationSource(SourceTerminus):
         self._options = replace(options, is_auto_ack=is_auto_ack)
         self._earlier_failure = client.last_failure
         self._browsed = asyncio.Event()
-        # A queue keeps no trace of a release, but such a message has had its first acquirer.
-        self._released: set[int] = set()
+        self._released = link.peer.released
+        self._queue_id = link.peer.context.namespace, str(options.destination), options.durable_name
 
     async def start(self) -> None:
         self._subscription = await self._client.model.subscribe(self._options, self)
@@ -57,7 +55,7 @@ class DestinationSource(SourceTerminus):
             message.record,
             delivery_count=redeliveries + 1,
             annotations={STREAM_OFFSET: offset} if type(offset) is int else None,
-            was_acquired=identity in self._released,
+            was_acquired=self._released.has(self._queue_id, identity),
             as_jms=message,
         )
         if self._acknowledges:
@@ -98,10 +96,8 @@ class DestinationSource(SourceTerminus):
 
     def _settle(self, receipts: list[Any], outcome: p.Outcome, transaction: bytes | None) -> int:
         disposition = disposition_of(outcome)
-        if disposition is Disposition.RETURN:
-            if len(self._released) >= _RELEASED_MAX:
-                self._released.clear()
-            self._released.update(identity for _, identity in receipts[:_RELEASED_MAX])
+        if disposition is Disposition.RETURN and not self._options.is_browser:
+            self._released.add(self._queue_id, [identity for _, identity in receipts])
         error = outcome.error if isinstance(outcome, p.Rejected) else None
         cause = (error.description or error.condition) if error else ""
         tags = [tag for tag, _ in receipts]

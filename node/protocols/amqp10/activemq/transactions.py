@@ -126,7 +126,10 @@ class CoordinatorTarget(TargetTerminus):
                     raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
                 case p.Discharge(txn_id=transaction_id, fail=fail):
                     await self._link.peer.pass_backlogs()
-                    self._enqueue(delivery, self._take(transaction_id), commits=not fail)
+                    ended = self._take(transaction_id)
+                    if self._link.peer.is_receiving(transaction_id):
+                        ended.fail("a message of the transaction is incomplete")
+                    self._enqueue(delivery, ended, commits=not fail)
                 case _:
                     raise DecodeError("a coordinator takes only declare and discharge")
         except Amqp10Error as error:

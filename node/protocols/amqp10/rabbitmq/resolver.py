@@ -192,8 +192,8 @@ class AddressedTarget(ExchangeTarget):
                 raise self._no_exchange() from None
             raise
 
-    def _release(self, delivery: int) -> None:
-        super()._release(delivery)
+    def _release(self, delivery: int, state: p.DeliveryState) -> None:
+        super()._release(delivery, state)
         if not self._address.exchange:
             text = f"the queue '{self._address.key}' has been deleted"
             self._link.fail(Amqp10Error(Condition.RESOURCE_DELETED, text))
