@@ -109,7 +109,7 @@ def refusing_answer(node: ServerParts) -> p.Open:
 
 
 def container_id(node: ServerParts) -> str:
-    return handshake.node_name(node.config.node_id)
+    return handshake.node_name(node.api.admin.topology.node_of(node.config.node_id))
 
 
 def namespace_for(wanted: p.Open, node: ServerParts) -> str:

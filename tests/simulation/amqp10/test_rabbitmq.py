@@ -200,3 +200,17 @@ async def test_a_team_reaches_only_its_own_names(cluster, setup):
     await management.ok("PUT", "/auth/tokens", login["password"].encode())
     with ends("connection", DENIED, "new token"):
         await management.call("PUT", "/auth/tokens", setup.tokens["billing"].secret.encode())
+
+
+@pytest.mark.longer
+@with_amqp10(nodes=1, workers=2)
+async def test_workers_have_the_name_of_their_node(cluster):
+    names = set()
+    for worker_id in cluster.nodes:
+        session, management = await managed(cluster, worker_id)
+        names.add(session.client.reply.properties["node"])
+        for is_exclusive in (False, True):
+            queue = await management.declare(f"{worker_id}{is_exclusive}", exclusive=is_exclusive)
+            names.update((queue["leader"], *queue["replicas"].items))
+    assert len(cluster.nodes) == 2
+    assert names == {"quorumq@node1"}

@@ -168,6 +168,7 @@ class Operations:
     async def _describe(self, info: pb.QueueInfo) -> dict[str, object]:
         """Clients require every field, with exactly these types."""
         leader, replicas = await self._nodes_of(info)
+        node_of = self._api.admin.topology.node_of  # These ids may be those of workers.
         return {
             "name": info.name,
             "vhost": vhost_of(self._namespace),
@@ -178,8 +179,8 @@ class Operations:
             "arguments": declared_arguments(info.config),
             "message_count": ULong(info.ready_messages),
             "consumer_count": UInt(info.consumers),
-            "leader": node_name(leader),
-            "replicas": Array(str, [*map(node_name, replicas)]),
+            "leader": node_name(node_of(leader)),
+            "replicas": Array(str, [node_name(node_of(one)) for one in replicas]),
         }
 
     async def _nodes_of(self, info: pb.QueueInfo) -> tuple[int, list[int]]:

@@ -124,16 +124,20 @@ async def _add_nodes(
     call: ManagementCall, queues: Iterable[tuple[JsonObject, pb.QueueInfo]]
 ) -> None:
     topology = call.api.admin.topology
+
+    def name_of(worker_id: int) -> str:
+        return node_name(topology.node_of(worker_id))
+
     replicated = {info.topic: item for item, info in queues if info.topic}
     topics = await topology.find_topics(replicated, call.context, within_s=0, is_for_sending=False)
     for name, topic in topics.items():
         if isinstance(topic, Topic):
             place = topology.places(topic)[0]
             replicated[name] |= {
-                "node": node_name(place.leader or place.replicas[0]),
-                "leader": node_name(place.leader) if place.leader else None,
-                "members": [*map(node_name, place.replicas)],
-                "online": [*map(node_name, place.live_replicas)],
+                "node": name_of(place.leader or place.replicas[0]),
+                "leader": name_of(place.leader) if place.leader else None,
+                "members": [*map(name_of, place.replicas)],
+                "online": [*map(name_of, place.live_replicas)],
             }
 
 
