@@ -8,8 +8,8 @@ import re
 from jepsen.cluster import TestedCluster
 from jepsen.metrics import http_get
 
-# Each of the first shared queues founds a group. Those that follow them share one.
-FOUNDERS = [f"founder-{number}" for number in range(16)]
+# The first shared queues are spread over the groups. Those that follow them share one.
+FOUNDERS = [f"founder-{number}" for number in range(32)]
 _COUNTER = re.compile(r"^quorumq_grouped_copies_total\S* (\S+)$", re.MULTILINE)
 _POLL_S = 0.5
 

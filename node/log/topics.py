@@ -141,7 +141,7 @@ class AdminTopics:
         if is_placed_shared(catalog, config, subject, by_default=prefers_shared):
             factor, final = shared_factors(catalog)
             settings = stored_settings(config, self._feature_level, final if final > factor else 0)
-            return shared_creation(self.cluster, catalog, name, factor, settings)
+            return shared_creation(self.cluster, catalog, name, factor, settings, is_alone=True)
         by_policy = policy_factor(catalog, subject)
         factor = max(config.replication_factor, by_policy) or self._replication_factor(config)
         pending = 0 if by_policy else _pending_default(config, factor)

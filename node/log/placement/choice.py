@@ -13,7 +13,7 @@ from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.matching import Subject
 from node.store.metadata.policies.topics import policy_factor, policy_placement
-from node.store.metadata.shared.apply import missing_groups
+from node.store.metadata.shared.apply import is_group_due, missing_groups
 from node.store.metadata.topics.commands import CreateTopic
 from node.store.metadata.topics.model import REPLICATION_FACTOR
 from node.store.metadata.topics.replication import pending_factor
@@ -35,12 +35,19 @@ def shared_factors(catalog: TopicCatalog) -> tuple[int, int]:
 
 
 def shared_creation(
-    cluster: Cluster, catalog: TopicCatalog, name: str, factor: int, settings: bytes
+    cluster: Cluster,
+    catalog: TopicCatalog,
+    name: str,
+    factor: int,
+    settings: bytes,
+    *,
+    is_alone: bool = False,
 ) -> CreateTopic:
-    """Returns the command for a shared topic. Its groups inherit a pending replication factor."""
+    """Returns the command for a shared topic. Its groups inherit a pending replication factor.
+    Unless it `is_alone`, its assignment also serves the groups that further topics need."""
     assignment: tuple[int, ...] = ()
     group_settings = b""
-    missing = missing_groups(catalog)
+    missing = 0 if is_alone and not is_group_due(catalog) else missing_groups(catalog)
     if missing and factor <= catalog.active_machine_count():
         assignment = assign_replicas(cluster, missing, factor, catalog.numbers.next_topic)
         config = pb.TopicConfig(feature_level=1)

@@ -134,6 +134,7 @@ def test_many_bindings_are_deleted_in_parts(monkeypatch, end):
 def test_a_wide_fan_out_keeps_its_window_and_the_order_of_each_queue(monkeypatch, is_grouped):
     monkeypatch.setattr(fan_out_window, "WINDOW_BATCHES", 3)
     monkeypatch.setattr(fan_out_window, "_REQUEST_WEIGHT", 1)
+    monkeypatch.setattr("node.store.metadata.shared.apply.FIRST_GROUPS", 12)
     monkeypatch.setattr(fan_out_window, "_NARROW_QUEUES_MAX", 4)
     names = [f"q{number}" for number in range(12)]
 

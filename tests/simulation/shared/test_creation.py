@@ -70,6 +70,7 @@ def test_groups_that_are_created_at_once_are_spread_and_keep_their_leaders(monke
         assert leaderships(cluster) == before
 
     monkeypatch.setattr(apply, "SHARED_GROUPS", 7)
+    monkeypatch.setattr(apply, "FIRST_GROUPS", 7)
     with_redis.run(scenario, nodes=nodes)
 
 

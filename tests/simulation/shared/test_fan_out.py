@@ -206,6 +206,22 @@ async def test_older_nodes_get_a_batch_for_each_queue(cluster, *, requests):
     assert (await contents(cluster), requests.widths) == (["0"] * 4, [])
 
 
+@pytest.mark.parametrize(
+    ("version", "expected"),
+    [(features.PARKED_APPENDS - 1, "123455555"), (features.PARKED_APPENDS, "123333445")],
+)
+def test_groups_are_created_as_the_topics_need_them(monkeypatch, version, expected):
+    monkeypatch.setattr(apply, "SHARED_GROUPS", 5)
+    monkeypatch.setattr(apply, "TOPICS_PER_GROUP", 2)
+
+    async def scenario(cluster):
+        for number, groups in enumerate(expected):
+            await bound(cluster, [f"q{number}"])
+            assert cluster.brokers()[0].catalog.shared_groups().partitions == int(groups)
+
+    with_amqp.run(scenario, nodes=1, machine_version=version)
+
+
 @with_stomp
 async def test_composite_destinations_and_virtual_topics_take_one_request(cluster, *, requests):
     client = await cluster.connect()

@@ -138,7 +138,7 @@ class TopicCopier:
         # One leader then follows each shared group of a quorumq source.
         slot = slot_of_instance(source.group_ids[0]) if is_shared and source.group_ids else None
         while slot is not None and (count := self._shared_group_count()) <= slot:
-            require(choose_slot(tables, creation))
+            require(choose_slot(tables, creation, adds_group=True))
             if self._shared_group_count() == count:
                 raise NotCopied("a shared group cannot be created; resume the mirror to try again")
         require(create_topic(tables, creation, slot))

@@ -8,12 +8,19 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster import features
 from cluster.controller.apply_groups import create_groups, refuse_groups
 from cluster.controller.commands import CatalogRefused, CatalogReply, Done
-from cluster.controller.model import identity
+from cluster.controller.model import MemberState, identity
 from node.store.metadata.refusals import bad_config, over_limit
 from node.store.metadata.shared.commands import ForgetNotices, ReplaceSharedGroup
-from node.store.metadata.shared.model import SHARED_GROUPS, SHARED_TOPICS_MAX, TOPICS_PER_RUN
+from node.store.metadata.shared.model import (
+    FIRST_GROUPS,
+    SHARED_GROUPS,
+    SHARED_TOPICS_MAX,
+    TOPICS_PER_GROUP,
+    TOPICS_PER_RUN,
+)
 from node.store.metadata.topics.commands import CreateTopic
 from node.store.metadata.topics.model import SHARED_TOPIC, Topic, TopicCounters
 from node.store.metadata.topics.tables import TopicTables
@@ -22,10 +29,11 @@ NOTICES_PER_COMMAND = 2_000
 
 
 def choose_slot(
-    tables: TopicTables, command: CreateTopic, given: int | None = None
+    tables: TopicTables, command: CreateTopic, given: int | None = None, *, adds_group: bool = False
 ) -> int | CatalogRefused:
-    """Returns the shared group for a new topic. Each of the first topics creates one, with the
-    command's assignment. This is the last step of a creation that can be refused."""
+    """Returns the shared group for a new topic. If another group is due, or with `adds_group`, it
+    creates one with the command's assignment. This is the last step of a creation that can be
+    refused."""
     counters, pool = tables.shared.counters, tables.shared_groups()
     if command.partitions != 1:
         return bad_config("it has several partitions")
@@ -34,8 +42,11 @@ def choose_slot(
     if given is not None:
         return given
     factor = command.replication_factor
-    if pool is not None and not (missing_groups(tables) and pool.replication_factor == factor):
-        return counters.topics_ever // TOPICS_PER_RUN % pool.partitions
+    is_due = missing_groups(tables) > 0 if adds_group else is_group_due(tables)
+    if pool is not None and not (is_due and pool.replication_factor == factor):
+        # The first topics take turns, since they may be all that a cluster ever has.
+        is_early = _grows_gradually(tables) and counters.topics_ever < TOPICS_PER_RUN
+        return counters.topics_ever // (1 if is_early else TOPICS_PER_RUN) % pool.partitions
     # Concurrent commands have the same plan, so each must take another part of it.
     nodes = command.assignment[-factor * missing_groups(tables) :][:factor]
     if refused := refuse_groups(tables, partitions=1, replication_factor=factor, assignment=nodes):
@@ -52,8 +63,22 @@ def choose_slot(
     return pool.partitions
 
 
+def is_group_due(tables: TopicTables) -> bool:
+    """Returns whether the next shared topic creates a group."""
+    pool = tables.shared_groups()
+    if pool is None or not missing_groups(tables) or not _grows_gradually(tables):
+        return missing_groups(tables) > 0
+    members = sum(member.state == MemberState.ACTIVE for member in tables.members())
+    filled = tables.shared.counters.topics // TOPICS_PER_GROUP
+    return pool.partitions < max(FIRST_GROUPS, members, filled + 1)
+
+
+def _grows_gradually(tables: TopicTables) -> bool:
+    return tables.counters.machine_version >= features.PARKED_APPENDS
+
+
 def missing_groups(tables: TopicTables) -> int:
-    """Returns for how many shared groups the next shared topic needs an assignment."""
+    """Returns how many more shared groups there can be."""
     pool = tables.shared_groups()
     return max(0, SHARED_GROUPS - (0 if pool is None else pool.partitions))
 

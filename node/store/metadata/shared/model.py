@@ -13,6 +13,9 @@ from node.store.metadata.topics.model import IdleMark, Subscription, Topic
 
 SHARED_TOPICS_MAX = 2_000_000
 SHARED_GROUPS = 16
+# A fan-out costs a Raft round in each group, so there are no more than the members and topics need.
+FIRST_GROUPS = 3
+TOPICS_PER_GROUP = 128
 # Consecutive topics go to the same group, so that a burst of new ones shares Raft rounds.
 TOPICS_PER_RUN = 32
 
