@@ -21,7 +21,9 @@ NEIGHBOURS = 200
 SESSIONS = 10_000
 _BODY = b"0123456789" * 10
 _SINGLE_PAUSE_S = 0.01
-_WIDE_PAUSE_S = 2.0
+_SINGLES_PER_ROUND = 150
+_HALF_ROUND_S = 1.0
+_ROUNDS_MIN = 5
 _DELIVERY_PAUSE_S = 0.15
 _AT_ONCE = 128
 _CHECKED_SESSIONS = 20
@@ -47,20 +49,25 @@ def _cpu_s(setup: Setup) -> float:
     return sum(map(cpu_s, setup.cluster.pids.values()))
 
 
-def _exchange_costs(setup: Setup) -> dict[str, float]:
-    def cost_s(
-        work: Callable[[], object], pause_s: float, idle_share: float, seconds: float
-    ) -> float:
-        work()
-        sleep(pause_s)
-        count = max(1, round(seconds / pause_s))
+def _cost_s(setup: Setup, publish: Callable[[], object], count: int, rounds: int) -> float:
+    """Returns the CPU time of one message. Each round has `count` of them and then an equally long
+    pause, whose cost is subtracted, because that of idle nodes drifts by more than a message's."""
+    total_s = 0.0
+    for _ in range(rounds):
         before_s = _cpu_s(setup)
         began = perf_counter()
         for _ in range(count):
-            work()
-            sleep(pause_s)
-        return (_cpu_s(setup) - before_s - idle_share * (perf_counter() - began)) / count
+            publish()
+            sleep(_SINGLE_PAUSE_S)
+        sleep(max(0.0, began + _HALF_ROUND_S - perf_counter()))
+        between_s = _cpu_s(setup)
+        sleep(perf_counter() - began)
+        idle_s = _cpu_s(setup) - between_s
+        total_s += between_s - before_s - idle_s
+    return total_s / (count * rounds)
 
+
+def _exchange_costs(setup: Setup) -> dict[str, float]:
     with pika.BlockingConnection(pika.URLParameters(setup.cluster.amqp_urls[1])) as connection:
         channel = connection.channel()
         channel.confirm_delivery()
@@ -71,10 +78,11 @@ def _exchange_costs(setup: Setup) -> dict[str, float]:
         def publisher(exchange: str) -> Callable[[], object]:
             return lambda: channel.basic_publish(exchange, "service.0", _BODY)
 
+        publisher("amq.fanout")()
         sleep(setup.warmup_s)
-        idle_share = cost_s(int, 1.0, 0.0, setup.seconds / 6)
-        one_s = cost_s(publisher(""), _SINGLE_PAUSE_S, idle_share, setup.seconds / 10)
-        wide_s = cost_s(publisher("amq.fanout"), _WIDE_PAUSE_S, idle_share, setup.seconds / 2)
+        rounds = max(_ROUNDS_MIN, round(setup.seconds / 3))
+        wide_s = _cost_s(setup, publisher("amq.fanout"), 1, rounds)
+        one_s = _cost_s(setup, publisher(""), _SINGLES_PER_ROUND, 2)
     return {"one_cpu_ms": 1000 * one_s, "wide_cpu_ms": 1000 * wide_s, "cpu_ratio": wide_s / one_s}
 
 
