@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 from google.protobuf.message import DecodeError
 
@@ -59,7 +60,11 @@ def check_sql(data: bytes) -> bool:
     except SelectorError:
         return False
     for value in (None, True, 0, 2**64, math.nan, "a\udc80"):
-        assert isinstance(selector.matches(lambda _, value=value: value), bool)
+
+        def lookup(_name: str, value: Any = value) -> Any:
+            return value
+
+        assert isinstance(selector.matches(lookup), bool)
     return True
 
 

@@ -353,7 +353,7 @@ def left_of_queues(node: SimNode, group_ids: tuple[int, ...]) -> Iterator[str]:
     consuming = node.services._consuming
     if node.broker.counters.consume_streams_now:
         yield f"{node.broker.counters.consume_streams_now} streams of consumers"
-    if consuming._pools._feeds or consuming._sessions.heartbeats._pending:
+    if consuming._pools._feeds or consuming._sessions.settling._heartbeats:
         yield "a demand pool or a relayed heartbeat"
     if node.services._mover._moving.running:
         yield "a task that moves dead letters"

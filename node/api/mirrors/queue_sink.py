@@ -51,6 +51,10 @@ class SourceHistory(NamedTuple):
     dead_letter_source: str = ""  # the queue that gave it up
 
 
+def supports_streams(run: MirrorRun) -> bool:
+    return run.context.catalog.counters.machine_version >= features.STREAM_QUEUES
+
+
 def own_context(run: MirrorRun) -> RequestContext:
     """Returns the context of a call that the cluster makes for a mirror. It has all rights."""
     namespace = run.config.target_namespace or DEFAULT_NAMESPACE

@@ -203,7 +203,7 @@ class DeadLetterMover:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
         self._check_restored(names[0], source)
         unnumbered = machine.origins.unnumbered(machine.machine_version, leader.queue)
-        letters = []
+        letters: list[RoutedLetter] = []
         added_bytes = 0
         for number, (row, offset, data) in enumerate(batch[: unnumbered or None], origin.number):
             added_bytes += len(row.headers)

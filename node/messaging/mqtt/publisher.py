@@ -88,7 +88,7 @@ class MqttPublisher(OrderedPublisher):
     ) -> None:
         """Unless it `reaches_topics`, it neither retains nor maps messages. Mapped ones name the
         `author` as their user. `on_stored` gets the number of stored copies of each message."""
-        super().__init__(router.routing, user)
+        super().__init__(router.routing, user, is_withdrawable=True)
         self._router = router
         self._namespace = namespace
         self._author = author
@@ -105,7 +105,6 @@ class MqttPublisher(OrderedPublisher):
         self._wide: dict[asyncio.Future[int], None] = {}
         self._ahead: list[asyncio.Future[int]] = []
         self._awaits_live_room = False
-        self._sequence.is_withdrawable = True
 
     def publish(
         self, message: MqttMessage, *, dedup_id: str = "", store: Store | None = None

@@ -209,9 +209,10 @@ class CopySequence:
         ignores_subscribers: bool = False,
         on_refusal: RefusalListener | None = None,
         transaction: bytes = b"",
+        is_withdrawable: bool = False,
     ) -> None:
         self.transaction = transaction
-        self.is_withdrawable = False
+        self.is_withdrawable = is_withdrawable
         self.is_withdrawn = False
         self.is_awaited_live = False  # Its latest messages are on their way to connected clients.
         self.on_refusal = on_refusal

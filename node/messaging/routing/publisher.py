@@ -40,7 +40,12 @@ class OrderedPublisher(ABC):
     on_answers: Callable[[list[Any], Failures], None]
 
     def __init__(
-        self, core: RoutingCore, user: str, on_refusal: RefusalListener | None = None
+        self,
+        core: RoutingCore,
+        user: str,
+        on_refusal: RefusalListener | None = None,
+        *,
+        is_withdrawable: bool = False,
     ) -> None:
         self.batch: list[RoutedMessage] = []  # added, but not submitted yet
         self.progress = Progress()  # lets the sender wait for the answers to all it has added
@@ -49,7 +54,12 @@ class OrderedPublisher(ABC):
         self._batch_number = 0
         self._core = core
         self._user = user
-        self._sequence = CopySequence(core.work, ignores_subscribers=True, on_refusal=on_refusal)
+        self._sequence = CopySequence(
+            core.work,
+            ignores_subscribers=True,
+            on_refusal=on_refusal,
+            is_withdrawable=is_withdrawable,
+        )
         self._held_bytes = 0
         self._released = asyncio.Event()
 

@@ -6,14 +6,14 @@ read from the engine, so the entries of the unwritten batch always stay.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from operator import attrgetter
 
 from cluster.interfaces import Entry, WriteBatch
 
 # The memory of an Entry and its four objects, excluding its data.
 ENTRY_OVERHEAD_BYTES = 200
-_data_size = attrgetter("size")
+_data_size: Callable[[Entry], int] = attrgetter("size")
 
 
 class TailBudget:

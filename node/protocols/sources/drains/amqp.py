@@ -9,9 +9,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import TypeVar, cast
 
-from cluster import features
 from node.api.broker import BrokerApi
-from node.api.mirrors.queue_sink import own_context, refuse_own_cluster
+from node.api.mirrors.queue_sink import own_context, refuse_own_cluster, supports_streams
 from node.api.mirrors.sources import MirrorRun, SourceError
 from node.base.records.headers import exchange_field
 from node.base.rpc.errors import bad_request
@@ -192,7 +191,7 @@ class _Rabbitmq(SourceBroker):
     def _imported_names(self, queues: Sequence[SourceQueue]) -> set[str]:
         """A stream is not drained, but must exist when its publishers move here."""
         names = {queue.name for queue in queues if not queue.blocker}
-        if self.run.context.catalog.counters.machine_version >= features.STREAM_QUEUES:
+        if supports_streams(self.run):
             names.update(queue.name for queue in queues if queue.config and queue.config.stream)
         return names
 
