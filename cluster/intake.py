@@ -43,12 +43,12 @@ class Intake:
         """Returns whether to accept an append from a leader. Raises StorageError."""
         if not message.entries:
             return True
+        if self._engine.pressure >= 1.0:
+            return False
         for entry in message.entries:
             self._unchecked_bytes -= entry.size
         if self._unchecked_bytes > 0:
             return True
-        if self._engine.pressure >= 1.0:
-            return False
         if self.has_room(group.group_id):
             self._unchecked_bytes = 0 if self._is_full else _SMALL_APPEND_BYTES
             return True

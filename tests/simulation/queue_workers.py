@@ -370,8 +370,12 @@ def left_of_queues(node: SimNode, group_ids: tuple[int, ...]) -> Iterator[str]:
         for leader in dispatcher._leaders.by_number.values():
             closings = leader.sessions.closings
             kept = (leader.consumers, closings.pending, closings.timeouts, leader.lease_expiry)
-            parts = (leader.settlements, closings, leader.dead_letters)
-            if any(kept) or any(part.has_callers for part in parts):
+            callers = (
+                leader.settlements.has_callers,
+                closings.callers,
+                leader.dead_letters.waiters,
+            )
+            if any(kept) or any(callers):
                 yield f"consumers of group {group_id}"
 
 

@@ -81,8 +81,9 @@ async def test_leasing_ahead_costs_a_message_one_delivery_at_most(cluster):
     assert sum(row.bits.bit_count() for row in rows if row.history.delivery_count) <= 1
 
     holder = await cluster.channel(1)
+    waiting = await last.count("q")
     await holder.consume("q")
-    await holder.take(await last.count("q") or 1)
+    await holder.take(waiting)
     await holder.close()
     second = await cluster.channel(2)
     await qos(second, 1)
