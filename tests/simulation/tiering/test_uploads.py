@@ -67,7 +67,7 @@ async def test_records_are_offloaded_by_age_until_tiering_is_turned_off(scene):
     await asyncio.sleep(18)
     assert not scene.stored()
     await scene.until(lambda: scene.newest()[0].machine.local_offset == 9, "all but the last")
-    await asyncio.sleep(6)
+    await asyncio.sleep(11)  # The catalog edits that follow an upload cause two more checks.
     with patch.object(uploader, "due_segment", wraps=uploader.due_segment) as search:
         await asyncio.sleep(11)
     assert not search.called  # Time alone never makes the last batch due.
