@@ -42,8 +42,11 @@ async def bodies(cluster, queue, node_id=1):
     return [record.value for record in (await stored(api_of(cluster, node_id), queue)).values()]
 
 
-def leader(cluster, queue):
-    return leader_of(cluster, cluster.nodes[1].broker.catalog.topic_by_name(f"default/{queue}"))
+async def leader(cluster, queue):
+    """Waits for the queue's leader, since a declaration does not, and returns its node's id."""
+    topic = cluster.nodes[1].broker.catalog.topic_by_name(f"default/{queue}")
+    await cluster.until(lambda: cluster.leader(topic.group_ids[0]), "a leader")
+    return leader_of(cluster, topic)
 
 
 @with_amqp(nodes=1)
@@ -96,7 +99,7 @@ async def test_an_error_or_a_lost_socket_keeps_the_messages_before_it(cluster):
 @with_amqp
 async def test_a_failover_neither_loses_nor_repeats_nor_reorders_messages(cluster, *, seed):
     await (await cluster.channel()).declare("jobs", durable=True)
-    victim = leader(cluster, "jobs")
+    victim = await leader(cluster, "jobs")
     survivor = victim % 3 + 1
     channel, sent = await confirming(cluster, survivor), [b"%d" % n for n in range(200)]
     for number, body in enumerate(sent):
@@ -112,7 +115,7 @@ async def test_a_failover_neither_loses_nor_repeats_nor_reorders_messages(cluste
 @with_amqp
 async def test_nothing_is_confirmed_without_a_quorum(cluster):
     await (await cluster.channel()).declare("jobs", durable=True)
-    alone = leader(cluster, "jobs")
+    alone = await leader(cluster, "jobs")
     with_confirms, without = await confirming(cluster, alone), await cluster.channel(alone)
     for channel in (with_confirms, without):
         channel.publish("jobs", b"early")

@@ -201,7 +201,7 @@ async def test_arguments_and_policies_set_the_retention(cluster, channel):
 @with_amqp(nodes=4)
 async def test_consumers_of_any_speed_pass_a_failover_without_gap_or_repeat(cluster):
     await declare(await cluster.channel())
-    lost = leader(cluster, "log")
+    lost = await leader(cluster, "log")
     others = [node_id for node_id in cluster.nodes if node_id != lost]
     readers = [await cluster.channel(node_id) for node_id in others * 2]
     for number, reader in enumerate(readers):

@@ -77,7 +77,7 @@ async def test_a_drain_finds_a_rare_match_during_a_failover(cluster):
         properties = join_properties({BasicProperty.HEADERS: encode_fields({"n": number})})
         channel.publish("log", bytes(1_000), properties=properties)
     await confirmed(channel, 1_000)
-    lost = leader(cluster, "log")
+    lost = await leader(cluster, "log")
     link = await receiver(await cluster.session(lost % 3 + 1), sql("n % 998 = 0"))
     await cluster.nodes[lost].crash()
     assert offsets(await link.drain(5)) == [0, 998]
