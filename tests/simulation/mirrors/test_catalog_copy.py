@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.messaging.mirrors.feed.catalog import CatalogFeed
 from node.messaging.mirrors.run import MirrorRun, SourceError, mirrored_row
 from node.store.metadata.mirrors import topics
@@ -41,11 +42,16 @@ async def bind(site, name):
 
 async def forget_changes(source, standby):
     """Makes the standby list all rows again, once the link is healed."""
+    controller = source.cluster.brokers()[0].cluster.host.groups[CONTROLLER_GROUP_ID]
+    changed_at = controller.applied_index
+    changes = source.catalog.mirror_counters.changes
     for number in range(60):  # A checkpoint then covers the changes.
         put = PutObject(kind="x", name=f"default/{number}", value=b"", revision=0, request_id=1)
         await change(source, put)
+    await source.cluster.until(lambda: controller.checkpoint_index >= changed_at, "a checkpoint")
+    await change(source, replace(put, name="default/last"))  # Its flush includes the checkpoint.
     await restart(source)
-    assert source.catalog.changed_keys(source.catalog.mirror_counters.changes - 61, 1) is None
+    assert source.catalog.changed_keys(changes - 1, 1) is None
     standby.link.heal()
     await standby.cluster.until(lambda: ("x", "default/59") in standby.catalog.objects, "rows")
     await standby.caught_up()

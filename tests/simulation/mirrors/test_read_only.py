@@ -253,6 +253,7 @@ async def test_kafka_groups_and_producers_continue(source, standby, old, new, *,
     await txn.succeed(producer.init())
     await txn.succeed(*producer.sending(b"c", topic="orders"))
     await txn.succeed(*producer.staging(2, topic="orders", group="g"), producer.end(commit=True))
+    await coordinator_for(source.cluster, "g")
     await enter(old.kafka, 7)
     await standby.mirror()
     await standby.caught_up()
@@ -273,6 +274,7 @@ async def test_kafka_groups_and_producers_continue(source, standby, old, new, *,
     # A client forgets the leader epochs of the old cluster if the metadata has none.
     (topic,) = (await new.kafka.call(MetadataRequest(topics=None), 9)).topics
     assert topic.partitions[0].leader_epoch == -1
+    await coordinator_for(standby.cluster, "g")
     await enter(new.kafka, 7)
     assert await txn.committed_offset(new.kafka, topic="orders", group="g") == 2
     assert await kafka.produce(new.kafka, batch, topic="orders") == 0
