@@ -19,6 +19,7 @@ from tests.simulation.whole.world import World
 
 _TRAFFIC_S, _FOCUSED_TRAFFIC_S = 3.0, 10.0
 _CALLS_END_WITHIN_S = 150.0
+CONSUMER_COUNTS = {"work": [0, 1, 2, 2, 3], "dead": [0, 0, 1], "delay": [0]}  # by a queue's role
 
 
 @dataclass
@@ -156,8 +157,7 @@ async def _traffic(world, focus):
             for _ in range(random.choice([1, 2])):
                 tasks.start(_take_turns(world, "produce", route), name="producer")
         for queue in world.layout.queues:
-            counts = {"work": [0, 1, 2, 2, 3], "dead": [0, 0, 1], "delay": [0]}[queue.role]
-            for _ in range(random.choice(counts)):
+            for _ in range(random.choice(CONSUMER_COUNTS[queue.role])):
                 tasks.start(_take_turns(world, "consume", queue), name="consumer")
         for operate in features.offering("operate"):
             if not focus or operate.__module__.endswith(f".{focus}"):

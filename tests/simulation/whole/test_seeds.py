@@ -2,15 +2,19 @@
 
 import pytest
 
-from tests.simulation.whole.run import run_seed
+from tests.simulation.whole.run import CONSUMER_COUNTS, run_seed
 from tests.tiers import tiered
 
 SEEDS_PER_TEST = 2
 
 
 @pytest.mark.parametrize("seeds", tiered(range(0, 40, SEEDS_PER_TEST), longer=3))
-def test_every_record_is_accounted_for_and_every_delivery_keeps_the_rules(seeds):
+def test_every_record_is_accounted_for_and_every_delivery_keeps_the_rules(seeds, monkeypatch):
     reports = [run_seed(seed) for seed in range(seeds, seeds + SEEDS_PER_TEST)]
+    if not any(report.facts["outcome: settled"] for report in reports):
+        # A seed may draw no consumer, or keep its only node down for most of the traffic.
+        monkeypatch.setitem(CONSUMER_COUNTS, "work", [3])
+        reports.append(run_seed(seeds))
     assert "".join(report.failure() for report in reports) == ""
     assert sum(report.facts["outcome: settled"] for report in reports) > 0
 
