@@ -305,6 +305,20 @@ class Session(Endpoint):
                 self.take_end("session", body.error, p.End())
 
 
+class Transaction:
+    @classmethod
+    async def begin(cls, session):
+        self = cls()
+        self.link = await session.sender(p.Coordinator(), source=p.Source(outcomes=p.OUTCOMES))
+        self.id = (await self.link.send(p.Declare().described())).txn_id
+        self.sending = p.TransactionalState(txn_id=self.id)
+        self.accepted = p.TransactionalState(txn_id=self.id, outcome=p.ACCEPTED)
+        return self
+
+    async def end(self, *, fail=False):
+        return await self.link.send(p.Discharge(txn_id=self.id, fail=fail).described())
+
+
 class Amqp10Client(Endpoint, ClientEnd):
     def __init__(self, server, peer):
         super().__init__(None)

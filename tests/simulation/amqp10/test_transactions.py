@@ -6,25 +6,11 @@ from node.api.auth.options import AuthMode
 from node.protocols.amqp import methods as m
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.errors import Condition
-from tests.simulation.amqp10.client import ends, message
+from tests.simulation.amqp10.client import Transaction, ends, message
 from tests.simulation.amqp10.harness import QUEUE, bodies_of, fill, with_queue
 from tests.simulation.api.secured import Secured
 
 at_both_addresses = pytest.mark.parametrize("address", [QUEUE, "q"])
-
-
-class Transaction:
-    @classmethod
-    async def begin(cls, session):
-        self = cls()
-        self.link = await session.sender(p.Coordinator(), source=p.Source(outcomes=p.OUTCOMES))
-        self.id = (await self.link.send(p.Declare().described())).txn_id
-        self.sending = p.TransactionalState(txn_id=self.id)
-        self.accepted = p.TransactionalState(txn_id=self.id, outcome=p.ACCEPTED)
-        return self
-
-    async def end(self, *, fail=False):
-        return await self.link.send(p.Discharge(txn_id=self.id, fail=fail).described())
 
 
 @at_both_addresses

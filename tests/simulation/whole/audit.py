@@ -66,10 +66,11 @@ async def drain(world):
 
 
 def _has_held_groups(world, queue):
-    """JMS and STOMP send message groups, which wait in an added partition for the older ones."""
+    """Destinations get message groups, which wait in an added partition for the older ones."""
     messages = world.ledger.messages.values()
     return queue.has_grown and any(
-        m.producer in ("JMS", "STOMP") and queue in m.route.queues for m in messages
+        m.producer in ("JMS", "STOMP", "AMQP 1.0 destination") and queue in m.route.queues
+        for m in messages
     )
 
 

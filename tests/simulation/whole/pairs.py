@@ -7,7 +7,7 @@ from random import Random
 EVIDENCE = {
     "added_nodes": "nodes added",
     "amqp": ("delivered by AMQP get", "delivered by AMQP consume", "published over AMQP"),
-    "amqp10": ("delivered by AMQP 1.0", "accepted over AMQP 1.0"),
+    "amqp10": ("delivered by AMQP 1.0", "accepted over AMQP 1.0", "AMQP 1.0 transaction"),
     "amqp_transactions": "AMQP transaction",
     "backups": "backups",
     "clock_jumps": ("clocks set back", "short clock jump"),
