@@ -339,6 +339,7 @@ class ImpactEstimator:
                 resource.expires = False
                 continue
             resource.expires &= answer.expires
+            resource.is_incomplete |= answer.is_incomplete
             resource.is_partial |= answer.is_partial
             resource.settings[:] = sorted({*resource.settings, *answer.settings})
             for name in _SUMS:
@@ -353,7 +354,7 @@ class ImpactEstimator:
             return expired or losses.topic_losses(self._catalog, local, request.limits)
         if request.is_passive or self._catalog.is_passive(local.topic):
             return await losses.passive_queue_losses(self._catalog, local, request)
-        return losses.queue_losses(
+        return await losses.queue_losses(
             *self._find_queue(local.group_id, request.subscription_id), request
         )
 

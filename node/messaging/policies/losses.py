@@ -7,12 +7,14 @@ that become stricter. Each result names the settings that would remove something
 from __future__ import annotations
 
 import asyncio
+from fractions import Fraction
 from itertools import islice
 
 from node.base.records.ingest import FEATURES
 from node.base.work.steps import slices
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.scheduling.delay import wall_times_ms
+from node.messaging.policies.body_sizes import live_records, mean_body_size
 from node.partition.mqtt_session import OFFLINE
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Row, Waiting, below
@@ -46,27 +48,30 @@ def topic_losses(
         ends["retention_ms"] = end
     if limits.retention_bytes:
         ends["retention_bytes"] = store.first_offset_within(limits.retention_bytes)
-    ends = {name: end for name, end in ends.items() if _live(store, machine.first_offset, end)}
+    ends = {
+        name: end for name, end in ends.items() if live_records(store, machine.first_offset, end)
+    }
     end = max(ends.values(), default=machine.first_offset)
     return pb.ResourceImpact(
         settings=ends,
-        deleted_messages=_live(store, machine.first_offset, end),
+        deleted_messages=live_records(store, machine.first_offset, end),
         deleted_bytes=max(0, store.stored_bytes() - store.stored_bytes(end)),
     )
 
 
-def queue_losses(
+async def queue_losses(
     local: LocalReplica, leader: QueueLeader, asked: PartitionImpactRequest
 ) -> pb.ResourceImpact:
     """Counts what an active queue would lose. Sizes assume that all stored records are equally
     large. Raises NotLeader or CorruptRow."""
     store, queue, limits = local.store, leader.queue, asked.limits
+    body_size = await _body_size(store, queue, limits)
     size = _mean_size(store, queue)
     ready, expired = leader.scheduler.ready_records, 0
     if limits.HasField("message_ttl_ms"):
         end = store.offset_appended_at(store.stamp().wall_time_ms - limits.message_ttl_ms + 1)
         expired = min(ready, _unleased_below(store, queue, end))
-    losses = _losses(asked, ready, expired, size)
+    losses = _losses(asked, ready, expired, size, body_size)
     if asked.drops_dead_letters:
         _add_dead_letters(losses, queue, size)
     if limits.HasField("idle_expiry_ms") and not (queue.sessions or leader.supply.watchers):
@@ -81,7 +86,7 @@ def stream_deadline_losses(local: LocalReplica) -> pb.ResourceImpact | None:
         return None
     return pb.ResourceImpact(
         settings=[DEADLINE],
-        deleted_messages=_live(store, machine.first_offset, machine.next_offset),
+        deleted_messages=live_records(store, machine.first_offset, machine.next_offset),
         deleted_bytes=store.stored_bytes(),
     )
 
@@ -93,11 +98,12 @@ async def passive_queue_losses(
     store, machine, limits = local.store, local.store.machine, asked.limits
     if (queue := machine.queues.get(stored_id(catalog, local, asked.subscription_id))) is None:
         return pb.ResourceImpact()
+    body_size = await _body_size(store, queue, limits)
     now_ms, end = store.stamp().wall_time_ms, 0
     if limits.HasField("message_ttl_ms"):
         end = store.offset_appended_at(now_ms - limits.message_ttl_ms + 1)
     size, pending = _mean_size(store, queue), queue.pending_records(machine.stable_offset)
-    aged = _live(store, queue.cursor, end)
+    aged = live_records(store, queue.cursor, end)
     overdue = delayed = 0
     rows: list[Row] = [*queue.waiting.values(), *queue.leases.values()]
     for some in slices(rows, _ROWS_PER_STEP):
@@ -115,7 +121,7 @@ async def passive_queue_losses(
         unread, is_partial = await _overdue_from(store, max(end, queue.cursor), now_ms)
         overdue += unread
     ready = max(0, pending - delayed)
-    losses = _losses(asked, ready, min(ready, aged + overdue), size)
+    losses = _losses(asked, ready, min(ready, aged + overdue), size, body_size)
     losses.is_partial = is_partial
     if asked.drops_dead_letters:
         _add_dead_letters(losses, queue, size)
@@ -163,13 +169,21 @@ def _is_expired_session(store: PartitionStore, queue: Queue) -> bool:
 
 def _mean_size(store: PartitionStore, queue: Queue) -> float:
     first = max(queue.done_below, store.machine.first_offset)
-    return store.stored_bytes(first) / max(1, _live(store, first, store.machine.next_offset))
+    return store.stored_bytes(first) / max(1, live_records(store, first, store.machine.next_offset))
+
+
+async def _body_size(
+    store: PartitionStore, queue: Queue, limits: pb.PolicySettings
+) -> Fraction | None:
+    if not limits.HasField("length_bytes_max"):
+        return None
+    return await mean_body_size(store, queue.done_below)
 
 
 def exclusive_losses(info: QueueInfo, asked: PartitionImpactRequest) -> pb.ResourceImpact:
     """Knows neither ages nor sizes, so it assumes that such a limit removes every message."""
     limits, ready = asked.limits, info.ready_messages
-    losses = _losses(asked, ready, ready if limits.HasField("message_ttl_ms") else 0, 0)
+    losses = _losses(asked, ready, ready if limits.HasField("message_ttl_ms") else 0, 0, None)
     losses.is_incomplete = not info.HasField("ready_messages")
     if limits.HasField("idle_expiry_ms") and not (info.consumers or losses.is_incomplete):
         _add_expiry(losses, ready + info.delayed_messages, 0)
@@ -195,15 +209,22 @@ def _add_expiry(
 
 
 def _losses(
-    asked: PartitionImpactRequest, ready: int, expired: int, size: float
+    asked: PartitionImpactRequest, ready: int, expired: int, size: float, body_size: Fraction | None
 ) -> pb.ResourceImpact:
-    """Applies the length limits to the messages that do not expire. `size` is their mean size."""
+    """Applies the length limits to the messages that do not expire.
+
+    `size` is their mean stored size. It stands in for an unknown `body_size`, and the result is
+    then incomplete.
+    """
     limits, left = asked.limits, ready - expired
     counts = {"message_ttl_ms": expired}
     if limits.HasField("length_max"):
         counts["length_max"] = max(0, left - limits.length_max)
     if limits.HasField("length_bytes_max"):
-        fitting = int(limits.length_bytes_max / size) if size else 0
+        if body_size is None:
+            fitting = int(limits.length_bytes_max / size) if size else 0
+        else:
+            fitting = limits.length_bytes_max // body_size if body_size else left
         counts["length_bytes_max"] = max(0, left - fitting)
     excess = max(counts.get("length_max", 0), counts.get("length_bytes_max", 0))
     kept = expired * asked.keeps_expired + excess * asked.keeps_excess
@@ -213,6 +234,7 @@ def _losses(
         deleted_messages=deleted,
         deleted_bytes=round(deleted * size),
         dead_lettered_messages=kept,
+        is_incomplete="length_bytes_max" in counts and body_size is None and left > 0,
     )
 
 
@@ -223,13 +245,4 @@ def _unleased_below(store: PartitionStore, queue: Queue, end: int) -> int:
         for row in queue.waiting.values()
         if row.base_offset < end and (not row.due_at_ms or row.history.delivery_count)
     )
-    return waiting + _live(store, queue.cursor, end)
-
-
-def _live(store: PartitionStore, first: int, end: int) -> int:
-    """Returns how many of these offsets still have their records."""
-    if end <= first:
-        return 0
-    machine = store.machine
-    in_holes = machine.holes.above(first)[0] - machine.holes.above(end)[0]
-    return max(0, end - first - in_holes - machine.compacted.count(first, end))
+    return waiting + live_records(store, queue.cursor, end)

@@ -2,6 +2,9 @@
 
 import asyncio
 
+import pytest
+
+from quorumq.errors import QuorumqError
 from tests.simulation.backup.harness import with_backups
 
 
@@ -46,3 +49,28 @@ async def test_a_restore_estimates_what_the_cluster_deletes_of_it(scene):
     await asyncio.sleep(5)
     left = [(await client.routing.get_queue(name)).ready_messages for name in names]
     assert left == [2, 0, 10]
+
+
+@with_backups
+async def test_estimates_for_a_limit_of_bytes_count_uncompressed_bodies(scene):
+    client = scene.client
+    names = ("empty", "keyed", "packed")
+    for name in names:
+        await client.routing.declare_queue(name)
+    await client.send("empty", b"", key=bytes(900))
+    async with client.producer("packed", compression="zstd") as producer:
+        for _ in range(40):  # These are more batches than an estimate reads.
+            await client.send("keyed", bytes(100), key=bytes(900))
+            await producer.send(bytes(2_000))
+            await producer.flush()
+    await scene.create()
+    with pytest.raises(QuorumqError, match="would delete 38 messages"):
+        await client.policies.set_policy("cap", "packed", length_bytes_max=4_000)
+    for name in names:
+        await client.admin.delete_topic(name)
+    await client.policies.set_policy("cap", "", length_bytes_max=4_000)
+    await scene.restore(client, {name: name for name in names})
+    (affected,) = scene.impact.resources
+    assert (affected.topic, affected.deleted_messages) == ("default/packed", 38)
+    await asyncio.sleep(5)
+    assert [(await client.routing.get_queue(name)).ready_messages for name in names] == [1, 40, 2]
