@@ -108,6 +108,11 @@ def check_message(payload: bytes) -> bool:
     except Amqp10Error:
         return False
     envelope.record.value = envelope.value
+    try:
+        envelope.message.check_body()
+    except DecodeError:
+        assert parse_message(outgoing(envelope.record)).value() == envelope.value
+        return False
     assert _bare(outgoing(envelope.record, delivery_count=2, queue="q")) == _bare(payload)
     _check_conversions(payload, envelope.record)
     return True
@@ -192,7 +197,8 @@ def check_connection(data: bytes) -> bool:
         failures: list[BaseException] = []
         watches: dict[object, object] = {}
         timeouts = SimpleNamespace(add=watches.setdefault, remove=lambda one: watches.pop(one, 0))
-        server, parts = bare_server(failures, ack_timeouts=timeouts)
+        admin = SimpleNamespace(topology=SimpleNamespace(node_of=int))
+        server, parts = bare_server(failures, ack_timeouts=timeouts, admin=admin)
         relay = _Relay()
         shared = Amqp10Shared(parts, UserShares(4), NodeDeliveries(), lambda _: [relay])
         connection = Amqp10Connection(server, shared)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from node.protocols.amqp10.errors import DecodeError
+from node.protocols.amqp10.errors import DecodeError, DecoderLimit
 
 DEPTH_MAX = 32
 VALUES_MAX = 10_000  # of one `Decoder`
@@ -125,7 +125,7 @@ _FIXED = {
 _SIZED: dict[int, Callable[[bytes], Any]] = {
     **{code: kind for code, kind in _KINDS.items() if code >= 0xA0},
     **dict.fromkeys((0xA1, 0xB1), bytes.decode),
-    **dict.fromkeys((0xA3, 0xB3), lambda raw: Symbol(raw, "utf-8")),
+    **dict.fromkeys((0xA3, 0xB3), lambda raw: Symbol(raw, "ascii")),
 }
 # These integers have an encoding of one byte: its format code, and its lowest value.
 _SMALL: dict[type, tuple[int, int]] = {
@@ -164,7 +164,7 @@ class Decoder:
         except (IndexError, struct.error):
             raise DecodeError("a value is truncated or out of range") from None
         except UnicodeDecodeError:
-            raise DecodeError("a text is not valid Unicode") from None
+            raise DecodeError("a text is not valid Unicode, or a symbol is not ASCII") from None
 
     def skip(self) -> None:
         """Passes the next value without checking its content. Raises DecodeError."""
@@ -185,13 +185,16 @@ class Decoder:
         """Applies the limits. Raises DecodeError."""
         self.values += values
         if self.values > self._values_max:
-            raise DecodeError(f"more than {self._values_max} values are encoded together")
+            raise DecoderLimit(f"more than {self._values_max} values are encoded together")
         WORK.values += values
         if depth > DEPTH_MAX:
-            raise DecodeError(f"values are nested more than {DEPTH_MAX} levels deep")
+            raise DecoderLimit(f"values are nested more than {DEPTH_MAX} levels deep")
 
     def _values(self, count: int, depth: int, shared_code: int = 0) -> list[Any]:
         """The items of an array share a format code. Scalars are read without a call each."""
+        # Only the items of an array can take no bytes, which the format codes 0x4_ do.
+        if count > self._end and shared_code >> 4 != 4:
+            raise DecodeError("a value is truncated")
         self.count(count, depth)
         data = self._data
         at = self.at
@@ -270,7 +273,7 @@ class Decoder:
         try:
             return dict(zip(keys, items[1::2], strict=True))
         except TypeError:
-            raise DecodeError("the key of a map is a list, a map or an array") from None
+            raise DecoderLimit("the key of a map is a list, a map or an array") from None
 
 
 def decode(data: bytes, values_max: int = VALUES_MAX) -> Any:
@@ -301,7 +304,7 @@ def encode(value: Any) -> bytes:
     if code in _FIXED:
         return b"%c%b" % (code, _wide(kind, value))
     if code < 0xC0:
-        data: bytes = value if kind is bytes else value.encode(errors="replace")
+        data: bytes = value if kind is bytes else _text_bytes(kind, value)
         if len(data) < 256:
             return b"%c%c%b" % (code - 0x10, len(data), data)
         return struct.pack(">BI", code, len(data)) + data
@@ -316,6 +319,13 @@ def compound(kind: type, count: int, elements: bytes) -> bytes:
     if len(elements) < 255 and count < 256:
         return b"%c%c%c%b" % (code - 0x10, len(elements) + 1, count, elements)
     return struct.pack(">BII", code, len(elements) + 4, count) + elements
+
+
+def _text_bytes(kind: type, text: str) -> bytes:
+    """Names from other protocols become symbols, which clients can decode only as ASCII."""
+    if kind is Symbol:
+        return text.encode("ascii", "backslashreplace")
+    return text.encode(errors="replace")
 
 
 def _elements(kind: type, value: Any) -> tuple[int, bytes]:
@@ -341,7 +351,7 @@ def _wide(kind: type, value: Any) -> bytes:
     if code in _FIXED:
         return _FIXED[code][0].pack(value)
     if code < 0xC0:
-        data: bytes = value if kind is bytes else value.encode(errors="replace")
+        data: bytes = value if kind is bytes else _text_bytes(kind, value)
         return _SIZE.pack(len(data)) + data
     count, elements = _elements(kind, value)
     return struct.pack(">II", len(elements) + 4, count) + elements

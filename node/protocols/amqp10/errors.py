@@ -70,6 +70,10 @@ class DecodeError(Amqp10Error):
         super().__init__(Condition.DECODE_ERROR, text)
 
 
+class DecoderLimit(DecodeError):
+    """Reports a value that may be valid, but exceeds a limit of the decoder."""
+
+
 _REPLY_CODES = {
     ReplyCode.ACCESS_REFUSED: Condition.UNAUTHORIZED_ACCESS,
     ReplyCode.NOT_FOUND: Condition.NOT_FOUND,

@@ -224,7 +224,7 @@ def outgoing(
                 return before + record.value
             return before + section(Section.DATA, record.value)
     except (DecodeError, MalformedTable):
-        pass  # Any producer can write protocol data.
+        pass  # Any producer can write protocol data, and a body is not checked when it is sent.
     message, body = _converted(record, as_jms)
     if queue and (reply_to := message.properties.reply_to):
         message.properties.reply_to = stored.rabbitmq_reply_address(reply_to)

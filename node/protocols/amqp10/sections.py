@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any
 
 from node.protocols.amqp10.codec import Decoder, Symbol, ULong, decode, encode
 from node.protocols.amqp10.composites import U8, U32, Composite, Name, TimeMs
-from node.protocols.amqp10.errors import DecodeError
+from node.protocols.amqp10.errors import DecodeError, DecoderLimit
 
 
 class Section(IntEnum):
@@ -96,6 +97,14 @@ class Message:
     def value(self) -> Any:
         """Decodes the first body section. Raises DecodeError."""
         return decode(self.body[0]) if self.body else None
+
+    def check_body(self) -> None:
+        """Raises DecodeError if the body is malformed before it reaches a limit of the decoder."""
+        if self.body_kind is not Section.DATA:
+            decoder = Decoder(b"".join(self.body))
+            with suppress(DecoderLimit):
+                for _ in self.body:
+                    decoder.read()
 
 
 def section(kind: Section, value: Any) -> bytes:

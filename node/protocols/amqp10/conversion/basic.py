@@ -147,8 +147,8 @@ def _named(fields: dict[Any, bytes]) -> list[bytes]:
     return [b"%c%b%b" % (len(name), name, field) for name, field in kept]
 
 
-def _field(value: Any) -> bytes:
-    """Returns the type and the value of a table's field, or nothing if tables lack the type."""
+def _field(value: Any, depth: int = 1) -> bytes:
+    """Returns the type and the value of a table's field, or nothing if tables cannot hold it."""
     kind = type(value)
     if kind in _NUMBERS:
         field, layout = _NUMBERS[kind]
@@ -161,10 +161,12 @@ def _field(value: Any) -> bytes:
         return _field(value.urn)
     if kind is Timestamp:
         return b"T" + _seconds(value)
-    if kind in (list, Array):
-        return _sized(b"A", b"".join(map(_field, value if kind is list else value.items)))
-    if kind is dict:
-        return _sized(b"F", b"".join(_named({key: _field(one) for key, one in value.items()})))
+    if kind in (list, Array) and depth < tables.NESTING_MAX:
+        items = value if kind is list else value.items
+        return _sized(b"A", b"".join([_field(one, depth + 1) for one in items]))
+    if kind is dict and depth < tables.NESTING_MAX:
+        fields = {key: _field(one, depth + 1) for key, one in value.items()}
+        return _sized(b"F", b"".join(_named(fields)))
     return b"V" if value is None else b""
 
 
@@ -188,7 +190,7 @@ def from_basic(properties: bytes) -> Message:
     message = Message(_header_of(values), properties=_properties_of(values))
     for name, value in _map_of(table).items():
         if name.startswith("x-"):
-            message.annotations[name] = value
+            message.annotations[Symbol(name)] = value
         elif name == "CC" and isinstance(value, list):
             message.annotations[Symbol("x-cc")] = value
         elif not isinstance(value, (list, dict)):
@@ -202,6 +204,7 @@ def is_encoded_body(body: bytes) -> bool:
     """Returns whether a body of the ENCODED_TYPE is what that promises."""
     with suppress(DecodeError):
         parsed = parse_message(body)
+        parsed.check_body()
         return bool(parsed.body) and min(parsed.spans) >= Section.DATA
     return False
 
@@ -244,10 +247,11 @@ def _timestamp_of(seconds: bytes) -> Timestamp:
     return Timestamp(min(int.from_bytes(seconds) * 1000, _LONG_MAX))
 
 
-def _map_of(table: bytes) -> dict[Symbol, Any]:
-    values: dict[Symbol, Any] = {}
+def _map_of(table: bytes) -> dict[str, Any]:
+    values: dict[str, Any] = {}
     for name, raw in tables.raw_fields(table):
-        values.setdefault(Symbol(_text(name)), _value_of(raw[1 + len(name) :]))
+        key = name.decode(errors="replace")
+        values.setdefault(Symbol(key) if key.isascii() else key, _value_of(raw[1 + len(name) :]))
     return values
 
 

@@ -13,7 +13,6 @@ from uuid import UUID
 
 from node.api.queues.streams import FILTER_VALUE_HEADER
 from node.base.filters import java_values as java
-from node.base.work.steps import completed, is_utf8
 from node.protocols.activemq.destinations import message as model
 from node.protocols.activemq.destinations.destination import Destination, Kind, parse_destination
 from node.protocols.activemq.destinations.message import BodyType
@@ -141,16 +140,12 @@ def _content_type(message: Message, content: bytes, is_string: bool) -> BodyType
     if content_type == _JAVA_OBJECT:
         return BodyType.OBJECT
     is_text = content_type.startswith(TEXT_TYPES) and _stated_type(message) is not BodyType.BYTES
-    return BodyType.TEXT if (is_string or is_text) and _is_text(content) else BodyType.BYTES
+    return BodyType.TEXT if (is_string or is_text) and stored.is_text(content) else BodyType.BYTES
 
 
 def _stated_type(message: Message) -> BodyType | None:
     code = message.annotations.get(_BODY_TYPE)
     return _BODY_TYPES[code] if isinstance(code, int) and 0 <= code < len(_BODY_TYPES) else None
-
-
-def _is_text(content: bytes) -> bool:
-    return content.isascii() or completed(is_utf8(content))
 
 
 def _java(value: Any) -> Any:
@@ -224,8 +219,9 @@ def _encoded_body(jms: model.Message) -> tuple[bytes, BodyType]:
     body = jms.body or b""
     if jms.body is None and kind in (BodyType.NONE, BodyType.TEXT):
         return section(Section.VALUE, None), kind
-    if kind is BodyType.TEXT and _is_text(body):
-        return stored.encoded_body(stored.TEXT_FORMS[1], body), kind
+    if kind is BodyType.TEXT:
+        with suppress(DecodeError):
+            return stored.encoded_body(stored.TEXT_FORMS[1], body), kind
     with suppress(MalformedFrame, zlib.error):
         if is_compressed_body(jms):
             body = _inflated(body)

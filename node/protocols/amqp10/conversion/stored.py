@@ -16,6 +16,7 @@ import re
 from urllib.parse import quote, unquote
 
 from node.api.records import WireProtocol
+from node.base.work.steps import completed, is_utf8
 from node.protocols.activemq.destinations.destination import Destination, Kind, parse_destination
 from node.protocols.amqp10.codec import Symbol
 from node.protocols.amqp10.errors import DecodeError
@@ -63,7 +64,9 @@ def parse_data(data: bytes) -> tuple[Message, bytes, bytes]:
     """Returns the message, its sections up to the footer, and that. Raises DecodeError."""
     sections = data[3:]
     message = parse_message(sections)
-    if message.body and data[1:3] != COPIED_FORM:
+    if data[1:3] == COPIED_FORM:
+        message.check_body()
+    elif message.body:
         raise DecodeError("the protocol data has a body")
     footer_at, _ = message.spans.get(Section.FOOTER, (len(sections), 0))
     return message, sections[:footer_at], sections[footer_at:]
@@ -71,6 +74,8 @@ def parse_data(data: bytes) -> tuple[Message, bytes, bytes]:
 
 def encoded_body(form: bytes, value: bytes) -> bytes:
     """Returns the body sections that the protocol data lacks. Raises DecodeError."""
+    if form in TEXT_FORMS and not is_text(value):
+        raise DecodeError("a text is not valid Unicode")
     if form in _CONTENT_FORMS:
         if form[1] & 0x10:
             return b"".join((b"\x00\x53", form, len(value).to_bytes(4), value))
@@ -81,8 +86,13 @@ def encoded_body(form: bytes, value: bytes) -> bytes:
     elif form == ENCODED_FORM:
         body = parse_message(value)
         if body.spans.keys() <= {body.body_kind}:
+            body.check_body()
             return value
     raise DecodeError("the value does not have the stated form")
+
+
+def is_text(content: bytes) -> bool:
+    return content.isascii() or completed(is_utf8(content))
 
 
 def joined_data(message: Message) -> bytes:
