@@ -144,6 +144,7 @@ class _Loopback:
     claim_client_id = prepare_producer = remove_durable = commit = close = _wait
     create_temporary = delete_destination = _wait
     hides_names = False
+    client_id = ""
     flush = resume = begin = rollback = knows_temporary = _nothing
 
 

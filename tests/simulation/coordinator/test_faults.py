@@ -3,11 +3,13 @@
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
+from node.messaging.transactions.steps import StepRunner
 from quorumq.v1 import transactions_pb2 as pb
 from tests.simulation.api.adapters import with_api
 from tests.simulation.coordinator.harness import (
@@ -164,9 +166,18 @@ async def test_a_step_continues_after_its_deadline_and_its_state_survives_a_rest
     request = step(records("a", b"1"), records("b", b"1"), producer=producer, number=21)
 
     def hasty():
-        return RequestContext(deadline=asyncio.get_running_loop().time() + 0.004)
+        return RequestContext(deadline=asyncio.get_running_loop().time() + 0.1)
 
-    with suppress(RequestRefused):
+    write_all = StepRunner._write_all
+
+    async def write_late(*arguments):
+        await asyncio.sleep(0.2)
+        await write_all(*arguments)
+
+    with (
+        patch.object(StepRunner, "_write_all", write_late),
+        pytest.raises(RequestRefused, match="OUTCOME_UNKNOWN"),
+    ):
         await Client(cluster, context=hasty).send(request)
     await client.send(request)
     await cluster.nodes[1].crash()

@@ -156,7 +156,7 @@ async def test_a_blocked_read_resolves_its_position_once_and_waits_for_new_strea
     await redis("XADD a 1 n 0")
     began = loop.time()
     assert await redis("XREAD BLOCK 4000 STREAMS a b $ $") is None
-    assert 4 <= loop.time() - began < 4.1
+    assert 4 <= round(loop.time() - began, 6) < 4.1
     for key in ("b", "a"):
         reading = asyncio.ensure_future(redis("XREAD BLOCK 0 STREAMS a b $ $"))
         await asyncio.sleep(5)
