@@ -462,6 +462,7 @@ class Host:
         loop = asyncio.get_running_loop()
         tick_s = self.options.tick_ms / 1000
         due = loop.time() + tick_s
+        self.running_clock.tick()  # A slow start has stopped it, like a pause.
         while True:
             await asyncio.sleep(max(0.0, due - loop.time()))
             # Let pending input be read before counting a peer as silent. A stall of this process
