@@ -7,7 +7,12 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pika
 
+from bench.health import whole
 from tests.amqp10.programs import PROGRAMS
+
+# Only Spring's listener consumes before the loss, which can take its outcomes along. Its container
+# also accepts the last message after the listener has returned, while the program is closing.
+MAY_RETURN = {"spring": {b"%d" % number for number in (*range(20), 39)}}
 
 
 @asynccontextmanager
@@ -25,17 +30,26 @@ async def running(*command):
 
 
 def declare(node, queues):
-    """Returns the number of ready messages of each queue."""
     with pika.BlockingConnection(pika.URLParameters(node.amqp_url)) as connection:
         channel = connection.channel()
-        return {
-            one: channel.queue_declare(one, durable=True).method.message_count for one in queues
-        }
+        for queue in queues:
+            channel.queue_declare(queue, durable=True)
+
+
+def remaining(node, queue):
+    """Returns the bodies that are still ready."""
+    bodies = set()
+    with pika.BlockingConnection(pika.URLParameters(node.amqp_url)) as connection:
+        channel = connection.channel()
+        while (body := channel.basic_get(queue)[2]) is not None:
+            bodies.add(body)
+    return bodies
 
 
 async def test_no_accepted_message_is_lost(cluster, client, name):
     commands = {f"{name}-{program}": command for program, command in PROGRAMS.items()}
     declare(cluster.nodes[1], commands)
+    await whole(client, f"{name}-java")
     (partition,) = (await client.admin.metadata(f"{name}-java")).topics[0].partitions
     leader = partition.leader.node_id
     nodes = [cluster.nodes[one] for one in sorted(cluster.nodes, key=lambda one: one != leader)]
@@ -51,4 +65,5 @@ async def test_no_accepted_message_is_lost(cluster, client, name):
         results = await asyncio.gather(*(one.communicate(b"\n") for one in processes.values()))
     for (queue, process), (output, _) in zip(processes.items(), results, strict=True):
         assert (process.returncode, [*map(int, output.split())]) == (0, [*range(40)]), queue
-    assert declare(nodes[1], commands) == dict.fromkeys(commands, 0)
+    for program in PROGRAMS:
+        assert remaining(nodes[1], f"{name}-{program}") <= MAY_RETURN.get(program, set()), program
