@@ -116,8 +116,6 @@ def amqp_workloads() -> list[ComparedWorkload]:
         sixteen_workers(),
         AmqpDrain("16-workers-limits", limits, 16, 1, limited=True),
         PollingDrain("get", "basic.get and ack", 1, None),
-        Creation("queues"),
-        FanOut(),
         Amqp10Publish(),
         AmqpDrain(
             "consume-1.0",
@@ -126,6 +124,8 @@ def amqp_workloads() -> list[ComparedWorkload]:
             100,
             suffix="-1.0",
         ),
+        FanOut(),
+        Creation("queues"),  # It comes last, because RabbitMQ can hang after it.
     ]
 
 
