@@ -10,7 +10,7 @@ from typing import Final
 
 # The oldest and the newest version that this software can apply.
 MACHINE_VERSION_MIN: Final = 1
-MACHINE_VERSION: Final = 24
+MACHINE_VERSION: Final = 25
 
 QUEUES: Final = 2  # Queue subscriptions, and the commands that describe and redrive them.
 STREAM_OWNERS: Final = 2
@@ -125,3 +125,7 @@ PARKED_APPENDS: Final = 24  # One entry appends to many instances, which can sta
 STREAM_QUEUES: Final = 24  # A named queue can be a topic that consumers read from any offset.
 PARKED_CREATIONS: Final = 24  # New and imported instances are stored without being loaded.
 HIDDEN_FILTERS: Final = 24  # No node returns to a release without format 6 of the data folder.
+
+DEAD_LETTER_OUTCOMES: Final = 25  # Dead letters wait for, and are counted by, their destinations.
+STORED_DECLARATIONS: Final = 25  # A queue keeps its type and arguments as they were declared.
+POLICY_QUEUE_TYPES: Final = 25  # A policy matches the types of queues as in RabbitMQ.

@@ -11,7 +11,7 @@ import pytest
 from cluster import features
 from node.local_cluster import LocalCluster
 from quorumq import connect
-from tests.compatibility import upgrade_checks, upgrade_checks_22
+from tests.compatibility import upgrade_checks, upgrade_checks_22, upgrade_checks_24
 from tests.compatibility.releases import Releases
 from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
 from tests.integration.watching import until_none
@@ -24,6 +24,7 @@ LISTENERS = dict.fromkeys(("http", "sqs", "kafka", "amqp", "redis", "activemq"),
     [
         pytest.param("df9194ee", 15, upgrade_checks, id="df9194ee"),
         pytest.param("5d78f39d", 22, upgrade_checks_22, id="5d78f39d"),
+        pytest.param("2d91155b", 24, upgrade_checks_24, id="2d91155b"),
     ],
 )
 async def test_data_and_behaviour_survive_the_upgrade(
