@@ -276,6 +276,7 @@ type QueueConfig struct {
 	AckTimeoutMs         *int64                 `protobuf:"varint,16,opt,name=ack_timeout_ms,json=ackTimeoutMs,proto3,oneof" json:"ack_timeout_ms,omitempty"`
 	Stream               *bool                  `protobuf:"varint,17,opt,name=stream,proto3,oneof" json:"stream,omitempty"`
 	RetentionMs          *int64                 `protobuf:"varint,18,opt,name=retention_ms,json=retentionMs,proto3,oneof" json:"retention_ms,omitempty"`
+	ArgumentsJson        *string                `protobuf:"bytes,20,opt,name=arguments_json,json=argumentsJson,proto3,oneof" json:"arguments_json,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -434,6 +435,13 @@ func (x *QueueConfig) GetRetentionMs() int64 {
 		return *x.RetentionMs
 	}
 	return 0
+}
+
+func (x *QueueConfig) GetArgumentsJson() string {
+	if x != nil && x.ArgumentsJson != nil {
+		return *x.ArgumentsJson
+	}
+	return ""
 }
 
 type Death struct {
@@ -1881,7 +1889,7 @@ var File_quorumq_v1_queues_proto protoreflect.FileDescriptor
 const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\n" +
 	"\x17quorumq/v1/queues.proto\x12\n" +
-	"quorumq.v1\"\xdc\a\n" +
+	"quorumq.v1\"\x9b\b\n" +
 	"\vQueueConfig\x12\x18\n" +
 	"\adurable\x18\x01 \x01(\bR\adurable\x12\x1f\n" +
 	"\vauto_delete\x18\x02 \x01(\bR\n" +
@@ -1904,7 +1912,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x0eack_timeout_ms\x18\x10 \x01(\x03H\bR\fackTimeoutMs\x88\x01\x01\x12\x1b\n" +
 	"\x06stream\x18\x11 \x01(\bH\tR\x06stream\x88\x01\x01\x12&\n" +
 	"\fretention_ms\x18\x12 \x01(\x03H\n" +
-	"R\vretentionMs\x88\x01\x01B\x11\n" +
+	"R\vretentionMs\x88\x01\x01\x12*\n" +
+	"\x0earguments_json\x18\x14 \x01(\tH\vR\rargumentsJson\x88\x01\x01B\x11\n" +
 	"\x0f_message_ttl_msB\x11\n" +
 	"\x0f_idle_expiry_msB\x0f\n" +
 	"\r_priority_maxB\r\n" +
@@ -1915,7 +1924,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x0f_delivery_limitB\x11\n" +
 	"\x0f_ack_timeout_msB\t\n" +
 	"\a_streamB\x0f\n" +
-	"\r_retention_ms\"\x84\x02\n" +
+	"\r_retention_msB\x11\n" +
+	"\x0f_arguments_json\"\x84\x02\n" +
 	"\x05Death\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12/\n" +
 	"\x06reason\x18\x02 \x01(\x0e2\x17.quorumq.v1.DeathReasonR\x06reason\x12\x14\n" +

@@ -90,6 +90,7 @@ type ExchangeConfig struct {
 	Delayed                  bool                   `protobuf:"varint,7,opt,name=delayed,proto3" json:"delayed,omitempty"`
 	HashHeader               string                 `protobuf:"bytes,8,opt,name=hash_header,json=hashHeader,proto3" json:"hash_header,omitempty"`
 	HashProperty             string                 `protobuf:"bytes,9,opt,name=hash_property,json=hashProperty,proto3" json:"hash_property,omitempty"`
+	ArgumentsJson            *string                `protobuf:"bytes,10,opt,name=arguments_json,json=argumentsJson,proto3,oneof" json:"arguments_json,omitempty"`
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -183,6 +184,13 @@ func (x *ExchangeConfig) GetHashHeader() string {
 func (x *ExchangeConfig) GetHashProperty() string {
 	if x != nil {
 		return x.HashProperty
+	}
+	return ""
+}
+
+func (x *ExchangeConfig) GetArgumentsJson() string {
+	if x != nil && x.ArgumentsJson != nil {
+		return *x.ArgumentsJson
 	}
 	return ""
 }
@@ -1436,7 +1444,7 @@ var File_quorumq_v1_routing_proto protoreflect.FileDescriptor
 const file_quorumq_v1_routing_proto_rawDesc = "" +
 	"\n" +
 	"\x18quorumq/v1/routing.proto\x12\n" +
-	"quorumq.v1\x1a\x17quorumq/v1/errors.proto\x1a\x17quorumq/v1/events.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xa2\x03\n" +
+	"quorumq.v1\x1a\x17quorumq/v1/errors.proto\x1a\x17quorumq/v1/events.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xe1\x03\n" +
 	"\x0eExchangeConfig\x12,\n" +
 	"\x04type\x18\x01 \x01(\x0e2\x18.quorumq.v1.ExchangeTypeR\x04type\x12\x18\n" +
 	"\adurable\x18\x02 \x01(\bR\adurable\x12\x1f\n" +
@@ -1448,9 +1456,12 @@ const file_quorumq_v1_routing_proto_rawDesc = "" +
 	"\adelayed\x18\a \x01(\bR\adelayed\x12\x1f\n" +
 	"\vhash_header\x18\b \x01(\tR\n" +
 	"hashHeader\x12#\n" +
-	"\rhash_property\x18\t \x01(\tR\fhashPropertyB\x15\n" +
+	"\rhash_property\x18\t \x01(\tR\fhashProperty\x12*\n" +
+	"\x0earguments_json\x18\n" +
+	" \x01(\tH\x02R\rargumentsJson\x88\x01\x01B\x15\n" +
 	"\x13_alternate_exchangeB\x1d\n" +
-	"\x1b_default_alternate_exchange\"\x82\x02\n" +
+	"\x1b_default_alternate_exchangeB\x11\n" +
+	"\x0f_arguments_json\"\x82\x02\n" +
 	"\fExchangeInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x122\n" +

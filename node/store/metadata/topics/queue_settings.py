@@ -57,6 +57,12 @@ def queue_type(config: pb.QueueConfig) -> str:
     return "quorum" if config.shows_delivery_count else "classic"
 
 
+def declared_type(config: pb.QueueConfig) -> str | None:
+    """Returns the queue's type, or None if it counts as classic only because none was recorded."""
+    kind = queue_type(config)
+    return kind if kind != "classic" or config.HasField("arguments_json") else None
+
+
 def check_config(config: pb.QueueConfig, policy: pb.QueueConfig | None = None) -> None:
     """Raises RequestRefused BAD_CONFIG, with a violation that names the field."""
     check_values(config, "config", {"retention_ms": (1_000, 2**53 - 1)})
