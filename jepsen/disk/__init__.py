@@ -1,11 +1,11 @@
 """A disk whose power can be cut (disk.c, store.c), and who drives it.
 
-What was flushed survives a power loss, byte for byte. What was not may go: all of it, or some pages
-of a file, old and new sectors side by side, and any part of an end that was added. Names come back
-as they were at one moment, the last flush of a folder or a later one, as with the one journal of
-ext4; but the flush of a file alone does not keep its name, though ext4 would. After a flush that
-failed the data can still be read and counts as written, and is gone after the next power loss, as
-on Linux.
+What was flushed survives a power loss, byte for byte. What was not may go: all of it, all of one
+file and nothing of the next, or some pages of a file, old and new sectors side by side, and any
+part of an end that was added. Names come back as they were at one moment, the last flush of a
+folder or a later one, as with the one journal of ext4; but the flush of a file alone does not keep
+its name, though ext4 would. After a flush that failed the data can still be read and counts as
+written, and is gone after the next power loss, as on Linux.
 """
 
 from __future__ import annotations

@@ -371,6 +371,13 @@ static uint64_t lose_content(struct inode *file, bool everything) {
     return lost;
 }
 
+/* The kernel writes files back in any order, so one can be complete while an older one is not. */
+static uint64_t lose_all_or_nothing(struct inode *file) {
+    if (draw(2))
+        store_sync(file);
+    return lose_content(file, true);
+}
+
 static uint64_t lose_names(struct inode *folder) {
     uint64_t lost = 0;
     for (size_t i = 0; i < folder->live.count; i++) {
@@ -387,8 +394,10 @@ static uint64_t lose_names(struct inode *folder) {
 struct loss store_lose(uint64_t seed) {
     struct loss loss = {0};
     random_state = seed;
-    bool everything = draw(4) > 0;
-    if (!everything && draw(2))
+    enum extent { EVERYTHING, SOME_FILES, SOME_PAGES };
+    static const enum extent extents[] = {EVERYTHING, EVERYTHING, SOME_FILES, SOME_PAGES};
+    enum extent extent = extents[draw(sizeof extents / sizeof *extents)];
+    if (extent == SOME_FILES || (extent == SOME_PAGES && draw(2)))
         store_sync_names(); /* a journal also writes by itself, now and then */
     /* Nothing is freed below the hands of these loops: the kernel's lookups go last. */
     for (uint64_t number = 1; number <= last_number; number++)
@@ -399,7 +408,8 @@ struct loss store_lose(uint64_t seed) {
         if (inode && inode->names_changed)
             loss.names += lose_names(inode);
         if (inode && (inode->image_count > 0 || inode->size != inode->durable_size)) {
-            uint64_t bytes = lose_content(inode, everything);
+            uint64_t bytes = extent == SOME_FILES ? lose_all_or_nothing(inode)
+                                                  : lose_content(inode, extent == EVERYTHING);
             loss.bytes += bytes;
             loss.files += bytes > 0;
         }

@@ -78,7 +78,7 @@ int store_fail_sync(struct inode *file);
 void store_sync_names(void);
 
 /* The power goes, and nobody uses the files any more. What was synced is as it was. Of the rest
- * goes everything, or, as `seed` has it, some pages, some ends and all or no names. */
+ * goes everything, or, as `seed` has it, some files, some pages, some ends and all or no names. */
 struct loss store_lose(uint64_t seed);
 
 uint64_t store_free_bytes(void);

@@ -1,6 +1,6 @@
 """A process that writes to an engine until it is killed, or until the disk refuses:
 
-    python -m tests.conformance.storage_writer FOLDER SEED|refuse
+    python -m tests.conformance.storage_writer FOLDER SEED|refuse|switch
 
 It prints the number of each batch once it is durable. What batch n puts follows from n, so that
 what is found later tells which batches it was made of.
@@ -9,7 +9,9 @@ what is found later tells which batches it was made of.
 from __future__ import annotations
 
 import asyncio
+import os
 import resource
+import signal
 import sys
 from pathlib import Path
 from random import Random
@@ -39,18 +41,38 @@ def rows_after(number: int) -> dict[bytes, bytes]:
     return rows
 
 
+def write_batches(engine: RocksEngine, count: int) -> None:
+    for _ in range(count):
+        batch = engine.new_batch()
+        number = engine.commit_number + 1
+        for key in keys_of(number):
+            batch.put(key, value_of(number))
+        engine.write(batch)
+
+
+async def switch_logs_and_die(folder: Path) -> None:
+    """Leaves unsynced batches in two logs. It waits for a line of input before it writes them."""
+    engine = RocksEngine.open(
+        folder / "engine", mark_path=folder / "durable.mark", settings=SETTINGS
+    )
+    write_batches(engine, 3)
+    await engine.sync()
+    print(engine.durable_number, flush=True)
+    sys.stdin.readline()
+    write_batches(engine, 3)
+    engine.release_memory()
+    write_batches(engine, 3)
+    print(engine.commit_number, flush=True)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 async def write_until_killed(folder: Path, seed: int) -> None:
     engine = RocksEngine.create(
         folder / "engine", mark_path=folder / "durable.mark", settings=SETTINGS
     )
     random = Random(seed)
     while True:
-        for _ in range(random.randint(1, 5)):
-            batch = engine.new_batch()
-            number = engine.commit_number + 1
-            for key in keys_of(number):
-                batch.put(key, value_of(number))
-            engine.write(batch)
+        write_batches(engine, random.randint(1, 5))
         await engine.sync()
         print(engine.durable_number, flush=True)
 
@@ -92,5 +114,7 @@ async def write_until_the_disk_refuses(folder: Path) -> None:
 if __name__ == "__main__":
     if sys.argv[2] == "refuse":
         asyncio.run(write_until_the_disk_refuses(Path(sys.argv[1])))
+    elif sys.argv[2] == "switch":
+        asyncio.run(switch_logs_and_die(Path(sys.argv[1])))
     else:
         asyncio.run(write_until_killed(Path(sys.argv[1]), int(sys.argv[2])))

@@ -77,10 +77,11 @@ def write(engine: RocksEngine, key: bytes, value: bytes) -> None:
     engine.write(batch)
 
 
-def writer(path: Path, what: str) -> subprocess.Popen[str]:
+def writer(path: Path, what: str, stdin: int | None = None) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-m", "tests.conformance.storage_writer", str(path), what],
         cwd=ROOT,
+        stdin=stdin,
         stdout=subprocess.PIPE,
         text=True,
     )

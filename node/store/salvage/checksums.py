@@ -9,9 +9,10 @@ from pathlib import Path
 import google_crc32c
 import xxhash
 
+from node.store.storage.wal import CRC_MASK_DELTA, crc
+
 _MASK_32 = 0xFFFFFFFF
 _CRC_POLYNOMIAL = 0x82F63B78
-_CRC_MASK_DELTA = 0xA282EAD8
 _LAST_BYTE_PRIME = 0x6B9083D9
 # A search takes up to a second. After this many in vain, the damage is not of that kind.
 _FAILED_SEARCHES_MAX = 16
@@ -61,12 +62,6 @@ class Damage:
         return found
 
 
-def crc(data: bytes) -> int:
-    """Returns the CRC-32C in the masked form that RocksDB stores."""
-    value: int = google_crc32c.value(data)
-    return ((value >> 15 | value << 17) + _CRC_MASK_DELTA) & _MASK_32
-
-
 def block_checksum(block: bytes | bytearray) -> int:
     """Returns the XXH3 checksum of a table block, whose last byte is its compression type."""
     hashed = xxhash.xxh3_64_intdigest(memoryview(block)[:-1])
@@ -86,7 +81,7 @@ def _search_block(block: bytes, checksum: int) -> bytes | None:
 def _search_crc(data: bytes, masked_crc: int) -> bytes | None:
     """Runs the CRC register backwards. A CRC is linear, so the difference between the two values
     shrinks to a single bit at the position of the error."""
-    rotated = (masked_crc - _CRC_MASK_DELTA) & _MASK_32
+    rotated = (masked_crc - CRC_MASK_DELTA) & _MASK_32
     difference = google_crc32c.value(data) ^ (rotated >> 17 | rotated << 15) & _MASK_32
     for bit in reversed(range(8 * len(data))):
         if difference >> 31:

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import logging
 import shutil
-import struct
 import sys
 import time
 import weakref
@@ -30,6 +29,7 @@ from pathlib import Path
 import rocksdict
 
 from cluster.interfaces import CorruptRow, LostDurableData, StorageError, WriteBatch
+from node.store.storage import wal
 from node.store.storage.durability import DurableMark, Flusher
 from node.store.storage.engine_compaction import Compactor
 from node.store.storage.engine_options import (
@@ -51,9 +51,6 @@ _log = logging.getLogger(__name__)
 _SWITCH_INTERVAL_S = 0.0005
 _SAMPLE_INTERVAL_S = 0.05
 _BULK_BATCH_BYTES = 32 << 10
-
-# A write-ahead log begins with its own number and the sequence number of its first write.
-_WAL_HEAD = struct.Struct("<7xIQ")
 
 RANGE_TOMBSTONES_MAX = 1_000  # in one memtable
 # Levels 0 and 1 are compacted as a whole. That takes the space of this many write buffers,
@@ -162,7 +159,7 @@ class RocksEngine:
         kept = _preserve_wal_files(path)
         mark, cache = _open_mark(mark_path), new_block_cache(settings)
         try:
-            _check_manifest(path, settings, mark.number)
+            _ensure_prefix(path, settings, mark.number)
             database = _open_database(path, settings, partial(open_rocksdb, cache=cache))
             recovered = _last_batch_number(database)
         except StorageError:
@@ -413,28 +410,30 @@ def _open_mark(path: Path) -> DurableMark:
         raise LostDurableData(str(error)) from error
 
 
-def _check_manifest(path: Path, settings: EngineSettings, durable_number: int) -> None:
-    """Raises LostDurableData unless the write-ahead logs continue the tables in the manifest.
+def _ensure_prefix(path: Path, settings: EngineSettings, durable_number: int) -> None:
+    """Removes the batches after a gap in the write-ahead logs, so that recovery finds a prefix.
 
-    RocksDB accepts a truncated manifest, and deletes the tables that it no longer lists.
+    Raises LostDurableData, without changing a file, if that prefix would lack durable batches.
+    RocksDB itself accepts a truncated manifest, and deletes the tables that it no longer lists.
     """
-    firsts = []
-    try:
-        for log in path.glob("*.log"):
-            with log.open("rb") as file:
-                number, first = _WAL_HEAD.unpack(file.read(_WAL_HEAD.size).ljust(_WAL_HEAD.size))
-            firsts += [first] if number == int(log.stem) else []
-    except OSError as error:
-        raise StorageError(f"cannot read the logs in {path}: {error}") from error
     tables = _open_database(path, settings, open_tables)
     try:
-        sequence, flushed = tables.latest_sequence_number(), _last_batch_number(tables)
+        flushed_number = _last_batch_number(tables)
     finally:
         del tables  # Closing would try to flush.
-    if not firsts and flushed < durable_number:
-        raise _ends_early(path, durable_number, flushed)
-    if min(firsts, default=0) > sequence + 1:
-        raise LostDurableData(f"the manifest or a write-ahead log in {path} is incomplete")
+    try:
+        logs = wal.list_logs(path)
+        last_number, after_gap = wal.find_prefix(logs, flushed_number)
+        # No log has room for the missing batches, so a power failure does not explain this gap.
+        if logs and after_gap == wal.Position(logs[0], 0):
+            raise LostDurableData(f"the manifest or a write-ahead log in {path} is incomplete")
+        if last_number < durable_number:
+            raise _ends_early(path, durable_number, last_number)
+        if after_gap is not None:
+            _log.warning("discarding the unsynced writes after batch %d in %s", last_number, path)
+            wal.truncate(logs, after_gap)
+    except OSError as error:
+        raise StorageError(f"cannot recover the logs in {path}: {error}") from error
 
 
 def _ends_early(path: Path, durable_number: int, last: int) -> LostDurableData:
