@@ -11085,6 +11085,7 @@ type SubscriptionStatistics struct {
 	IsUnknown               bool                   `protobuf:"varint,30,opt,name=is_unknown,json=isUnknown,proto3" json:"is_unknown,omitempty"`
 	IsReadOnly              bool                   `protobuf:"varint,31,opt,name=is_read_only,json=isReadOnly,proto3" json:"is_read_only,omitempty"`
 	LacksDeadLetterTarget   bool                   `protobuf:"varint,32,opt,name=lacks_dead_letter_target,json=lacksDeadLetterTarget,proto3" json:"lacks_dead_letter_target,omitempty"`
+	DeadLetterWaitReason    *string                `protobuf:"bytes,45,opt,name=dead_letter_wait_reason,json=deadLetterWaitReason,proto3,oneof" json:"dead_letter_wait_reason,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
 }
@@ -11292,6 +11293,13 @@ func (x *SubscriptionStatistics) GetLacksDeadLetterTarget() bool {
 		return x.LacksDeadLetterTarget
 	}
 	return false
+}
+
+func (x *SubscriptionStatistics) GetDeadLetterWaitReason() string {
+	if x != nil && x.DeadLetterWaitReason != nil {
+		return *x.DeadLetterWaitReason
+	}
+	return ""
 }
 
 type StatisticsTotals struct {
@@ -12824,7 +12832,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\fremote_bytes\x18\x0e \x01(\x04R\vremoteBytes\x12)\n" +
 	"\x0eappended_per_s\x18\x0f \x01(\x01H\x01R\fappendedPerS\x88\x01\x01B\x17\n" +
 	"\x15_blocking_transactionB\x11\n" +
-	"\x0f_appended_per_s\"\xb4\b\n" +
+	"\x0f_appended_per_s\"\x8c\t\n" +
 	"\x16SubscriptionStatistics\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x120\n" +
@@ -12854,7 +12862,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"is_unknown\x18\x1e \x01(\bR\tisUnknown\x12 \n" +
 	"\fis_read_only\x18\x1f \x01(\bR\n" +
 	"isReadOnly\x127\n" +
-	"\x18lacks_dead_letter_target\x18  \x01(\bR\x15lacksDeadLetterTarget\"\x89\x04\n" +
+	"\x18lacks_dead_letter_target\x18  \x01(\bR\x15lacksDeadLetterTarget\x12:\n" +
+	"\x17dead_letter_wait_reason\x18- \x01(\tH\x00R\x14deadLetterWaitReason\x88\x01\x01B\x1a\n" +
+	"\x18_dead_letter_wait_reason\"\x89\x04\n" +
 	"\x10StatisticsTotals\x12\x16\n" +
 	"\x06topics\x18\x01 \x01(\rR\x06topics\x12$\n" +
 	"\rsubscriptions\x18\x02 \x01(\rR\rsubscriptions\x12\x1e\n" +
@@ -13586,6 +13596,7 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[129].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[130].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[136].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[137].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -157,6 +157,7 @@ type PolicySettings struct {
 	Placement            *Placement             `protobuf:"varint,16,opt,name=placement,proto3,enum=quorumq.v1.Placement,oneof" json:"placement,omitempty"`
 	LocalRetentionBytes  *uint64                `protobuf:"varint,17,opt,name=local_retention_bytes,json=localRetentionBytes,proto3,oneof" json:"local_retention_bytes,omitempty"`
 	LocalRetentionMs     *int64                 `protobuf:"varint,18,opt,name=local_retention_ms,json=localRetentionMs,proto3,oneof" json:"local_retention_ms,omitempty"`
+	DeadLetterStrategy   *DeadLetterStrategy    `protobuf:"varint,19,opt,name=dead_letter_strategy,json=deadLetterStrategy,proto3,enum=quorumq.v1.DeadLetterStrategy,oneof" json:"dead_letter_strategy,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -315,6 +316,13 @@ func (x *PolicySettings) GetLocalRetentionMs() int64 {
 		return *x.LocalRetentionMs
 	}
 	return 0
+}
+
+func (x *PolicySettings) GetDeadLetterStrategy() DeadLetterStrategy {
+	if x != nil && x.DeadLetterStrategy != nil {
+		return *x.DeadLetterStrategy
+	}
+	return DeadLetterStrategy_DEAD_LETTER_STRATEGY_UNSPECIFIED
 }
 
 type Policy struct {
@@ -1244,7 +1252,8 @@ var File_quorumq_v1_policies_proto protoreflect.FileDescriptor
 const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\n" +
 	"\x19quorumq/v1/policies.proto\x12\n" +
-	"quorumq.v1\x1a\x16quorumq/v1/admin.proto\x1a\x17quorumq/v1/queues.proto\"\xee\t\n" +
+	"quorumq.v1\x1a\x16quorumq/v1/admin.proto\x1a\x17quorumq/v1/queues.proto\"\xde\n" +
+	"\n" +
 	"\x0ePolicySettings\x12)\n" +
 	"\x0emessage_ttl_ms\x18\x01 \x01(\x03H\x00R\fmessageTtlMs\x88\x01\x01\x12\"\n" +
 	"\n" +
@@ -1266,7 +1275,8 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\x12alternate_exchange\x18\x0f \x01(\tH\x0eR\x11alternateExchange\x88\x01\x01\x128\n" +
 	"\tplacement\x18\x10 \x01(\x0e2\x15.quorumq.v1.PlacementH\x0fR\tplacement\x88\x01\x01\x127\n" +
 	"\x15local_retention_bytes\x18\x11 \x01(\x04H\x10R\x13localRetentionBytes\x88\x01\x01\x121\n" +
-	"\x12local_retention_ms\x18\x12 \x01(\x03H\x11R\x10localRetentionMs\x88\x01\x01B\x11\n" +
+	"\x12local_retention_ms\x18\x12 \x01(\x03H\x11R\x10localRetentionMs\x88\x01\x01\x12U\n" +
+	"\x14dead_letter_strategy\x18\x13 \x01(\x0e2\x1e.quorumq.v1.DeadLetterStrategyH\x12R\x12deadLetterStrategy\x88\x01\x01B\x11\n" +
 	"\x0f_message_ttl_msB\r\n" +
 	"\v_length_maxB\x13\n" +
 	"\x11_length_bytes_maxB\v\n" +
@@ -1285,7 +1295,8 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\n" +
 	"_placementB\x18\n" +
 	"\x16_local_retention_bytesB\x15\n" +
-	"\x13_local_retention_ms\"\xe6\x02\n" +
+	"\x13_local_retention_msB\x17\n" +
+	"\x15_dead_letter_strategy\"\xe6\x02\n" +
 	"\x06Policy\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -1428,34 +1439,36 @@ var file_quorumq_v1_policies_proto_goTypes = []any{
 	nil,                                  // 14: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
 	(QueueOverflow)(0),                   // 15: quorumq.v1.QueueOverflow
 	(Placement)(0),                       // 16: quorumq.v1.Placement
+	(DeadLetterStrategy)(0),              // 17: quorumq.v1.DeadLetterStrategy
 }
 var file_quorumq_v1_policies_proto_depIdxs = []int32{
 	15, // 0: quorumq.v1.PolicySettings.overflow:type_name -> quorumq.v1.QueueOverflow
 	16, // 1: quorumq.v1.PolicySettings.placement:type_name -> quorumq.v1.Placement
-	0,  // 2: quorumq.v1.Policy.target:type_name -> quorumq.v1.PolicyTarget
-	2,  // 3: quorumq.v1.Policy.settings:type_name -> quorumq.v1.PolicySettings
-	4,  // 4: quorumq.v1.PolicyImpact.resources:type_name -> quorumq.v1.ResourceImpact
-	3,  // 5: quorumq.v1.SetPolicyRequest.policy:type_name -> quorumq.v1.Policy
-	3,  // 6: quorumq.v1.SetPolicyResponse.policy:type_name -> quorumq.v1.Policy
-	5,  // 7: quorumq.v1.SetPolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	5,  // 8: quorumq.v1.DeletePolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	3,  // 9: quorumq.v1.ListPoliciesResponse.policies:type_name -> quorumq.v1.Policy
-	2,  // 10: quorumq.v1.GetEffectiveSettingsResponse.settings:type_name -> quorumq.v1.PolicySettings
-	14, // 11: quorumq.v1.GetEffectiveSettingsResponse.sources:type_name -> quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
-	1,  // 12: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
-	6,  // 13: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
-	8,  // 14: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
-	10, // 15: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
-	12, // 16: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
-	7,  // 17: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
-	9,  // 18: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
-	11, // 19: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
-	13, // 20: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
-	17, // [17:21] is the sub-list for method output_type
-	13, // [13:17] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	17, // 2: quorumq.v1.PolicySettings.dead_letter_strategy:type_name -> quorumq.v1.DeadLetterStrategy
+	0,  // 3: quorumq.v1.Policy.target:type_name -> quorumq.v1.PolicyTarget
+	2,  // 4: quorumq.v1.Policy.settings:type_name -> quorumq.v1.PolicySettings
+	4,  // 5: quorumq.v1.PolicyImpact.resources:type_name -> quorumq.v1.ResourceImpact
+	3,  // 6: quorumq.v1.SetPolicyRequest.policy:type_name -> quorumq.v1.Policy
+	3,  // 7: quorumq.v1.SetPolicyResponse.policy:type_name -> quorumq.v1.Policy
+	5,  // 8: quorumq.v1.SetPolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	5,  // 9: quorumq.v1.DeletePolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	3,  // 10: quorumq.v1.ListPoliciesResponse.policies:type_name -> quorumq.v1.Policy
+	2,  // 11: quorumq.v1.GetEffectiveSettingsResponse.settings:type_name -> quorumq.v1.PolicySettings
+	14, // 12: quorumq.v1.GetEffectiveSettingsResponse.sources:type_name -> quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
+	1,  // 13: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
+	6,  // 14: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
+	8,  // 15: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
+	10, // 16: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
+	12, // 17: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
+	7,  // 18: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
+	9,  // 19: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
+	11, // 20: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
+	13, // 21: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
+	18, // [18:22] is the sub-list for method output_type
+	14, // [14:18] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_policies_proto_init() }

@@ -73,6 +73,55 @@ func (QueueOverflow) EnumDescriptor() ([]byte, []int) {
 	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{0}
 }
 
+type DeadLetterStrategy int32
+
+const (
+	DeadLetterStrategy_DEAD_LETTER_STRATEGY_UNSPECIFIED   DeadLetterStrategy = 0
+	DeadLetterStrategy_DEAD_LETTER_STRATEGY_AT_MOST_ONCE  DeadLetterStrategy = 1
+	DeadLetterStrategy_DEAD_LETTER_STRATEGY_AT_LEAST_ONCE DeadLetterStrategy = 2
+)
+
+// Enum value maps for DeadLetterStrategy.
+var (
+	DeadLetterStrategy_name = map[int32]string{
+		0: "DEAD_LETTER_STRATEGY_UNSPECIFIED",
+		1: "DEAD_LETTER_STRATEGY_AT_MOST_ONCE",
+		2: "DEAD_LETTER_STRATEGY_AT_LEAST_ONCE",
+	}
+	DeadLetterStrategy_value = map[string]int32{
+		"DEAD_LETTER_STRATEGY_UNSPECIFIED":   0,
+		"DEAD_LETTER_STRATEGY_AT_MOST_ONCE":  1,
+		"DEAD_LETTER_STRATEGY_AT_LEAST_ONCE": 2,
+	}
+)
+
+func (x DeadLetterStrategy) Enum() *DeadLetterStrategy {
+	p := new(DeadLetterStrategy)
+	*p = x
+	return p
+}
+
+func (x DeadLetterStrategy) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (DeadLetterStrategy) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorumq_v1_queues_proto_enumTypes[1].Descriptor()
+}
+
+func (DeadLetterStrategy) Type() protoreflect.EnumType {
+	return &file_quorumq_v1_queues_proto_enumTypes[1]
+}
+
+func (x DeadLetterStrategy) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use DeadLetterStrategy.Descriptor instead.
+func (DeadLetterStrategy) EnumDescriptor() ([]byte, []int) {
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{1}
+}
+
 type DeathReason int32
 
 const (
@@ -112,11 +161,11 @@ func (x DeathReason) String() string {
 }
 
 func (DeathReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_queues_proto_enumTypes[1].Descriptor()
+	return file_quorumq_v1_queues_proto_enumTypes[2].Descriptor()
 }
 
 func (DeathReason) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_queues_proto_enumTypes[1]
+	return &file_quorumq_v1_queues_proto_enumTypes[2]
 }
 
 func (x DeathReason) Number() protoreflect.EnumNumber {
@@ -125,7 +174,7 @@ func (x DeathReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DeathReason.Descriptor instead.
 func (DeathReason) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{1}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{2}
 }
 
 type RemovalCause int32
@@ -188,11 +237,11 @@ func (x RemovalCause) String() string {
 }
 
 func (RemovalCause) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_queues_proto_enumTypes[2].Descriptor()
+	return file_quorumq_v1_queues_proto_enumTypes[3].Descriptor()
 }
 
 func (RemovalCause) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_queues_proto_enumTypes[2]
+	return &file_quorumq_v1_queues_proto_enumTypes[3]
 }
 
 func (x RemovalCause) Number() protoreflect.EnumNumber {
@@ -201,7 +250,7 @@ func (x RemovalCause) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RemovalCause.Descriptor instead.
 func (RemovalCause) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{2}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{3}
 }
 
 type ListOrder int32
@@ -240,11 +289,11 @@ func (x ListOrder) String() string {
 }
 
 func (ListOrder) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_queues_proto_enumTypes[3].Descriptor()
+	return file_quorumq_v1_queues_proto_enumTypes[4].Descriptor()
 }
 
 func (ListOrder) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_queues_proto_enumTypes[3]
+	return &file_quorumq_v1_queues_proto_enumTypes[4]
 }
 
 func (x ListOrder) Number() protoreflect.EnumNumber {
@@ -253,7 +302,7 @@ func (x ListOrder) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ListOrder.Descriptor instead.
 func (ListOrder) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{3}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{4}
 }
 
 type QueueConfig struct {
@@ -276,6 +325,7 @@ type QueueConfig struct {
 	AckTimeoutMs         *int64                 `protobuf:"varint,16,opt,name=ack_timeout_ms,json=ackTimeoutMs,proto3,oneof" json:"ack_timeout_ms,omitempty"`
 	Stream               *bool                  `protobuf:"varint,17,opt,name=stream,proto3,oneof" json:"stream,omitempty"`
 	RetentionMs          *int64                 `protobuf:"varint,18,opt,name=retention_ms,json=retentionMs,proto3,oneof" json:"retention_ms,omitempty"`
+	DeadLetterStrategy   *DeadLetterStrategy    `protobuf:"varint,19,opt,name=dead_letter_strategy,json=deadLetterStrategy,proto3,enum=quorumq.v1.DeadLetterStrategy,oneof" json:"dead_letter_strategy,omitempty"`
 	ArgumentsJson        *string                `protobuf:"bytes,20,opt,name=arguments_json,json=argumentsJson,proto3,oneof" json:"arguments_json,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
@@ -435,6 +485,13 @@ func (x *QueueConfig) GetRetentionMs() int64 {
 		return *x.RetentionMs
 	}
 	return 0
+}
+
+func (x *QueueConfig) GetDeadLetterStrategy() DeadLetterStrategy {
+	if x != nil && x.DeadLetterStrategy != nil {
+		return *x.DeadLetterStrategy
+	}
+	return DeadLetterStrategy_DEAD_LETTER_STRATEGY_UNSPECIFIED
 }
 
 func (x *QueueConfig) GetArgumentsJson() string {
@@ -985,22 +1042,24 @@ func (x *RemovalCount) GetLastAtMs() int64 {
 }
 
 type MessageAccount struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	SinceMs       int64                  `protobuf:"varint,1,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"`
-	BeganLate     bool                   `protobuf:"varint,2,opt,name=began_late,json=beganLate,proto3" json:"began_late,omitempty"`
-	Received      uint64                 `protobuf:"varint,3,opt,name=received,proto3" json:"received,omitempty"`
-	Acknowledged  uint64                 `protobuf:"varint,4,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
-	Waiting       uint64                 `protobuf:"varint,5,opt,name=waiting,proto3" json:"waiting,omitempty"`
-	InFlight      uint64                 `protobuf:"varint,6,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
-	DeadLettered  uint64                 `protobuf:"varint,7,opt,name=dead_lettered,json=deadLettered,proto3" json:"dead_lettered,omitempty"`
-	Removed       uint64                 `protobuf:"varint,8,opt,name=removed,proto3" json:"removed,omitempty"`
-	Removals      []*RemovalCount        `protobuf:"bytes,9,rep,name=removals,proto3" json:"removals,omitempty"`
-	DeadLetters   []*RemovalCount        `protobuf:"bytes,10,rep,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
-	Replayed      uint64                 `protobuf:"varint,11,opt,name=replayed,proto3" json:"replayed,omitempty"`
-	Filtered      uint64                 `protobuf:"varint,12,opt,name=filtered,proto3" json:"filtered,omitempty"`
-	Unaccounted   uint64                 `protobuf:"varint,13,opt,name=unaccounted,proto3" json:"unaccounted,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state                protoimpl.MessageState `protogen:"open.v1"`
+	SinceMs              int64                  `protobuf:"varint,1,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"`
+	BeganLate            bool                   `protobuf:"varint,2,opt,name=began_late,json=beganLate,proto3" json:"began_late,omitempty"`
+	Received             uint64                 `protobuf:"varint,3,opt,name=received,proto3" json:"received,omitempty"`
+	Acknowledged         uint64                 `protobuf:"varint,4,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
+	Waiting              uint64                 `protobuf:"varint,5,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	InFlight             uint64                 `protobuf:"varint,6,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
+	DeadLettered         uint64                 `protobuf:"varint,7,opt,name=dead_lettered,json=deadLettered,proto3" json:"dead_lettered,omitempty"`
+	Removed              uint64                 `protobuf:"varint,8,opt,name=removed,proto3" json:"removed,omitempty"`
+	Removals             []*RemovalCount        `protobuf:"bytes,9,rep,name=removals,proto3" json:"removals,omitempty"`
+	DeadLetters          []*RemovalCount        `protobuf:"bytes,10,rep,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
+	Replayed             uint64                 `protobuf:"varint,11,opt,name=replayed,proto3" json:"replayed,omitempty"`
+	Filtered             uint64                 `protobuf:"varint,12,opt,name=filtered,proto3" json:"filtered,omitempty"`
+	Unaccounted          uint64                 `protobuf:"varint,13,opt,name=unaccounted,proto3" json:"unaccounted,omitempty"`
+	WaitingDeadLetters   *uint64                `protobuf:"varint,14,opt,name=waiting_dead_letters,json=waitingDeadLetters,proto3,oneof" json:"waiting_dead_letters,omitempty"`
+	DeadLetterWaitReason *string                `protobuf:"bytes,15,opt,name=dead_letter_wait_reason,json=deadLetterWaitReason,proto3,oneof" json:"dead_letter_wait_reason,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *MessageAccount) Reset() {
@@ -1122,6 +1181,20 @@ func (x *MessageAccount) GetUnaccounted() uint64 {
 		return x.Unaccounted
 	}
 	return 0
+}
+
+func (x *MessageAccount) GetWaitingDeadLetters() uint64 {
+	if x != nil && x.WaitingDeadLetters != nil {
+		return *x.WaitingDeadLetters
+	}
+	return 0
+}
+
+func (x *MessageAccount) GetDeadLetterWaitReason() string {
+	if x != nil && x.DeadLetterWaitReason != nil {
+		return *x.DeadLetterWaitReason
+	}
+	return ""
 }
 
 type QueueActivity struct {
@@ -1889,7 +1962,7 @@ var File_quorumq_v1_queues_proto protoreflect.FileDescriptor
 const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\n" +
 	"\x17quorumq/v1/queues.proto\x12\n" +
-	"quorumq.v1\"\x9b\b\n" +
+	"quorumq.v1\"\x8b\t\n" +
 	"\vQueueConfig\x12\x18\n" +
 	"\adurable\x18\x01 \x01(\bR\adurable\x12\x1f\n" +
 	"\vauto_delete\x18\x02 \x01(\bR\n" +
@@ -1912,8 +1985,9 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x0eack_timeout_ms\x18\x10 \x01(\x03H\bR\fackTimeoutMs\x88\x01\x01\x12\x1b\n" +
 	"\x06stream\x18\x11 \x01(\bH\tR\x06stream\x88\x01\x01\x12&\n" +
 	"\fretention_ms\x18\x12 \x01(\x03H\n" +
-	"R\vretentionMs\x88\x01\x01\x12*\n" +
-	"\x0earguments_json\x18\x14 \x01(\tH\vR\rargumentsJson\x88\x01\x01B\x11\n" +
+	"R\vretentionMs\x88\x01\x01\x12U\n" +
+	"\x14dead_letter_strategy\x18\x13 \x01(\x0e2\x1e.quorumq.v1.DeadLetterStrategyH\vR\x12deadLetterStrategy\x88\x01\x01\x12*\n" +
+	"\x0earguments_json\x18\x14 \x01(\tH\fR\rargumentsJson\x88\x01\x01B\x11\n" +
 	"\x0f_message_ttl_msB\x11\n" +
 	"\x0f_idle_expiry_msB\x0f\n" +
 	"\r_priority_maxB\r\n" +
@@ -1924,7 +1998,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x0f_delivery_limitB\x11\n" +
 	"\x0f_ack_timeout_msB\t\n" +
 	"\a_streamB\x0f\n" +
-	"\r_retention_msB\x11\n" +
+	"\r_retention_msB\x17\n" +
+	"\x15_dead_letter_strategyB\x11\n" +
 	"\x0f_arguments_json\"\x84\x02\n" +
 	"\x05Death\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12/\n" +
@@ -1999,7 +2074,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x05cause\x18\x01 \x01(\x0e2\x18.quorumq.v1.RemovalCauseR\x05cause\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x1c\n" +
 	"\n" +
-	"last_at_ms\x18\x03 \x01(\x03R\blastAtMs\"\xcd\x03\n" +
+	"last_at_ms\x18\x03 \x01(\x03R\blastAtMs\"\xf5\x04\n" +
 	"\x0eMessageAccount\x12\x19\n" +
 	"\bsince_ms\x18\x01 \x01(\x03R\asinceMs\x12\x1d\n" +
 	"\n" +
@@ -2015,7 +2090,11 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	" \x03(\v2\x18.quorumq.v1.RemovalCountR\vdeadLetters\x12\x1a\n" +
 	"\breplayed\x18\v \x01(\x04R\breplayed\x12\x1a\n" +
 	"\bfiltered\x18\f \x01(\x04R\bfiltered\x12 \n" +
-	"\vunaccounted\x18\r \x01(\x04R\vunaccounted\"\xbd\x01\n" +
+	"\vunaccounted\x18\r \x01(\x04R\vunaccounted\x125\n" +
+	"\x14waiting_dead_letters\x18\x0e \x01(\x04H\x00R\x12waitingDeadLetters\x88\x01\x01\x12:\n" +
+	"\x17dead_letter_wait_reason\x18\x0f \x01(\tH\x01R\x14deadLetterWaitReason\x88\x01\x01B\x17\n" +
+	"\x15_waiting_dead_lettersB\x1a\n" +
+	"\x18_dead_letter_wait_reason\"\xbd\x01\n" +
 	"\rQueueActivity\x126\n" +
 	"\tpublished\x18\x01 \x01(\v2\x18.quorumq.v1.MessageMeterR\tpublished\x126\n" +
 	"\tdelivered\x18\x02 \x01(\v2\x18.quorumq.v1.MessageMeterR\tdelivered\x12<\n" +
@@ -2082,7 +2161,11 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x1aQUEUE_OVERFLOW_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18QUEUE_OVERFLOW_DROP_HEAD\x10\x01\x12!\n" +
 	"\x1dQUEUE_OVERFLOW_REJECT_PUBLISH\x10\x02\x12%\n" +
-	"!QUEUE_OVERFLOW_REJECT_PUBLISH_DLX\x10\x03*\x9a\x01\n" +
+	"!QUEUE_OVERFLOW_REJECT_PUBLISH_DLX\x10\x03*\x89\x01\n" +
+	"\x12DeadLetterStrategy\x12$\n" +
+	" DEAD_LETTER_STRATEGY_UNSPECIFIED\x10\x00\x12%\n" +
+	"!DEAD_LETTER_STRATEGY_AT_MOST_ONCE\x10\x01\x12&\n" +
+	"\"DEAD_LETTER_STRATEGY_AT_LEAST_ONCE\x10\x02*\x9a\x01\n" +
 	"\vDeathReason\x12\x1c\n" +
 	"\x18DEATH_REASON_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15DEATH_REASON_REJECTED\x10\x01\x12\x18\n" +
@@ -2124,60 +2207,62 @@ func file_quorumq_v1_queues_proto_rawDescGZIP() []byte {
 	return file_quorumq_v1_queues_proto_rawDescData
 }
 
-var file_quorumq_v1_queues_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_quorumq_v1_queues_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
 var file_quorumq_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_quorumq_v1_queues_proto_goTypes = []any{
 	(QueueOverflow)(0),           // 0: quorumq.v1.QueueOverflow
-	(DeathReason)(0),             // 1: quorumq.v1.DeathReason
-	(RemovalCause)(0),            // 2: quorumq.v1.RemovalCause
-	(ListOrder)(0),               // 3: quorumq.v1.ListOrder
-	(*QueueConfig)(nil),          // 4: quorumq.v1.QueueConfig
-	(*Death)(nil),                // 5: quorumq.v1.Death
-	(*DeathHistory)(nil),         // 6: quorumq.v1.DeathHistory
-	(*DeathOrigin)(nil),          // 7: quorumq.v1.DeathOrigin
-	(*QueueInfo)(nil),            // 8: quorumq.v1.QueueInfo
-	(*RemovalCount)(nil),         // 9: quorumq.v1.RemovalCount
-	(*MessageAccount)(nil),       // 10: quorumq.v1.MessageAccount
-	(*QueueActivity)(nil),        // 11: quorumq.v1.QueueActivity
-	(*MessageMeter)(nil),         // 12: quorumq.v1.MessageMeter
-	(*DeclareQueueRequest)(nil),  // 13: quorumq.v1.DeclareQueueRequest
-	(*DeclareQueueResponse)(nil), // 14: quorumq.v1.DeclareQueueResponse
-	(*GetQueueRequest)(nil),      // 15: quorumq.v1.GetQueueRequest
-	(*GetQueueResponse)(nil),     // 16: quorumq.v1.GetQueueResponse
-	(*ListQueuesRequest)(nil),    // 17: quorumq.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),   // 18: quorumq.v1.ListQueuesResponse
-	(*DeleteQueueRequest)(nil),   // 19: quorumq.v1.DeleteQueueRequest
-	(*DeleteQueueResponse)(nil),  // 20: quorumq.v1.DeleteQueueResponse
-	(*PurgeQueueRequest)(nil),    // 21: quorumq.v1.PurgeQueueRequest
-	(*PurgeQueueResponse)(nil),   // 22: quorumq.v1.PurgeQueueResponse
+	(DeadLetterStrategy)(0),      // 1: quorumq.v1.DeadLetterStrategy
+	(DeathReason)(0),             // 2: quorumq.v1.DeathReason
+	(RemovalCause)(0),            // 3: quorumq.v1.RemovalCause
+	(ListOrder)(0),               // 4: quorumq.v1.ListOrder
+	(*QueueConfig)(nil),          // 5: quorumq.v1.QueueConfig
+	(*Death)(nil),                // 6: quorumq.v1.Death
+	(*DeathHistory)(nil),         // 7: quorumq.v1.DeathHistory
+	(*DeathOrigin)(nil),          // 8: quorumq.v1.DeathOrigin
+	(*QueueInfo)(nil),            // 9: quorumq.v1.QueueInfo
+	(*RemovalCount)(nil),         // 10: quorumq.v1.RemovalCount
+	(*MessageAccount)(nil),       // 11: quorumq.v1.MessageAccount
+	(*QueueActivity)(nil),        // 12: quorumq.v1.QueueActivity
+	(*MessageMeter)(nil),         // 13: quorumq.v1.MessageMeter
+	(*DeclareQueueRequest)(nil),  // 14: quorumq.v1.DeclareQueueRequest
+	(*DeclareQueueResponse)(nil), // 15: quorumq.v1.DeclareQueueResponse
+	(*GetQueueRequest)(nil),      // 16: quorumq.v1.GetQueueRequest
+	(*GetQueueResponse)(nil),     // 17: quorumq.v1.GetQueueResponse
+	(*ListQueuesRequest)(nil),    // 18: quorumq.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),   // 19: quorumq.v1.ListQueuesResponse
+	(*DeleteQueueRequest)(nil),   // 20: quorumq.v1.DeleteQueueRequest
+	(*DeleteQueueResponse)(nil),  // 21: quorumq.v1.DeleteQueueResponse
+	(*PurgeQueueRequest)(nil),    // 22: quorumq.v1.PurgeQueueRequest
+	(*PurgeQueueResponse)(nil),   // 23: quorumq.v1.PurgeQueueResponse
 }
 var file_quorumq_v1_queues_proto_depIdxs = []int32{
 	0,  // 0: quorumq.v1.QueueConfig.overflow:type_name -> quorumq.v1.QueueOverflow
-	1,  // 1: quorumq.v1.Death.reason:type_name -> quorumq.v1.DeathReason
-	5,  // 2: quorumq.v1.DeathHistory.deaths:type_name -> quorumq.v1.Death
-	5,  // 3: quorumq.v1.DeathHistory.first:type_name -> quorumq.v1.Death
-	7,  // 4: quorumq.v1.DeathHistory.origin:type_name -> quorumq.v1.DeathOrigin
-	4,  // 5: quorumq.v1.QueueInfo.config:type_name -> quorumq.v1.QueueConfig
-	4,  // 6: quorumq.v1.QueueInfo.policy:type_name -> quorumq.v1.QueueConfig
-	11, // 7: quorumq.v1.QueueInfo.activity:type_name -> quorumq.v1.QueueActivity
-	10, // 8: quorumq.v1.QueueInfo.account:type_name -> quorumq.v1.MessageAccount
-	2,  // 9: quorumq.v1.RemovalCount.cause:type_name -> quorumq.v1.RemovalCause
-	9,  // 10: quorumq.v1.MessageAccount.removals:type_name -> quorumq.v1.RemovalCount
-	9,  // 11: quorumq.v1.MessageAccount.dead_letters:type_name -> quorumq.v1.RemovalCount
-	12, // 12: quorumq.v1.QueueActivity.published:type_name -> quorumq.v1.MessageMeter
-	12, // 13: quorumq.v1.QueueActivity.delivered:type_name -> quorumq.v1.MessageMeter
-	12, // 14: quorumq.v1.QueueActivity.acknowledged:type_name -> quorumq.v1.MessageMeter
-	4,  // 15: quorumq.v1.DeclareQueueRequest.config:type_name -> quorumq.v1.QueueConfig
-	4,  // 16: quorumq.v1.DeclareQueueRequest.policy:type_name -> quorumq.v1.QueueConfig
-	8,  // 17: quorumq.v1.DeclareQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
-	8,  // 18: quorumq.v1.GetQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
-	3,  // 19: quorumq.v1.ListQueuesRequest.order:type_name -> quorumq.v1.ListOrder
-	8,  // 20: quorumq.v1.ListQueuesResponse.queues:type_name -> quorumq.v1.QueueInfo
-	21, // [21:21] is the sub-list for method output_type
-	21, // [21:21] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	1,  // 1: quorumq.v1.QueueConfig.dead_letter_strategy:type_name -> quorumq.v1.DeadLetterStrategy
+	2,  // 2: quorumq.v1.Death.reason:type_name -> quorumq.v1.DeathReason
+	6,  // 3: quorumq.v1.DeathHistory.deaths:type_name -> quorumq.v1.Death
+	6,  // 4: quorumq.v1.DeathHistory.first:type_name -> quorumq.v1.Death
+	8,  // 5: quorumq.v1.DeathHistory.origin:type_name -> quorumq.v1.DeathOrigin
+	5,  // 6: quorumq.v1.QueueInfo.config:type_name -> quorumq.v1.QueueConfig
+	5,  // 7: quorumq.v1.QueueInfo.policy:type_name -> quorumq.v1.QueueConfig
+	12, // 8: quorumq.v1.QueueInfo.activity:type_name -> quorumq.v1.QueueActivity
+	11, // 9: quorumq.v1.QueueInfo.account:type_name -> quorumq.v1.MessageAccount
+	3,  // 10: quorumq.v1.RemovalCount.cause:type_name -> quorumq.v1.RemovalCause
+	10, // 11: quorumq.v1.MessageAccount.removals:type_name -> quorumq.v1.RemovalCount
+	10, // 12: quorumq.v1.MessageAccount.dead_letters:type_name -> quorumq.v1.RemovalCount
+	13, // 13: quorumq.v1.QueueActivity.published:type_name -> quorumq.v1.MessageMeter
+	13, // 14: quorumq.v1.QueueActivity.delivered:type_name -> quorumq.v1.MessageMeter
+	13, // 15: quorumq.v1.QueueActivity.acknowledged:type_name -> quorumq.v1.MessageMeter
+	5,  // 16: quorumq.v1.DeclareQueueRequest.config:type_name -> quorumq.v1.QueueConfig
+	5,  // 17: quorumq.v1.DeclareQueueRequest.policy:type_name -> quorumq.v1.QueueConfig
+	9,  // 18: quorumq.v1.DeclareQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
+	9,  // 19: quorumq.v1.GetQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
+	4,  // 20: quorumq.v1.ListQueuesRequest.order:type_name -> quorumq.v1.ListOrder
+	9,  // 21: quorumq.v1.ListQueuesResponse.queues:type_name -> quorumq.v1.QueueInfo
+	22, // [22:22] is the sub-list for method output_type
+	22, // [22:22] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_queues_proto_init() }
@@ -2189,13 +2274,14 @@ func file_quorumq_v1_queues_proto_init() {
 	file_quorumq_v1_queues_proto_msgTypes[1].OneofWrappers = []any{}
 	file_quorumq_v1_queues_proto_msgTypes[2].OneofWrappers = []any{}
 	file_quorumq_v1_queues_proto_msgTypes[4].OneofWrappers = []any{}
+	file_quorumq_v1_queues_proto_msgTypes[6].OneofWrappers = []any{}
 	file_quorumq_v1_queues_proto_msgTypes[9].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_queues_proto_rawDesc), len(file_quorumq_v1_queues_proto_rawDesc)),
-			NumEnums:      4,
+			NumEnums:      5,
 			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   0,

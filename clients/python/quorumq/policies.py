@@ -8,7 +8,7 @@ from typing import Literal, cast
 from quorumq import methods
 from quorumq.admin import ServiceCalls
 from quorumq.arguments import Duration, config_message, methods_name_arguments, milliseconds
-from quorumq.routing import OVERFLOWS
+from quorumq.routing import chosen_numbers
 from quorumq.v1 import policies_pb2 as pb
 
 PolicyTarget = Literal["all", "queues", "topics", "exchanges", "classic-queues", "quorum-queues"]
@@ -50,10 +50,7 @@ class Policies(ServiceCalls):
         """
         if apply_to not in POLICY_TARGETS:
             raise ValueError(f"apply_to is one of {', '.join(POLICY_TARGETS)}, not {apply_to!r}")
-        if isinstance(overflow := settings.get("overflow"), str):
-            if overflow not in OVERFLOWS:
-                raise ValueError(f"overflow is one of {', '.join(OVERFLOWS)}, not {overflow!r}")
-            settings["overflow"] = OVERFLOWS[overflow]
+        settings |= chosen_numbers(settings)
         if "retry_delay_ms_max" in settings:  # Its name does not end like that of a duration.
             longest = cast("Duration", settings["retry_delay_ms_max"])
             settings["retry_delay_ms_max"] = milliseconds("retry_delay_ms_max", longest)

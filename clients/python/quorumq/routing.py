@@ -35,6 +35,14 @@ OVERFLOWS = {
     "reject-publish": queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH,
     "reject-publish-dlx": queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX,
 }
+DEAD_LETTER_STRATEGIES = {
+    "at-most-once": queues_pb2.DEAD_LETTER_STRATEGY_AT_MOST_ONCE,
+    "at-least-once": queues_pb2.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE,
+}
+QUEUE_CHOICES: dict[str, Mapping[str, int]] = {
+    "overflow": OVERFLOWS,
+    "dead_letter_strategy": DEAD_LETTER_STRATEGIES,
+}
 
 _DEDUPLICATED_PUBLISH = replace(methods.PUBLISH, repeatable=True)
 
@@ -119,9 +127,7 @@ class Routing(ServiceCalls):
         where possible, unless `placement` or a policy decides."""
         if placement is not None:
             _check_choice("placement", placement, PLACEMENTS)
-        if isinstance(overflow := settings.get("overflow"), str):
-            _check_choice("overflow", overflow, OVERFLOWS)
-            settings["overflow"] = OVERFLOWS[overflow]
+        settings |= chosen_numbers(settings)
         wanted = config_message(queues_pb2.QueueConfig, {"durable": config is None, **settings})
         if config is not None:
             wanted.MergeFrom(config)
@@ -291,6 +297,16 @@ class Routing(ServiceCalls):
         is_repeatable = all(record.dedup_id for record in request.records)
         method = _DEDUPLICATED_PUBLISH if is_repeatable else methods.PUBLISH
         return list((await self._call(method, request)).results)
+
+
+def chosen_numbers(settings: Mapping[str, object]) -> dict[str, int]:
+    """Returns the enum values of the queue settings that are given by name. Raises ValueError."""
+    numbers = {}
+    for setting, choices in QUEUE_CHOICES.items():
+        if isinstance(name := settings.get(setting), str):
+            _check_choice(setting, name, choices)
+            numbers[setting] = choices[name]
+    return numbers
 
 
 def _check_choice(name: str, value: str, choices: Mapping[str, object]) -> None:

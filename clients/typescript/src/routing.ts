@@ -4,6 +4,7 @@ import { fromMessage } from "./failures.js";
 import {
   type DeclareQueueResponse,
   type DeleteQueueResponse,
+  DeadLetterStrategy,
   type QueueConfig,
   QueueConfigSchema,
   type QueueInfo,
@@ -32,8 +33,9 @@ export type ExchangeSettings = Omit<Settings<ExchangeConfig>, "type"> & {
 };
 
 /** The settings of a named queue, as in `QueueConfig` of queues.proto. By default, it is durable. */
-export type QueueSettings = Omit<Settings<QueueConfig>, "overflow"> & {
+export type QueueSettings = Omit<Settings<QueueConfig>, "overflow" | "deadLetterStrategy"> & {
   overflow?: "drop-head" | "reject-publish" | "reject-publish-dlx" | QueueOverflow;
+  deadLetterStrategy?: "at-most-once" | "at-least-once" | DeadLetterStrategy;
 };
 
 /** Connects the exchange `source` to either a queue or another exchange. */
@@ -90,6 +92,10 @@ const OVERFLOWS = {
   "drop-head": QueueOverflow.DROP_HEAD,
   "reject-publish": QueueOverflow.REJECT_PUBLISH,
   "reject-publish-dlx": QueueOverflow.REJECT_PUBLISH_DLX,
+};
+const DEAD_LETTER_STRATEGIES = {
+  "at-most-once": DeadLetterStrategy.AT_MOST_ONCE,
+  "at-least-once": DeadLetterStrategy.AT_LEAST_ONCE,
 };
 
 /** Manages exchanges, named queues and bindings, and publishes. Calls are retried where that is safe. */
@@ -238,7 +244,11 @@ function optionalCount(name: string, value: number | undefined) {
 }
 
 function queueConfig(settings: QueueSettings) {
-  return toConfig(QueueConfigSchema, { ...settings, overflow: choice("overflow", settings.overflow, OVERFLOWS) });
+  return toConfig(QueueConfigSchema, {
+    ...settings,
+    overflow: choice("overflow", settings.overflow, OVERFLOWS),
+    deadLetterStrategy: choice("deadLetterStrategy", settings.deadLetterStrategy, DEAD_LETTER_STRATEGIES),
+  });
 }
 
 function destinationOf({ queue, exchange }: Pick<BindingInit, "queue" | "exchange">) {

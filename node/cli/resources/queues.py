@@ -86,6 +86,12 @@ limit_options = options(
         "--dead-letter-routing-key", help="Routing key of dead letters. Default: their own."
     ),
     click.option(
+        "--dead-letter-strategy",
+        type=click.Choice(["at-most-once", "at-least-once"]),
+        help="With at-least-once and --overflow reject-publish, dead letters wait while they have"
+        " no route or a destination is full. Default: at-most-once, which drops them.",
+    ),
+    click.option(
         "--delivery-limit",
         type=_UINT32,
         help="Dead-letter a message that returns to the queue more often than this.",

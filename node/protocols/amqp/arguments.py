@@ -12,6 +12,7 @@ from typing import Any
 
 from node.api.queues.streams import format_age, parse_age_ms
 from node.api.queues.streams import queue_type as queue_type
+from quorumq.routing import DEAD_LETTER_STRATEGIES, OVERFLOWS, QUEUE_CHOICES
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1 import routing_pb2
 
@@ -29,11 +30,6 @@ DELAYED_EXCHANGE, DELAYED_TYPE = "x-delayed-message", "x-delayed-type"
 DECLARABLE_TYPES = (*EXCHANGE_TYPES, DELAYED_EXCHANGE)
 HASH_ARGUMENTS = {"hash_header": "hash-header", "hash_property": "hash-property"}
 QUEUE_TYPES = ("classic", "quorum", "stream")
-_OVERFLOWS = {
-    "drop-head": pb.QUEUE_OVERFLOW_DROP_HEAD,
-    "reject-publish": pb.QUEUE_OVERFLOW_REJECT_PUBLISH,
-    "reject-publish-dlx": pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX,
-}
 TEN_YEARS_MS = 315_360_000_000
 _LENGTH_MAX = 2**53 - 1
 _DELIVERY_LIMIT_MAX = 9_999
@@ -103,6 +99,10 @@ def _keyword(value: object, *, known: tuple[str, ...]) -> str:
     return str(value)
 
 
+def _choice(numbers: Mapping[str, int], value: object) -> int:
+    return numbers[_keyword(value, known=(*numbers,))]
+
+
 def _age_ms(value: object) -> int:
     if (age_ms := parse_age_ms(_typed(value, str))) is None:
         raise ValueError("invalid_max_age")
@@ -118,11 +118,11 @@ _QUEUE_ARGUMENTS: _Converters = {
     "x-message-ttl": ("message_ttl_ms", partial(_number, most=TEN_YEARS_MS)),
     "x-dead-letter-exchange": ("dead_letter_exchange", _name),
     "x-dead-letter-routing-key": ("dead_letter_routing_key", _name),
-    "x-dead-letter-strategy": ("", partial(_keyword, known=("at-most-once", "at-least-once"))),
+    "x-dead-letter-strategy": ("dead_letter_strategy", partial(_choice, DEAD_LETTER_STRATEGIES)),
     "x-max-length": ("length_max", _length),
     "x-max-length-bytes": ("length_bytes_max", _length),
     "x-max-priority": ("priority_max", partial(_number, most=255)),
-    "x-overflow": ("overflow", lambda value: _OVERFLOWS[_keyword(value, known=(*_OVERFLOWS,))]),
+    "x-overflow": ("overflow", partial(_choice, OVERFLOWS)),
     "x-single-active-consumer": ("single_active_consumer", partial(_typed, kind=bool)),
     "x-delivery-limit": ("delivery_limit", _delivery_limit),
     CONSUMER_TIMEOUT: ("ack_timeout_ms", ack_timeout_ms),
@@ -237,7 +237,9 @@ def _arguments(config: pb.QueueConfig) -> dict[str, Any]:
     values.pop("stream", None)
     if "retention_ms" in values:
         values["retention_ms"] = format_age(config.retention_ms)
-    if "overflow" in values:
-        name = pb.QueueOverflow.Name(config.overflow).removeprefix("QUEUE_OVERFLOW_")
-        values["overflow"] = name.lower().replace("_", "-")
+    for setting, numbers in QUEUE_CHOICES.items():
+        chosen = values.pop(setting, None)
+        for name, number in numbers.items():
+            if number == chosen:
+                values[setting] = name
     return {name: values[field] for field, name in ARGUMENT_OF_FIELD.items() if field in values}

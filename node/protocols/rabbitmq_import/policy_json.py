@@ -18,7 +18,7 @@ from node.protocols.amqp.arguments import TEN_YEARS_MS
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.rabbitmq_import.definitions import Definition, InvalidDefinitions
 from quorumq.arguments import PLACEMENTS
-from quorumq.routing import OVERFLOWS
+from quorumq.routing import DEAD_LETTER_STRATEGIES, OVERFLOWS
 from quorumq.v1 import policies_pb2 as pb
 
 TARGETS = {
@@ -34,7 +34,7 @@ STORAGE_KEYS = (
     *("ha-mode", "ha-params", "ha-sync-mode", "ha-sync-batch-size", "ha-promote-on-shutdown"),
     *("ha-promote-on-failure", "queue-mode", "queue-version", "queue-master-locator"),
     *("queue-leader-locator", "max-in-memory-length", "max-in-memory-bytes"),
-    *("quorum-initial-group-size", "quorum-target-group-size", "dead-letter-strategy"),
+    *("quorum-initial-group-size", "quorum-target-group-size"),
     *("initial-cluster-size", "stream-max-segment-size-bytes", "stream-filter-size-bytes"),
     *("member-placement-tag", "consumer-disconnected-timeout"),
 )
@@ -67,7 +67,11 @@ _NAMES = {
 }
 _RETRY_TYPE = "delayed-retry-type"
 # Each has a field of its own name. RabbitMQ lacks `placement`.
-_ENUMS: dict[str, Mapping[Any, int]] = {"overflow": OVERFLOWS, "placement": PLACEMENTS}
+_ENUMS: dict[str, Mapping[Any, int]] = {
+    "overflow": OVERFLOWS,
+    "dead-letter-strategy": DEAD_LETTER_STRATEGIES,
+    "placement": PLACEMENTS,
+}
 _CHOICES: dict[str, Container[str]] = {
     **_ENUMS,
     _RETRY_TYPE: ("all", "failed", "returned", "disabled"),
@@ -143,7 +147,7 @@ def _keys_of(values: dict[str, Any]) -> dict[str, Any]:
     definition = {key: values[field] for key, field in fields.items() if field in values}
     for key, numbers in _ENUMS.items():
         for name, number in numbers.items():
-            if values.get(key) == number:
+            if values.get(key.replace("-", "_")) == number:
                 definition[key] = name
     if (delay := values.get("retry_delay_ms")) is not None:
         definition[_RETRY_TYPE] = "all" if delay else "disabled"
@@ -165,7 +169,7 @@ def _settings_of(definition: Mapping[str, Any], *, is_for_streams: bool) -> pb.P
         elif key in _NAMES:
             values[_NAMES[key]] = value
         elif key in _ENUMS:
-            values[key] = _ENUMS[key][value]
+            values[key.replace("-", "_")] = _ENUMS[key][value]
     if age_ms := parse_age_ms(definition.get("max-age", "")):
         values["retention_ms"] = age_ms
     if not 0 <= values.get("delivery_limit", 0) <= _DELIVERY_LIMIT_MAX:

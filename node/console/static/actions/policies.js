@@ -45,7 +45,8 @@ const KNOWN_FIELDS = [
 /** @type {Field[]} */
 export const POLICY_SETTINGS = [
   "message_ttl_ms length_max length_bytes_max overflow dead_letter_exchange",
-  "dead_letter_routing_key delivery_limit retry_delay_ms retry_delay_ms_max ack_timeout_ms",
+  "dead_letter_routing_key dead_letter_strategy",
+  "delivery_limit retry_delay_ms retry_delay_ms_max ack_timeout_ms",
   "idle_expiry_ms retention_ms retention_bytes local_retention_ms local_retention_bytes",
   "replication_factor alternate_exchange placement",
 ]

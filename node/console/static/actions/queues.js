@@ -42,6 +42,17 @@ export const QUEUE_FIELDS = [
     advanced: true,
   },
   {
+    name: "dead_letter_strategy",
+    label: "Dead-letter strategy",
+    options: {
+      "": "Not set",
+      DEAD_LETTER_STRATEGY_AT_MOST_ONCE: "At most once",
+      DEAD_LETTER_STRATEGY_AT_LEAST_ONCE: "At least once",
+    },
+    help: "At least once waits for a route and for room. The queue must refuse when it is full.",
+    advanced: true,
+  },
+  {
     name: "delivery_limit",
     label: "Delivery limit",
     type: "integer",

@@ -18,6 +18,7 @@ POLICIES_MAX = 2_000
 NAMESPACE_POLICIES_MAX = 256
 IGNORED_KEYS_BYTES_MAX = 4_096
 
+_NOT_FOR_OPERATORS = (*DEAD_LETTER_FIELDS, "dead_letter_strategy", "alternate_exchange")
 _RANGES = {
     "retry_delay_ms": (0, RETRY_DELAY_MS_MAX),
     "retry_delay_ms_max": (0, RETRY_DELAY_MS_MAX),
@@ -46,7 +47,7 @@ def check_policy(policy: pb.Policy) -> None:
     retention = TopicConfig(**values_of(settings, TOPIC_LIMITS))
     for field, text in violations(retention, feature_level_max=1):
         raise bad_config(field.replace("config", "policy.settings", 1), text)
-    for name in (*DEAD_LETTER_FIELDS, "alternate_exchange") if policy.is_operator else ():
+    for name in _NOT_FOR_OPERATORS if policy.is_operator else ():
         if values_of(settings, (name,)):
             raise bad_config(f"policy.settings.{name}", "cannot be set by an operator policy")
 

@@ -22,7 +22,7 @@ _LIMITS = (
     *RETRY_FIELDS,
     "ack_timeout_ms",
 )
-QUEUE_FIELDS = (*_LIMITS, "overflow", *DEAD_LETTER_FIELDS)
+QUEUE_FIELDS = (*_LIMITS, "overflow", *DEAD_LETTER_FIELDS, "dead_letter_strategy")
 RETENTION_FIELDS = ("retention_ms", "retention_bytes")
 TOPIC_LIMITS = (*RETENTION_FIELDS, *TIERING_FIELDS)  # 0 means no limit.
 

@@ -28,6 +28,7 @@ _RANGES = {
     "length_bytes_max": (0, 2**53 - 1),
     "overflow": (0, pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX),
     "delivery_limit": (0, 9_999),
+    "dead_letter_strategy": (1, pb.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE),
 }
 _NOT_IN_POLICY = (
     "durable",
@@ -40,7 +41,7 @@ _NOT_IN_POLICY = (
     "retention_ms",
 )
 STREAM_FIELDS = ("stream", "durable", "retention_ms", "length_bytes_max")
-_NOT_COMPARED = ("shows_delivery_count", "message_groups", "ack_timeout_ms")
+_NOT_COMPARED = ("dead_letter_strategy", "shows_delivery_count", "message_groups", "ack_timeout_ms")
 
 
 class NotForStreams(RequestRefused):

@@ -18,6 +18,7 @@ from node.store.metadata.partition_router import full_name
 from node.store.metadata.topics.model import SUBSCRIPTIONS_MAX
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.queues_pb2 import (
+    DEAD_LETTER_STRATEGY_AT_LEAST_ONCE,
     QUEUE_OVERFLOW_REJECT_PUBLISH,
     QUEUE_OVERFLOW_REJECT_PUBLISH_DLX,
     QueueConfig,
@@ -84,6 +85,17 @@ class QueueRules:
     length_bytes_max: int | None = None
     dead_letter_exchange: str | None = None
     dead_letter_routing_key: str | None = None
+    dead_letter_strategy: int = 0
+
+    @property
+    def is_at_least_once(self) -> bool:
+        """Whether dead letters wait for a route and for room. As in RabbitMQ, the queue must reject
+        publishers, since one that dead-letters its excess would then grow without bound."""
+        return (
+            self.dead_letter_strategy == DEAD_LETTER_STRATEGY_AT_LEAST_ONCE
+            and self.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH
+            and self.dead_letter_exchange is not None
+        )
 
     @property
     def has_length_limit(self) -> bool:
