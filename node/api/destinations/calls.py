@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
@@ -42,12 +42,10 @@ from node.base.records.ingest import BYTES_LIMIT, FEATURES, PRIORITY_MAX, BatchL
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter, dead_letter
-from node.delivery.push.source import LeasingSource, SettlingSource
 from node.messaging.live.service import LiveFanOut
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.replicated.directory import NamedQueue
-from node.messaging.queues.replicated.queue import ReplicatedQueue
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import QueueSpec, stream_spec
 from node.messaging.queues.transient.directory import reply_target
@@ -180,13 +178,6 @@ class DestinationApi:
         if (handle := self._queues.known(queue.key)) is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"queue {queue.name} was deleted")
         return handle
-
-    async def has_more_for(self, queue: NamedQueue, source: SettlingSource) -> bool:
-        """Returns whether a consumer of the queue, which has this source, can expect a message."""
-        handle = self._queues.known(queue.key)
-        return isinstance(handle, ReplicatedQueue) and (
-            await handle.has_more_for(cast(LeasingSource, source))
-        )
 
     def may_consume(self, topic: str, subscription: str | None, context: RequestContext) -> bool:
         return self._allows(context, Permission(Action.CONSUME, topic, subscription))

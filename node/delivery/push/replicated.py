@@ -143,6 +143,9 @@ class ReplicatedSource:
         unanswered = sum(count - one.confirmed for one, count in shared.settlements())
         return shared.session_id, shared.delivered + unanswered
 
+    def is_standby(self, receiver: PushReceiver) -> bool:
+        return self._rotation.is_standby(receiver)
+
     def holds(self, receipt: Any) -> bool:
         """Returns whether the message came through the present session of this source."""
         return self._shared is not None and self._shared.holds(receipt[0].holdings)

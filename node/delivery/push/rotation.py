@@ -70,6 +70,9 @@ class ReceiverRotation:
                 del rank[receiver]
         return None
 
+    def is_standby(self, receiver: PushReceiver) -> bool:
+        return self.is_single_active and next(iter(self._members), receiver) is not receiver
+
     def room(self, each_max: int, total_max: int) -> int:
         """Returns how many messages the receivers accept together, within these limits."""
         if self.is_single_active:

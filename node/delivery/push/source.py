@@ -140,9 +140,12 @@ class LeasingSource(Protocol):
         """Has the session's id, which is empty between two sessions, and how many of its records
         consumers hold or have settled without an answer."""
 
+    def is_standby(self, receiver: PushReceiver) -> bool:
+        """Returns whether another consumer of this source gets all of its messages."""
+
 
 class ReadOnlySource:
-    """Is the base of sources that read without leasing. A receipt is a partition and an offset."""
+    """Is the base of sources that read without leasing. A receipt begins with its place."""
 
     def settle(
         self,
@@ -155,8 +158,8 @@ class ReadOnlySource:
     ) -> None:
         """Has nothing to do."""
 
-    def place_of(self, receipt: tuple[int, int]) -> tuple[int, int]:
-        return receipt
+    def place_of(self, receipt: tuple[int, ...]) -> tuple[int, int]:
+        return receipt[0], receipt[1]
 
     def enlist(
         self, receipts: Sequence[Any], disposition: Disposition

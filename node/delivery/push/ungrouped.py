@@ -118,6 +118,9 @@ class MovableSource:
     def leased(self) -> tuple[str, int]:
         return self._current.leased
 
+    def is_standby(self, receiver: PushReceiver) -> bool:
+        return self._current.is_standby(receiver)
+
     def place_of(self, receipt: Any) -> tuple[int, int]:
         return self._current.place_of(receipt)
 

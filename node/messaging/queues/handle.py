@@ -6,7 +6,7 @@ from typing import Protocol
 
 from node.base.rpc.call import Call
 from node.base.rpc.errors import RequestRefused
-from node.delivery.push.source import ConsumerOptions, MessageSource
+from node.delivery.push.source import ConsumerOptions, MessageSource, PushReceiver
 from node.messaging.queues.spec import QueueSpec
 from quorumq.v1 import queues_pb2 as pb
 
@@ -43,6 +43,13 @@ class QueueHandle(Protocol):
     def source(self, priority: int, options: ConsumerOptions | None = None) -> MessageSource:
         """Returns the queue's messages. The caller must call `attach` at once, with the same
         options, or `take` if there are none."""
+
+    async def has_more_for(self, source: MessageSource, receiver: PushReceiver) -> bool:
+        """Returns whether a message may be ready for an attached consumer, or on its way."""
+
+    async def quiesce(self) -> None:
+        """Completes this node's settlements and gives back what it has leased ahead, so that a
+        count, a purge or a browser that follows is exact."""
 
     async def describe(self, call: Call, *, renew: bool) -> pb.QueueInfo | None:
         """Returns the settings and counts. With `renew`, this counts as a use of the queue."""

@@ -66,10 +66,12 @@ def not_found(kind: str, name: str, namespace: str) -> AmqpError:
 
 
 def queue_locked(name: str, namespace: str) -> AmqpError:
+    """RabbitMQ's AMQP 1.0 client for Java retries only if it finds the first and last phrase."""
     return AmqpError(
         ReplyCode.RESOURCE_LOCKED,
         f"cannot obtain exclusive access to locked {resource('queue', name, namespace)}."
-        " Another connection may own it, or it was declared with a different exclusive flag.",
+        " Another connection may own it, or"
+        " the exclusive property value does not match that of the original declaration.",
     )
 
 

@@ -20,7 +20,7 @@ from node.protocols.amqp10.messages import annotation_headers, outgoing
 from node.protocols.amqp10.termini import Retirement, SourceLink, SourceTerminus, transaction_of
 from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
-# Ready messages may be meant for other consumers, so a drain ends after so many waits in vain.
+# Other consumers may take the ready messages first, so a drain ends after so many waits in vain.
 _DRAIN_WAITS_MAX = 8
 _DRAIN_WAIT_S = 0.25
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND")
@@ -107,13 +107,13 @@ class QueueSource(SourceTerminus):
 
     async def _has_more(self) -> bool:
         source = self.consumption.source
-        if await source.count_ready():
+        if await self._queue.has_more_for(source, self.consumption):
             return True
-        # That count leaves out the messages that are on their way here, or back to the queue.
+        # Settlements that are under way can hide a message, or bring one back.
         self._is_withdrawn = True
         try:
             await source.quiesce()
-            return await source.count_ready() > 0
+            return await self._queue.has_more_for(source, self.consumption)
         finally:
             self._is_withdrawn = False
             asyncio.get_running_loop().call_soon(self.wake)

@@ -101,6 +101,9 @@ def _record_of(message: Message) -> pb.Record:
         for name, header in _PROPERTY_HEADERS.items()
         if (value := getattr(properties, name)) is not None
     }
+    # The header would make a message group in any queue, and the key only in one that wants that.
+    if (group := fields.pop(GROUP_HEADER, None)) is not None:
+        fields[KEY_HEADER] = group
     if properties.reply_to:
         fields["reply-to"] = stored.reply_name(message)
     if jms.DELIVERY_TIME in message.annotations or jms.DELIVERY_DELAY in message.annotations:

@@ -11,6 +11,7 @@ from node.protocols.amqp10.errors import Condition
 from node.protocols.amqp10.sections import Header
 from tests.simulation.amqp10.client import ends
 from tests.simulation.amqp10.harness import QUEUE, bodies_of, fill, with_amqp10, with_queue
+from tests.simulation.amqp10.management import Management
 from tests.simulation.api.declared import Declared
 from tests.simulation.connections.test_amqp_clients import listed
 
@@ -156,3 +157,42 @@ async def test_a_drain_waits_for_the_next_leader(cluster):
     receiver = await (await cluster.session(leader % 3 + 1)).receiver("jobs")
     await cluster.nodes[leader].crash()
     assert bodies_of(await receiver.drain(9)) == ["a", "b"]
+
+
+@with_queue
+async def test_a_group_id_binds_nothing_in_a_declared_queue(_cluster, session, _channel):
+    sender = await session.sender(QUEUE)
+    for body in "abc":
+        await sender.send(body, group_id="billing")
+    await (await session.receiver(QUEUE, 1)).take()
+    other = p.Source(address=QUEUE, filter=selector("JMSXGroupID = 'billing'"))
+    assert bodies_of(await (await session.receiver(other)).drain(9)) == ["b", "c"]
+
+
+@with_queue
+async def test_a_browser_sees_nothing_that_was_acknowledged_before(_cluster, session, _channel):
+    for address in ("q", QUEUE):
+        receiver = await session.receiver(address, 2)
+        await fill(session, "a", "b")
+        for one in await receiver.take(2):
+            await asyncio.sleep(0.0001)
+            receiver.settle(one)
+        browser = await session.receiver(p.Source(address="q", distribution_mode="copy"))
+        assert await browser.drain(9) == []
+
+
+@with_queue
+async def test_a_drain_does_not_wait_for_the_messages_of_others(_cluster, session, _channel):
+    management = await Management.on(session)
+    single = {"x-single-active-consumer": True}
+    await management.declare("single", single)
+    await management.declare("own-single", single, exclusive=True)
+    await management.declare("own", exclusive=True)
+    for name in ("q", "single", "own", "own-single"):
+        await fill(session, "a", "b", address=f"/queues/{name}")
+        await (await session.receiver(f"/queues/{name}", 1)).take()
+    selecting = [p.Source(address=one, filter=selector("n = 1")) for one in (QUEUE, "/queues/own")]
+    for source in (*selecting, "single", "/queues/single", "/queues/own-single"):
+        receiver = await session.receiver(source)
+        async with asyncio.timeout(0.2):
+            assert await receiver.drain(1) == []

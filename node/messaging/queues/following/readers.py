@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -23,21 +23,21 @@ from node.base.rpc.errors import RequestRefused, bad_request
 from node.delivery.push.source import (
     NO_OPTIONS,
     ConsumerOptions,
+    Disposition,
     PushReceiver,
     ReadOnlySource,
     SourcedMessage,
 )
 from node.log.read.request import MESSAGE_BYTES_MAX
 from node.log.read.service import ReadService
+from node.messaging.queues.following.replay import Positions as Positions
+from node.messaging.queues.following.replay import Replay
 from node.messaging.queues.replicated.views import BrokerCall
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.tables import TopicTables
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import CODEC_ZSTD, Record, RecordBatch
-
-# The next offset of each partition. Partitions that are added later begin at 0.
-Positions = tuple[int, ...]
 
 # A reader whose cursors are all full waits this long for one of them, and then ends.
 _FULL_S = 1.0
@@ -235,8 +235,11 @@ class TopicReaders:
 class TopicCursor(ReadOnlySource):
     """Implements `MessageSource` for one receiver.
 
-    Its backlog is the topic itself. It delivers each record once, so settlements have no effect.
+    Its backlog is the topic itself. It reads a requeued record from there again, and other
+    settlements have no effect. A receipt is a partition, an offset and the delivery count.
     """
+
+    redelivers = True
 
     def __init__(
         self,
@@ -258,6 +261,7 @@ class TopicCursor(ReadOnlySource):
         self._batches: deque[ReadBatch] = deque()
         self._next = 0  # the place in the first batch
         self._buffered_bytes = 0
+        self._replay: Replay | None = None
 
     async def attach(
         self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
@@ -284,11 +288,49 @@ class TopicCursor(ReadOnlySource):
         unread = sum(max(0, last - at) for last, at in zip_longest(end, positions, fillvalue=0))
         return unread + sum(len(batch.records) for batch in self._batches) - self._next
 
+    def settle(
+        self,
+        receipts: Sequence[tuple[int, int, int]],
+        disposition: Disposition,
+        *,
+        reason: str = "",
+        headers: bytes = b"",
+        on_lost: Callable[[], None] | None = None,
+    ) -> None:
+        is_requeued = disposition in (Disposition.REQUEUE, Disposition.RETURN)
+        if not (is_requeued and self.redelivers) or self._receiver is None:
+            return
+        positions = list(self._next_positions())
+        self._replay = self._replay or Replay()
+        self._replay.note_passed(tuple(positions))
+        for partition, offset, count in receipts:
+            next_count = count + 1 if disposition is Disposition.REQUEUE else count
+            self._replay.add(partition, offset, next_count)
+            positions[partition] = min(positions[partition], offset)
+        self._seek(tuple(positions))
+
     # --- following -------------------------------------------------------------------------------
 
     @property
     def _read_positions(self) -> Positions:
         return self._positions if self.reader is None else self.reader.positions
+
+    def _next_positions(self) -> Positions:
+        """Returns the first offsets that it has not examined."""
+        positions = list(self._read_positions)
+        for batch in reversed(self._batches):
+            place = self._next if batch is self._batches[0] else 0
+            positions[batch.partition] = batch.records[place][0]
+        return tuple(positions)
+
+    def _seek(self, positions: Positions) -> None:
+        """Leaves the joining to `work`, so that the settlements of one turn share a Read."""
+        self._readers.leave(self)
+        self._positions = positions
+        self._batches.clear()
+        self._next = 0
+        self._buffered_bytes = 0
+        self._readers.schedule(self)
 
     @property
     def is_full(self) -> bool:
@@ -319,12 +361,29 @@ class TopicCursor(ReadOnlySource):
             batch = self._batches[0]
             offset, record = batch.records[self._next]
             self._step(batch)
+            count = 1 if self._replay is None else self._replayed(self._replay, batch, offset)
+            if not count:
+                spent_us += 1
+                continue
             is_wanted, examining_us = self._examine(batch, offset, record, now_ms)
             spent_us += examining_us
             if is_wanted:
                 spent_us += _RECORD_US + _HEADER_US * len(record.headers)
-                receiver.deliver(SourcedMessage(record, 1, (batch.partition, offset)))
+                receiver.deliver(SourcedMessage(record, count, (batch.partition, offset, count)))
+        if self.reader is None and self._receiver is not None and not self._batches:
+            self._readers.join(self, self._positions)
         return spent_us
+
+    def _replayed(self, replay: Replay, batch: ReadBatch, offset: int) -> int:
+        """Works like `Replay.take`. After the last requeued record, the cursor skips ahead."""
+        count = replay.take(batch.partition, offset)
+        if replay.is_complete:
+            self._replay = None
+            positions = self._next_positions()
+            replay.note_passed(positions)
+            if replay.passed != positions:
+                self._seek(replay.passed)
+        return count
 
     def _examine(
         self, batch: ReadBatch, offset: int, record: Record, now_ms: int
@@ -343,10 +402,7 @@ class TopicCursor(ReadOnlySource):
             self._batches.popleft()
             self._next = 0
             self._buffered_bytes -= batch.size_bytes
-            if self.reader is None:
-                if not self._batches:
-                    self._readers.join(self, self._positions)
-            elif not self.is_full:
+            if self.reader is not None and not self.is_full:
                 self.reader.has_room.set()
 
 

@@ -8,12 +8,13 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
+from typing import cast
 
 from cluster import features
 from node.base.accounts import total_account
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.delivery.push.source import ConsumerOptions, LeasingSource, MessageSource
+from node.delivery.push.source import ConsumerOptions, LeasingSource, MessageSource, PushReceiver
 from node.delivery.push.sources import ReplicatedSources
 from node.messaging.queues.handle import deletion_refusal
 from node.messaging.queues.replicated.declarations import QueueDeclarations
@@ -147,16 +148,18 @@ class ReplicatedQueue:
 
     async def describe(self, call: Call, *, renew: bool) -> pb.QueueInfo | None:
         if renew:  # Monitoring must not interrupt the leasing ahead.
-            await self._quiesce()
+            await self.quiesce()
         return await self.count(call, Deadline.of(call), renew=renew)
 
-    async def has_more_for(self, source: LeasingSource) -> bool:
-        """Returns whether a message is ready for one of the queue's sources, or on its way."""
-        session_id, before = source.leased
+    async def has_more_for(self, source: MessageSource, receiver: PushReceiver) -> bool:
+        leasing = cast(LeasingSource, source)
+        if leasing.is_standby(receiver):
+            return False
+        session_id, before = leasing.leased
         call = BrokerCall()
         request = CountQueueRequest(session_id=session_id)
         info = await self._counted(self._services.views.count, request, call, Deadline.of(call))
-        known = max(before, source.leased[1])
+        known = max(before, leasing.leased[1])
         return info is not None and (
             info.ready_messages > 0 or info.unacknowledged_messages > known
         )
@@ -182,7 +185,7 @@ class ReplicatedQueue:
         return info
 
     async def purge(self, call: Call) -> int | None:
-        await self._quiesce()
+        await self.quiesce()
         request = pb.PurgeQueueRequest(name=self._row.subscription_id)
         answers = await self._ask(self._services.views.purge, request, call, Deadline.of(call))
         return None if answers is None else sum(answer.purged_messages for answer in answers)
@@ -253,9 +256,7 @@ class ReplicatedQueue:
         rules = None if settings is None else settings.rules
         return settings is None or bool(rules and (rules.auto_delete or rules.idle_expiry_ms))
 
-    async def _quiesce(self) -> None:
-        """Completes this node's settlements and gives back what it has leased ahead, so that a
-        count or a purge that follows is exact."""
+    async def quiesce(self) -> None:
         await self._services.sources.quiesce(self._row.subscription_id)
 
     async def _count_ready(self) -> int:
@@ -269,7 +270,7 @@ class ReplicatedQueue:
         """Lets the queue's dead letters leave, and counts it for the last time."""
         try:
             async with asyncio.timeout_at(deadline.at):
-                await self._quiesce()
+                await self.quiesce()
         except TimeoutError:
             raise RequestRefused("NO_LEADER", "the queue's leader has not answered") from None
         return await self._counted(self._services.views.finish, CountQueueRequest(), call, deadline)

@@ -36,6 +36,7 @@ class StreamCursor(TopicCursor):
         super().__init__(views.readers, topic, (offset,), selector, self._end, call.restricted_user)
         self._views = views
         self._options = options
+        self.redelivers = options.redelivers
         # As in RabbitMQ, a consumer that names a future offset gets nothing before it.
         self._first_offset = options.start.value if options.start.kind is StartKind.OFFSET else 0
         self._has_worked = asyncio.Event()
@@ -84,7 +85,7 @@ class StreamCursor(TopicCursor):
     def _examine(
         self, batch: ReadBatch, offset: int, record: Record, now_ms: int
     ) -> tuple[bool, int]:
-        _, value_filter, condition = self._options
+        _, value_filter, condition, _ = self._options
         is_wanted = offset >= self._first_offset
         spent_us = 1
         if is_wanted and value_filter is not None:

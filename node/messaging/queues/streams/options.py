@@ -48,6 +48,7 @@ class StreamOptions(NamedTuple):
     start: StreamStart = StreamStart()
     value_filter: ValueFilter | None = None
     condition: Callable[[Record], tuple[bool, int]] | None = None
+    redelivers: bool = False  # A requeued message returns, as in JMS but unlike in RabbitMQ.
 
 
 FROM_NEXT = StreamOptions()

@@ -471,6 +471,15 @@ class InMemoryQueue:
     async def count_ready(self) -> int:
         return len(self._ready)
 
+    def has_more_for(self, receiver: PushReceiver) -> bool:
+        """Delivers what it can now, and returns whether more may follow for a receiver."""
+        self.wake(receiver)
+        if not self._ready or self._consumers.is_standby(receiver):
+            return False
+        if self._targeted is None or len(self._dead_letters) >= DEAD_LETTERS_MAX:
+            return True
+        return self._targeted.is_out_of_time or bool(self._spilled.pages)
+
     def place_of(self, receipt: HeldMessage) -> tuple[int, int]:
         return 0, abs(receipt.place)
 

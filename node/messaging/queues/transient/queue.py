@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 from node.base.rpc.call import Call, Deadline
-from node.delivery.push.source import ConsumerOptions, MessageSource, SourcedMessage
+from node.delivery.push.source import ConsumerOptions, MessageSource, PushReceiver, SourcedMessage
 from node.messaging.queues.handle import deletion_refusal
 from node.messaging.queues.replicated.directory import SUBSCRIPTION
 from node.messaging.queues.spec import QueueSpec
@@ -66,6 +66,12 @@ class ExclusiveQueue:
 
     def browse(self) -> AsyncIterator[SourcedMessage]:
         return self._own().browse()
+
+    async def has_more_for(self, source: MessageSource, receiver: PushReceiver) -> bool:
+        return self._own().has_more_for(receiver)
+
+    async def quiesce(self) -> None:
+        """Has nothing to do, because settlements take effect at once."""
 
     async def describe(self, call: Call, *, renew: bool) -> pb.QueueInfo | None:
         if (owned := self._owned) is not None:

@@ -62,6 +62,9 @@ async def _complete(parts: ClientParts, topic: str, found: pb.BrowsedRecord) -> 
 async def replicated_messages(
     parts: ClientParts, queue: NamedQueue, selector: str
 ) -> AsyncIterator[SourcedMessage]:
+    """Leaves out the messages that clients of this node have acknowledged before the call."""
+    handle = parts.api.destinations.handle(queue)
+    await parts.retrying(lambda _context: handle.quiesce())
     async for found in browse(parts, browse_request(queue, _UNSETTLED, selector)):
         count = found.delivery_count + (found.state != pb.RECORD_STATE_LEASED)
         yield SourcedMessage(found.record, count, (found.partition, found.offset))

@@ -240,7 +240,7 @@ class FeedAttacher:
                 selector=self._queue_selector,
                 takes_over=self._options.is_exclusive,
             )
-            feed.may_have_more = partial(self._api.has_more_for, storage, consumption.source)
+            feed.may_have_more = partial(handle.has_more_for, consumption.source, consumption)
         else:
             is_copied = storage.restored_by or storage.source_id
             is_new = storage.number > self._last_old_topic and not is_copied
@@ -267,7 +267,7 @@ class FeedAttacher:
             takes_over=self._options.is_exclusive,
         )
         feed.attached(consumption)
-        feed.may_have_more = _nothing  # A queue in memory has delivered before `wake` returns.
+        feed.may_have_more = partial(queue.has_more_for, consumption.source, consumption)
         self.subscription.add_feed(queue.storage_id, feed)
 
     # --- browsing --------------------------------------------------------------------------------
@@ -323,7 +323,3 @@ def _origin(wanted: _FeedTarget) -> FeedOrigin:
 
 def _deleted(name: str) -> DestinationError:
     return DestinationError(Problem.INVALID_DESTINATION, f"{name} was deleted")
-
-
-async def _nothing() -> bool:
-    return False

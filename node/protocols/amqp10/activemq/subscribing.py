@@ -33,7 +33,8 @@ class DestinationSource(SourceTerminus):
         self._acknowledges = link.is_presettled and not is_auto_ack
         self._link = link
         self._client = client
-        self._options = replace(options, is_auto_ack=is_auto_ack)
+        stream = options.stream._replace(redelivers=True)
+        self._options = replace(options, is_auto_ack=is_auto_ack, stream=stream)
         self._earlier_failure = client.last_failure
         self._browsed = asyncio.Event()
         self._released = link.peer.released
