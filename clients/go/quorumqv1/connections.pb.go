@@ -100,6 +100,7 @@ type ConnectionInfo struct {
 	Worker          uint32                 `protobuf:"varint,20,opt,name=worker,proto3" json:"worker,omitempty"`
 	WaitReason      string                 `protobuf:"bytes,21,opt,name=wait_reason,json=waitReason,proto3" json:"wait_reason,omitempty"`
 	ProtocolVersion string                 `protobuf:"bytes,22,opt,name=protocol_version,json=protocolVersion,proto3" json:"protocol_version,omitempty"`
+	ContainerId     string                 `protobuf:"bytes,23,opt,name=container_id,json=containerId,proto3" json:"container_id,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -284,6 +285,13 @@ func (x *ConnectionInfo) GetWaitReason() string {
 func (x *ConnectionInfo) GetProtocolVersion() string {
 	if x != nil {
 		return x.ProtocolVersion
+	}
+	return ""
+}
+
+func (x *ConnectionInfo) GetContainerId() string {
+	if x != nil {
+		return x.ContainerId
 	}
 	return ""
 }
@@ -1325,7 +1333,7 @@ var File_quorumq_v1_connections_proto protoreflect.FileDescriptor
 const file_quorumq_v1_connections_proto_rawDesc = "" +
 	"\n" +
 	"\x1cquorumq/v1/connections.proto\x12\n" +
-	"quorumq.v1\"\xe9\x05\n" +
+	"quorumq.v1\"\x8c\x06\n" +
 	"\x0eConnectionInfo\x12#\n" +
 	"\rconnection_id\x18\x01 \x01(\tR\fconnectionId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x1a\n" +
@@ -1351,7 +1359,8 @@ const file_quorumq_v1_connections_proto_rawDesc = "" +
 	"\x06worker\x18\x14 \x01(\rR\x06worker\x12\x1f\n" +
 	"\vwait_reason\x18\x15 \x01(\tR\n" +
 	"waitReason\x12)\n" +
-	"\x10protocol_version\x18\x16 \x01(\tR\x0fprotocolVersion\"\xb7\x01\n" +
+	"\x10protocol_version\x18\x16 \x01(\tR\x0fprotocolVersion\x12!\n" +
+	"\fcontainer_id\x18\x17 \x01(\tR\vcontainerId\"\xb7\x01\n" +
 	"\x11ConnectionTraffic\x12-\n" +
 	"\x12published_messages\x18\x01 \x01(\x04R\x11publishedMessages\x12-\n" +
 	"\x12delivered_messages\x18\x02 \x01(\x04R\x11deliveredMessages\x12%\n" +

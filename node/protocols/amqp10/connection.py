@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from node.api.admin.connections.calls import ConsumerState
+from node.api.admin.connections.calls import ConsumerState, client_text
 from node.api.context import RequestContext
 from node.api.queues.named_queues import QueueOwner
 from node.base.shares import UserShares
@@ -180,6 +180,7 @@ class Amqp10Connection(PhasedConnection):
         if self._reply is None:
             info.state = "starting"
             return
+        info.container_id = client_text(self.open.container_id)
         info.heartbeat_ms = self.open.idle_time_out or 0
         if self._phase is Phase.TAKING and self._backlog_tasks():
             info.state = "blocked"

@@ -146,6 +146,7 @@ async def test_an_operator_sees_and_closes_a_connection(cluster, other, channel)
     await (await session.receiver(QUEUE, 5, name="stuck")).take(2)
     (found,) = await listed(cluster, user="ada")
     assert (found.protocol_version, found.client_name, found.sources) == ("1.0", "billing", ["q"])
+    assert found.container_id == "billing"
     totals = found.totals
     assert found.held_messages == totals.published_messages == totals.delivered_messages == 2
     request = pb.CloseConnectionRequest(connection_id=found.connection_id, reason="too slow")

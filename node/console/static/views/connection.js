@@ -63,6 +63,7 @@ function details(it) {
     User: it.user,
     "Deliveries wait because": it.wait_reason,
     "Client name": it.client_name,
+    "Container id": it.container_id,
     Library: it.client_library,
     Namespace: readable(it.namespace),
     Connected: when(it.connected_at_ms),

@@ -111,6 +111,8 @@ def _connection(info: pb.ConnectionInfo) -> JsonObject:
         "send_oct": info.totals.sent_bytes,
         "send_oct_details": {"rate": info.rates.sent_bytes},
     }
+    if info.protocol_version:
+        item["container_id"] = info.container_id
     if info.client_name:
         item["user_provided_name"] = item["client_properties"]["connection_name"] = info.client_name
     return item
