@@ -19,7 +19,6 @@ from node.messaging.queues.transient.queue import ExclusiveQueue
 from node.messaging.routing.topology import no_exchange
 from node.store.metadata.partition_router import full_name, require_topic
 from node.store.metadata.policies import exemptions, topics
-from node.store.metadata.policies.exemptions import stream_warnings
 from node.store.metadata.policies.matching import Matched, PolicySet
 from node.store.metadata.policies.precedence import Settings
 from node.store.metadata.policies.queues import exclusive_values, subscription_values
@@ -112,10 +111,11 @@ class PolicyApi:
         info = await queue.describe(context, renew=False)
         if info is None or not info.HasField("config"):
             raise RequestRefused("NO_LEADER", f"the node that holds queue {key} does not answer")
-        matched = policies.matching(queue.target.subject(self._catalog, info.config))
-        return _response(
-            exclusive_values(info.config, matched), matched, exemptions.exclusive_warnings(matched)
-        )
+        subject = queue.target.subject(self._catalog, info.config)
+        matched = policies.matching(subject)
+        warnings = list(exemptions.exclusive_warnings(matched))
+        warnings += exemptions.type_warnings(policies, subject)
+        return _response(exclusive_values(info.config, matched), matched, warnings)
 
     def _of_topic(
         self, name: str, subscription: str, policies: PolicySet
@@ -128,7 +128,7 @@ class PolicyApi:
             catalog, topic, topics.topic_values(topic, subject, matched)
         )
         warnings = list(exemptions.topic_warnings(catalog, topic, subject, matched))
-        warnings += stream_warnings(policies.skipping(subject))
+        warnings += exemptions.type_warnings(policies, subject)
         if subscription:
             row = catalog.subscription_by_name(topic.number, subscription)
             if row is None or row.kind is not SubscriptionKind.QUEUE:

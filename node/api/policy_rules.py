@@ -11,8 +11,12 @@ from typing import Any
 from node.store.metadata.policies.checks import check_policy as check_policy
 from node.store.metadata.policies.matching import Matched, PolicySet, Subject
 from node.store.metadata.policies.matching import ResourceKind as ResourceKind
+from node.store.metadata.policies.matching import matched_kinds as matched_kinds
 from node.store.metadata.policies.patterns import compile_pattern as compile_pattern
 from node.store.metadata.policies.precedence import QUEUE_FIELDS, combine, values_of, with_source
+from node.store.metadata.policies.queue_types import (
+    differences_from_rabbitmq as differences_from_rabbitmq,
+)
 from node.store.metadata.policies.subjects import queue_kind as queue_kind
 from node.store.metadata.routing.model import BINDINGS_PER_COMMAND_MAX as BINDINGS_PER_COMMAND_MAX
 from node.store.metadata.topics.queue_settings import refuse_other_config as refuse_other_config

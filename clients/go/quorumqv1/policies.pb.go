@@ -82,6 +82,55 @@ func (PolicyTarget) EnumDescriptor() ([]byte, []int) {
 	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{0}
 }
 
+type PolicyMatching int32
+
+const (
+	PolicyMatching_POLICY_MATCHING_UNSPECIFIED PolicyMatching = 0
+	PolicyMatching_POLICY_MATCHING_NATIVE      PolicyMatching = 1
+	PolicyMatching_POLICY_MATCHING_RABBITMQ    PolicyMatching = 2
+)
+
+// Enum value maps for PolicyMatching.
+var (
+	PolicyMatching_name = map[int32]string{
+		0: "POLICY_MATCHING_UNSPECIFIED",
+		1: "POLICY_MATCHING_NATIVE",
+		2: "POLICY_MATCHING_RABBITMQ",
+	}
+	PolicyMatching_value = map[string]int32{
+		"POLICY_MATCHING_UNSPECIFIED": 0,
+		"POLICY_MATCHING_NATIVE":      1,
+		"POLICY_MATCHING_RABBITMQ":    2,
+	}
+)
+
+func (x PolicyMatching) Enum() *PolicyMatching {
+	p := new(PolicyMatching)
+	*p = x
+	return p
+}
+
+func (x PolicyMatching) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (PolicyMatching) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorumq_v1_policies_proto_enumTypes[1].Descriptor()
+}
+
+func (PolicyMatching) Type() protoreflect.EnumType {
+	return &file_quorumq_v1_policies_proto_enumTypes[1]
+}
+
+func (x PolicyMatching) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use PolicyMatching.Descriptor instead.
+func (PolicyMatching) EnumDescriptor() ([]byte, []int) {
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{1}
+}
+
 type SettingSource int32
 
 const (
@@ -121,11 +170,11 @@ func (x SettingSource) String() string {
 }
 
 func (SettingSource) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_policies_proto_enumTypes[1].Descriptor()
+	return file_quorumq_v1_policies_proto_enumTypes[2].Descriptor()
 }
 
 func (SettingSource) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_policies_proto_enumTypes[1]
+	return &file_quorumq_v1_policies_proto_enumTypes[2]
 }
 
 func (x SettingSource) Number() protoreflect.EnumNumber {
@@ -134,7 +183,7 @@ func (x SettingSource) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SettingSource.Descriptor instead.
 func (SettingSource) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{1}
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{2}
 }
 
 type PolicySettings struct {
@@ -337,6 +386,7 @@ type Policy struct {
 	IgnoredKeysJson string                 `protobuf:"bytes,8,opt,name=ignored_keys_json,json=ignoredKeysJson,proto3" json:"ignored_keys_json,omitempty"`
 	Mirrors         []string               `protobuf:"bytes,9,rep,name=mirrors,proto3" json:"mirrors,omitempty"`
 	PromotionsMs    []int64                `protobuf:"varint,10,rep,packed,name=promotions_ms,json=promotionsMs,proto3" json:"promotions_ms,omitempty"`
+	Matching        PolicyMatching         `protobuf:"varint,11,opt,name=matching,proto3,enum=quorumq.v1.PolicyMatching" json:"matching,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -439,6 +489,13 @@ func (x *Policy) GetPromotionsMs() []int64 {
 		return x.PromotionsMs
 	}
 	return nil
+}
+
+func (x *Policy) GetMatching() PolicyMatching {
+	if x != nil {
+		return x.Matching
+	}
+	return PolicyMatching_POLICY_MATCHING_UNSPECIFIED
 }
 
 type ResourceImpact struct {
@@ -1296,7 +1353,7 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"_placementB\x18\n" +
 	"\x16_local_retention_bytesB\x15\n" +
 	"\x13_local_retention_msB\x17\n" +
-	"\x15_dead_letter_strategy\"\xe6\x02\n" +
+	"\x15_dead_letter_strategy\"\x9e\x03\n" +
 	"\x06Policy\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -1309,7 +1366,8 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\x11ignored_keys_json\x18\b \x01(\tR\x0fignoredKeysJson\x12\x18\n" +
 	"\amirrors\x18\t \x03(\tR\amirrors\x12#\n" +
 	"\rpromotions_ms\x18\n" +
-	" \x03(\x03R\fpromotionsMs\"\xe0\x02\n" +
+	" \x03(\x03R\fpromotionsMs\x126\n" +
+	"\bmatching\x18\v \x01(\x0e2\x1a.quorumq.v1.PolicyMatchingR\bmatching\"\xe0\x02\n" +
 	"\x0eResourceImpact\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\"\n" +
@@ -1391,7 +1449,11 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\x14POLICY_TARGET_TOPICS\x10\x03\x12\x1b\n" +
 	"\x17POLICY_TARGET_EXCHANGES\x10\x04\x12 \n" +
 	"\x1cPOLICY_TARGET_CLASSIC_QUEUES\x10\x05\x12\x1f\n" +
-	"\x1bPOLICY_TARGET_QUORUM_QUEUES\x10\x06*\xa2\x01\n" +
+	"\x1bPOLICY_TARGET_QUORUM_QUEUES\x10\x06*k\n" +
+	"\x0ePolicyMatching\x12\x1f\n" +
+	"\x1bPOLICY_MATCHING_UNSPECIFIED\x10\x00\x12\x1a\n" +
+	"\x16POLICY_MATCHING_NATIVE\x10\x01\x12\x1c\n" +
+	"\x18POLICY_MATCHING_RABBITMQ\x10\x02*\xa2\x01\n" +
 	"\rSettingSource\x12\x1e\n" +
 	"\x1aSETTING_SOURCE_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16SETTING_SOURCE_DEFAULT\x10\x01\x12\x16\n" +
@@ -1419,56 +1481,58 @@ func file_quorumq_v1_policies_proto_rawDescGZIP() []byte {
 	return file_quorumq_v1_policies_proto_rawDescData
 }
 
-var file_quorumq_v1_policies_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_quorumq_v1_policies_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_quorumq_v1_policies_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_quorumq_v1_policies_proto_goTypes = []any{
 	(PolicyTarget)(0),                    // 0: quorumq.v1.PolicyTarget
-	(SettingSource)(0),                   // 1: quorumq.v1.SettingSource
-	(*PolicySettings)(nil),               // 2: quorumq.v1.PolicySettings
-	(*Policy)(nil),                       // 3: quorumq.v1.Policy
-	(*ResourceImpact)(nil),               // 4: quorumq.v1.ResourceImpact
-	(*PolicyImpact)(nil),                 // 5: quorumq.v1.PolicyImpact
-	(*SetPolicyRequest)(nil),             // 6: quorumq.v1.SetPolicyRequest
-	(*SetPolicyResponse)(nil),            // 7: quorumq.v1.SetPolicyResponse
-	(*DeletePolicyRequest)(nil),          // 8: quorumq.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),         // 9: quorumq.v1.DeletePolicyResponse
-	(*ListPoliciesRequest)(nil),          // 10: quorumq.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),         // 11: quorumq.v1.ListPoliciesResponse
-	(*GetEffectiveSettingsRequest)(nil),  // 12: quorumq.v1.GetEffectiveSettingsRequest
-	(*GetEffectiveSettingsResponse)(nil), // 13: quorumq.v1.GetEffectiveSettingsResponse
-	nil,                                  // 14: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
-	(QueueOverflow)(0),                   // 15: quorumq.v1.QueueOverflow
-	(Placement)(0),                       // 16: quorumq.v1.Placement
-	(DeadLetterStrategy)(0),              // 17: quorumq.v1.DeadLetterStrategy
+	(PolicyMatching)(0),                  // 1: quorumq.v1.PolicyMatching
+	(SettingSource)(0),                   // 2: quorumq.v1.SettingSource
+	(*PolicySettings)(nil),               // 3: quorumq.v1.PolicySettings
+	(*Policy)(nil),                       // 4: quorumq.v1.Policy
+	(*ResourceImpact)(nil),               // 5: quorumq.v1.ResourceImpact
+	(*PolicyImpact)(nil),                 // 6: quorumq.v1.PolicyImpact
+	(*SetPolicyRequest)(nil),             // 7: quorumq.v1.SetPolicyRequest
+	(*SetPolicyResponse)(nil),            // 8: quorumq.v1.SetPolicyResponse
+	(*DeletePolicyRequest)(nil),          // 9: quorumq.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),         // 10: quorumq.v1.DeletePolicyResponse
+	(*ListPoliciesRequest)(nil),          // 11: quorumq.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),         // 12: quorumq.v1.ListPoliciesResponse
+	(*GetEffectiveSettingsRequest)(nil),  // 13: quorumq.v1.GetEffectiveSettingsRequest
+	(*GetEffectiveSettingsResponse)(nil), // 14: quorumq.v1.GetEffectiveSettingsResponse
+	nil,                                  // 15: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
+	(QueueOverflow)(0),                   // 16: quorumq.v1.QueueOverflow
+	(Placement)(0),                       // 17: quorumq.v1.Placement
+	(DeadLetterStrategy)(0),              // 18: quorumq.v1.DeadLetterStrategy
 }
 var file_quorumq_v1_policies_proto_depIdxs = []int32{
-	15, // 0: quorumq.v1.PolicySettings.overflow:type_name -> quorumq.v1.QueueOverflow
-	16, // 1: quorumq.v1.PolicySettings.placement:type_name -> quorumq.v1.Placement
-	17, // 2: quorumq.v1.PolicySettings.dead_letter_strategy:type_name -> quorumq.v1.DeadLetterStrategy
+	16, // 0: quorumq.v1.PolicySettings.overflow:type_name -> quorumq.v1.QueueOverflow
+	17, // 1: quorumq.v1.PolicySettings.placement:type_name -> quorumq.v1.Placement
+	18, // 2: quorumq.v1.PolicySettings.dead_letter_strategy:type_name -> quorumq.v1.DeadLetterStrategy
 	0,  // 3: quorumq.v1.Policy.target:type_name -> quorumq.v1.PolicyTarget
-	2,  // 4: quorumq.v1.Policy.settings:type_name -> quorumq.v1.PolicySettings
-	4,  // 5: quorumq.v1.PolicyImpact.resources:type_name -> quorumq.v1.ResourceImpact
-	3,  // 6: quorumq.v1.SetPolicyRequest.policy:type_name -> quorumq.v1.Policy
-	3,  // 7: quorumq.v1.SetPolicyResponse.policy:type_name -> quorumq.v1.Policy
-	5,  // 8: quorumq.v1.SetPolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	5,  // 9: quorumq.v1.DeletePolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	3,  // 10: quorumq.v1.ListPoliciesResponse.policies:type_name -> quorumq.v1.Policy
-	2,  // 11: quorumq.v1.GetEffectiveSettingsResponse.settings:type_name -> quorumq.v1.PolicySettings
-	14, // 12: quorumq.v1.GetEffectiveSettingsResponse.sources:type_name -> quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
-	1,  // 13: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
-	6,  // 14: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
-	8,  // 15: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
-	10, // 16: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
-	12, // 17: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
-	7,  // 18: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
-	9,  // 19: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
-	11, // 20: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
-	13, // 21: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
-	18, // [18:22] is the sub-list for method output_type
-	14, // [14:18] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	3,  // 4: quorumq.v1.Policy.settings:type_name -> quorumq.v1.PolicySettings
+	1,  // 5: quorumq.v1.Policy.matching:type_name -> quorumq.v1.PolicyMatching
+	5,  // 6: quorumq.v1.PolicyImpact.resources:type_name -> quorumq.v1.ResourceImpact
+	4,  // 7: quorumq.v1.SetPolicyRequest.policy:type_name -> quorumq.v1.Policy
+	4,  // 8: quorumq.v1.SetPolicyResponse.policy:type_name -> quorumq.v1.Policy
+	6,  // 9: quorumq.v1.SetPolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	6,  // 10: quorumq.v1.DeletePolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	4,  // 11: quorumq.v1.ListPoliciesResponse.policies:type_name -> quorumq.v1.Policy
+	3,  // 12: quorumq.v1.GetEffectiveSettingsResponse.settings:type_name -> quorumq.v1.PolicySettings
+	15, // 13: quorumq.v1.GetEffectiveSettingsResponse.sources:type_name -> quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
+	2,  // 14: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
+	7,  // 15: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
+	9,  // 16: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
+	11, // 17: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
+	13, // 18: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
+	8,  // 19: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
+	10, // 20: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
+	12, // 21: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
+	14, // 22: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
+	19, // [19:23] is the sub-list for method output_type
+	15, // [15:19] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_policies_proto_init() }
@@ -1491,7 +1555,7 @@ func file_quorumq_v1_policies_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_policies_proto_rawDesc), len(file_quorumq_v1_policies_proto_rawDesc)),
-			NumEnums:      2,
+			NumEnums:      3,
 			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,

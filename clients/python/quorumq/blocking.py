@@ -200,6 +200,7 @@ class BlockingPolicies(_BlockingService[Policies]):
     """Offers every call of `Policies`."""
 
     set_policy = waiting(Policies.set_policy)
+    put_policy = waiting(Policies.put_policy)
     delete_policy = waiting(Policies.delete_policy)
     list_policies = waiting(Policies.list_policies)
     get_effective_settings = waiting(Policies.get_effective_settings)

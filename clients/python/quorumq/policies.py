@@ -21,6 +21,7 @@ POLICY_TARGETS = {
     "classic-queues": pb.POLICY_TARGET_CLASSIC_QUEUES,
     "quorum-queues": pb.POLICY_TARGET_QUORUM_QUEUES,
 }
+POLICY_MATCHINGS = {"native": pb.POLICY_MATCHING_NATIVE, "rabbitmq": pb.POLICY_MATCHING_RABBITMQ}
 
 
 @methods_name_arguments
@@ -37,6 +38,7 @@ class Policies(ServiceCalls):
         apply_to: PolicyTarget = "all",
         priority: int = 0,
         is_operator: bool = False,
+        matching: Literal["native", "rabbitmq"] | None = None,
         ignored_keys_json: str = "",
         validate_only: bool = False,
         allow_data_loss: bool = False,
@@ -45,11 +47,14 @@ class Policies(ServiceCalls):
         """Creates or replaces a policy for the names in which the regular expression occurs.
 
         `settings` are fields of PolicySettings, as in `length_max=10, overflow="reject-publish"`.
+        `matching` is the rule by which the policy skips types of queues; see PolicyMatching.
         A change that would delete data raises FailedPrecondition unless `allow_data_loss` is set.
         With `validate_only`, nothing changes, and the result's `impact` says what would.
         """
         if apply_to not in POLICY_TARGETS:
             raise ValueError(f"apply_to is one of {', '.join(POLICY_TARGETS)}, not {apply_to!r}")
+        if matching is not None and matching not in POLICY_MATCHINGS:
+            raise ValueError(f"matching is one of {', '.join(POLICY_MATCHINGS)}, not {matching!r}")
         settings |= chosen_numbers(settings)
         if "retry_delay_ms_max" in settings:  # Its name does not end like that of a duration.
             longest = cast("Duration", settings["retry_delay_ms_max"])
@@ -63,7 +68,16 @@ class Policies(ServiceCalls):
             is_operator=is_operator,
             settings=config_message(pb.PolicySettings, settings),
             ignored_keys_json=ignored_keys_json,
+            matching=POLICY_MATCHINGS[matching] if matching else None,
         )
+        return await self.put_policy(
+            policy, validate_only=validate_only, allow_data_loss=allow_data_loss
+        )
+
+    async def put_policy(
+        self, policy: pb.Policy, *, validate_only: bool = False, allow_data_loss: bool = False
+    ) -> pb.SetPolicyResponse:
+        """Works like `set_policy` for a Policy message, such as one from `list_policies`."""
         request = pb.SetPolicyRequest(
             policy=policy, validate_only=validate_only, allow_data_loss=allow_data_loss
         )

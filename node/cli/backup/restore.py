@@ -201,8 +201,9 @@ class BackupRestore:
     def _choose_policies(self, target: ClusterCatalog) -> None:
         """Only a whole backup brings its policies. Single topics get those of the cluster."""
         for row in self._catalog.objects if self.clears_retention else ():
-            if (policy := stored_policy(row.kind, row.name, row.value)) is not None:
-                policy.settings.ClearField("retention_ms")
+            policy = stored_policy(row.kind, row.name, row.value)
+            if policy is not None and policy.settings.retention_ms:
+                policy.settings.retention_ms = 0  # Without the field, it would match other queues.
                 row.value = policy.SerializeToString(deterministic=True)
         saved, present = policies_in(self._catalog).policies, policies_in(target.rows).policies
         taken = {(one.namespace, one.name, one.is_operator) for one in present}

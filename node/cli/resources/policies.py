@@ -22,7 +22,7 @@ from node.cli.framework.session import change, confirm, current_output, options,
 from node.cli.resources.effective_settings import readable_settings
 from node.cli.resources.queues import limit_options
 from node.cli.resources.topics import retention_options
-from quorumq.policies import POLICY_TARGETS
+from quorumq.policies import POLICY_MATCHINGS, POLICY_TARGETS
 from quorumq.v1 import policies_pb2 as pb
 
 R = TypeVar("R", pb.SetPolicyResponse, pb.DeletePolicyResponse)
@@ -35,6 +35,7 @@ _COLUMNS = (
     ("applies to", "target"),
     ("priority", "priority"),
     ("settings", "settings"),
+    ("matching", "matching"),
 )
 
 _identity = options(
@@ -81,6 +82,11 @@ def command() -> None:
     default=0,
     help="The matching policy with the highest priority applies. Default: 0.",
 )
+@click.option(
+    "--matching",
+    type=click.Choice(list(POLICY_MATCHINGS)),
+    help="With rabbitmq, it skips the queue types that lack one of its keys. Default: native.",
+)
 @limit_options
 @click.option(
     "--dead-letter-queue",
@@ -126,6 +132,22 @@ def set_policy(dead_letter_queue: str | None, dry_run: bool, yes: bool, **given:
     _conclude(response, output, dry_run=dry_run)
 
 
+@command.command("set-matching")
+@_identity
+@click.argument("rule", type=click.Choice(list(POLICY_MATCHINGS)))
+@_safeguards
+def set_matching(rule: str, dry_run: bool, yes: bool, **named: Any) -> None:
+    """Change which types of queues a policy skips. Asks first if that would delete data."""
+    policy = _find(**named)
+    policy.matching = POLICY_MATCHINGS[rule]
+    response = _change(
+        lambda client, **how: client.policies.put_policy(policy, **how), dry_run=dry_run, yes=yes
+    )
+    if not response.policy.matching:
+        raise failures.CommandFailed("FEATURE_NOT_ENABLED", "upgrade all nodes first")
+    _conclude(response, current_output(), dry_run=dry_run)
+
+
 @command.command("list")
 @listed_namespace_option
 def list_policies(namespace: str | None) -> None:
@@ -139,10 +161,13 @@ def list_policies(namespace: str | None) -> None:
 @_identity
 def describe(name: str, namespace: str, is_operator: bool) -> None:
     """Show a policy."""
+    _show(_find(name, namespace, is_operator), current_output())
+
+
+def _find(name: str, namespace: str, is_operator: bool) -> pb.Policy:
     for policy in run(lambda client: client.policies.list_policies(namespace=namespace)):
         if (policy.name, policy.is_operator) == (name, is_operator):
-            _show(policy, current_output())
-            return
+            return policy
     raise _not_found(name, namespace, is_operator)
 
 
@@ -220,6 +245,7 @@ def _row(policy: pb.Policy) -> dict[str, Any]:
     return row | {
         "pattern": policy.pattern or "''",
         "target": row["target"].lower().replace("_", "-"),
+        "matching": row["matching"].lower() if policy.matching else "before version 25",
         "settings": readable_settings(policy.settings) or None,
     }
 

@@ -57,9 +57,7 @@ class ArrivalEstimator:
         before = None if expected is None else matching.PolicySet(expected)
         estimate = self._estimator.begin(before, policies, is_passive=True)
         if before is not None:
-            others = matching.PolicySet(
-                one for one in policies.policies if one not in before.policies
-            )
+            others = policies.without(before)
             # Even a harmless policy can displace the one that keeps a queue's dead letters.
             may_displace = bool(others) and before.sets(*precedence.DEAD_LETTER_FIELDS)
             if not (may_displace or others.sets(*REMOVING_FIELDS, *precedence.DEAD_LETTER_FIELDS)):

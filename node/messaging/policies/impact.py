@@ -31,8 +31,8 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.exemptions import (
     exclusive_warnings,
     queue_warnings,
-    stream_warnings,
     topic_warnings,
+    type_warnings,
 )
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, PolicySet
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, RETENTION_FIELDS, Settings
@@ -73,6 +73,7 @@ class Estimate:
 
     before: PolicySet | None  # None if nothing has applied so far, not even own settings
     after: PolicySet
+    changed: PolicySet  # those of `after` that `before` lacks
     destinations: Callable[[str], DeadLetterDestinations]  # by namespace
     is_passive: bool  # The topics are hidden or read-only.
     impact: pb.PolicyImpact = field(default_factory=pb.PolicyImpact)
@@ -178,7 +179,8 @@ class ImpactEstimator:
         def destinations(namespace: str) -> DeadLetterDestinations:
             return DeadLetterDestinations(self._catalog, namespace, after, self._is_queue)
 
-        return Estimate(before, after, destinations, is_passive)
+        changed = after if before is None else after.without(before)
+        return Estimate(before, after, changed, destinations, is_passive)
 
     def _is_queue(self, key: str) -> object:
         """A restore reveals a queue before it moves dead letters there."""
@@ -236,9 +238,7 @@ class ImpactEstimator:
         matched = estimate.after.matching(subject)
         before, after = dict[str, Any](), _values(topic_values(topic, subject, matched))
         if estimate.before is not None:
-            known = estimate.before.skipping(subject)
-            added = (one for one in estimate.after.skipping(subject) if one not in known)
-            estimate.warn_of_skipped(stream_warnings(added))
+            estimate.warn_of_skipped(type_warnings(estimate.changed, subject))
             if (former := estimate.before.matching(subject)) == matched:
                 return
             before = _values(topic_values(topic, subject, former))

@@ -54,6 +54,7 @@ class PolicyService:
         check_policy(policy)
         await self.router.ensure_cluster_version(features.POLICIES)
         await self.objects.refresh(deadline)
+        policy.matching = await self._storable_matching(policy)
         row = self._row_of(policy)
         former = stored_policy(row.kind, row.name, row.value) if row else None
         old = former.settings if former else None
@@ -85,6 +86,16 @@ class PolicyService:
             await self.objects.delete(partial(self._row_of, named), deadline)
             await self.spread()
         return pb.DeletePolicyResponse(existed=True, impact=impact)
+
+    async def _storable_matching(self, policy: pb.Policy) -> pb.PolicyMatching:
+        """All nodes must match alike, and older ones know only the rule for UNSPECIFIED."""
+        try:
+            await self.router.ensure_cluster_version(features.POLICY_QUEUE_TYPES)
+        except RequestRefused as error:
+            if error.reason != "FEATURE_NOT_ENABLED":
+                raise
+            return pb.POLICY_MATCHING_UNSPECIFIED
+        return policy.matching or pb.POLICY_MATCHING_NATIVE
 
     async def _checked_impact(
         self,

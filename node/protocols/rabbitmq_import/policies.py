@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from node.api.policy_rules import check_policy, compile_pattern
+from node.api.policy_rules import ResourceKind, check_policy, compile_pattern, matched_kinds
 from node.base.rpc.errors import RequestRefused
 from node.protocols.rabbitmq_import.definitions import PREDECLARED, Definition, DefinitionsFile
 from node.protocols.rabbitmq_import.policy_json import EFFECTIVE_KEYS, STORAGE_KEYS, policy_of
@@ -23,12 +23,11 @@ FORWARDING_ADVICE = "Run a program that consumes from one side and publishes to 
 # This returns a test for the names in which a pattern occurs. It raises ValueError.
 PatternCompiler = Callable[[str], Callable[[str], object]]
 
-_NOT_FOR_CLASSIC_QUEUES = {"delivery-limit", "dead-letter-strategy", "target-group-size", "max-age"}
-
 
 class PlannedPolicy(NamedTuple):
     item: ImportItem
     policy: pb.Policy
+    kinds: tuple[ResourceKind, ...]
     matches: Callable[[str], object]
     pattern_fault: str  # Why no stored policy can have the pattern, if that is so.
 
@@ -85,11 +84,7 @@ def planned_policy(
             report.lacks(item, "Federation is not supported.", FORWARDING_ADVICE)
         else:
             report.lacks(item, f"{key} has no equivalent.", "Check whether you depend on it.")
-    if policy.target in (pb.POLICY_TARGET_ALL, pb.POLICY_TARGET_QUEUES):
-        for key in sorted(given.table("definition").keys() & _NOT_FOR_CLASSIC_QUEUES):
-            problem = f"It also applies to classic queues, which RabbitMQ skips because of {key}."
-            report.note(item, problem, "If it should not, change its apply-to in the file.")
-    return PlannedPolicy(item, policy, matches, fault)
+    return PlannedPolicy(item, policy, matched_kinds(policy), matches, fault)
 
 
 def by_precedence(policies: Iterable[PlannedPolicy]) -> list[PlannedPolicy]:

@@ -11,13 +11,14 @@ import re
 from collections.abc import Container, Mapping
 from typing import Any
 
-from node.api.policy_rules import RETRY_DELAY_MS_MAX, merged_values
+from node.api.policy_rules import RETRY_DELAY_MS_MAX, differences_from_rabbitmq, merged_values
 from node.api.queues.streams import format_age, parse_age_ms
 from node.api.topics.topology import REPLICATION_FACTOR_MAX
 from node.protocols.amqp.arguments import TEN_YEARS_MS
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.rabbitmq_import.definitions import Definition, InvalidDefinitions
 from quorumq.arguments import PLACEMENTS
+from quorumq.policies import POLICY_MATCHINGS
 from quorumq.routing import DEAD_LETTER_STRATEGIES, OVERFLOWS
 from quorumq.v1 import policies_pb2 as pb
 
@@ -38,6 +39,7 @@ STORAGE_KEYS = (
     *("initial-cluster-size", "stream-max-segment-size-bytes", "stream-filter-size-bytes"),
     *("member-placement-tag", "consumer-disconnected-timeout"),
 )
+REMATCH_ADVICE = "Review and confirm that with `quorumq policy set-matching`."
 
 _NUMBER_MAX = 2**53 - 1
 _DELIVERY_LIMIT_MAX = 9_999
@@ -87,6 +89,9 @@ def policy_of(given: Definition, namespace: str, name: str, *, is_operator: bool
     apply_to, priority = given.get("apply-to", str, "all"), given.get("priority", int, 0)
     if apply_to not in TARGETS:
         raise InvalidDefinitions(f"{given.place}: apply-to cannot be {apply_to!r}")
+    matching = given.get("matching", str, "rabbitmq")
+    if matching not in POLICY_MATCHINGS:
+        raise InvalidDefinitions(f"{given.place}: matching cannot be {matching!r}")
     if not -(2**31) <= priority < 2**31:
         raise ValueError(f"the priority {priority} needs more than 32 bits")
     policy = pb.Policy(
@@ -96,6 +101,7 @@ def policy_of(given: Definition, namespace: str, name: str, *, is_operator: bool
         target=TARGETS[apply_to],
         priority=priority,
         is_operator=is_operator,
+        matching=POLICY_MATCHINGS[matching],
         settings=_settings_of(definition, is_for_streams=apply_to == "streams"),
     )
     typed = definition_of(policy)
@@ -106,6 +112,21 @@ def policy_of(given: Definition, namespace: str, name: str, *, is_operator: bool
 
 
 def policy_item(policy: pb.Policy) -> dict[str, Any]:
+    """Adds the field `matching` to a native policy that an import would otherwise change."""
+    item = _rabbitmq_item(policy)
+    if policy.matching == pb.POLICY_MATCHING_NATIVE and differences_from_rabbitmq(policy):
+        item["matching"] = "native"
+    return item
+
+
+def changes_only_matching(stored: pb.Policy, given: pb.Policy) -> bool:
+    """Returns whether a client has repeated a policy that is stored with another rule."""
+    if (stored.name, stored.is_operator) != (given.name, given.is_operator):
+        return False
+    return stored.matching != given.matching and _rabbitmq_item(stored) == _rabbitmq_item(given)
+
+
+def _rabbitmq_item(policy: pb.Policy) -> dict[str, Any]:
     return {
         "vhost": vhost_of(policy.namespace),
         "name": policy.name,

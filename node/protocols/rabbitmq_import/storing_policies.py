@@ -10,23 +10,21 @@ from collections import defaultdict
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
-from functools import partial
-from typing import Any
 
-from node.api.policy_rules import ResourceKind, folded_settings, queue_kind
+from node.api.policy_rules import ResourceKind, folded_settings, matched_kinds, queue_kind
 from node.base.impact_text import described_loss
 from node.base.work.runners import WorkPace
 from node.protocols.rabbitmq_import.definitions import PREDECLARED
 from node.protocols.rabbitmq_import.plan import ImportPlan, PlannedExchange, PlannedQueue
 from node.protocols.rabbitmq_import.policies import PlannedPolicy
+from node.protocols.rabbitmq_import.policy_json import REMATCH_ADVICE, changes_only_matching
 from node.protocols.rabbitmq_import.report import ImportItem, ImportReport
 from quorumq import errors
-from quorumq.policies import POLICY_TARGETS, Policies
+from quorumq.policies import Policies
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.routing_pb2 import ExchangeConfig
 
 _MATCH_US = 100  # A pattern may use all its steps.
-_TARGET_NAMES: dict[int, Any] = {number: name for name, number in POLICY_TARGETS.items()}
 _CANNOT_STORE = (errors.FeatureNotEnabled, errors.QuotaReached, errors.PermissionDenied)
 
 
@@ -57,7 +55,7 @@ class PolicyImporter:
             current = existing.get(_identity(planned.policy))
             if current == planned.policy:
                 self._report.count("policy", "unchanged")
-            elif not await self._store_or_fold(planned, is_new=current is None):
+            elif not await self._store_or_fold(planned, current):
                 continue
             self._ranked[planned.policy.namespace].append(planned)
         for vhost, namespace in self._report.namespaces.items():
@@ -86,7 +84,7 @@ class PolicyImporter:
         config.MergeFrom(planned.config)
         return planned._replace(config=config)
 
-    async def _store_or_fold(self, planned: PlannedPolicy, *, is_new: bool) -> bool:
+    async def _store_or_fold(self, planned: PlannedPolicy, current: pb.Policy | None) -> bool:
         """Returns False if the policy is left out."""
         item, namespace = planned.item, planned.policy.namespace
         if planned.pattern_fault:
@@ -94,7 +92,7 @@ class PolicyImporter:
             self._fold_reasons.setdefault(namespace, reason)
         if namespace not in self._fold_reasons:
             try:
-                return await self._store(planned, is_new=is_new)
+                return await self._store(planned, current)
             except _CANNOT_STORE as error:
                 is_old = isinstance(error, errors.FeatureNotEnabled)
                 self._fold_reasons[namespace] = (
@@ -111,29 +109,38 @@ class PolicyImporter:
         )
         return True
 
-    async def _store(self, planned: PlannedPolicy, *, is_new: bool) -> bool:
+    async def _store(self, planned: PlannedPolicy, current: pb.Policy | None) -> bool:
         item, policy = planned.item, planned.policy
-        set_policy = partial(
-            self._policies.set_policy,
-            policy.name,
-            policy.pattern,
-            namespace=policy.namespace,
-            apply_to=_TARGET_NAMES[policy.target],
-            priority=policy.priority,
-            is_operator=policy.is_operator,
-            ignored_keys_json=policy.ignored_keys_json,
-            **{field.name: value for field, value in policy.settings.ListFields()},
-        )
-        if self.is_dry_run or not self.allow_data_loss:
-            impact = (await set_policy(validate_only=True)).impact
+        is_repeated = current is not None and changes_only_matching(current, policy)
+        if self.is_dry_run or is_repeated or not self.allow_data_loss:
+            checked = await self._put(policy, validate_only=True)
+            impact = checked.impact
+            if is_repeated and (impact.may_delete_data or checked.policy == current):
+                if impact.may_delete_data:
+                    loss = described_loss(impact, is_conditional=True)
+                    problem = f"It keeps its rule for queue types, because the change {loss}."
+                    self._report.note(item, problem, REMATCH_ADVICE)
+                self._report.count("policy", "unchanged")
+                return True
             if impact.may_delete_data:
                 self._report.deletes(item, described_loss(impact), self.allow_data_loss)
                 if not self.allow_data_loss:
                     return False
         if not self.is_dry_run:
-            await set_policy(allow_data_loss=True)
-        self._report.count("policy", "created" if is_new else "updated")
+            stored = (await self._put(policy, allow_data_loss=True)).policy
+            if matched_kinds(stored) != planned.kinds:
+                problem = "It also matches types of queues that lack one of its keys."
+                self._report.note(item, problem, "Import again when all nodes are upgraded.")
+        self._report.count("policy", "created" if current is None else "updated")
         return True
+
+    async def _put(self, policy: pb.Policy, **how: bool) -> pb.SetPolicyResponse:
+        try:
+            return await self._policies.put_policy(policy, **how)
+        except errors.FeatureNotEnabled:  # An older node refuses a field that it does not know.
+            plain = deepcopy(policy)
+            plain.ClearField("matching")
+            return await self._policies.put_policy(plain, **how)
 
     async def _alternate(self, item: ImportItem, namespace: str) -> str | None:
         policy, _ = await self._to_fold(item, namespace, ResourceKind.EXCHANGE)
@@ -145,11 +152,11 @@ class PolicyImporter:
     ) -> tuple[pb.Policy | None, pb.Policy | None]:
         """Returns the policy and the operator policy whose values the resource itself must hold."""
         found: dict[bool, pb.Policy] = {}  # by whether it is an operator policy
-        seen, targets = set(), (pb.POLICY_TARGET_ALL, *kind.value)
+        seen = set()
         for one in self._ranked[namespace] if namespace in self._fold_reasons else ():
             await self._pace.spend(_MATCH_US)
             is_operator = one.policy.is_operator
-            if is_operator not in seen and one.policy.target in targets and one.matches(item.name):
+            if is_operator not in seen and kind in one.kinds and one.matches(item.name):
                 seen.add(is_operator)
                 if one.item in self._folded:
                     found[is_operator] = deepcopy(one.policy)

@@ -20,6 +20,8 @@ export const TARGETS = {
   POLICY_TARGET_CLASSIC_QUEUES: "Classic queues",
   POLICY_TARGET_QUORUM_QUEUES: "Quorum queues",
 };
+/** @type {Record<string, string>} */
+export const MATCHINGS = { POLICY_MATCHING_NATIVE: "Native", POLICY_MATCHING_RABBITMQ: "RabbitMQ" };
 const NO_OVERFLOW = "QUEUE_OVERFLOW_UNSPECIFIED";
 const NO_PLACEMENT = "PLACEMENT_UNSPECIFIED";
 const RESOURCES_SHOWN = 10;
@@ -80,6 +82,12 @@ const FIELDS = [
   },
   { name: "target", label: "Applies to", options: TARGETS },
   {
+    name: "matching",
+    label: "Matching",
+    options: MATCHINGS,
+    help: "RabbitMQ skips the types of queues that lack one of the settings.",
+  },
+  {
     name: "priority",
     label: "Priority",
     placeholder: "0",
@@ -117,6 +125,7 @@ export function createPolicy() {
 export function editPolicy(policy) {
   /** @type {Values} */
   const initial = { ...policy, ...policy.settings };
+  if (!(initial.matching in MATCHINGS)) initial.matching = "POLICY_MATCHING_NATIVE";
   if (initial.dead_letter_exchange === "" && initial.dead_letter_routing_key) {
     initial.dead_letter_queue = initial.dead_letter_routing_key;
     initial.dead_letter_exchange = undefined;
@@ -157,7 +166,7 @@ function policyOf(entered, before) {
   );
   /** @type {Values} */
   const values = { ...entered, ...Object.fromEntries(kept) };
-  const { pattern = "", target, priority = "0", dead_letter_queue, ...settings } = values;
+  const { pattern = "", target, matching, priority = "0", dead_letter_queue, ...settings } = values;
   if (!/^-?\d+$/.test(priority)) throw new Error("Priority must be a whole number.");
   if (settings.overflow === NO_OVERFLOW) settings.overflow = undefined;
   if (settings.placement === NO_PLACEMENT) settings.placement = undefined;
@@ -168,7 +177,7 @@ function policyOf(entered, before) {
     settings.dead_letter_exchange = "";
     settings.dead_letter_routing_key = dead_letter_queue;
   }
-  return { pattern, target, priority: Number(priority), settings };
+  return { pattern, target, matching, priority: Number(priority), settings };
 }
 
 /** @param {Values} policy

@@ -7,6 +7,7 @@ they appear as the resource's *own policy*, whose pattern matches only its name.
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Iterator, Sequence
 from functools import partial
 
@@ -24,6 +25,8 @@ from node.protocols.rabbitmq_import.definitions import Definition, InvalidDefini
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.routing_pb2 import ExchangeInfo
+
+logger = logging.getLogger(__name__)
 
 
 def routes(root: str, *, is_operator: bool) -> dict[str, dict[str, Handler]]:
@@ -55,7 +58,10 @@ async def _get(is_operator: bool, call: ManagementCall) -> JsonReply:
 
 
 async def _put(is_operator: bool, call: ManagementCall) -> JsonReply:
-    """Applies the policy even if it deletes data, because the request has no way to confirm."""
+    """Applies the policy even if it deletes data, because the request has no way to confirm.
+
+    Applications repeat their policies at every start, so an unchanged one never deletes any.
+    """
     body = call.exchange.body
     json_input.as_utf8(json.dumps(body, ensure_ascii=False), "policy")
     given = Definition("the policy", call.path["vhost"], body)
@@ -69,8 +75,17 @@ async def _put(is_operator: bool, call: ManagementCall) -> JsonReply:
         )
     except (InvalidDefinitions, ValueError) as error:
         raise RequestRefused("BAD_REQUEST", f"Validation failed: {error}") from None
-    request = pb.SetPolicyRequest(policy=policy, allow_data_loss=True)
-    response = await call.api.policies.set_policy(request, call.context)
+    stored = await call.policies()
+    is_repeated = any(policy_json.changes_only_matching(one, policy) for one in stored)
+    request = pb.SetPolicyRequest(policy=policy, allow_data_loss=not is_repeated)
+    try:
+        response = await call.api.policies.set_policy(request, call.context)
+    except RequestRefused as error:
+        if not is_repeated or error.reason != "OPERATION_CONFLICT":
+            raise
+        text = "policy %r of namespace %s keeps its rule for queue types: %s. %s"
+        logger.warning(text, policy.name, policy.namespace, error, policy_json.REMATCH_ADVICE)
+        return no_content()
     return no_content(is_created=not response.existed)
 
 

@@ -39,6 +39,8 @@ def check_policy(policy: pb.Policy) -> None:
         raise bad_config("policy.pattern", str(error)) from None
     if policy.target not in pb.PolicyTarget.values():
         raise bad_config("policy.target", f"{policy.target} is unknown")
+    if policy.matching not in pb.PolicyMatching.values():
+        raise bad_config("policy.matching", f"{policy.matching} is unknown")
     if policy.ignored_keys_json and not _is_small_object(policy.ignored_keys_json):
         text = f"must be a JSON object of at most {IGNORED_KEYS_BYTES_MAX} bytes"
         raise bad_config("policy.ignored_keys_json", text)

@@ -12,12 +12,17 @@ from typing import NamedTuple
 from node.base.filters.destination_patterns import DURABLE_PREFIX, VIRTUAL_PREFIX, matches
 from node.store.metadata.listing import escaped_prefix, topic_names
 from node.store.metadata.objects.model import MQTT_INBOUND_KIND, QUEUE_KIND
-from node.store.metadata.policies.matching import BACKLOG_FIELDS, Matched, ResourceKind, Subject
+from node.store.metadata.policies.matching import Matched, PolicySet, ResourceKind, Subject
 from node.store.metadata.policies.precedence import (
     DEAD_LETTER_FIELDS,
     QUEUE_FIELDS,
     RETENTION_FIELDS,
     RETRY_FIELDS,
+)
+from node.store.metadata.policies.queue_types import (
+    BACKLOG_FIELDS,
+    differences_from_rabbitmq,
+    skipped_kinds,
 )
 from node.store.metadata.policies.subjects import SUBSCRIBER_ATTRIBUTE, definition_of
 from node.store.metadata.routing.filter_index import (
@@ -32,10 +37,14 @@ from node.store.metadata.topics.tables import TopicTables
 from node.store.metadata.topics.topic_settings import TIERING_FIELDS
 from node.v1.definitions_pb2 import StoredRedisKey
 from quorumq.v1.admin_pb2 import TopicConfig
-from quorumq.v1.policies_pb2 import Policy
 from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH, QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
 
 _REJECTING = QUEUE_OVERFLOW_REJECT_PUBLISH, QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
+_TYPE_NAMES = {
+    ResourceKind.CLASSIC_QUEUE: "classic queues",
+    ResourceKind.QUORUM_QUEUE: "quorum queues",
+    ResourceKind.STREAM_QUEUE: "stream queues",
+}
 
 
 class Exemption(NamedTuple):
@@ -85,7 +94,7 @@ _QUEUE_RETENTION = Exemption(
     RETENTION_FIELDS, "named queues, whose backlog a TTL or a length limit bounds instead"
 )
 _EXCLUSIVE = Exemption(
-    ("replication_factor", "placement", *TIERING_FIELDS),
+    ("replication_factor", "placement", "dead_letter_strategy", *TIERING_FIELDS),
     "exclusive queues, which are not replicated",
 )
 _COMPACTED_RETENTION = Exemption(
@@ -166,11 +175,20 @@ def topic_warnings(
     return _warnings(exemptions, matched)
 
 
-def stream_warnings(skipping: Iterable[Policy]) -> Iterator[str]:
-    """Reports the results of `PolicySet.skipping`."""
-    for policy in skipping:
-        names = ", ".join(field.name for field, _ in policy.settings.ListFields())
-        yield f"policy {policy.name!r}, with {names}, is skipped for {_STREAM_QUEUES.text}"
+def type_warnings(policies: PolicySet, subject: Subject | None) -> Iterator[str]:
+    """Reports the policies that skip a queue because of its type, or would if they were newer."""
+    if subject is None or subject.kind not in _TYPE_NAMES:
+        return
+    queues = _TYPE_NAMES[subject.kind]
+    for policy in policies.skipping(subject):
+        names = ", ".join(skipped_kinds(policy)[subject.kind])
+        yield f"policy {policy.name!r}, with {names}, is skipped for {queues}"
+    for policy in filter(None, policies.matching(subject)):
+        if not policy.matching and subject.kind in differences_from_rabbitmq(policy):
+            yield (
+                f"policy {policy.name!r} predates machine version 25 and matches {queues}, which"
+                " RabbitMQ would skip; choose its rule with `quorumq policy set-matching`"
+            )
 
 
 def exclusive_warnings(matched: Matched) -> Iterator[str]:

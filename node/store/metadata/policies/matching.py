@@ -7,10 +7,10 @@ generation that found it, so a later set tests only the policies that could chan
 
 from __future__ import annotations
 
+import json
 from bisect import bisect_left
 from collections.abc import Iterable
 from contextlib import suppress
-from enum import Enum
 from itertools import chain
 from typing import NamedTuple
 
@@ -23,31 +23,17 @@ from node.store.metadata.objects.model import (
     StoredObject,
 )
 from node.store.metadata.policies.patterns import NamePattern, compile_pattern
+from node.store.metadata.policies.queue_types import ResourceKind as ResourceKind
+from node.store.metadata.policies.queue_types import skipped_kinds, untyped_keys
 from node.store.metadata.policies.scope import Provenance, reaches
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.tables import TopicTables
-from node.store.metadata.topics.topic_settings import asks_for_tiering
 from quorumq.v1 import policies_pb2 as pb
-from quorumq.v1.queues_pb2 import QueueInfo
+from quorumq.v1.queues_pb2 import DEAD_LETTER_STRATEGY_AT_LEAST_ONCE, QueueInfo
 
 # A scan of all resources pauses after this many, since each may be matched against every policy.
 MATCHED_PER_TURN = 64
 _REMEMBERED_MAX = 100_000
-# Stream queues have no use for these fields of PolicySettings.
-BACKLOG_FIELDS = (
-    *("message_ttl_ms", "idle_expiry_ms", "length_max", "overflow", "delivery_limit"),
-    *("dead_letter_exchange", "dead_letter_routing_key"),
-)
-
-
-class ResourceKind(Enum):
-    """Lists, for each kind of resource, the targets that cover it besides ALL."""
-
-    CLASSIC_QUEUE = pb.POLICY_TARGET_QUEUES, pb.POLICY_TARGET_CLASSIC_QUEUES
-    QUORUM_QUEUE = pb.POLICY_TARGET_QUEUES, pb.POLICY_TARGET_QUORUM_QUEUES
-    STREAM_QUEUE = pb.POLICY_TARGET_QUEUES, pb.POLICY_TARGET_TOPICS
-    TOPIC = (pb.POLICY_TARGET_TOPICS,)
-    EXCHANGE = (pb.POLICY_TARGET_EXCHANGES,)
 
 
 class Subject(NamedTuple):
@@ -78,10 +64,9 @@ class _Rule(NamedTuple):
     """Holds what decides whether a policy applies. Rules sort by precedence."""
 
     rank: tuple[int, str]
-    target: int
+    kinds: tuple[ResourceKind, ...]  # those that it matches
     pattern: NamePattern
     policy: pb.Policy
-    skips_streams: bool
     since: int  # the generation from which all sets have had it
 
 
@@ -105,17 +90,26 @@ class PolicySet:
         }
         known = earlier._since if earlier else {}
         for one in self.policies:
-            skips_streams = _skips_streams(one)
-            scope = skips_streams, *one.mirrors, *one.promotions_ms
-            key = one.namespace, one.is_operator, _rank(one), one.target, one.pattern, scope
+            kinds = matched_kinds(one)
+            scope = *one.mirrors, *one.promotions_ms
+            key = one.namespace, one.is_operator, _rank(one), kinds, one.pattern, scope
             since = self._since[key] = known.get(key, self._generation)
             with suppress(ValueError):  # Only a restore can store an unchecked pattern.
                 pattern = compile_pattern(one.pattern)
-                rule = _Rule(_rank(one), one.target, pattern, one, skips_streams, since)
+                rule = _Rule(_rank(one), kinds, pattern, one, since)
                 self._ranked.setdefault((one.namespace, one.is_operator), []).append(rule)
 
     def __bool__(self) -> bool:
         return bool(self.policies)
+
+    def without(self, others: PolicySet) -> PolicySet:
+        """Returns the policies that are missing from the other set, or differ there."""
+        known = {(one.namespace, one.is_operator, one.name): one for one in others.policies}
+        return PolicySet(
+            one
+            for one in self.policies
+            if known.get((one.namespace, one.is_operator, one.name)) != one
+        )
 
     def sets(self, *fields: str) -> bool:
         """Returns whether any policy has one of these fields of PolicySettings."""
@@ -137,15 +131,15 @@ class PolicySet:
         return known
 
     def skipping(self, subject: Subject | None) -> list[pb.Policy]:
-        """Returns the policies that name a stream queue, but were written for other queues."""
-        if subject is None or subject.kind is not ResourceKind.STREAM_QUEUE:
+        """Returns the policies that name a queue, but were written for other types of queues."""
+        if subject is None:
             return []
         return [
             rule.policy
             for is_operator in (False, True)
             for rule in self._ranked.get((subject.namespace, is_operator), ())
-            if rule.skips_streams
-            and rule.target in (pb.POLICY_TARGET_ALL, *subject.kind.value)
+            if subject.kind not in rule.kinds
+            and subject.kind.is_covered_by(rule.policy.target)
             and rule.pattern.occurs_in(subject.name)
         ]
 
@@ -163,25 +157,17 @@ class PolicySet:
         if former is not None:
             start = (_rank(former),)
             rules = chain(added[: bisect_left(added, start)], ranked[bisect_left(ranked, start) :])
-        name, targets = subject.name, (pb.POLICY_TARGET_ALL, *subject.kind.value)
-        if subject.kind is ResourceKind.STREAM_QUEUE:
-            rules = (rule for rule in rules if not rule.skips_streams)
         for rule in rules:
-            is_named = rule.target in targets and rule.pattern.occurs_in(name)
+            is_named = subject.kind in rule.kinds and rule.pattern.occurs_in(subject.name)
             if is_named and reaches(rule.policy, subject.provenance):
                 return rule.policy
         return None
 
 
-def is_for_backlogs(policy: pb.Policy) -> bool:
-    return any(field.name in BACKLOG_FIELDS for field, _ in policy.settings.ListFields())
-
-
-def _skips_streams(policy: pb.Policy) -> bool:
-    """As in RabbitMQ, a policy that was written for other queues does not match a stream queue."""
-    settings = policy.settings
-    has_retention = settings.HasField("retention_ms") or settings.HasField("retention_bytes")
-    return is_for_backlogs(policy) and not (has_retention or asks_for_tiering(settings))
+def matched_kinds(policy: pb.Policy) -> tuple[ResourceKind, ...]:
+    covered = (kind for kind in ResourceKind if kind.is_covered_by(policy.target))
+    skipped = skipped_kinds(policy)
+    return tuple(kind for kind in covered if kind not in skipped)
 
 
 def _rank(policy: pb.Policy) -> tuple[int, str]:
@@ -216,4 +202,13 @@ def stored_policy(kind: str, key: str, value: bytes) -> pb.Policy | None:
     except DecodeError:  # Only a restore can store an unchecked value.
         return None
     policy.namespace, policy.is_operator = namespace_of(key), kind == OPERATOR_POLICY_KIND
+    _adopt_strategy(policy)
     return policy
+
+
+def _adopt_strategy(policy: pb.Policy) -> None:
+    """Earlier releases stored the dead-letter strategy among the keys without an effect."""
+    keys = untyped_keys(policy)
+    if keys.pop("dead-letter-strategy", None) == "at-least-once" and not policy.is_operator:
+        policy.settings.dead_letter_strategy = DEAD_LETTER_STRATEGY_AT_LEAST_ONCE
+        policy.ignored_keys_json = json.dumps(keys, ensure_ascii=False) if keys else ""

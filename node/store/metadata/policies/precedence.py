@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from google.protobuf.message import Message
 
 from node.store.metadata.policies.matching import Matched
+from node.store.metadata.policies.queue_types import RETENTION_FIELDS as RETENTION_FIELDS
 from node.store.metadata.topics.topic_settings import TIERING_FIELDS
 from quorumq.v1 import policies_pb2 as pb
 
@@ -23,7 +24,6 @@ _LIMITS = (
     "ack_timeout_ms",
 )
 QUEUE_FIELDS = (*_LIMITS, "overflow", *DEAD_LETTER_FIELDS, "dead_letter_strategy")
-RETENTION_FIELDS = ("retention_ms", "retention_bytes")
 TOPIC_LIMITS = (*RETENTION_FIELDS, *TIERING_FIELDS)  # 0 means no limit.
 
 

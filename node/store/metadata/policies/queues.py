@@ -126,7 +126,8 @@ def subscription_values(catalog: TopicTables, row: Subscription, matched: Matche
 def exclusive_values(declared: QueueConfig, matched: Matched) -> Settings:
     """Returns what applies to an exclusive queue under these policies."""
     own = values_of(declared, QUEUE_FIELDS)
-    return _completed(with_source(own, OWN), matched, own, declared, QUEUE_FIELDS)
+    names = [name for name in QUEUE_FIELDS if name != "dead_letter_strategy"]
+    return _completed(with_source(own, OWN), matched, own, declared, names)
 
 
 def exclusive_config(

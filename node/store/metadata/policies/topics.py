@@ -12,7 +12,6 @@ from node.store.metadata.policies.matching import (
     Matched,
     ResourceKind,
     Subject,
-    is_for_backlogs,
     policies_of,
 )
 from node.store.metadata.policies.precedence import (
@@ -25,6 +24,7 @@ from node.store.metadata.policies.precedence import (
     values_of,
     with_source,
 )
+from node.store.metadata.policies.queue_types import is_for_backlogs
 from node.store.metadata.policies.scope import provenance_of
 from node.store.metadata.policies.subjects import named_subject, topic_subject
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE, StoredExchange
