@@ -145,7 +145,7 @@ class Admission:
         except RequestRefused as refused:
             if refused.reason not in ("PERMISSION_DENIED", "PRODUCER_EXPIRED"):
                 raise
-        await self._await_forwards(context)
+        await self.await_forwards(context)
         is_fresh = await self.refresh_rights()
         try:
             with unless_outdated(is_fresh):
@@ -250,13 +250,19 @@ class Admission:
             ticket.stream = found
             self._track(ticket)
 
-    async def _await_forwards(self, context: RequestContext) -> None:
-        """Holds a call whose denial may only be due to the node's recent start."""
+    def is_loading(self, principal: Principal) -> bool:
+        """Returns whether this node has yet to find out where the principal's deny entries lead."""
+        is_loading = self.authorizer.is_loading(principal)
+        if is_loading:
+            self._forwards_due.set()
+        return is_loading
+
+    async def await_forwards(self, context: RequestContext) -> None:
+        """Holds a call that this node cannot decide yet, because it has just started."""
         deadline = Deadline.of(context)
-        while self.authorizer.is_loading(context.principal):
+        while self.is_loading(context.principal):
             if not deadline.left_s():
                 raise RequestRefused("NO_LEADER", _LOADING)
-            self._forwards_due.set()
             await asyncio.sleep(RETRY_S)
 
     async def index_forwards(self) -> None:

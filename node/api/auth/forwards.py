@@ -37,7 +37,7 @@ from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.routing.model import PREDECLARED, StoredBinding, StoredExchange
 from node.store.metadata.security.model import StoredAcl
 from node.store.metadata.topics.model import Subscription, Topic
-from node.store.metadata.topics.names import NAME_BYTES_MAX, unescape
+from node.store.metadata.topics.names import DEAD_LETTER_QUEUE, NAME_BYTES_MAX, unescape
 from node.v1.transient_pb2 import TransientQueueDefinition
 
 _TURN_US = 10_000
@@ -370,6 +370,8 @@ class ForwardIndex:
                 bindings = self._catalog.bindings_to(row).values()
                 for binding in islice(bindings, FORWARDING_BINDINGS_MAX):
                     targets += self._targets(source.namespace, "", binding.routing_key)
+        if not settings.keeps_dead_letters:  # A JMS or STOMP consumer may reject its messages.
+            targets += self._targets(source.namespace, "", DEAD_LETTER_QUEUE)
         queue = self._catalog.queue_object_of(row.subscription_id) if targets else None
         return [Forward(source, to, key, row.name, queue.name if queue else "") for to in targets]
 
@@ -418,6 +420,7 @@ def forwards_of(catalog: TopicCatalog) -> ForwardIndex:
     index = catalog.route_index
     if not isinstance(index, ForwardIndex):
         index = catalog.route_index = ForwardIndex(catalog)
+        catalog.access_changes += catalog.has_denies
     return index
 
 

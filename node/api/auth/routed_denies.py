@@ -15,7 +15,7 @@ from node.api.auth.forwards import Forward, Place, exchange_place, forwards_of, 
 from node.api.auth.permissions import Action, Channel, Permission
 from node.base.filters.topic_filters import overlaps
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.copies import awaits_promotion, is_standing_by
+from node.store.metadata.copies import awaits_promotion, former_names, is_standing_by
 from node.store.metadata.objects.model import MQTT_INBOUND_KIND, QUEUE_KIND
 from node.store.metadata.objects.mqtt_mappings import MappingDirectory, TargetMappings, translated
 from node.store.metadata.routing.model import ExchangeKind, StoredBinding
@@ -54,7 +54,7 @@ class RoutedDenies:
             return False
         forwards = forwards_of(self._catalog)
         forwards.refresh()
-        # An MQTT delivery cannot wait, and a session would lose what it is refused.
+        # A session would lose what it is refused, so MQTT holds its deliveries back instead.
         if forwards.is_loading(rules) and not is_outbound:
             return True
         version = self._catalog.alterations, forwards, forwards.changes
@@ -139,13 +139,15 @@ class RoutedDenies:
                 yield from (_Step(one.source, one, step.is_outbound) for one in by_key[key])
 
     def _sources(self, step: _Step) -> Iterator[_Step]:
-        """Yields what feeds a place through bindings and outbound mappings."""
+        """Yields what feeds a place through bindings and outbound mappings, or as its original."""
         catalog, place = self._catalog, step.place
         topic = None if place.is_exchange else catalog.topic_by_name(place.resource)
         for binding in self._bindings_to(place, topic):
             yield _Step(Place(binding.namespace, binding.source, True), binding, step.is_outbound)
         if topic is None:
             return
+        for name in former_names(topic.name, topic.former_names):
+            yield _Step(topic_place(name), None, step.is_outbound)
         forwards, outbound = forwards_of(catalog), self._mappings.outbound()
         for row in catalog.objects_of_topic(topic.topic_id):
             is_alias = row.kind == QUEUE_KIND and row.name != topic.name

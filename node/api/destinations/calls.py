@@ -9,7 +9,7 @@ client ids are exclusive queues in a node's memory.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -237,11 +237,23 @@ class DestinationApi:
                 await self._admission.authorize(ticket, None, rule)
 
     def require_consuming(self, queue: NamedQueue, context: RequestContext) -> None:
-        needed = Permission(Action.CONSUME, queue.topic, queue.subscription, alias=queue.key)
+        needed = _consuming(queue)
         if not self._allows(context, needed):
             refused = missing_right(context, needed)
             self._admission.record_denial("BrowseRecords", context, refused)
             raise refused
+
+    async def run_browser(
+        self,
+        queue: NamedQueue,
+        run: Callable[[Callable[[], None]], Awaitable[None]],
+        context: RequestContext,
+    ) -> None:
+        """Cancels `run` and raises RequestRefused when the caller loses access to the queue. `run`
+        gets a function that raises the same refusal, to call before each delivery."""
+        with AS_REFUSALS, await self._admission.admit("BrowseRecords", context) as ticket:
+            await self._admission.authorize(ticket, None, lambda *_: (_consuming(queue),))
+            await ticket.guard(partial(run, ticket.check))
 
     async def held_record(
         self, topic: str, place: tuple[int, int], context: RequestContext
@@ -606,6 +618,10 @@ class DestinationApi:
             subscription = None if subscriber.has_members else escape(subscriber.name)
             needed.append(Permission(Action.CONSUME, resource, subscription))
         return needed
+
+
+def _consuming(queue: NamedQueue) -> Permission:
+    return Permission(Action.CONSUME, queue.topic, queue.subscription, alias=queue.key)
 
 
 def _seeing(topic: str, subscription: str | None = None) -> Permission:

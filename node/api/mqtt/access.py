@@ -18,6 +18,7 @@ from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.api.mqtt import system_topics
 from node.api.mqtt.model import ConnectRequest, MqttMessage
+from node.base.background.timing import RETRY_S
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.message import common_record
 from node.messaging.mqtt.owners.duties import DueWill
@@ -39,6 +40,9 @@ class MqttAccess:
     namespace: str = field(init=False)
     rights: ChannelRights = field(init=False)
     is_denying: bool = False  # The latest message for the client has lacked its right.
+    # Messages that wait for the connection may have been accepted under earlier rights.
+    has_changed: bool = False
+    _seen_changes: int = -1  # the catalog's `access_changes`
 
     def __post_init__(self) -> None:
         self.namespace = self.context.namespace
@@ -48,6 +52,7 @@ class MqttAccess:
 
     def renew(self, context: RequestContext) -> None:
         self.context = self.rights.context = context
+        self._seen_changes = -1
 
     async def check_connect(self, request: ConnectRequest) -> ConnectRequest:
         """Returns the request to carry out. The will is checked here so that the client learns of a
@@ -58,6 +63,7 @@ class MqttAccess:
             self.admission.record_denial("MqttConnect", self.context, refused)
             raise refused
         await self.rights.require_connect("MqttConnect")
+        await self.admission.await_forwards(self.context)
         if request.will is not None:
             if self._is_discarded(request.will.message):
                 return request._replace(will=None)
@@ -147,8 +153,14 @@ class MqttAccess:
         return None
 
     def delivery_pause_s(self) -> float:
+        """Returns how long the next delivery must wait, and sets `has_changed`."""
         if self.context.authorizer is None:
             return 0.0
+        if self._seen_changes != self.admission.catalog.access_changes:
+            self.has_changed = True
+            if self.admission.is_loading(self.context.principal):
+                return RETRY_S
+            self._seen_changes = self.admission.catalog.access_changes
         return self.admission.quotas.wait_s(self.context.principal, Traffic.CONSUME)
 
     def charge_delivery(self, message: MqttMessage) -> None:

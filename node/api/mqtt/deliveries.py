@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from node.api.access.rules import denied
 from node.api.mqtt.access import MqttAccess
 from node.api.mqtt.model import Delivery, MqttMessage, Receiver
 from node.api.mqtt.parts import MqttParts
@@ -27,6 +28,7 @@ WAITING_BYTES_MAX, NODE_WAITING_BYTES_MAX = 32 << 20, 128 << 20
 # Below this, a connection is not affected by the node's bound, and is offered stored messages.
 _SMALL_BYTES = 64 << 10
 _MESSAGE_OVERHEAD_BYTES, _PROPERTY_OVERHEAD_BYTES = 300, 150
+_REVOKED_PER_TURN = 256
 OWN_IDS = range(32_768, SPARE_IDS.start)  # A persistent session has the others.
 
 
@@ -220,6 +222,8 @@ class DeliveryQueue:
         if pause_s := self._access.delivery_pause_s():
             self._pause = asyncio.get_running_loop().call_later(pause_s, self._end_pause)
             return None
+        if self._access.has_changed and not self._review():
+            return None
         if self._ready:
             delivery, size, lease = self._ready.pop(0)
             self._ready_bytes -= size
@@ -228,12 +232,30 @@ class DeliveryQueue:
             elif lease is not None:
                 lease.member.acknowledge(lease.receipt)
             return delivery
-        if (message := self._take_unstored(now_ms)) is not None:
-            return Delivery(message, self._new_id(None) if message.qos else 0)
+        revoked = 0
+        while (message := self._take_unstored(now_ms)) is not None:
+            if not self._access.has_changed or self._access.may_receive(message.topic):
+                return Delivery(message, self._new_id(None) if message.qos else 0)
+            revoked += 1
+            if revoked == _REVOKED_PER_TURN:
+                self._pause = asyncio.get_running_loop().call_later(0, self._end_pause)
+                return None
         if self._owes_room and self.on_room and self.spare_room and not self.retained.is_reading:
             self._owes_room = False
             self.on_room()
         return None
+
+    def _review(self) -> bool:
+        """Follows a change of rights. Returns False if the connection ends, which is the only way
+        to withdraw a stored message that has its packet id."""
+        if not (self._ready or self.retained.messages or self._live.messages):
+            self._access.has_changed = False
+        message = self._ready[0][0].message if self._ready else None
+        if message is None or self._access.may_receive(message.topic):
+            return True
+        refused = denied("the right to a message has ended just before its delivery")
+        self._pause = asyncio.get_running_loop().call_later(0, self._receiver.lose, refused)
+        return False
 
     def _take_unstored(self, now_ms: int) -> MqttMessage | None:
         """Returns the next retained or live message that may be sent, and drops expired ones."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 
 from node.api.destinations.calls import ExclusiveQueue, NamedQueue
@@ -94,12 +94,13 @@ class Browser(ReadOnlySource):
         self._woken = asyncio.Event()
         self._is_running = True
 
-    async def run(self) -> None:
-        """Raises RequestRefused."""
+    async def run(self, check_access: Callable[[], None] = lambda: None) -> None:
+        """Raises RequestRefused. A page may have been read long before the client takes it."""
         async for sourced in self._messages:
             while self._feed.room() <= 0:
                 self._woken.clear()
                 await self._woken.wait()
+            check_access()
             self._feed.deliver(sourced)
         self._is_running = False
 

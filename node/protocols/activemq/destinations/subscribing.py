@@ -273,13 +273,13 @@ class FeedAttacher:
     # --- browsing --------------------------------------------------------------------------------
 
     def _browse(self, found: dict[str, _FeedTarget], temporaries: OwnTemporaries) -> None:
-        browsers: list[Browser] = []
+        browsers: dict[str, Browser] = {}
 
         def add(key: str, origin: FeedOrigin, messages: AsyncIterator[SourcedMessage]) -> None:
             feed = Feed(self.subscription, origin, self.parts)
             feed.checks_expiry = True
-            browsers.append(browser := Browser(messages, feed))
-            feed.attached(browser)
+            browsers[key] = Browser(messages, feed)
+            feed.attached(browsers[key])
             self.subscription.add_feed(key, feed)
 
         for key, wanted in found.items():
@@ -296,14 +296,20 @@ class FeedAttacher:
                 own = temporaries.queue(member)
                 origin = FeedOrigin(own.storage_id, member, True, queue=str(member))
                 add(own.storage_id, origin, temporary_messages(own, self.selector))
-        if (task := self.parts.start(self._run_browsers(browsers), "browser")) is not None:
+        if (task := self.parts.start(self._run_browsers(browsers, found), "browser")) is not None:
             self.subscription.on_stop.append(task.cancel)
 
-    async def _run_browsers(self, browsers: list[Browser]) -> None:
+    async def _run_browsers(
+        self, browsers: dict[str, Browser], found: dict[str, _FeedTarget]
+    ) -> None:
         await self.subscription.started()
         try:
-            for browser in browsers:
-                await browser.run()
+            for key, browser in browsers.items():
+                queue = found[key].storage if key in found else None
+                if isinstance(queue, NamedQueue):
+                    await self._api.run_browser(queue, browser.run, self.parts.new_context())
+                else:
+                    await browser.run()  # A connection needs no right on its temporary queues.
         except RequestRefused as refused:
             self.subscription.fail(error_of(refused))
         else:
