@@ -128,4 +128,5 @@ HIDDEN_FILTERS: Final = 24  # No node returns to a release without format 6 of t
 
 DEAD_LETTER_OUTCOMES: Final = 25  # Dead letters wait for, and are counted by, their destinations.
 STORED_DECLARATIONS: Final = 25  # A queue keeps its type and arguments as they were declared.
+DENIED_SOURCES: Final = 25  # A topic remembers the denied resources that have fed it.
 POLICY_QUEUE_TYPES: Final = 25  # A policy matches the types of queues as in RabbitMQ.

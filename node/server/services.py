@@ -41,6 +41,7 @@ from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.options import SecurityOptions
 from node.api.auth.service import SecurityAdmin
 from node.api.auth.shared_limits import SharedLimits
+from node.api.auth.source_recorder import SourceRecorder
 from node.api.backup import BackupApi
 from node.api.broker import BrokerApi
 from node.api.channels import ChannelApi
@@ -373,7 +374,7 @@ class Services:
         )
         refused = RefusedCopies(cluster, counters)
         self._routing: RoutingCore = RoutingCore(
-            cluster,
+            self._access,
             router,
             publisher=self._publisher,
             transient=transient,
@@ -486,6 +487,10 @@ class Services:
         self._logins = LoginStore(cluster, authenticator.why_invalid)
         self._router.watch_catalog(admission.catalog_changed)
         self._tasks.start(admission.review_tickets(), name="revocation")
+        # Deny entries can be prepared while authentication is disabled.
+        access.guard = recorder = SourceRecorder(access)
+        self._router.watch_catalog(recorder.catalog_changed)
+        self._tasks.start(recorder.run(), name="denied sources")
         if admission.is_enabled:
             self._tasks.start(self._logins.review(), name="logins")
             self._tasks.start(admission.index_forwards(), name="deny entries")

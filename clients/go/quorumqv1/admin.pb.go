@@ -977,6 +977,7 @@ type TopicInfo struct {
 	UsesAppendTime           *bool                  `protobuf:"varint,9,opt,name=uses_append_time,json=usesAppendTime,proto3,oneof" json:"uses_append_time,omitempty"`
 	IsInert                  *bool                  `protobuf:"varint,10,opt,name=is_inert,json=isInert,proto3,oneof" json:"is_inert,omitempty"`
 	FormerNames              []string               `protobuf:"bytes,11,rep,name=former_names,json=formerNames,proto3" json:"former_names,omitempty"`
+	DeniedSources            []string               `protobuf:"bytes,12,rep,name=denied_sources,json=deniedSources,proto3" json:"denied_sources,omitempty"`
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -1084,6 +1085,13 @@ func (x *TopicInfo) GetIsInert() bool {
 func (x *TopicInfo) GetFormerNames() []string {
 	if x != nil {
 		return x.FormerNames
+	}
+	return nil
+}
+
+func (x *TopicInfo) GetDeniedSources() []string {
+	if x != nil {
+		return x.DeniedSources
 	}
 	return nil
 }
@@ -11782,7 +11790,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"_placementB\x18\n" +
 	"\x16_local_retention_bytesB\x15\n" +
-	"\x13_local_retention_msJ\x06\b\xe8\a\x10\xeb\a\"\x91\x04\n" +
+	"\x13_local_retention_msJ\x06\b\xe8\a\x10\xeb\a\"\xb8\x04\n" +
 	"\tTopicInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12/\n" +
@@ -11796,7 +11804,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x10uses_append_time\x18\t \x01(\bH\x02R\x0eusesAppendTime\x88\x01\x01\x12\x1e\n" +
 	"\bis_inert\x18\n" +
 	" \x01(\bH\x03R\aisInert\x88\x01\x01\x12!\n" +
-	"\fformer_names\x18\v \x03(\tR\vformerNamesB\x1d\n" +
+	"\fformer_names\x18\v \x03(\tR\vformerNames\x12%\n" +
+	"\x0edenied_sources\x18\f \x03(\tR\rdeniedSourcesB\x1d\n" +
 	"\x1b_pending_replication_factorB\x13\n" +
 	"\x11_read_only_reasonB\x13\n" +
 	"\x11_uses_append_timeB\v\n" +

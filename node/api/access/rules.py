@@ -120,7 +120,7 @@ def missing_right(context: RequestContext, permission: Permission) -> RequestRef
         # To a caller that lacks the right anyway, a route would reveal that the name exists.
         if authorizer.without_routes.allows(context.principal, permission):
             return denied(
-                f"{text}, because of a deny entry on messages that are routed to it"
+                f"{text}, because of a deny entry on messages that are or were routed to it"
                 " or dead-lettered there; a grant of 'consume' on its exact name exempts it"
             )
         if not authorizer.without_routes.denies(context.principal, permission):

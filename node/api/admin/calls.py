@@ -80,7 +80,9 @@ class AdminApi:
         )
         self.delete_topic = change("DeleteTopic", topics.delete_topic, DELETE_TOPIC)
         self.describe_topic = query(
-            "DescribeTopic", partitions.describe_topic, AccessRule(Action.DESCRIBE, "name")
+            "DescribeTopic",
+            partial(self._describe_topic, service),
+            AccessRule(Action.DESCRIBE, "name"),
         )
         self.list_topics = query("ListTopics", service.listings.list_topics, AUTHENTICATED)
         self.get_metadata = query(
@@ -206,6 +208,16 @@ class AdminApi:
             partial(self._operation_rule, Action.ADMIN),
         )
         self.list_operations = query("ListOperations", operations.list_operations, AccessRule(None))
+
+    async def _describe_topic(
+        self, service: AdminService, request: pb.DescribeTopicRequest, context: RequestContext
+    ) -> pb.DescribeTopicResponse:
+        """Adds the denied sources for a caller who may list the deny entries that they reveal."""
+        response = await service.partitions.describe_topic(request, context)
+        topic = self._catalog.topic_by_id(response.topic.topic_id)
+        if topic is not None and context.has(Permission(Action.ADMIN)):
+            response.topic.denied_sources.extend(topic.denied_sources)
+        return response
 
     async def redrive(
         self, request: pb.RedriveRequest, context: RequestContext

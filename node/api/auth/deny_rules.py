@@ -12,12 +12,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from node.api.auth import channel_rules
 from node.api.auth.permissions import ALL_SUBSCRIPTIONS, ALL_TOPICS, Action, Channel, Permission
 from node.api.auth.rule_index import RuleIndex
+from node.base.filters.topic_filters import covers
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import former_names
+from node.store.metadata.denied_sources import ANY_SOURCE, SUBSCRIPTION_SEPARATOR
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
-from node.store.metadata.security.model import AclRule
+from node.store.metadata.security.model import MQTT_TOPIC_PREFIX, AclRule
 from node.store.metadata.topics.model import is_short_name
 from node.store.metadata.topics.names import escape, readable_start
 
@@ -75,6 +77,30 @@ class DenyRules:
             rule.action in refusing and (is_on_all or rule.subscription in ("", key))
             for rule in self._on_topic(topic, permission.alias)
         ) or (permission.exchange is not None and self._leads_to_denied(*permission.exchange))
+
+    def sources_of(self, reading: Permission) -> Iterator[str]:
+        """Yields the resources of the entries on topics that refuse it, as denied sources."""
+        for rule in self._on_topic(reading.topic or "", reading.alias):
+            if rule.action not in _REFUSING[Action.CONSUME]:
+                continue
+            if not rule.subscription:
+                yield rule.topic
+            elif reading.subscription in (rule.subscription, ALL_SUBSCRIPTIONS):
+                yield rule.topic + SUBSCRIPTION_SEPARATOR + rule.subscription
+
+    def refuses_source(self, source: str) -> bool:
+        """Returns whether an entry refuses consuming all that a denied source stands for."""
+        if source == ANY_SOURCE:
+            return bool(self.unreadable)
+        if source.startswith(MQTT_TOPIC_PREFIX):
+            _, namespace, topic_filter = channel_rules.parts_of(source)
+            return any(covers(one, topic_filter) for one in self.unreadable_filters(namespace))
+        pattern, _, subscription = source.partition(SUBSCRIPTION_SEPARATOR)
+        return any(
+            rule.action in _REFUSING[Action.CONSUME] and rule.subscription in ("", subscription)
+            for name in spellings(pattern)
+            for rule in self._index.matching(name)
+        )
 
     def refuses_channel(self, action: Action, channel: Channel, user: str) -> bool:
         rules = self._index.channels.covering(channel, user)

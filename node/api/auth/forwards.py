@@ -26,6 +26,7 @@ from node.messaging.queues.transient.directory import TransientDirectory
 from node.messaging.routing.router import resource_of
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import former_names, is_inert
+from node.store.metadata.denied_sources import inheriting_numbers
 from node.store.metadata.listing import key_prefixes
 from node.store.metadata.objects.model import MQTT_INBOUND_KIND, QUEUE_KIND, StoredObject
 from node.store.metadata.objects.mqtt_mappings import MappingDirectory
@@ -72,6 +73,13 @@ class Forward(NamedTuple):
     alias: str = ""  # the key of the source queue
 
 
+class Arrival(NamedTuple):
+    """Names a place that receives messages, and their routing key if they all have the same."""
+
+    place: Place
+    routing_key: str | None = None
+
+
 def topic_place(resource: str) -> Place:
     namespace, _, name = resource.partition("/")
     return Place(namespace, name)
@@ -85,17 +93,23 @@ def exchange_place(resource: str) -> Place:
 class ForwardIndex:
     """Maps each place to the forwards that lead to it, and keeps that up to date in short turns.
 
-    A place is *covered* if a deny pattern names it, or if it was *reached* by a route from a
-    covered one. Two kinds of work visit covered places. An *update* follows one changed catalog
-    row. A *scan* visits all places of one pattern, or all that the catalog has in memory, after a
-    new deny entry or policy. Until the first scans after a start have ended, the index is
-    incomplete and `is_loading` is true.
+    A place is *covered* if a deny pattern names it, if it is a copy or has denied sources, or if it
+    was *reached* by a route from a covered one.
 
-    `changes` rises whenever an answer may have changed.
+    Two kinds of work visit covered places. An *update* follows one changed catalog row. A *scan*
+    visits all places of one pattern, or all others, after a new deny entry or policy. Until the
+    first scans after a start have ended, the index is incomplete and `is_loading` is true.
+
+    `changes` rises whenever an answer may have changed. `unrecorded` collects the places that may
+    have new denied sources, for the SourceRecorder.
     """
 
     def __init__(self, catalog: TopicCatalog) -> None:
         self.changes = 0
+        self.entry_changes = 0
+        self.unrecorded: dict[Arrival, None] = {}
+        # The denied sources of exclusive queues, which have no topic, by their objects' numbers.
+        self.exclusive_sources: dict[int, tuple[str, ...]] = {}
         self.is_serving = False  # Until then, a new entry may be an old one from the log.
         self._catalog = catalog
         self._mappings = MappingDirectory(catalog)
@@ -118,6 +132,17 @@ class ForwardIndex:
         """Returns the forwards by their routing keys."""
         return self._by_target.get(target, {})
 
+    def leaving(self, source: Place) -> Iterable[Forward]:
+        return self._by_source.get(source, ())
+
+    def denied_sources(self, resource: str) -> tuple[str, ...]:
+        """Returns what is recorded for a topic or an exclusive queue."""
+        topic = self._catalog.topic_by_name(resource)
+        sources = topic.denied_sources if topic else ()
+        if self.exclusive_sources and (row := self._catalog.object_by_name(QUEUE_KIND, resource)):
+            sources += self.exclusive_sources.get(row.number, ())
+        return sources
+
     def is_loading(self, rules: DenyRules) -> bool:
         """Returns whether the node has yet to follow these entries after its start."""
         scans = self._first_scans
@@ -138,13 +163,15 @@ class ForwardIndex:
     def note(self, row: object) -> None:
         """Is called within a command, before a row is stored or dropped."""
         if isinstance(row, StoredAcl):
-            self._add_entry(row, is_first=not self.is_serving)
+            self.entry_changes += row.rule.is_deny
+            if row.rule not in self._catalog.acls:
+                self._add_entry(row, is_first=not self.is_serving)
         elif not self._patterns:
             return
         elif isinstance(row, StoredBinding):
             self._changed[row] = None
             if row.queue_key:
-                self._changed[_destination(row)] = None
+                self._changed[destination_of(row)] = None
         elif isinstance(row, StoredExchange):
             self._changed[Place(row.namespace, row.name, True)] = None
         elif isinstance(row, Topic):
@@ -152,6 +179,10 @@ class ForwardIndex:
         elif isinstance(row, Subscription):
             self._note_topics(self._catalog.topic(row.topic))
         elif isinstance(row, StoredObject) and row.kind == QUEUE_KIND:
+            if row.number in self.exclusive_sources and row == self._catalog.objects.get(
+                (row.kind, row.name)
+            ):
+                del self.exclusive_sources[row.number]  # The row is being dropped.
             self._changed[topic_place(row.name)] = None
             self._note_topics(self._catalog.topic_by_id(row.topic_id))
         elif isinstance(row, StoredObject) and row.kind == MQTT_INBOUND_KIND:
@@ -208,12 +239,12 @@ class ForwardIndex:
 
     def _add_entry(self, row: StoredAcl, *, is_first: bool) -> None:
         for pattern in unreadable_patterns([row.rule]) if row.rule.is_deny else ():
-            if pattern not in self._patterns:
-                self._patterns[pattern] = None
-                if pattern.endswith("*"):
-                    self._prefix_lengths.add(len(pattern) - 1)
-                self._start(pattern, self._scan_pattern(pattern), is_first=is_first)
-                self._start(_IN_MEMORY, self._scan_memory(), is_first=is_first)
+            # A known pattern is scanned again, as only existing entries become denied sources.
+            self._patterns[pattern] = None
+            if pattern.endswith("*"):
+                self._prefix_lengths.add(len(pattern) - 1)
+            self._start(pattern, self._scan_pattern(pattern), is_first=is_first)
+            self._start(_IN_MEMORY, self._scan_memory(), is_first=is_first)
 
     def _follow_policies(self) -> None:
         old, new = self._policies, policies_of(self._catalog)
@@ -251,6 +282,18 @@ class ForwardIndex:
             if self._is_covered(place):
                 yield from self._follow(place, seen)
             yield _MATCH_US
+        yield from self._scan_inheriting(seen)
+
+    def _scan_inheriting(self, seen: set[Place]) -> Steps[None]:
+        """Visits the shared topics to which no route may lead any more."""
+        after = 0
+        while numbers := inheriting_numbers(self._catalog, after, _NAMES_PER_LISTING):
+            for number in numbers:
+                topic = self._catalog.topic(number)
+                if topic is not None and topic_place(topic.name) not in seen:
+                    yield from self._follow(topic_place(topic.name), seen)
+                yield _VISIT_US
+            after = numbers[-1]
 
     def _places_in_memory(self) -> Iterator[Place]:
         catalog = self._catalog
@@ -286,9 +329,9 @@ class ForwardIndex:
             if self._is_covered(changed):
                 yield from self._follow(changed, self._reached)
         elif self._is_covered(Place(changed.namespace, changed.source, True)):
-            yield from self._follow(_destination(changed), self._reached)
+            yield from self._follow(destination_of(changed), self._reached)
             if changed.queue_key and not self._catalog.objects.get((QUEUE_KIND, changed.queue_key)):
-                self._forget(_destination(changed))
+                self._forget(destination_of(changed))
 
     def _forget(self, queue: Place) -> None:
         """Frees the memory of a deleted queue, since clients keep binding new temporary ones."""
@@ -299,8 +342,11 @@ class ForwardIndex:
         if place in self._reached or place in self._by_source:
             return True
         topic = None if place.is_exchange else self._catalog.topic_by_name(place.resource)
-        former = former_names(topic.name, topic.former_names) if topic else ()
-        return any(map(self._is_denied, (place.resource, *former)))
+        if topic is not None and former_names(topic.name, topic.former_names):
+            return True
+        if not place.is_exchange and self.denied_sources(place.resource):
+            return True
+        return self._is_denied(place.resource)
 
     def _is_denied(self, resource: str) -> bool:
         return any(
@@ -314,6 +360,7 @@ class ForwardIndex:
         pending = [first]
         while pending:
             place = pending.pop()
+            self.unrecorded[Arrival(place)] = None
             if not self._is_denied(place.resource):
                 self._reached.add(place)
             for following in (yield from self._visit(place)):
@@ -335,7 +382,7 @@ class ForwardIndex:
                     Forward(place, to) for to in self._targets(place.namespace, name, None)
                 )
             bindings = catalog.bindings_from(place.namespace, place.name)
-            following += map(_destination, bindings.values())
+            following += map(destination_of, bindings.values())
         else:
             queue = catalog.object_by_name(QUEUE_KIND, place.resource)
             stored_in = catalog.topic_by_id(queue.topic_id) if queue else None
@@ -408,11 +455,18 @@ class ForwardIndex:
             if not by_key:
                 del self._by_target[one.target]
         for one in forwards:
+            self.unrecorded[Arrival(one.target, one.routing_key)] = None
             self._by_target.setdefault(one.target, {}).setdefault(one.routing_key, {})[one] = None
         if forwards:
             self._by_source[source] = forwards
         self.changes += 1
-        self._catalog.access_changes += 1  # Calls that wait are reviewed.
+        if any(self._may_have_readers(one.target) for one in forwards):
+            self._catalog.access_changes += 1  # Calls that wait are reviewed.
+
+    def _may_have_readers(self, place: Place) -> bool:
+        if place.is_exchange or self._catalog.topic_by_name(place.resource):
+            return True
+        return self._catalog.object_by_name(QUEUE_KIND, place.resource) is not None
 
 
 def forwards_of(catalog: TopicCatalog) -> ForwardIndex:
@@ -424,7 +478,7 @@ def forwards_of(catalog: TopicCatalog) -> ForwardIndex:
     return index
 
 
-def _destination(binding: StoredBinding) -> Place:
+def destination_of(binding: StoredBinding) -> Place:
     if binding.queue_key:
         return topic_place(binding.queue_key)
     return Place(binding.namespace, binding.destination, True)

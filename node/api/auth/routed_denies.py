@@ -1,7 +1,8 @@
 """Follows a deny of `consume` through bindings, dead letters, alternate exchanges and mappings.
 
 Routes belong to no user and serve other consumers too, so they keep running. It is the denied
-principal that may not read where they lead.
+principal that may not read where they lead, or have led: the search also finds the denied sources
+that source_recorder.py has stored in the topics.
 """
 
 from __future__ import annotations
@@ -11,11 +12,21 @@ from itertools import chain, zip_longest
 from typing import NamedTuple
 
 from node.api.auth.deny_rules import FORWARDING_BINDINGS_MAX, DenyRules
-from node.api.auth.forwards import Forward, Place, exchange_place, forwards_of, topic_place
+from node.api.auth.forwards import (
+    Arrival,
+    Forward,
+    Place,
+    destination_of,
+    exchange_place,
+    forwards_of,
+    topic_place,
+)
 from node.api.auth.permissions import Action, Channel, Permission
 from node.base.filters.topic_filters import overlaps
+from node.base.work.steps import Steps
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import awaits_promotion, former_names, is_standing_by
+from node.store.metadata.denied_sources import ANY_SOURCE
 from node.store.metadata.objects.model import MQTT_INBOUND_KIND, QUEUE_KIND
 from node.store.metadata.objects.mqtt_mappings import MappingDirectory, TargetMappings, translated
 from node.store.metadata.routing.model import ExchangeKind, StoredBinding
@@ -24,6 +35,8 @@ from node.store.metadata.topics import model
 from node.v1.mqtt_topics_pb2 import MappedFilter
 
 _RESULTS_MAX = 10_000
+_STEP_US = 30
+_BINDING_US = 3
 
 _Overlap = tuple[MappedFilter, str]  # The second part is a denied filter.
 _Inbound = tuple[TargetMappings, _Overlap]
@@ -57,11 +70,7 @@ class RoutedDenies:
         # A session would lose what it is refused, so MQTT holds its deliveries back instead.
         if forwards.is_loading(rules) and not is_outbound:
             return True
-        version = self._catalog.alterations, forwards, forwards.changes
-        if self._version != version or len(self._results) >= _RESULTS_MAX:
-            self._version = version
-            self._results.clear()
-            self._denied.clear()
+        self._renew()
         if (key := (rules, resource, is_outbound)) not in self._results:
             self._results[key] = self._search(*key)
         return self._results[key]
@@ -77,16 +86,60 @@ class RoutedDenies:
             if topic is not None and self.reach(rules, topic.name, is_outbound=True):
                 yield topic_filter
 
+    def denied_sources(self, rules: DenyRules, place: Place) -> Steps[set[str]]:
+        """Returns the resources of the entries that reach the place, and those that did before."""
+        self._renew()
+        found = set[str]()
+        cost_us = 0
+        for step, sources in self._upstream(rules, [_Step(place)]):
+            found.update(sources, rules.sources_of(_reading(step)))
+            cost_us += _STEP_US
+        yield cost_us
+        return found
+
+    def following(self, arrival: Arrival) -> Steps[list[Arrival]]:
+        """Returns where messages can go next."""
+        place, key = arrival
+        forwards = forwards_of(self._catalog).leaving(place)
+        found = [Arrival(one.target, one.routing_key) for one in forwards]
+        if place.is_exchange:
+            for binding in list(self._catalog.bindings_from(place.namespace, place.name).values()):
+                if not (key and self._is_keyed(binding)) or _may_match(binding, key):
+                    found.append(Arrival(destination_of(binding)))
+                yield _BINDING_US
+        return found
+
+    def _renew(self) -> None:
+        forwards = forwards_of(self._catalog)
+        version = self._catalog.alterations, forwards, forwards.changes
+        if self._version != version or len(self._results) >= _RESULTS_MAX:
+            self._version = version
+            self._results.clear()
+            self._denied.clear()
+
     def _search(self, rules: DenyRules, resource: str, is_outbound: bool) -> bool:
-        """Searches breadth-first from the resource back to its sources, for one that is denied.
-        With more than FORWARDING_BINDINGS_MAX sources, it assumes that one is."""
-        catalog, forwards = self._catalog, forwards_of(self._catalog)
-        # Mirrored routes feed nothing but copies.
-        is_copy = is_standing_by(catalog, catalog.topic_by_name(resource))
+        forwards = forwards_of(self._catalog)
         first = [_Step(topic_place(resource), None, is_outbound)]
         if not is_outbound:
-            # Exchanges count too, or the principal could bind a queue, unbind it and then read it.
+            # Exchanges count too, or the principal could bind a queue to one.
             first.append(_Step(exchange_place(resource)))
+        checked = set[str]()
+        for step, sources in self._upstream(rules, first):
+            if (is_outbound or step not in first) and rules.refuses(_reading(step)):
+                return True
+            if forwards.may_lack_sources(rules, step.place):
+                return True
+            if any(map(rules.refuses_source, sources - checked)):
+                return True
+            checked |= sources
+        return False
+
+    def _upstream(self, rules: DenyRules, first: list[_Step]) -> Iterator[tuple[_Step, set[str]]]:
+        """Searches breadth-first back along the routes. Yields each step with the denied sources
+        that enter there, and gives up with ANY_SOURCE after FORWARDING_BINDINGS_MAX steps."""
+        catalog, forwards = self._catalog, forwards_of(self._catalog)
+        # Mirrored routes feed nothing but copies.
+        is_copy = is_standing_by(catalog, catalog.topic_by_name(first[0].place.resource))
         pending: list[Iterable[_Step]] = [first]
         seen: set[tuple[Place, bool]] = set()
         seen_keys: set[object] = set()
@@ -101,20 +154,27 @@ class RoutedDenies:
             keys = self._routing_keys(place, binding)
             count += len(inbound) + len(keys) or 1
             if count > FORWARDING_BINDINGS_MAX:
-                return True
+                yield step, {ANY_SOURCE}
+                return
             if binding and not is_copy and awaits_promotion(catalog, binding):
                 continue
-            if (is_outbound or step not in first) and rules.refuses(_reading(step)):
-                return True
-            if forwards.may_lack_sources(rules, place):
-                return True
-            if any(self._lets_in(one, binding, is_copy) for one in inbound):
-                return True
+            sources = self._recorded(step)
+            for target, (mapped, denied) in inbound:
+                if self._lets_in((target, (mapped, denied)), binding, is_copy):
+                    sources.add(f"{MQTT_TOPIC_PREFIX}{target.namespace}/{denied}")
+            yield step, sources
             pending.append(self._forwarded(step, keys, seen_keys))
             if is_new:
                 seen.add((place, step.is_outbound))
                 pending.append(self._sources(step))
-        return False
+
+    def _recorded(self, step: _Step) -> set[str]:
+        if step.place.is_exchange:
+            return set()
+        sources = forwards_of(self._catalog).denied_sources(step.place.resource)
+        if step.is_outbound:
+            return {one for one in sources if not one.startswith(MQTT_TOPIC_PREFIX)}
+        return set(sources)
 
     def _routing_keys(self, place: Place, binding: StoredBinding | None) -> Collection[str | None]:
         """Returns the keys of the forwards to a place that the binding might take."""

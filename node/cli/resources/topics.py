@@ -312,6 +312,7 @@ def _topic_dict(topic: pb.TopicInfo) -> dict[str, Any]:
         **({"read_only_reason": topic.read_only_reason} if topic.read_only_reason else {}),
         **({"is_inert": True} if topic.is_inert else {}),
         **({"former_names": list(topic.former_names)} if topic.former_names else {}),
+        **({"denied_sources": list(topic.denied_sources)} if topic.denied_sources else {}),
         **as_dict(topic.config),
         "placement": "SHARED" if topic.config.placement == pb.PLACEMENT_SHARED else "DEDICATED",
         **({"pending_replication_factor": pending} if pending else {}),

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import cast
 
-from cluster.api import Cluster
 from cluster.tasks import TaskGroup
 from node.base.counters import NodeCounters
 from node.base.rpc.call import HOLD_S, Deadline
@@ -32,7 +31,7 @@ class RoutingCore:
 
     def __init__(
         self,
-        cluster: Cluster,
+        access: CatalogAccess,
         partitions: PartitionRouter,
         *,
         publisher: BatchingPublisher,
@@ -46,7 +45,7 @@ class RoutingCore:
     ) -> None:
         self.work = PacedWork(budget)
         self.catalog = catalog = partitions.catalog
-        queues, access = QueueDirectory(catalog), CatalogAccess(cluster.controller, catalog)
+        queues = QueueDirectory(catalog)
         self.barrier = barrier
         self.topology = RoutingTopology(
             partitions, access, queues, transient.directory, barrier, tasks

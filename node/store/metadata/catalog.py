@@ -12,6 +12,7 @@ from cluster import features
 from cluster.controller.catalog import Catalog, Handlers
 from cluster.controller.commands import CatalogCommand, CatalogReply
 from node.store.metadata.copies import activate_topic
+from node.store.metadata.denied_sources import add_denied_sources, list_inheriting
 from node.store.metadata.events.model import RecordEvents
 from node.store.metadata.events.tables import EventTables
 from node.store.metadata.mirrors import apply as apply_mirrors
@@ -55,6 +56,7 @@ class TopicCatalog(MirrorTables, Catalog):
         t.CreateTopic: apply_topics.create_topic,
         t.AlterTopic: apply_topics.alter_topic,
         t.ActivateTopic: activate_topic,
+        t.AddDeniedSources: add_denied_sources,
         t.RaiseReplication: apply_topics.raise_replication,
         t.BeginGrowth: apply_growth.begin_growth,
         t.FinishGrowth: apply_growth.finish_growth,
@@ -114,7 +116,14 @@ class TopicCatalog(MirrorTables, Catalog):
         self._shared_alterations += self.shared.changes != changes and not is_creation
         return reply
 
+    def put(self, row: object) -> None:
+        if isinstance(row, Topic):
+            list_inheriting(self, row, is_listed=True)
+        super().put(row)
+
     def drop(self, row: object) -> None:
+        if isinstance(row, Topic):
+            list_inheriting(self, row, is_listed=False)
         if isinstance(row, Topic) and row.mirror:
             unlist_deleted(self, row)
         super().drop(row)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from cluster.api import ControllerAccess, ControllerUnavailable
 from cluster.controller import commands as c
@@ -94,6 +94,14 @@ def public_reason(reason: str) -> str:
     return _PUBLIC_REASONS.get(reason, str(reason))
 
 
+class CommandGuard(Protocol):
+    """Completes the work that must precede or follow a command. Raises RequestRefused."""
+
+    async def before(self, command: c.CatalogCommand, deadline: Deadline) -> None: ...
+
+    async def after(self, command: c.CatalogCommand, deadline: Deadline) -> None: ...
+
+
 class CatalogAccess:
     """Reads this node's replica of the catalog, and changes it through the controller.
 
@@ -113,6 +121,7 @@ class CatalogAccess:
         self.controller = controller
         self.catalog = catalog
         self.is_leased = is_leased
+        self.guard: CommandGuard | None = None  # It is set later, since it proposes commands too.
         self._refreshes = SharedRounds(tasks, "catalog refresh", self._refresh)
         self._batches = SharedRounds(
             tasks, "catalog commands", self._propose_all, items_max=_COMMANDS_PER_BATCH
@@ -241,6 +250,8 @@ class CatalogAccess:
         """Works like `command`, for one that does not depend on a current catalog."""
         while True:
             command = make()
+            if self.guard is not None:
+                await self.guard.before(command, deadline)
             try:
                 if self._is_batched(command):
                     reply = await self._propose_in_turn(command, deadline)
@@ -249,6 +260,8 @@ class CatalogAccess:
             except ControllerUnavailable as error:
                 raise refused_of(error) from error
             if isinstance(reply, reply_type):
+                if self.guard is not None:
+                    await self.guard.after(command, deadline)
                 return reply
             assert isinstance(reply, c.CatalogRefused), f"{command} was answered by {reply}"
             if reply.reason != c.CatalogReason.STALE or deadline.left_s() <= 0:

@@ -37,6 +37,9 @@ class History(Protocol):
     @property
     def promotions_ms(self) -> Sequence[int]: ...
 
+    @property
+    def denied_sources(self) -> Sequence[str]: ...
+
 
 def confines_copies(tables: TopicTables) -> bool:
     """Returns whether all nodes apply these rules. Older commands are replayed without them."""
@@ -47,10 +50,12 @@ def history_of(tables: TopicTables, original: History) -> dict[str, Any]:
     """Returns the inherited fields, or none while some node could not store them."""
     if not confines_copies(tables):
         return {}
+    keeps_sources = tables.counters.machine_version >= features.DENIED_SOURCES
     return {
         "former_names": tuple(original.former_names),
         "is_inert": original.is_inert,
         "promotions_ms": tuple(original.promotions_ms),
+        "denied_sources": tuple(original.denied_sources) if keeps_sources else (),
     }
 
 

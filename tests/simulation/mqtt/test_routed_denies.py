@@ -135,7 +135,7 @@ async def test_a_deny_follows_dead_letters_by_their_keys_and_through_further_que
     await site.grant("ann", "consume last")
     assert "SECRET" in await pull(site, "ann", "last", 5_000)
     await site.manage.queues.delete_queue(queues_pb2.DeleteQueueRequest(name="pay.a@b"), root())
-    await check(site, readable=["retry"])
+    await check(site, closed=["retry"])
 
 
 @with_mqtt_users
@@ -176,6 +176,10 @@ async def test_a_deny_follows_policies_and_alternate_exchanges(site):
         await policy(site, "pay", **{setting: "amq.fanout"})
         await check(site, closed=["tap"], readable=["shop"])
         await policy(site, "shop", **{setting: "amq.fanout"})
+        await check(site, closed=["tap"])
+        await site.manage.queues.delete_queue(queues_pb2.DeleteQueueRequest(name="tap"), root())
+        await queue(site, "tap")
+        await bind(site, "amq.fanout", queue="tap")
         await check(site, readable=["tap"])
     await exchange(site, "between", alternate_exchange="amq.fanout")
     waiting = asyncio.create_task(pull(site, "ann", "tap", 5_000))

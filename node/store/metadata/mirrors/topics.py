@@ -15,6 +15,7 @@ from cluster.controller.apply_operations import finish_operation
 from cluster.controller.commands import CatalogReason, CatalogRefused, FinishOperation
 from cluster.controller.model import PARTITIONS_MAX, REPLICAS_MAX, OperationKind, OperationState
 from node.store.metadata.copies import confines_copies, history_of, names_after_renaming
+from node.store.metadata.denied_sources import with_sources
 from node.store.metadata.events.names import stored_topic_event
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.commands import CopyRows
@@ -85,6 +86,7 @@ class TopicCopier:
             growths=source.growths,
             **history_of(tables, source),
         )
+        copy = with_sources(copy, topic.denied_sources)  # This cluster has deny entries too.
         if copy != topic:
             tables.put(copy)
             tables.edits += copy.name != topic.name  # See renaming.py.

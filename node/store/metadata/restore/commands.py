@@ -22,6 +22,7 @@ class CreateHiddenTopic(CatalogCommand):
     former_names: tuple[str, ...] = ()
     is_inert: bool = False
     promotions_ms: tuple[int, ...] = ()
+    denied_sources: tuple[str, ...] = ()
 
 
 class EndHiddenTopic(CatalogCommand):
@@ -44,6 +45,7 @@ class HiddenSharedTopic:
     former_names: tuple[str, ...] = ()
     is_inert: bool = False
     promotions_ms: tuple[int, ...] = ()
+    denied_sources: tuple[str, ...] = ()
 
 
 class CreateHiddenSharedTopics(CatalogCommand):

@@ -67,9 +67,12 @@ class SecurityTables(TopicTables):
     def has_denies(self) -> bool:
         return bool(self._acls_by_effect.get(True))
 
+    def deny_rules(self) -> list[AclRule]:
+        return [row.rule for row in self._acls_by_effect.get(True, {}).values()]
+
     def denied_principals(self) -> list[str]:
         """Returns the principals that have a deny entry."""
-        return sorted({row.rule.principal for row in self._acls_by_effect.get(True, {}).values()})
+        return sorted({rule.principal for rule in self.deny_rules()})
 
     def principal_limit(self, principal: str, name: str) -> int:
         """Returns one of PRINCIPAL_LIMITS, or 0 if neither the principal nor `*` sets it."""

@@ -5,6 +5,7 @@
     s  subscription number u64      the number of its topic
     q  queue key                    the number of its topic, unless the key is the topic's name
     c  namespace                    the number of its shared topics
+    d  topic number u64             see denied_sources.py
     f  and g                        see routing/filter_index.py
     h  restore mark                 see restore/apply.py
     m  mirror number u64            see mirrors/tables.py

@@ -61,6 +61,13 @@ class ActivateTopic(CatalogCommand):
     topic_id: str
 
 
+class AddDeniedSources(CatalogCommand):
+    """Adds the same denied sources to those of the topics that exist."""
+
+    topic_ids: tuple[str, ...]
+    sources: tuple[str, ...]
+
+
 class RaiseReplication(CatalogCommand):
     """Raises the replication factor of each topic that still has its entry of `settings_versions`,
     if the cluster allows it. A repeat changes nothing."""

@@ -133,6 +133,7 @@ class Topic(GroupOwner):
     former_names: tuple[str, ...] = ()  # before it was set aside or restored, oldest first
     is_inert: bool = False
     promotions_ms: tuple[int, ...] = ()
+    denied_sources: tuple[str, ...] = ()  # see denied_sources.py
 
     @property
     def is_internal(self) -> bool:

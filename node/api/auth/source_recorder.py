@@ -1,0 +1,225 @@
+"""Records the denied sources of each topic while the routes to it still exist.
+
+Every node does so in the background, which is harmless because sources are only added. A command
+that can remove a route first waits until its node has nothing left to record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from functools import partial
+
+from cluster import features
+from cluster.controller import commands as c
+from cluster.controller.model import OperationKind
+from cluster.interfaces import StorageError
+from node.api.auth.deny_rules import DenyRules
+from node.api.auth.forwards import Arrival, ForwardIndex, Place, forwards_of, topic_place
+from node.api.auth.permissions import ALL_SUBSCRIPTIONS, Action, Permission
+from node.api.auth.routed_denies import RoutedDenies
+from node.base.background.timing import RETRY_S, backoff_s
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import WorkPace
+from node.base.work.steps import Steps, completed, slices
+from node.delivery.dead_letters.selection import decode_arguments
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.denied_sources import ANY_SOURCE, merged_sources
+from node.store.metadata.objects import commands as o
+from node.store.metadata.objects.model import MQTT_INBOUND_KIND, POLICY_KINDS, QUEUE_KIND
+from node.store.metadata.renaming import RenameTopic
+from node.store.metadata.routing import commands as x
+from node.store.metadata.security.commands import AddAcls
+from node.store.metadata.topics import commands as t
+
+_TOPICS_PER_COMMAND = 64
+_PLACE_US = 60
+_INDEX_POLL_S = 0.002
+_RETRY_S_MAX = 1.0
+_ROUTING_KINDS = (*POLICY_KINDS, MQTT_INBOUND_KIND)
+_REROUTING = (
+    x.DropBindings,
+    x.DropExchange,
+    x.PutExchange,
+    t.DeleteTopic,
+    t.AlterSubscription,
+    t.DeleteSubscription,
+    o.ChangeQueue,
+    RenameTopic,
+)
+
+_Additions = dict[tuple[str, ...], list[str]]  # topic ids, by their new sources
+
+
+class SourceRecorder:
+    """Implements `CommandGuard`. It does nothing in a cluster without deny entries."""
+
+    def __init__(self, access: CatalogAccess) -> None:
+        self._access = access
+        self._catalog = access.catalog
+        self._routed = RoutedDenies(access.catalog)
+        self._rules = DenyRules(access.catalog, ())  # of all principals
+        self._rules_version: object = None
+        self._due = asyncio.Event()
+        self._next_round = asyncio.Event()  # It is set when that round has succeeded.
+        self._is_recording = False
+
+    def catalog_changed(self) -> None:
+        if not self._catalog.has_denies:
+            forwards_of(self._catalog).unrecorded.clear()
+        elif self._has_work():
+            self._due.set()
+
+    async def before(self, command: c.CatalogCommand, deadline: Deadline) -> None:
+        is_redrive = isinstance(command, c.StartOperation) and command.kind == OperationKind.REDRIVE
+        if not (self._is_enabled() and (is_redrive or _may_remove_route(command))):
+            return
+        if not await self._catch_up(deadline):
+            text = "this node is still recording which queues and topics the deny entries reach"
+            raise RequestRefused("THROTTLED", text, retry_after_ms=1_000)
+        if isinstance(command, c.StartOperation):
+            await self._record_redrive(command, deadline)
+
+    async def after(self, command: c.CatalogCommand, deadline: Deadline) -> None:
+        """Delays the reply to a new deny entry until it covers everything that it reaches."""
+        is_deny = isinstance(command, AddAcls) and any(rule.is_deny for rule in command.rules)
+        if is_deny and not await self._catch_up(deadline):
+            text = "the deny entry is stored, but may not cover all that its resource feeds yet"
+            raise RequestRefused("OUTCOME_UNKNOWN", text)
+
+    async def run(self) -> None:
+        self.catalog_changed()
+        while True:
+            await self._due.wait()
+            self._due.clear()
+            ended = self._next_round
+            self._next_round = asyncio.Event()
+            self._is_recording = True
+            failures = 0
+            while not await self._try_round():
+                failures += 1
+                await asyncio.sleep(backoff_s(failures, RETRY_S, _RETRY_S_MAX))
+            self._is_recording = False
+            ended.set()
+
+    def _is_enabled(self) -> bool:
+        is_upgraded = self._catalog.counters.machine_version >= features.DENIED_SOURCES
+        return is_upgraded and self._catalog.has_denies
+
+    def _has_work(self) -> bool:
+        forwards = forwards_of(self._catalog)
+        return self._is_enabled() and (forwards.has_work or bool(forwards.unrecorded))
+
+    async def _catch_up(self, deadline: Deadline) -> bool:
+        """Returns whether all that this node's catalog implies was recorded in time."""
+        if not (self._is_recording or self._has_work()):
+            return True
+        self._due.set()
+        try:
+            async with asyncio.timeout_at(deadline.at):
+                await self._next_round.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    async def _try_round(self) -> bool:
+        forwards = forwards_of(self._catalog)
+        arrivals: dict[Arrival, None] = {}
+        try:
+            forwards.refresh()
+            while forwards.has_work and forwards is forwards_of(self._catalog):
+                await asyncio.sleep(_INDEX_POLL_S)
+                forwards.take_turn()
+            arrivals = forwards.unrecorded
+            forwards.unrecorded = {}
+            additions: _Additions = {}
+            await WorkPace().run(self._find_additions(forwards, arrivals, additions))
+            for sources, topic_ids in additions.items():
+                for some in slices(topic_ids, _TOPICS_PER_COMMAND):
+                    await self._add(some, sources, Deadline(HOLD_S))
+        except (RequestRefused, StorageError):
+            forwards.unrecorded.update(arrivals)
+            return False
+        return forwards is forwards_of(self._catalog)
+
+    def _find_additions(
+        self, forwards: ForwardIndex, arrivals: dict[Arrival, None], additions: _Additions
+    ) -> Steps[None]:
+        """Follows the routes as far as they bring something new, and extends `arrivals` by them."""
+        pending = list(arrivals)
+        for arrival in pending:  # The list grows.
+            place = arrival.place
+            following = self._storage_of(place)
+            if place.is_exchange or (yield from self._examine(forwards, place, additions)):
+                following += yield from self._routed.following(arrival)
+            pending += [one for one in dict.fromkeys(following) if one not in arrivals]
+            arrivals.update(dict.fromkeys(following))
+            yield _PLACE_US
+
+    def _storage_of(self, place: Place) -> list[Arrival]:
+        """Returns the topic of a queue, which may have another name."""
+        if place.is_exchange:
+            return []
+        queue = self._catalog.object_by_name(QUEUE_KIND, place.resource)
+        topic = self._catalog.topic_by_id(queue.topic_id) if queue else None
+        return [Arrival(topic_place(topic.name))] if topic else []
+
+    def _examine(self, forwards: ForwardIndex, place: Place, additions: _Additions) -> Steps[bool]:
+        """Returns whether a topic or an exclusive queue has new sources."""
+        topic = self._catalog.topic_by_name(place.resource)
+        queue = self._catalog.object_by_name(QUEUE_KIND, place.resource)
+        old = forwards.denied_sources(place.resource)
+        if (topic is None and queue is None) or ANY_SOURCE in old:
+            return False
+        rules = self._current_rules()
+        # The entries that name it apply anyway.
+        own = set(rules.sources_of(Permission(Action.CONSUME, place.resource)))
+        found = yield from self._routed.denied_sources(rules, place)
+        sources = merged_sources(old, found - own)
+        if sources == old:
+            return False
+        if topic is not None:
+            additions.setdefault(sources, []).append(topic.topic_id)
+        elif queue is not None and not queue.topic_id:
+            forwards.exclusive_sources[queue.number] = sources
+            forwards.changes += 1
+        return True
+
+    async def _record_redrive(self, command: c.StartOperation, deadline: Deadline) -> None:
+        """Gives the destination of a redrive the denied sources of the records that it will get."""
+        request = decode_arguments(command.arguments)
+        if request.dry_run or request.discard or not request.destination_topic:
+            return
+        destination = self._catalog.topic_by_name(request.destination_topic)
+        source = self._catalog.topic_by_name(request.source_topic)
+        origin = source.name if source else request.dead_letter_topic
+        rules = self._current_rules()
+        sources = completed(self._routed.denied_sources(rules, topic_place(origin)))
+        for name in origin, request.dead_letter_topic:
+            sources.update(rules.sources_of(Permission(Action.CONSUME, name, ALL_SUBSCRIPTIONS)))
+        if destination is not None and destination.name != origin and sources:
+            await self._add([destination.topic_id], merged_sources((), sources), deadline)
+
+    async def _add(
+        self, topic_ids: Iterable[str], sources: tuple[str, ...], deadline: Deadline
+    ) -> None:
+        make = partial(t.AddDeniedSources, topic_ids=tuple(topic_ids), sources=sources)
+        await self._access.submit(make, c.Done, deadline)
+
+    def _current_rules(self) -> DenyRules:
+        forwards = forwards_of(self._catalog)
+        if self._rules_version != (forwards, forwards.entry_changes):
+            self._rules_version = forwards, forwards.entry_changes
+            rules = self._catalog.deny_rules()
+            distinct = {(one.action, one.topic, one.subscription): one for one in rules}
+            self._rules = DenyRules(self._catalog, list(distinct.values()))
+        return self._rules
+
+
+def _may_remove_route(command: c.CatalogCommand) -> bool:
+    if isinstance(command, o.DeleteObject):
+        return command.kind in (*_ROUTING_KINDS, QUEUE_KIND)
+    if isinstance(command, o.PutObject):
+        return command.kind in _ROUTING_KINDS
+    return isinstance(command, _REROUTING)

@@ -1,0 +1,138 @@
+"""Checks that removing a route, or copying what it has fed, gives records no further readers."""
+
+import asyncio
+
+import pytest
+
+from node.api.auth import forwards
+from node.api.auth.permissions import Action
+from node.cli.backup import small_topics
+from quorumq.v1 import admin_pb2, mqtt_pb2, queues_pb2, routing_pb2
+from tests.simulation.amqp.client import closes
+from tests.simulation.api.secured import root
+from tests.simulation.backup.harness import BackupScene
+from tests.simulation.destinations.test_destination_rights import with_users
+from tests.simulation.mirrors.harness import two_sites
+from tests.simulation.mirrors.test_confinement import copy, may
+from tests.simulation.mqtt.test_rights import with_mqtt_users
+from tests.simulation.mqtt.test_routed_denies import bind, check, exchange, pull, queue, to_queue
+
+longer = pytest.mark.longer
+
+
+async def delete_queue(site, name):
+    await site.manage.queues.delete_queue(queues_pb2.DeleteQueueRequest(name=name), root())
+
+
+async def unbind(site, source, **binding):
+    request = routing_pb2.UnbindRequest(bindings=[{"source": source, **binding}])
+    await site.manage.routing.unbind(request, root())
+
+
+def forget_routes(site):
+    for broker in site.cluster.brokers():
+        broker.catalog.route_index = None  # A restart does that.
+
+
+@pytest.mark.parametrize(("shared", "nodes"), [(True, 1), pytest.param(False, 3, marks=longer)])
+@with_mqtt_users
+async def test_a_queue_stays_closed_without_its_route(site, *, shared, nodes):
+    entries = ["deny consume pay*", "deny consume mqtt-topic:default/keys"]
+    await site.user("ann", "consume default/*", *entries)
+    await site.user("bob", "consume default/*", "deny consume payroll")
+    fed = ["unbound", "orphaned", "dead", "mapped"]
+    for name in *fed, "other":
+        await queue(site, name, shared)
+    await exchange(site, "payments")
+    await bind(site, "payments", queue="unbound")
+    await unbind(site, "payments", queue="unbound")
+    await bind(site, "payments", queue="orphaned")
+    deletion = routing_pb2.DeleteExchangeRequest(name="payments")
+    await site.manage.routing.delete_exchange(deletion, root())
+    await queue(site, "pay", shared, **to_queue("dead"))
+    await delete_queue(site, "pay")
+    mapping = {"topic_filter": "#", "topic": "mapped"}
+    mqtt = site.manage.mqtt_admin
+    await mqtt.set_mqtt_mapping(mqtt_pb2.SetMqttMappingRequest(mapping=mapping), root())
+    await mqtt.delete_mqtt_mapping(mqtt_pb2.DeleteMqttMappingRequest(mapping=mapping), root())
+    forget_routes(site)
+    await check(site, closed=fed, readable=["other"])
+    await pull(site, "bob", "dead")
+    request = admin_pb2.DescribeTopicRequest(name="dead")
+    described = await site.manage.admin.describe_topic(request, root())
+    assert described.topic.denied_sources == ["default/pay*"]
+    for entry in entries:
+        await site.revoke("ann", entry)
+    await check(site, readable=fed)
+
+
+@with_mqtt_users(nodes=1)
+async def test_such_a_queue_closes_its_later_targets_after_a_restart(site, *, monkeypatch):
+    monkeypatch.setattr(forwards, "_TURN_US", 1)
+    await site.user("ann", "consume default/*")
+    await queue(site, "tap", dead_letter_exchange="amq.direct")
+    await bind(site, "amq.fanout", queue="tap")
+    await site.grant("ann", "deny consume amq.fanout")
+    await unbind(site, "amq.fanout", queue="tap")
+    forget_routes(site)
+    await queue(site, "dead")
+    await bind(site, "amq.direct", queue="dead")
+    await delete_queue(site, "tap")
+    await check(site, closed=["dead"])
+
+
+@with_mqtt_users(nodes=1)
+async def test_a_redrive_closes_its_destination_as_far_as_its_source_is_denied(site):
+    await site.user("ann", "consume default/*", "deny consume pay")
+    for name in "dead", "all", "from-pay", "from-shop":
+        await queue(site, name)
+    for name in "pay", "shop":
+        await queue(site, name, **to_queue("dead"))
+    for source, destination in ("", "all"), ("pay", "from-pay"), ("shop", "from-shop"):
+        request = admin_pb2.RedriveRequest(
+            dead_letter_topic="dead",
+            source_topic=source,
+            destination_topic=destination,
+            destination_subscription="queue",
+        )
+        await site.manage.admin.redrive(request, root())
+        await asyncio.sleep(3)
+    await check(site, closed=["all", "from-pay"], readable=["from-shop", "shop"])
+
+
+@with_users(nodes=1)
+async def test_an_exclusive_queue_stays_closed_too(users):
+    await users.user("ann", "admin default/*", "deny consume pay")
+    channel = await users.channel("ann")
+    await channel.declare("own", exclusive=True)
+    await queue(users, "pay", **to_queue("own"))
+    await delete_queue(users, "pay")
+    with closes(channel, 403):
+        await channel.get("own")
+
+
+@pytest.mark.parametrize("placement", ["shared", pytest.param("dedicated", marks=longer)])
+@two_sites(nodes=1)
+async def test_restored_and_mirrored_copies_stay_closed(east, west, *, placement, monkeypatch):
+    monkeypatch.setattr(small_topics, "LISTED_MAX", 0)
+    routing, security = east.client.routing, east.client.security
+    await security.create_user("ann")
+    await security.grant("ann", "consume", topic="*/*")
+    await routing.declare_exchange("pay", "fanout", durable=True)
+    await routing.declare_queue("audit", stream=True, durable=True, placement=placement)
+    await routing.declare_queue("other")
+    await routing.bind("pay", queue="audit")
+    scene = BackupScene(east.cluster, east.client)
+    await scene.create()
+    await scene.restore(east.client, {"audit": "before-the-deny"})
+    await security.grant("ann", "consume", topic="default/pay", deny=True)
+    await scene.create()
+    await routing.delete_queue("audit")
+    await routing.delete_exchange("pay")
+    await scene.restore(east.client, {"audit": "after-the-route"})
+    await copy(west)
+    await west.promote()
+    for site in east, west:
+        assert may(site, "ann", Action.CONSUME, "default/other")
+        for name in "before-the-deny", "after-the-route":
+            assert not may(site, "ann", Action.CONSUME, f"default/{name}")
