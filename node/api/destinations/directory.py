@@ -146,6 +146,17 @@ class DestinationDirectory:
     def queue(self, namespace: str, name: str) -> NamedQueue | None:
         return self._queues.get(f"{namespace}/{escape(name)}")
 
+    def is_jms_queue(self, namespace: str, name: str) -> bool:
+        """Returns whether a queue has the groups and priorities of one that JMS creates."""
+        try:
+            queue = self.queue(namespace, name)
+        except RequestRefused:  # No queue can have this name.
+            return False
+        if queue is None:
+            return False
+        config = queue.subscription_config
+        return config.declared.message_groups and config.policy.priority_max > 0
+
     def exclusive(self, namespace: str, name: str) -> TransientTarget | None:
         return self._transient.get(f"{namespace}/{escape(name)}")
 

@@ -16,7 +16,7 @@ details that cannot be parsed or that contradict the record are ignored.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -67,6 +67,7 @@ _WELL_KNOWN = {
     "JMSType": "type",
     "JMSReplyTo": "reply-to",
 }
+_AMQP10_PROTOCOL = b"\x07"
 _INT64, _DOUBLE, _FLOAT = Struct(">q"), Struct(">d"), Struct(">f")
 _LETTERS: dict[type, str] = {
     JavaByte: "B",
@@ -189,9 +190,11 @@ def read_fields(record: pb.Record) -> JmsFields:
 
 
 def _foreign_fields(record: pb.Record, properties: dict[str, PropertyValue]) -> JmsFields:
-    names = [jms if jms in properties else name for jms, name in _WELL_KNOWN.items()]
-    # Other protocols have no separate properties, and `type` is a common name for one.
-    values = [properties.get(n) if n == "type" else properties.pop(n, None) for n in names]
+    names = [_foreign_name(jms, record, properties) for jms in _WELL_KNOWN]
+    # Other protocols have no separate properties, and these two are common names for one.
+    values = [
+        properties.get(n) if n in ("type", "subject") else properties.pop(n, None) for n in names
+    ]
     message_id, correlation_id, kind, reply_to = map(_text, values)
     properties.pop(GROUP_HEADER, None)
     return JmsFields(
@@ -206,6 +209,16 @@ def _foreign_fields(record: pb.Record, properties: dict[str, PropertyValue]) -> 
         expires_at_ms=_expiration(record),
         properties=properties,
     )
+
+
+def _foreign_name(jms_name: str, record: pb.Record, names: Container[str]) -> str:
+    """Returns the header that stands for a JMS header in another protocol's record."""
+    if jms_name in names:
+        return jms_name
+    has_subject = jms_name == "JMSType" and "subject" in names
+    if has_subject and record.protocol_data[:1] == _AMQP10_PROTOCOL:
+        return "subject"
+    return _WELL_KNOWN[jms_name]
 
 
 def failure_cause(history: DeathHistory) -> str:
@@ -226,7 +239,7 @@ def selector_lookup(record: pb.Record, delivery_count: int = 1) -> Values:
     def lookup(name: str) -> object:
         if name.startswith("JMS"):
             if name in _WELL_KNOWN:
-                return _well_known_text(name, headers, details)
+                return _well_known_text(name, record, headers, details)
             if (read := _JMS_HEADERS.get(name)) is not None:
                 return read(record, details, delivery_count)
         if name == FAILURE_CAUSE and (history := deaths_of(record)) is not None:
@@ -246,10 +259,10 @@ def selector_lookup(record: pb.Record, delivery_count: int = 1) -> Values:
 
 
 def _well_known_text(
-    name: str, headers: dict[str, pb.Header], details: _Details | None
+    name: str, record: pb.Record, headers: dict[str, pb.Header], details: _Details | None
 ) -> str | None:
     if details is None:
-        header = headers.get(name if name in headers else _WELL_KNOWN[name])
+        header = headers.get(_foreign_name(name, record, headers))
     else:
         header = headers.get(details.header_names[name])
     text = None if header is None else _text(_value_of(header))

@@ -10,14 +10,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 from node.api.admin.connections.calls import ConsumerState, client_text
 from node.api.context import RequestContext
 from node.api.queues.named_queues import QueueOwner
+from node.base.rpc.errors import RequestRefused
 from node.base.shares import UserShares
 from node.base.work.runners import PacedItems
+from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.amqp.connection import FINISH_S_MAX
 from node.protocols.amqp.deliveries import NodeDeliveries
 from node.protocols.amqp.options import (
@@ -50,6 +53,7 @@ FRAME_VALUES_MAX = 2_000
 _VALUE_BYTES = 64  # A decoded value takes about this much memory.
 _EMPTY_FRAME = frame(0, b"")
 _SESSIONS_PER_TURN = 10
+_CATCH_UP_S_MAX = 2.0
 
 
 @dataclass(slots=True)
@@ -70,6 +74,7 @@ class Amqp10Connection(PhasedConnection):
     answers_max = 1  # Link credit bounds the answers instead.
     unread_bytes_max = 4 << 20
     open: p.Open
+    is_qpid_jms: bool
     _links: LinkRegistry
 
     def __init__(self, server: ProtocolServer, shared: Amqp10Shared) -> None:
@@ -146,9 +151,12 @@ class Amqp10Connection(PhasedConnection):
         return any(isinstance(one, IncomingLink) and one.is_receiving(transaction) for one in links)
 
     async def catch_up(self) -> None:
-        for link in list(self._links.sizes):
-            if link.phase is ATTACHED and (flushing := link.terminus.flush()) is not None:
-                await flushing
+        """The wait is short, because a client must be able to delete the queue that blocks it."""
+        with suppress(TimeoutError, RequestRefused, Amqp10Error, DestinationError):
+            async with asyncio.timeout(_CATCH_UP_S_MAX):
+                for link in list(self._links.sizes):
+                    if link.phase is ATTACHED and (flushing := link.terminus.flush()) is not None:
+                        await flushing
 
     def resume_output(self) -> None:
         """Begins with another session each time, since the first may take all the room."""
@@ -295,6 +303,7 @@ class Amqp10Connection(PhasedConnection):
     async def _open(self, wanted: p.Open) -> None:
         node = self.server.node
         self.open = wanted
+        self.is_qpid_jms = wanted.properties.get("product") == "QpidJMS"
         self.activity.name, self.activity.library = negotiation.client_of(wanted)
         if self.server.is_stopping:
             raise Amqp10Error(Condition.CONNECTION_FORCED, SHUTDOWN)

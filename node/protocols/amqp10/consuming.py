@@ -17,7 +17,13 @@ from node.protocols.amqp.topology import retrying
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.errors import Amqp10Error, Condition
 from node.protocols.amqp10.messages import annotation_headers, outgoing
-from node.protocols.amqp10.termini import Retirement, SourceLink, SourceTerminus, transaction_of
+from node.protocols.amqp10.termini import (
+    UNSEEN,
+    Retirement,
+    SourceLink,
+    SourceTerminus,
+    transaction_of,
+)
 from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
 # Other consumers may take the ready messages first, so a drain ends after so many waits in vain.
@@ -41,6 +47,7 @@ class QueueSource(SourceTerminus):
         self._link = link
         self._queue = queue
         self._selector = selector
+        self._shows_count = queue.shows_delivery_count
         self._is_withdrawn = False  # It takes nothing, so that the queue can be counted exactly.
         self._is_cancelled = False
         self._has_lost_outcomes = False
@@ -62,12 +69,10 @@ class QueueSource(SourceTerminus):
     def deliver(self, message: SourcedMessage) -> None:
         record, count, receipt = message
         source = self.consumption.source
-        was_acquired = not self._released.is_empty and self._released.has(
-            self._queue_id, source.place_of(receipt)
-        )
-        payload = outgoing(
-            record, delivery_count=count, queue=self._queue.name, was_acquired=was_acquired
-        )
+        if count > 1:
+            payload = self._redelivery(message)
+        else:
+            payload = outgoing(record, queue=self._queue.name)
         if self._acknowledges:
             fits = len(payload) <= (self._link.attach.max_message_size or 0)
             disposition = Disposition.ACKNOWLEDGE if fits else Disposition.RETURN
@@ -75,6 +80,18 @@ class QueueSource(SourceTerminus):
         self._link.send(payload, receipt)
         if self._delivered is not None:
             self._delivered.set()
+
+    def _redelivery(self, message: SourcedMessage) -> bytes:
+        """The annotation counts all earlier deliveries, and the header only the failed ones."""
+        record, count, receipt = message
+        releases = self._released.count(self._queue_id, self.consumption.source.place_of(receipt))
+        return outgoing(
+            record,
+            delivery_count=max(1, count - releases),
+            queue=self._queue.name,
+            annotations={"x-delivery-count": count - 1} if self._shows_count else None,
+            was_acquired=True,
+        )
 
     def cancelled(self, why: RequestRefused) -> None:
         self._is_cancelled = True
@@ -121,7 +138,9 @@ class QueueSource(SourceTerminus):
     def settle(self, receipts: list[Any], outcome: p.Outcome) -> None:
         source = self.consumption.source
         disposition = disposition_of(outcome)
-        if disposition is Disposition.RETURN:
+        is_unseen = outcome is UNSEEN or self._link.peer.is_qpid_jms
+        if disposition is Disposition.RETURN and not is_unseen:
+            disposition = Disposition.REQUEUE  # As in RabbitMQ, it counts toward a delivery limit.
             self._released.add(self._queue_id, map(source.place_of, receipts))
         # A client that settles second is told when its outcome is in effect.
         is_final = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
@@ -134,7 +153,7 @@ class QueueSource(SourceTerminus):
 
     def retire(self, retirement: Retirement) -> None:
         within = transaction_of(self._link.peer, retirement.transaction)
-        within.retire(retirement, None if self._queue.is_stream else self.consumption)
+        within.retire(retirement, self.consumption)
 
     def _note_loss(self) -> None:
         self._has_lost_outcomes = True

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from itertools import islice
@@ -27,7 +27,7 @@ from node.protocols.amqp.record_headers import KEY_HEADER, field_value, text_or_
 from node.protocols.amqp.tables import MalformedTable
 from node.protocols.amqp10.codec import WORK, Array, Char, Int, Symbol, Timestamp, UInt, ULong
 from node.protocols.amqp10.conversion import basic, jms, stored
-from node.protocols.amqp10.errors import DecodeError
+from node.protocols.amqp10.errors import Amqp10Error, Condition, DecodeError
 from node.protocols.amqp10.performatives import UINT_MAX
 from node.protocols.amqp10.sections import (
     Header,
@@ -104,11 +104,16 @@ def _record_of(message: Message) -> pb.Record:
     # The header would make a message group in any queue, and the key only in one that wants that.
     if (group := fields.pop(GROUP_HEADER, None)) is not None:
         fields[KEY_HEADER] = group
+    if properties.subject is not None and "subject" in message.application_properties:
+        fields["JMSType"] = properties.subject
     if properties.reply_to:
         fields["reply-to"] = stored.reply_name(message)
     if jms.DELIVERY_TIME in message.annotations or jms.DELIVERY_DELAY in message.annotations:
         _delay(record, message)
     for name, value in message.annotations.items():
+        if name in jms.RECURRENCE:
+            text = f"{name} needs an address such as queue://NAME"
+            raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
         if isinstance(name, str) and name.startswith("x-"):
             fields[name] = value
     fields.update(message.application_properties)
@@ -122,6 +127,13 @@ def _record_of(message: Message) -> pb.Record:
     if properties.creation_time is not None and 0 <= properties.creation_time <= NUMBER_MAX:
         record.timestamp_ms = properties.creation_time
     return record
+
+
+def routing_headers(fields: Mapping[Any, Any]) -> Iterator[pb.Header]:
+    """Converts annotations and application properties. Exchanges match no standard property."""
+    for name, value in fields.items():
+        if isinstance(name, str) and (typed := _typed(value)):
+            yield pb.Header(name=name, type=typed[0], value=typed[1])
 
 
 def _delay(record: pb.Record, message: Message) -> None:
@@ -208,11 +220,12 @@ def outgoing(
             was_acquired = True
     route = (exchange, record.subject or ("" if exchange else queue)) if queue else None
     failures = delivery_count - 1 if delivery_count else 0
-    hop = failures, not (failures or was_acquired), record.HasField("expiry"), route
     data = record.protocol_data
     if is_jms := data[:1] == _JMS:
         as_jms = as_jms or message_of(record, Destination(Kind.QUEUE, queue))
         data = as_jms.extra[: -jms.ORIGIN_BYTES]
+    expires = record.HasField("expires_at_ms" if is_jms else "expiry")
+    hop = failures, not (failures or was_acquired), expires, route
     is_cached = not annotations and len(data) <= stored.CACHED_BYTES_MAX
     try:
         if data[:1] == stored.PROTOCOL:
@@ -241,10 +254,13 @@ def _around_body(
     message, sections, footer = stored.parse_data(data)
     spans = message.spans
     bare_at = max([end for kind, (_, end) in spans.items() if kind < Section.PROPERTIES], default=0)
+    if is_jms:  # A consumer that forwards an occurrence must not start another schedule.
+        for name in jms.RECURRENCE:
+            message.annotations.pop(name, None)
     head = _annotated(message, hop, annotations)
     _, _, expires, _ = hop
     if is_jms and message.properties.absolute_expiry_time and not expires:
-        # This is or was a dead letter, which a JMS client would discard as expired.
+        # A JMS client would discard this dead letter, or occurrence of a schedule, as expired.
         message.properties.absolute_expiry_time = None
         head += message.properties.encode()
         _, bare_at = spans[Section.PROPERTIES]

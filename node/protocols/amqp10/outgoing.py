@@ -14,10 +14,12 @@ from node.base.work.steps import slices
 from node.protocols.amqp.deliveries import NODE_UNACKNOWLEDGED_MAX, PREFETCH_MAX
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.codec import WORK
+from node.protocols.amqp10.conversion.jms import DELIVERY_TIME
 from node.protocols.amqp10.errors import Amqp10Error, Condition
 from node.protocols.amqp10.frames import dispositions, serial_distance
 from node.protocols.amqp10.link import ATTACHED, LinkEndpoint, LinkPhase
-from node.protocols.amqp10.termini import Resolver, SourceTerminus
+from node.protocols.amqp10.link_properties import consumer_timeout_ms
+from node.protocols.amqp10.termini import UNSEEN, Resolver, SourceTerminus
 from node.protocols.amqp10.wire import SessionWire
 
 _CONFIRMED_PER_TURN = 256
@@ -61,6 +63,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         self._activity = wire.host.context.client
         self._tags: dict[int, None] = {}  # of its deliveries in the ledger
         self._oversized: list[Any] = []  # the receipt of a message that the client cannot take
+        self._own_timeout_ms = 0
         self._is_draining = False
         self._owes_flow = False
         self._answering: asyncio.Task[None] | None = None
@@ -90,11 +93,20 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
     def _last_outcome(self) -> p.Outcome:
         """Qpid JMS settles what its application has seen before it ends a link. The rest was only
         prefetched, and would reach the delivery limit if each receive used a new consumer."""
-        is_unseen = self.peer.open.properties.get("product") == "QpidJMS" and not self._has_failed
-        return p.RELEASED if is_unseen else self.default_outcome
+        is_unseen = self.peer.is_qpid_jms and not self._has_failed
+        return UNSEEN if is_unseen else self.default_outcome
 
     def ack_timeout_ms(self) -> int:
-        return self.terminus.ack_timeout_ms() if self.phase is ATTACHED else 0
+        if self.phase is not ATTACHED:
+            return 0
+        return self._own_timeout_ms or self.terminus.ack_timeout_ms()
+
+    async def _resolve(self) -> SourceTerminus:
+        self._own_timeout_ms = consumer_timeout_ms(self.attach)
+        if self.attach.source is not None and "shared" in self.attach.source.capabilities:
+            text = "shared subscriptions are not supported: use a virtual topic"
+            raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
+        return await super()._resolve()
 
     async def _ask(self, resolver: Resolver) -> SourceTerminus | None:
         return await resolver.source(self)
@@ -231,8 +243,17 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
             self.apply(receipts, outcome)
             if not is_settled:
                 self._confirm_later(taken, outcome)
+        if isinstance(outcome, p.Modified) and self._asks_for_delay(outcome):
+            text = f"an outcome cannot set {DELIVERY_TIME}: give the queue a retry delay"
+            self.fail(Amqp10Error(Condition.NOT_IMPLEMENTED, text))
         if was_full:
             self.resume()
+
+    def _asks_for_delay(self, outcome: p.Modified) -> bool:
+        due_ms = outcome.message_annotations.get(DELIVERY_TIME)
+        if outcome.undeliverable_here or not isinstance(due_ms, int):
+            return False
+        return due_ms > self.peer.parts.api.wall_ms()
 
     def apply(self, receipts: list[Any], outcome: p.Outcome) -> None:
         try:
@@ -283,9 +304,9 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
             self._wire.abandon()
             # The client has not got the whole message, so no outcome of its choice may apply.
             if taken := self._ledger.take(self._wire.next_delivery, False):
-                self.conclude(taken, p.RELEASED, True)
+                self.conclude(taken, UNSEEN, True)
         if self._oversized:
-            self.apply(self._oversized, p.RELEASED)
+            self.apply(self._oversized, UNSEEN)
         for index, tags in enumerate(slices(sorted(self._tags), SETTLED_PER_TURN)):
             if index:
                 await asyncio.sleep(0)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
+from node.base.filters.jms_fields import DEFAULT_PRIORITY
 from node.base.records.wire_fields import field_head
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import LARGE_BYTES
@@ -22,7 +23,7 @@ from node.protocols.amqp10.errors import (
     SessionFailure,
     error_of,
 )
-from node.protocols.amqp10.messages import envelope_of, value_after
+from node.protocols.amqp10.messages import envelope_of, routing_headers, value_after
 from node.protocols.amqp10.sections import Message, Properties
 from node.protocols.amqp10.termini import (
     PRESETTLED,
@@ -60,6 +61,7 @@ class ExchangeTarget(TargetTerminus):
         # Many publishers change only the body, so the last prefix is kept with its routing and its
         # serialized record.
         self._last: tuple[bytes, _Routing, bytes] | None = None
+        self._priority: tuple[str, int] | None = None  # the last queue, and its default
 
     async def start(self) -> None:
         peer = self._link.peer
@@ -101,12 +103,25 @@ class ExchangeTarget(TargetTerminus):
         check_user_id(message.properties, self._link.peer.user)
         exchange, key = self._address_of(message.properties)
         record.subject = key
+        if message.header.priority is None and not exchange:
+            record.priority = self._default_priority(key)
         keys = (key, *_extra_routing_keys(message))
-        routing = _Routing(exchange, keys, lambda: record.headers, lambda: record)
+        matched = message.annotations | message.application_properties
+        routing = _Routing(exchange, keys, lambda: routing_headers(matched), lambda: record)
         fields = record.SerializeToString()
         if 0 < len(prefix) <= _REMEMBERED_BYTES_MAX:
             self._last = prefix, routing, fields
         return routing, fields, value
+
+    def _default_priority(self, queue: str) -> int:
+        """A queue of JMS would otherwise let messages overtake that have its other address."""
+        peer = self._link.peer
+        if self._priority is None or self._priority[0] != queue:
+            is_jms = peer.parts.api.destinations.directory.is_jms_queue(
+                peer.context.namespace, queue
+            )
+            self._priority = queue, DEFAULT_PRIORITY if is_jms else 0
+        return self._priority[1]
 
     async def _add_after_waiting(self, delivery: int, routing: _Routing, data: bytes) -> None:
         publisher = self.publisher

@@ -1,4 +1,4 @@
-"""Remembers released messages, which have had their first acquirer although no queue counts it."""
+"""Counts the releases of messages, because no queue stores that apart from failed deliveries."""
 
 from __future__ import annotations
 
@@ -8,21 +8,19 @@ _REMEMBERED_MIN = 50_000
 
 
 class ReleasedMessages:
-    """Keeps hashes of the latest ones. A collision is harmless, because a message that is not
-    `first-acquirer` only may have been acquired before."""
+    """Keeps hashes of the latest ones. Only the header of a delivery depends on them."""
 
     def __init__(self) -> None:
-        self.is_empty = True
-        self._newer: set[int] = set()
-        self._older: set[int] = set()
+        self._newer: dict[int, int] = {}
+        self._older: dict[int, int] = {}
 
     def add(self, queue: Hashable, messages: Iterable[Hashable]) -> None:
-        self.is_empty = False
         if len(self._newer) >= _REMEMBERED_MIN:
             self._older = self._newer
-            self._newer = set()
-        self._newer.update(hash((queue, message)) for message in messages)
+            self._newer = {}
+        for message in messages:
+            self._newer[hash((queue, message))] = self.count(queue, message) + 1
 
-    def has(self, queue: Hashable, message: Hashable) -> bool:
+    def count(self, queue: Hashable, message: Hashable) -> int:
         key = hash((queue, message))
-        return key in self._newer or key in self._older
+        return self._newer.get(key) or self._older.get(key, 0)

@@ -56,7 +56,7 @@ class StreamFilters:
         seen = set[str]()
         for name, given in wanted.items():
             descriptor, value = _described(name, given)
-            kind = _DESCRIPTORS.get(descriptor) if isinstance(descriptor, int | str) else None
+            kind = _kind_of(descriptor)
             if kind is not None and kind not in seen:
                 seen.add(kind)
                 with suppress(ValueError, SelectorError):
@@ -92,10 +92,14 @@ class StreamFilters:
             raise ValueError("it has the wrong type")
 
 
-def names_offset(source: Source | None) -> bool:
-    """Returns whether a link says where to begin, as only the consumers of streams do."""
+def has_stream_filter(source: Source | None) -> bool:
+    """Returns whether a link has a filter that only the consumers of streams use."""
     filters = source.filter.items() if source else ()
-    return any(_described(name, given).descriptor == _OFFSET for name, given in filters)
+    return any(_kind_of(_described(name, given).descriptor) for name, given in filters)
+
+
+def _kind_of(descriptor: object) -> str | None:
+    return _DESCRIPTORS.get(descriptor) if isinstance(descriptor, int | str) else None
 
 
 def _described(name: str, given: object) -> Described:

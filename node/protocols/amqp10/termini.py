@@ -28,6 +28,8 @@ from node.protocols.connection.login import Login
 from node.protocols.connection.output import Output
 
 PRESETTLED = -1  # This stands for the id of a delivery whose sender expects no outcome.
+# The node releases a delivery with this instance if the application cannot have seen the message.
+UNSEEN = p.Released()
 
 
 class Peer(Protocol):
@@ -38,6 +40,7 @@ class Peer(Protocol):
     output: Output
     open: p.Open  # as the client has sent it
     is_lost: bool
+    is_qpid_jms: bool  # It releases all prefetched messages at each rollback.
     released: ReleasedMessages  # of the whole node
     transactions: dict[bytes, Transaction]  # Coordinators list the open ones here.
 
@@ -63,7 +66,7 @@ class Peer(Protocol):
         """Returns whether only a part of one of the transaction's messages has arrived."""
 
     async def catch_up(self) -> None:
-        """Waits for `flush` of all termini."""
+        """Waits briefly for `flush` of all termini. Each link reports its own failure."""
 
 
 class Link(Protocol):

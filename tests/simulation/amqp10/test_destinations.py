@@ -131,15 +131,18 @@ async def test_a_group_stays_with_one_consumer(cluster, session, _channel):
 
 @pytest.mark.longer
 @with_queue
-async def test_a_dead_letter_no_longer_expires(_cluster, session, _channel):
+async def test_a_dead_letter_no_longer_expires(cluster, session, _channel):
+    ends_ms = cluster.nodes[1].clock.wall_ms() + 60_000
     sender = await session.sender("jobs")
-    await sender.send({"k": 1}, header=Header(durable=True, ttl=60_000), absolute_expiry_time=7)
+    await sender.send(
+        {"k": 1}, header=Header(durable=True, ttl=60_000), absolute_expiry_time=ends_ms
+    )
     receiver = await session.receiver("jobs", 9)
     seen = []
     for outcome in (p.RELEASED, p.DELIVERY_FAILED, p.Rejected()):
         (got,) = await receiver.take()
         seen.append((got.message.header.first_acquirer, got.message.header.delivery_count))
-        assert got.message.properties.absolute_expiry_time == 7
+        assert got.message.properties.absolute_expiry_time == ends_ms
         receiver.settle(got, outcome)
     assert seen == [(True, 0), (False, 0), (False, 1)]
     (letter,) = await (await session.receiver("ActiveMQ.DLQ", 1)).take()

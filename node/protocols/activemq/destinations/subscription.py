@@ -161,11 +161,13 @@ class Subscription:
         One that `is_thorough` waits for elections, and for messages that it has just requeued.
         """
         self._delivery = delivery = self._delivery or asyncio.Event()
-        for _ in range(_DRAIN_ATTEMPTS):
+        vain_waits = 0
+        while vain_waits < _DRAIN_ATTEMPTS:
             delivery.clear()
             if self.room() <= 0 or not await self._may_have_more(is_thorough) or self.room() <= 0:
                 return
             await wait_at_most(_DRAIN_S, delivery.wait())
+            vain_waits = 0 if delivery.is_set() else vain_waits + 1
 
     async def start_and_await_delivery(self) -> None:
         """Wakes a new subscription, and returns once it has delivered a message or its queues have

@@ -19,6 +19,7 @@ from node.protocols.amqp10.activemq.subscribing import DestinationSource
 from node.protocols.amqp10.activemq.transactions import CoordinatorTarget
 from node.protocols.amqp10.codec import Described, Symbol
 from node.protocols.amqp10.errors import Amqp10Error, Condition, error_of
+from node.protocols.amqp10.link_properties import consumer_priority
 from node.protocols.amqp10.publishing import ExchangeTarget
 from node.protocols.amqp10.rabbitmq.resolver import describe_dynamic, relayed_address
 
@@ -75,9 +76,6 @@ class DestinationResolver(termini.Resolver):
         reply = link.reply.source
         if reply is None:
             return await self._subscribe(link, await self._recover_durable(link))
-        if "shared" in reply.capabilities:
-            text = "shared subscriptions are not supported: use a virtual topic"
-            raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
         if not reply.dynamic:
             return await self._subscribe(link, _options(link, reply, _destination_of(reply)))
         destination = await self._create_temporary(reply)
@@ -92,6 +90,8 @@ class DestinationResolver(termini.Resolver):
     ) -> DestinationSource:
         if options.durable_name:
             await self._claim_client_id()
+        if options.is_browser:
+            await self._peer.catch_up()
         if not link.is_presettled:
             link.reply.snd_settle_mode = p.SENDS_UNSETTLED
         name = client_text(link.attach.name)
@@ -161,14 +161,15 @@ def _options(
     has_topic = any(one.is_topic for one in destination.parts())
     is_browser = reply.distribution_mode == "copy" and not has_topic
     reply.distribution_mode = "copy" if is_browser or has_topic else "move"
-    priority = link.attach.properties.get("priority", 0)
-    if not isinstance(priority, int):
-        raise Amqp10Error(Condition.INVALID_FIELD, "the priority of a link must be an integer")
+    is_durable = bool(reply.durable) and destination.kind is Kind.TOPIC
+    if has_topic:
+        reply.expiry_policy = "never" if is_durable else "link-detach"
+        reply.timeout = 0
     return SubscribeOptions(
         destination=destination,
         selector=filters.apply_selector(link),
-        priority=int(priority),
+        priority=consumer_priority(link.attach),
         is_no_local=has_topic and filters.apply_filter(link, filters.NO_LOCAL) is not None,
-        durable_name=link.attach.name if reply.durable and destination.kind is Kind.TOPIC else "",
+        durable_name=link.attach.name if is_durable else "",
         is_browser=is_browser,
     )

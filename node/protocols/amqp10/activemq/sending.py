@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from node.base.work.budget import LARGE_BYTES
@@ -16,7 +16,7 @@ from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.activemq.client import JmsClient
 from node.protocols.amqp10.conversion import stored
 from node.protocols.amqp10.conversion.jms import to_jms
-from node.protocols.amqp10.errors import Amqp10Error
+from node.protocols.amqp10.errors import Amqp10Error, Condition
 from node.protocols.amqp10.publishing import ExchangeTarget, check_user_id, reject
 from node.protocols.amqp10.sections import Message, Section, parse_message
 from node.protocols.amqp10.termini import TargetLink, TargetTerminus, Transaction, transaction_of
@@ -65,11 +65,15 @@ class DestinationTarget(TargetTerminus):
         done = partial(self._answer, delivery, within)
         transaction = within.id if within else None
         send = partial(self._client.model.send, converted, done, transaction=transaction)
-        return send() if len(payload) < LARGE_BYTES else _in_next_turn(send)
+        # Converting a large message has used up this turn.
+        return send() if len(payload) < LARGE_BYTES else _wait_and_send(asyncio.sleep(0), send)
 
     def _convert(self, payload: bytes, message: Message) -> model.Message:
         peer = self._link.peer
         check_user_id(message.properties, peer.user)
+        if message.annotations.get("x-cc"):
+            text = "x-cc needs an address such as /queues/NAME"
+            raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
         destination = self._destination or stored.annotated_destination(
             message.properties.to or "", message.annotations.get(stored.TO_KIND)
         )
@@ -99,13 +103,17 @@ class DestinationTarget(TargetTerminus):
 
 
 class RelayTarget(DestinationTarget):
-    """Is the anonymous terminus. It passes messages for RabbitMQ's addresses to `exchanges`."""
+    """Is the anonymous terminus. It passes messages for RabbitMQ's addresses to `exchanges`.
+
+    Both kinds of address can reach one queue, so a message waits for those of the other kind.
+    """
 
     def __init__(self, link: TargetLink, client: JmsClient, exchanges: ExchangeTarget) -> None:
         super().__init__(link, client, None)
         self._exchanges = exchanges
         # The last such message began like this, up to the end of its properties.
         self._passed_start = b""
+        self._has_unflushed_sends = False  # to destinations
 
     def receive(self, delivery: int, payload: bytes, transaction: bytes | None) -> Waiting:
         if self._passed_start and payload.startswith(self._passed_start):
@@ -125,15 +133,24 @@ class RelayTarget(DestinationTarget):
         self, delivery: int, payload: bytes, message: Message, within: Transaction | None
     ) -> Waiting:
         if is_destination(message.properties.to):
-            return super()._send(delivery, payload, message, within)
+            self._passed_start = b""
+            self._has_unflushed_sends = True
+            send = partial(super()._send, delivery, payload, message, within)
+            return _send_after(self._exchanges.flush(), send)
         _, end = message.spans.get(Section.PROPERTIES, (0, 0))
         self._passed_start = payload[:end] if end <= _REMEMBERED_BYTES_MAX else b""
-        return self._exchanges.receive(delivery, payload, within.id if within else None)
+        earlier = super().flush() if self._has_unflushed_sends else None
+        self._has_unflushed_sends = False
+        send = partial(self._exchanges.receive, delivery, payload, within.id if within else None)
+        return _send_after(earlier, send)
 
 
-async def _in_next_turn(send: Callable[[], Waiting]) -> None:
-    """Converting a large message has used up this turn."""
-    await asyncio.sleep(0)
+def _send_after(earlier: Waiting, send: Callable[[], Waiting]) -> Waiting:
+    return send() if earlier is None else _wait_and_send(earlier, send)
+
+
+async def _wait_and_send(earlier: Awaitable[None], send: Callable[[], Waiting]) -> None:
+    await earlier
     if (waiting := send()) is not None:
         await waiting
 

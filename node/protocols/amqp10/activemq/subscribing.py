@@ -56,7 +56,7 @@ class DestinationSource(SourceTerminus):
             message.record,
             delivery_count=redeliveries + 1,
             annotations={STREAM_OFFSET: offset} if type(offset) is int else None,
-            was_acquired=self._released.has(self._queue_id, identity),
+            was_acquired=self._released.count(self._queue_id, identity) > 0,
             as_jms=message,
         )
         if self._acknowledges:

@@ -16,7 +16,14 @@ from node.base.filters import java_values as java
 from node.protocols.activemq.destinations import message as model
 from node.protocols.activemq.destinations.destination import Destination, Kind, parse_destination
 from node.protocols.activemq.destinations.message import BodyType
-from node.protocols.activemq.destinations.records import DELAY, JOB_ID, TEXT_TYPES
+from node.protocols.activemq.destinations.records import (
+    CRON,
+    DELAY,
+    JOB_ID,
+    PERIOD,
+    REPEAT,
+    TEXT_TYPES,
+)
 from node.protocols.activemq.openwire.bodies import is_compressed_body
 from node.protocols.activemq.openwire.errors import MalformedFrame
 from node.protocols.activemq.openwire.primitive_maps import read_body, write_body
@@ -30,6 +37,12 @@ from node.protocols.amqp10.sections import Header, Message, Properties, Section,
 ORIGIN_BYTES = 8
 CONVERTED_BYTES_MAX = 256 << 10  # A larger map or stream reaches the other protocol as bytes.
 DELIVERY_TIME, DELIVERY_DELAY = "x-opt-delivery-time", "x-opt-delivery-delay"
+# These annotations stand for properties of ActiveMQ's scheduler.
+RECURRENCE = {
+    "x-opt-delivery-period": PERIOD,
+    "x-opt-delivery-repeat": REPEAT,
+    "x-opt-delivery-cron": CRON,
+}
 
 # This annotation holds a position in _BODY_TYPES.
 _BODY_TYPE = Symbol("x-opt-jms-msg-type")
@@ -63,8 +76,7 @@ def to_jms(
     properties = message.properties
     data, body, body_type = _stored_body(payload, message)
     reply_to = stored.reply_name(message)
-    # A time to live does not depend on the sender's clock.
-    expires_at_ms = now_ms + header.ttl if header.ttl else properties.absolute_expiry_time or 0
+    expires_at_ms = properties.absolute_expiry_time or (now_ms + header.ttl if header.ttl else 0)
     return model.Message(
         destination,
         body,
@@ -104,12 +116,27 @@ def _java_properties(message: Message, now_ms: int) -> dict[str, java.PropertyVa
         values.setdefault("content-encoding", content_encoding)
     if isinstance(filter_value := message.annotations.get(FILTER_VALUE_HEADER), str):
         values[FILTER_VALUE_HEADER] = filter_value
+    if timing := _timing(message, now_ms):
+        values.update(timing)
+        values.pop(JOB_ID, None)
+    return values
+
+
+def _timing(message: Message, now_ms: int) -> dict[str, java.PropertyValue]:
+    """Returns the scheduler's properties. Like ActiveMQ, it leaves out numbers below 1."""
+    timing: dict[str, java.PropertyValue] = {}
     due_ms = milliseconds(message, DELIVERY_TIME)
     delay_ms = due_ms - now_ms if due_ms else milliseconds(message, DELIVERY_DELAY)
     if delay_ms > 0:
-        values[DELAY] = delay_ms
-        values.pop(JOB_ID, None)
-    return values
+        timing[DELAY] = delay_ms
+    for annotation, name in RECURRENCE.items():
+        if (value := message.annotations.get(annotation)) is None:
+            continue
+        if not isinstance(value, str if name == CRON else int):
+            raise Amqp10Error(Condition.INVALID_FIELD, f"{annotation} has the wrong type")
+        if not isinstance(value, int) or value > 0:
+            timing[name] = _java(value)
+    return timing
 
 
 def _stored_body(payload: bytes, message: Message) -> tuple[bytes, bytes | None, BodyType]:

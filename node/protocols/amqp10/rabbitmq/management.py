@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 
-from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp.parts import Waiting
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.errors import Amqp10Error, Condition
@@ -20,7 +18,6 @@ from node.protocols.amqp10.termini import (
 )
 
 REQUEST_BYTES_MAX = 128 << 10
-_CATCH_UP_S_MAX = 2.0
 _HTTP_VERSION = section(Section.APPLICATION_PROPERTIES, {"http:response": "1.1"})
 
 PairKey = tuple[int, str]  # the channel of the session, and the name of both links
@@ -90,16 +87,9 @@ class RequestTarget(TargetTerminus):
     async def _execute(self, request: Properties, body: object, responses: ResponseSource) -> None:
         await asyncio.sleep(0)  # Many requests can arrive together, and need not wait for anything.
         if request.subject in ("GET", "DELETE"):
-            await self._catch_up()
+            await self._link.peer.catch_up()  # Counts include earlier messages and outcomes.
         response = await self._operations.execute(request.subject or "", request.to or "", body)
         await responses.respond(request.message_id, response)
-
-    async def _catch_up(self) -> None:
-        """Lets counts reflect the connection's earlier messages and outcomes. The wait is short,
-        because a client must be able to delete the queue that blocks them."""
-        with suppress(TimeoutError, RequestRefused, Amqp10Error):  # Each link reports its own.
-            async with asyncio.timeout(_CATCH_UP_S_MAX):
-                await self._link.peer.catch_up()
 
 
 def _confirm_pairing(link: Link) -> None:

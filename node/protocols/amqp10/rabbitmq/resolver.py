@@ -19,6 +19,7 @@ from node.protocols.amqp10.codec import Array, Described, Symbol, ULong
 from node.protocols.amqp10.consuming import QueueSource
 from node.protocols.amqp10.errors import Amqp10Error, Condition
 from node.protocols.amqp10.filters import apply_selector
+from node.protocols.amqp10.link_properties import consumer_priority
 from node.protocols.amqp10.publishing import ExchangeTarget
 from node.protocols.amqp10.rabbitmq.addresses import (
     MANAGEMENT,
@@ -31,7 +32,7 @@ from node.protocols.amqp10.rabbitmq.addresses import (
 )
 from node.protocols.amqp10.rabbitmq.management import PairKey, RequestTarget, ResponseSource
 from node.protocols.amqp10.sections import Properties
-from node.protocols.amqp10.stream_filters import names_offset
+from node.protocols.amqp10.stream_filters import has_stream_filter
 from node.protocols.amqp10.streams import StreamSource
 from node.protocols.amqp10.termini import (
     Peer,
@@ -85,8 +86,9 @@ class RabbitResolver(Resolver):
         if wanted.address == MANAGEMENT:
             return ResponseSource(link, self._responses)
         if not (wanted.address and is_rabbitmq_address(wanted.address)):
-            if wanted.address and names_offset(link.attach.source):  # RabbitMQ accepts a bare name.
-                return await self._consume(link, await self._find(wanted.address))
+            if wanted.address and has_stream_filter(link.attach.source):
+                name = wanted.address.removeprefix("queue://")  # RabbitMQ accepts a bare name.
+                return await self._consume(link, await self._find(name))
             return None
         address = await self._prepare(wanted.address)
         if address.exchange:
@@ -119,10 +121,8 @@ class RabbitResolver(Resolver):
             raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
         if not link.is_presettled:
             link.reply.snd_settle_mode = p.SENDS_UNSETTLED
-        priority = link.attach.properties.get("rabbitmq:priority", 0)
-        if not isinstance(priority, int):
-            raise invalid("rabbitmq:priority must be an integer")
-        source = kind(link, queue, priority=int(priority), selector=apply_selector(link))
+        priority = consumer_priority(link.attach)
+        source = kind(link, queue, priority=priority, selector=apply_selector(link))
         await source.start()
         return source
 

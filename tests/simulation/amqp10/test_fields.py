@@ -1,0 +1,112 @@
+"""Checks that each field which affects deliveries is honoured or refused, at any address."""
+
+import asyncio
+
+import pytest
+
+from node.protocols.amqp10 import performatives as p
+from node.protocols.amqp10.errors import Condition
+from node.protocols.amqp10.sections import Header
+from tests.simulation.amqp10.client import ends, message
+from tests.simulation.amqp10.harness import QUEUE, bodies_of, fill, with_queue
+from tests.simulation.amqp10.management import Management
+from tests.simulation.amqp10.test_destinations import selector
+
+pytestmark = pytest.mark.longer
+
+
+@with_queue
+async def test_a_link_keeps_its_order_across_the_addresses_of_a_queue(_cluster, session, _channel):
+    sender = await session.sender(None)
+    for name in ("q", "created-by-jms"):
+        addresses = [name, f"/queues/{name}", f"/queues/{name}", f"queue://{name}"] * 3
+        with session.client.in_one_write():
+            sent = [sender.transfer(message(n, to=to)) for n, to in enumerate(addresses)]
+        for delivery in sent:
+            assert await sender.outcome(delivery) == p.ACCEPTED
+        assert bodies_of(await (await session.receiver(name)).drain(99)) == list(range(12))
+
+
+@with_queue
+async def test_the_subject_is_the_jms_type_at_any_address(_cluster, session, _channel):
+    for address in ("q", QUEUE):
+        sender = await session.sender(address)
+        await sender.send("other", subject="refund", application={"type": "order"})
+        await sender.send("plain", subject="order")
+        await sender.send("namesake", subject="order", application={"subject": "refund"})
+    receiver = await session.receiver(p.Source(address="q", filter=selector("JMSType = 'order'")))
+    assert bodies_of(await receiver.drain(9)) == ["plain", "namesake"] * 2
+
+
+@with_queue
+async def test_a_headers_exchange_matches_annotations_but_no_properties(_cluster, session, _):
+    wanted = {"x-match": "any-with-x", "subject": "a", "x-zone": "a", "x-key": "a"}
+    await (await Management.on(session)).bind("amq.headers", "q", "", wanted)
+    sender = await session.sender("/exchanges/amq.headers")
+    assert await sender.send(subject="a", group_id="a") == p.RELEASED
+    assert await sender.send(application={"subject": "a"}) == p.ACCEPTED
+    for name in ("x-zone", "x-key"):
+        assert await sender.send(annotations={name: "a"}) == p.ACCEPTED
+
+
+@with_queue
+async def test_an_absolute_expiry_time_overrides_the_ttl_at_a_destination(cluster, session, _):
+    sender = await session.sender("jobs")
+    now_ms = cluster.nodes[1].clock.wall_ms()
+    await sender.send("past", header=Header(ttl=60_000), absolute_expiry_time=now_ms - 1)
+    await sender.send("future", header=Header(ttl=1), absolute_expiry_time=now_ms + 60_000)
+    await asyncio.sleep(1)
+    assert bodies_of(await (await session.receiver("jobs")).drain(9)) == ["future"]
+
+
+@with_queue
+async def test_annotations_schedule_a_message_and_are_not_passed_on(cluster, session, _channel):
+    receiver = await session.receiver("jobs", 9)
+    sender = await session.sender("jobs")
+    now_ms = cluster.nodes[1].clock.wall_ms()
+    twice_more = {"x-opt-delivery-period": 2_000, "x-opt-delivery-repeat": 2}
+    times = {"creation_time": now_ms, "absolute_expiry_time": now_ms + 1_500}
+    assert await sender.send("periodic", annotations=twice_more, **times) == p.ACCEPTED
+    for one in await receiver.take(3):
+        assert (one.message.annotations, one.message.properties.absolute_expiry_time) == ({}, None)
+    await sender.send("cron", annotations={"x-opt-delivery-cron": "* * * * *"})
+    assert bodies_of(await receiver.take(2)) == ["cron", "cron"]
+
+
+@with_queue
+async def test_link_properties_and_stream_filters_apply_at_a_destination(_, session, channel):
+    await session.receiver("q", 9)
+    properties = {"rabbitmq:priority": 5, "rabbitmq:consumer-timeout": 3_000}
+    preferred = await session.receiver("q", 9, properties=properties)
+    await asyncio.sleep(1)  # The leader learns of the credit.
+    await fill(session, "a", "b")
+    assert bodies_of(await preferred.take(2)) == ["a", "b"]
+    with ends("link", Condition.PRECONDITION_FAILED, "3000 ms"):
+        await preferred.failure()
+    await channel.declare("log", {"x-queue-type": "stream"}, durable=True)
+    source = p.Source(address="queue://log", filter={"rabbitmq:stream-filter": "eu"})
+    receiver = await session.receiver(source)
+    sender = await session.sender("log")
+    for region in ("us", "eu"):
+        await sender.send(region, annotations={"x-stream-filter-value": region})
+    assert bodies_of(await receiver.drain(9)) == ["eu"]
+
+
+@with_queue
+async def test_what_cannot_be_honoured_is_refused(cluster, session, channel):
+    sender = await session.sender(None)
+    for to, annotations, condition in (
+        (QUEUE, {"x-opt-delivery-cron": "* * * * *"}, Condition.NOT_IMPLEMENTED),
+        ("q", {"x-opt-delivery-period": "often"}, Condition.INVALID_FIELD),
+        ("q", {"x-cc": ["other"]}, Condition.NOT_IMPLEMENTED),
+    ):
+        assert (await sender.send(to=to, annotations=annotations)).error.condition == condition
+    with ends("link", Condition.NOT_IMPLEMENTED):
+        await session.receiver(p.Source(address="/exchange/amq.topic/a", capabilities=("shared",)))
+    await fill(session, "a")
+    receiver = await session.receiver(QUEUE, 1)
+    later = {"x-opt-delivery-time": cluster.nodes[1].clock.wall_ms() + 9_000}
+    receiver.settle(*await receiver.take(), p.Modified(message_annotations=later))
+    with ends("link", Condition.NOT_IMPLEMENTED, "retry delay"):
+        await receiver.failure()
+    assert await channel.count("q") == 1
