@@ -107,7 +107,7 @@ async def test_an_exclusive_queue_stays_closed_too(users):
     await channel.declare("own", exclusive=True)
     await queue(users, "pay", **to_queue("own"))
     await delete_queue(users, "pay")
-    with closes(channel, 403):
+    with closes("channel", 403, "were routed"):
         await channel.get("own")
 
 
