@@ -130,3 +130,4 @@ DEAD_LETTER_OUTCOMES: Final = 25  # Dead letters wait for, and are counted by, t
 STORED_DECLARATIONS: Final = 25  # A queue keeps its type and arguments as they were declared.
 DENIED_SOURCES: Final = 25  # A topic remembers the denied resources that have fed it.
 POLICY_QUEUE_TYPES: Final = 25  # A policy matches the types of queues as in RabbitMQ.
+FORMER_QUEUES: Final = 25  # A topic that outlives its queue stays under that queue's policies.

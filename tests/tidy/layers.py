@@ -37,7 +37,8 @@ _CONTROLLER_MACHINE = _each(
 )
 _CATALOG_MACHINE = _each(
     "node.store.metadata",
-    "catalog holding_queues restore routing security objects.apply objects.commands objects.model "
+    "catalog former_queues holding_queues restore routing security "
+    "objects.apply objects.commands objects.model "
     "copies events.model events.names events.tables kinds mirrors policies.scope renaming sweeps "
     "refusals shared topics.apply topics.commands topics.growth topics.model topics.tables",
 )
@@ -89,6 +90,7 @@ EXCEPTIONS = {
     _each("node.store.metadata", "holding_queues routing.filter_index"): (
         *("node.v1", "google.protobuf"),
     ),
+    _each("node.store.metadata", "former_queues"): ("node.v1", "quorumq.v1", "google.protobuf"),
     # What a mirror may do to a policy or a group depends on its stored value.
     _each("node.store.metadata", "mirrors.definitions policies.scope"): (
         *("node.v1", "quorumq.v1", "google.protobuf"),

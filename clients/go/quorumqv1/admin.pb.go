@@ -11790,7 +11790,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"_placementB\x18\n" +
 	"\x16_local_retention_bytesB\x15\n" +
-	"\x13_local_retention_msJ\x06\b\xe8\a\x10\xeb\a\"\xb8\x04\n" +
+	"\x13_local_retention_msJ\x06\b\xe8\a\x10\xec\a\"\xb8\x04\n" +
 	"\tTopicInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12/\n" +

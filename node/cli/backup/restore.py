@@ -34,7 +34,7 @@ from node.store.metadata.objects.model import (
 )
 from node.store.metadata.policies.matching import PolicySet, ResourceKind, stored_policy
 from node.store.metadata.policies.precedence import OWN
-from node.store.metadata.policies.subjects import named_subject
+from node.store.metadata.policies.subjects import named_subject, unowned_subject
 from node.store.metadata.policies.topics import topic_values
 from node.store.metadata.restore.commands import restore_mark
 from node.store.metadata.topics.model import PRODUCER_ID_MARGIN, STREAM_PLACEHOLDER
@@ -314,7 +314,8 @@ class BackupRestore:
         if self.clears_retention:
             config.ClearField("retention_ms")
             row.settings = config.SerializeToString(deterministic=True)
-        subject = named_subject(row.name, queue_topics.get(row.topic_id, ResourceKind.TOPIC))
+        kind = queue_topics.get(row.topic_id)
+        subject = named_subject(row.name, kind) if kind else unowned_subject(row.name, row.settings)
         values = topic_values(row, subject, self._policies.matching(subject))
         retention_ms, source = values.get("retention_ms", (0, OWN))
         if 0 < retention_ms < time.time() * 1000 - self.backup.began_at_ms:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from google.protobuf.message import DecodeError
 
+from node.store.metadata.former_queues import former_queue
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.policies.matching import ResourceKind, Subject
@@ -57,7 +58,7 @@ def _named_queue(catalog: TopicTables, topic: Topic, row: Subscription) -> Subje
     if definition.owns_topic and SUBSCRIBER_ATTRIBUTE in definition.attributes:
         return None  # Its member queues have the messages and the consumers, so it looks unused.
     if row.is_placeholder and not definition.owns_topic:
-        return named_subject(topic.name, ResourceKind.TOPIC)  # Its retention must not change.
+        return unowned_subject(topic.name, topic.settings)  # Its retention must not change.
     if not definition.owns_subscription and SEPARATOR in definition.name:
         return named_subject(topic.name, kind)
     return named_subject(stored.name, kind, definition.name)
@@ -66,14 +67,23 @@ def _named_queue(catalog: TopicTables, topic: Topic, row: Subscription) -> Subje
 def topic_subject(catalog: TopicTables, topic: Topic) -> Subject | None:
     """Returns how policies see a topic, or None if none applies to it.
 
-    A topic that was created for a queue counts as that queue.
+    A topic that was created for a queue counts as that queue, even after its deletion.
     """
     if topic.is_internal:
         return None
     if (row := owning_queue(catalog, topic)) is not None:
         return queue_subject(catalog, row)
-    subject = named_subject(topic.name, ResourceKind.TOPIC)
+    subject = unowned_subject(topic.name, topic.settings)
     return subject._replace(provenance=provenance_of(catalog, topic))
+
+
+def unowned_subject(topic_name: str, settings: bytes) -> Subject:
+    """Returns the subject for a topic that no present queue owns."""
+    former = former_queue(settings)
+    if former is None:
+        return named_subject(topic_name, ResourceKind.TOPIC)
+    declared = QueueConfig(stream=former.is_stream, shows_delivery_count=former.is_quorum)
+    return named_subject(topic_name, queue_kind(declared), former.name)
 
 
 def owning_queue(catalog: TopicTables, topic: Topic) -> Subscription | None:

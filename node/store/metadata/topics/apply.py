@@ -14,6 +14,7 @@ from cluster.controller.apply_groups import (
 from cluster.controller.apply_operations import start_replication_change
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
 from cluster.controller.model import identity
+from node.store.metadata.former_queues import remember_queue
 from node.store.metadata.holding_queues import holding_topic
 from node.store.metadata.refusals import (
     already_exists,
@@ -273,6 +274,7 @@ def delete_subscription(tables: TopicTables, command: t.DeleteSubscription) -> C
     assert topic is not None, f"{old.subscription_id} has no topic"
     for row in tables.objects_of_topic(topic.topic_id):
         if row.subscription_id == old.subscription_id:
+            remember_queue(tables, topic, old, row)
             tables.drop(row)
     _drop_subscription(tables, old)
     return Done()

@@ -1,0 +1,46 @@
+"""Remembers for which queue a topic was created, if other subscriptions keep it after that queue.
+
+Policies go on matching such a topic as that queue, so the deletion changes no record's retention.
+The mark is part of the topic's stored settings, which backups and mirrors copy.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from google.protobuf.message import DecodeError
+
+from cluster import features
+from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.store.metadata.topics.model import Subscription, Topic
+from node.store.metadata.topics.tables import TopicTables
+from node.v1.definitions_pb2 import FormerQueue, StoredFormerQueue
+from node.v1.objects_pb2 import QueueDefinition
+from quorumq.v1.admin_pb2 import SubscriptionConfig
+
+
+def former_queue(topic_settings: bytes) -> FormerQueue | None:
+    stored = StoredFormerQueue.FromString(topic_settings)
+    return stored.former_queue if stored.HasField("former_queue") else None
+
+
+def remember_queue(
+    tables: TopicTables, topic: Topic, row: Subscription, stored: StoredObject
+) -> None:
+    """Marks the topic if `stored`, an object of the deleted subscription, is its owning queue."""
+    is_enabled = tables.counters.machine_version >= features.FORMER_QUEUES
+    if not is_enabled or stored.kind != QUEUE_KIND:
+        return
+    try:
+        definition = QueueDefinition.FromString(stored.value)
+        declared = SubscriptionConfig.FromString(row.settings).declared
+        is_marked = former_queue(topic.settings) is not None  # A mirror may have copied the mark.
+    except DecodeError:  # Only a restore can store an unchecked value.
+        return
+    if is_marked or not definition.owns_topic:
+        return
+    former = FormerQueue(
+        name=definition.name, is_stream=declared.stream, is_quorum=declared.shows_delivery_count
+    )
+    settings = topic.settings + StoredFormerQueue(former_queue=former).SerializeToString()
+    tables.put(replace(topic, settings=settings, settings_version=topic.settings_version + 1))
