@@ -21,7 +21,11 @@ from node.store.metadata.partition_router import full_name, require_topic
 from node.store.metadata.policies import exemptions, topics
 from node.store.metadata.policies.matching import Matched, PolicySet
 from node.store.metadata.policies.precedence import Settings
-from node.store.metadata.policies.queues import exclusive_values, subscription_values
+from node.store.metadata.policies.queues import (
+    exclusive_values,
+    strategy_warnings,
+    subscription_values,
+)
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
 from node.store.metadata.topics.model import SubscriptionKind, namespace_of
 from quorumq.v1 import policies_pb2 as pb
@@ -137,6 +141,7 @@ class PolicyApi:
             matched = policies.matching(queue_subject(catalog, row))
             settings |= subscription_values(catalog, row, matched)
             warnings += exemptions.queue_warnings(catalog, row, matched)
+            warnings += strategy_warnings(settings)
         return _response(settings, matched, warnings)
 
 

@@ -17,6 +17,7 @@ from node.store.metadata.policies.precedence import QUEUE_FIELDS, combine, value
 from node.store.metadata.policies.queue_types import (
     differences_from_rabbitmq as differences_from_rabbitmq,
 )
+from node.store.metadata.policies.queue_types import skipped_kinds as skipped_kinds
 from node.store.metadata.policies.subjects import queue_kind as queue_kind
 from node.store.metadata.routing.model import BINDINGS_PER_COMMAND_MAX as BINDINGS_PER_COMMAND_MAX
 from node.store.metadata.topics.queue_settings import refuse_other_config as refuse_other_config

@@ -39,6 +39,8 @@ from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, RETENTIO
 from node.store.metadata.policies.queues import (
     dead_letters_expired,
     exclusive_values,
+    is_at_least_once,
+    strategy_warnings,
     subscription_values,
 )
 from node.store.metadata.policies.subjects import owning_queue, queue_subject, topic_subject
@@ -124,11 +126,13 @@ class Estimate:
             queues, warning = self.destinations(namespace).of(exchange, key)
             is_kept = any(one != source for one in queues)  # A cycle discards the letter.
             self.endanger(resource, warning)
+        loses_target = is_rerouted and not is_kept and "dead_letter_exchange" in before
+        stops_waiting = is_at_least_once(old) and not is_at_least_once(new)
         return PartitionImpactRequest(
             limits=pb.PolicySettings(**limits),
             keeps_expired=is_kept,
             keeps_excess=is_kept,
-            drops_dead_letters=is_rerouted and not is_kept and "dead_letter_exchange" in before,
+            drops_dead_letters=stops_waiting or (loses_target and not is_at_least_once(new)),
         )
 
     def leave_out(self, count: int, *, may_lose: bool) -> None:
@@ -266,6 +270,7 @@ class ImpactEstimator:
             before = subscription_values(self._catalog, row, former)
             estimate.warn_of_skipped(queue_warnings(self._catalog, row, matched))
         after = subscription_values(self._catalog, row, matched)
+        estimate.warn_of_skipped(strategy_warnings(after))
         resource = self.resource_of(topic, row)
         if asked := self.subscription_change(estimate, resource, topic, row, (before, after)):
             asked.counts_deadlines = estimate.before is None

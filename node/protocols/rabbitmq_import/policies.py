@@ -11,10 +11,21 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from node.api.policy_rules import ResourceKind, check_policy, compile_pattern, matched_kinds
+from node.api.policy_rules import (
+    ResourceKind,
+    check_policy,
+    compile_pattern,
+    matched_kinds,
+    skipped_kinds,
+)
 from node.base.rpc.errors import RequestRefused
 from node.protocols.rabbitmq_import.definitions import PREDECLARED, Definition, DefinitionsFile
-from node.protocols.rabbitmq_import.policy_json import EFFECTIVE_KEYS, STORAGE_KEYS, policy_of
+from node.protocols.rabbitmq_import.policy_json import (
+    EFFECTIVE_KEYS,
+    STORAGE_KEYS,
+    policy_of,
+    unsupported_retry,
+)
 from node.protocols.rabbitmq_import.report import EDIT_ADVICE, ImportItem, ImportReport
 from quorumq.v1 import policies_pb2 as pb
 
@@ -84,6 +95,11 @@ def planned_policy(
             report.lacks(item, "Federation is not supported.", FORWARDING_ADVICE)
         else:
             report.lacks(item, f"{key} has no equivalent.", "Check whether you depend on it.")
+    if problem := unsupported_retry(given.table("definition")):
+        report.note(item, problem)
+    if keys := skipped_kinds(policy).get(ResourceKind.CLASSIC_QUEUE):
+        skipped = "classic queues, including those of SQS and JMS"
+        report.note(item, f"Because of {', '.join(keys)}, it skips {skipped}.")
     return PlannedPolicy(item, policy, matched_kinds(policy), matches, fault)
 
 

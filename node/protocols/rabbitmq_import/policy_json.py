@@ -37,7 +37,7 @@ STORAGE_KEYS = (
     *("queue-leader-locator", "max-in-memory-length", "max-in-memory-bytes"),
     *("quorum-initial-group-size", "quorum-target-group-size"),
     *("initial-cluster-size", "stream-max-segment-size-bytes", "stream-filter-size-bytes"),
-    *("member-placement-tag", "consumer-disconnected-timeout"),
+    "member-placement-tag",
 )
 REMATCH_ADVICE = "Review and confirm that with `quorumq policy set-matching`."
 
@@ -78,6 +78,11 @@ _CHOICES: dict[str, Container[str]] = {
     **_ENUMS,
     _RETRY_TYPE: ("all", "failed", "returned", "disabled"),
 }
+# Of the values that a policy and an operator policy were given for these, the lower one is shown.
+_LOWER_KEYS = (
+    *("message-ttl", "expires", "max-length", "max-length-bytes", "delivery-limit"),
+    *("max-in-memory-length", "max-in-memory-bytes"),
+)
 _SPECIAL = re.compile(r"[\\^$.|?*+()\[\]{}]")
 
 EFFECTIVE_KEYS = frozenset((*_NUMBERS, *_NAMES, *_CHOICES, "max-age"))
@@ -109,6 +114,13 @@ def policy_of(given: Definition, namespace: str, name: str, *, is_operator: bool
     if ignored:
         policy.ignored_keys_json = json.dumps(ignored, sort_keys=True, ensure_ascii=False)
     return policy
+
+
+def unsupported_retry(definition: Mapping[str, Any]) -> str:
+    """Returns a sentence if the definition delays only some retries, and otherwise ""."""
+    if (retry := definition.get(_RETRY_TYPE)) not in ("failed", "returned"):
+        return ""
+    return f"{_RETRY_TYPE} {retry} is not supported: a delay applies to all retries."
 
 
 def policy_item(policy: pb.Policy) -> dict[str, Any]:
@@ -154,7 +166,15 @@ def effective_definition(policy: pb.Policy | None, operator: pb.Policy | None) -
     """Merges the definitions of a resource's policies. As in RabbitMQ, arguments play no part."""
     first, second = (definition_of(one) if one else {} for one in (policy, operator))
     merged = _keys_of(merged_values(policy, operator))
-    return first | second | {key: merged[key] for key in merged if key in first and key in second}
+    definition = first | second
+    for key in first.keys() & second.keys():
+        values = first[key], second[key]
+        if key in _LOWER_KEYS and all(isinstance(one, int) for one in values):
+            # A negative delivery-limit is no limit.
+            definition[key] = min(values) if min(values) >= 0 else max(values)
+        elif key in merged:
+            definition[key] = merged[key]
+    return definition
 
 
 def own_policy_identity(kind: str, name: str) -> tuple[str, str]:
@@ -194,7 +214,7 @@ def _settings_of(definition: Mapping[str, Any], *, is_for_streams: bool) -> pb.P
     if age_ms := parse_age_ms(definition.get("max-age", "")):
         values["retention_ms"] = age_ms
     if not 0 <= values.get("delivery_limit", 0) <= _DELIVERY_LIMIT_MAX:
-        del values["delivery_limit"]  # There is no limit.
+        del values["delivery_limit"]  # The queues take it from `ignored_keys_json`.
     if values.get("ack_timeout_ms") == 0:
         values["ack_timeout_ms"] = 1
     if is_for_streams and "length_bytes_max" in values:

@@ -154,7 +154,7 @@ def test_what_has_no_equivalent_is_listed_without_secrets():
     ]
     assert [queue.item.name for queue in plan.queues] == ["tagged"]
     assert plan.bindings == []
-    assert {"tagged", "amq.gen-1", "ada"} < {one.name for one in report.findings}
+    assert {"tagged", "amq.gen-1", "ada", "posix"} < {one.name for one in report.findings}
     assert "secret" not in repr(report.findings)
 
 

@@ -25,6 +25,7 @@ function settingLines(it) {
     (field) =>
       html`<div class="wrapped">${field.label}: <strong>${settingText(field, settings)}</strong></div>`,
   );
+  if (it.ignored_keys_json) lines.push(html`<div class="wrapped">${it.ignored_keys_json}</div>`);
   return lines.length ? lines : NONE;
 }
 

@@ -70,6 +70,8 @@ async def _put(is_operator: bool, call: ManagementCall) -> JsonReply:
             raise ValueError("no policy provided")
         if unknown := sorted(keys - {*policy_json.EFFECTIVE_KEYS, *policy_json.STORAGE_KEYS}):
             raise ValueError(f"{str(unknown)[:200]} are not recognised policy settings")
+        if problem := policy_json.unsupported_retry(given.table("definition")):
+            raise ValueError(problem)
         policy = policy_json.policy_of(
             given, call.namespace, call.path["name"], is_operator=is_operator
         )

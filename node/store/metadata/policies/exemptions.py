@@ -18,6 +18,7 @@ from node.store.metadata.policies.precedence import (
     QUEUE_FIELDS,
     RETENTION_FIELDS,
     RETRY_FIELDS,
+    stream_timeout,
 )
 from node.store.metadata.policies.queue_types import (
     BACKLOG_FIELDS,
@@ -167,7 +168,9 @@ def topic_warnings(
     """Reports the settings of these policies that the topic or its stream subscriptions skip."""
     exemptions = list(topic_exemptions(TopicConfig.FromString(topic.settings), subject))
     if subject is not None and subject.kind is ResourceKind.STREAM_QUEUE:
-        exemptions.append(_STREAM_QUEUES)
+        applied = stream_timeout(matched)
+        skipped = tuple(name for name in _STREAM_QUEUES.fields if name not in applied)
+        exemptions.append(_STREAM_QUEUES._replace(fields=skipped))
     elif any(
         row.kind is SubscriptionKind.STREAM for row in catalog.consuming_subscriptions(topic.number)
     ):

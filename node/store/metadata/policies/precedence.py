@@ -68,6 +68,14 @@ def combine(
     return settings
 
 
+def stream_timeout(matched: Matched) -> Settings:
+    """Returns the acknowledgement timeout of a stream queue, which only RabbitMQ's policies set."""
+    policies = (
+        one if one and one.matching == pb.POLICY_MATCHING_RABBITMQ else None for one in matched
+    )
+    return combine({}, Matched(*policies), ("ack_timeout_ms",), own={})
+
+
 def _keeps_own(name: str, own: Any, by_policy: Any, is_quorum: bool) -> bool:
     """Returns whether a resource's own value wins against that of a policy."""
     if name in _LIMITS:

@@ -33,6 +33,7 @@ from node.store.metadata.policies.precedence import (
     values_of,
     with_source,
 )
+from node.store.metadata.policies.queue_types import untyped_keys
 from node.store.metadata.policies.subjects import queue_subject
 from node.store.metadata.routing.filter_index import SHARE_SUBSCRIPTION
 from node.store.metadata.topics.model import Subscription
@@ -47,8 +48,9 @@ from node.store.metadata.topics.subscription_settings import (
 )
 from node.store.metadata.topics.tables import TopicTables
 from quorumq.v1.admin_pb2 import SubscriptionConfig
-from quorumq.v1.queues_pb2 import QueueConfig
+from quorumq.v1.queues_pb2 import DEAD_LETTER_STRATEGY_AT_LEAST_ONCE, QueueConfig
 
+_COUNTED_DELIVERIES_MAX = 2**31 - 2
 _RULE_FIELDS = tuple(field.name for field in fields(QueueRules) if field.name in QUEUE_FIELDS)
 
 
@@ -153,12 +155,42 @@ def _completed(
 ) -> Settings:
     """Applies the policies, and then adjusts the settings that depend on others."""
     settings = combine(base, matched, names, own=own, is_quorum=declared.shows_delivery_count)
+    if "delivery_limit" in names:
+        _apply_wide_delivery_limits(settings, matched)
     if "dead_letter_exchange" not in settings:
         settings.pop("dead_letter_routing_key", None)
     delay, longest = settings.get("retry_delay_ms"), settings.get("retry_delay_ms_max")
     if delay and longest and longest.source == DEFAULT and delay.source not in (DEFAULT, OWN):
         settings["retry_delay_ms_max"] = Sourced(max(delay.value, longest.value), DEFAULT)
     return settings
+
+
+def _apply_wide_delivery_limits(settings: Settings, matched: Matched) -> None:
+    """Applies a RabbitMQ `delivery-limit` that its field cannot hold. A negative one is none."""
+    for policy, source in zip(matched, (POLICY, OPERATOR), strict=True):
+        limit = untyped_keys(policy).get("delivery-limit") if policy else None
+        if policy is None or not isinstance(limit, int):
+            continue
+        current = settings.get("delivery_limit")
+        if current is not None and current.source == DEFAULT:
+            del settings["delivery_limit"]
+            current = None
+        if policy.matching and limit >= 0 and (current is None or limit < current.value):
+            settings["delivery_limit"] = Sourced(min(limit, _COUNTED_DELIVERIES_MAX), source)
+
+
+def is_at_least_once(values: Settings) -> bool:
+    rules = {name: values[name].value for name in _RULE_FIELDS if name in values}
+    return QueueRules(**rules).is_at_least_once
+
+
+def strategy_warnings(values: Settings) -> list[str]:
+    """Reports a dead-letter strategy that the queue's other settings switch off."""
+    strategy = values.get("dead_letter_strategy")
+    is_wanted = strategy is not None and strategy.value == DEAD_LETTER_STRATEGY_AT_LEAST_ONCE
+    if not is_wanted or is_at_least_once(values):
+        return []
+    return ["at-least-once needs a dead-letter exchange and the overflow mode reject-publish"]
 
 
 def dead_letters_expired(own: QueueSettings, values: Settings) -> bool:

@@ -21,6 +21,7 @@ from node.store.metadata.policies.precedence import (
     TOPIC_LIMITS,
     Settings,
     combine,
+    stream_timeout,
     values_of,
     with_source,
 )
@@ -55,9 +56,11 @@ def topic_values(
     fields = without_exempt((_FACTOR, *RETENTION_FIELDS), topic_exemptions(config, subject))
     if not (config.compaction or topic.is_shared):
         fields += TIERING_FIELDS
+    base = with_source(own, OWN)
     if subject is not None and subject.kind is ResourceKind.STREAM_QUEUE:
+        base |= stream_timeout(matched)
         matched = Matched(*map(_for_stream, matched))
-    return combine(with_source(own, OWN), matched, fields, own=own)
+    return combine(base, matched, fields, own=own)
 
 
 def _for_stream(policy: Policy | None) -> Policy | None:
