@@ -19,6 +19,9 @@ def account_message(balance: Balance | None) -> MessageAccount | None:
     counts["unaccounted"] = abs(balance.unaccounted)  # Errors must not cancel out in a sum.
     account = MessageAccount(since_ms=balance.since_ms, began_late=balance.began_late, **counts)
     _add_totals(account, balance.totals)
+    if balance.waiting_letters:
+        account.waiting_dead_letters = balance.waiting_letters
+        account.dead_letter_wait_reason = balance.wait_reason
     return account
 
 
@@ -37,6 +40,9 @@ def total_account(parts: Sequence[QueueInfo | SubscriptionPartition]) -> Message
     total.since_ms = max(late_ms) if late_ms else min(one.since_ms for one in accounts)
     totals: dict[tuple[Cause, bool], tuple[int, int]] = {}
     for account in accounts:
+        if account.waiting_dead_letters:
+            total.waiting_dead_letters += account.waiting_dead_letters
+            total.dead_letter_wait_reason = account.dead_letter_wait_reason
         for is_dead_letter, counts in ((False, account.removals), (True, account.dead_letters)):
             for count in counts:
                 key = Cause(count.cause), is_dead_letter

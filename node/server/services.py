@@ -77,7 +77,9 @@ from node.base.rpc.peer_channel import NodeChannels, SharedChannels
 from node.base.shares import UserShares
 from node.base.work.steps import completed
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter
+from node.delivery.dead_letters.memory import MemoryLetters
 from node.delivery.dead_letters.mover import DeadLetterMover
+from node.delivery.dead_letters.partition_copies import PartitionCopies
 from node.delivery.dead_letters.storing import LetterStore
 from node.delivery.kafka_groups.config_changes import GroupConfigChanges
 from node.delivery.kafka_groups.coordinator import GroupCoordinator
@@ -256,21 +258,19 @@ class Services:
         lambdas close it: they refer to services that are built later."""
         router = self._router
         store = LetterStore(router, self._disk, lambda local, append: self._gate(local, append))
-        self._dead_letters = DeadLetterRouter(
+        copies = PartitionCopies(
             router,
             store,
-            exchanges=lambda: self._routing,
+            work=lambda: self._routing.work,
             groups=lambda: self._publisher.groups.requests,
-            names_of=QueueDirectory(router.catalog).names_of,
-            tasks=self._tasks,
-            wall_ms=self._wall_ms,
-            counters=self._counters,
             window=self._window,
-            unroutable=self._events.unroutable,
         )
+        exchanges = DeadLetterRouter(copies, lambda: self._routing, self._counters, self._events)
+        names_of = QueueDirectory(router.catalog).names_of
+        self._dead_letters = MemoryLetters(router, exchanges, names_of, self._tasks, self._wall_ms)
         admit = partial(admit_share_letters, self._admission)
         self._mover = DeadLetterMover(
-            router, store, self._dead_letters, self._tasks, self._counters, admit
+            router, store, exchanges, names_of, self._tasks, self._counters, admit
         )
 
     def _build_consuming(self, channels: NodeChannels) -> None:

@@ -27,7 +27,7 @@ _TOPIC_SUMS = (
     *("under_replicated_partitions", "record_count", "appended_records"),
     *("stored_bytes", "remote_bytes"),
 )
-_MAXIMA = ("last_removed_at_ms", "oldest_unsettled_ms", "consumers")
+_MAXIMA = ("last_removed_at_ms", "oldest_unsettled_ms", "consumers", "dead_letter_wait_reason")
 
 
 @dataclass(slots=True)

@@ -143,6 +143,8 @@ def _add_subscription(
 def _add_balance(sums: pb.SubscriptionStatistics, balance: Balance) -> None:
     sums.received_records += balance.received
     sums.acknowledged_records += balance.acknowledged
+    if balance.wait_reason:
+        sums.dead_letter_wait_reason = balance.wait_reason
     for (cause, is_dead_letter), (records, at_ms) in balance.totals.items():
         if is_dead_letter:
             sums.dead_lettered_records += records

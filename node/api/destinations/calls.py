@@ -41,7 +41,7 @@ from node.api.queues.named_queues import NamedQueueApi
 from node.base.records.ingest import BYTES_LIMIT, FEATURES, PRIORITY_MAX, BatchLimits
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
-from node.delivery.dead_letters.exchange_router import DeadLetterRouter, dead_letter
+from node.delivery.dead_letters.memory import MemoryLetters
 from node.messaging.live.service import LiveFanOut
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.handle import QueueHandle
@@ -53,6 +53,7 @@ from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.queue import ExclusiveQueue
 from node.messaging.routing.router import Route, RoutedQueue
 from node.messaging.routing.service import RoutingCore
+from node.partition.queues.turn import LetterRoute
 from node.store.metadata.holding_queues import (
     HOLDING_ATTRIBUTE,
     HOLDING_EXCHANGE,
@@ -126,7 +127,7 @@ class DestinationApi:
         readers: TopicReaders,
         admission: Admission,
         *,
-        dead_letters: DeadLetterRouter,
+        dead_letters: MemoryLetters,
         live: LiveFanOut,
     ) -> None:
         self.directory = DestinationDirectory(
@@ -272,11 +273,8 @@ class DestinationApi:
 
         It needs no right, like the dead-lettering of a queue, and modifies the record.
         """
-        topic = self._catalog.topic_by_name(origin.topic)
-        letter = dead_letter(record, queue, DEATH_REASON_REJECTED, origin, DEAD_LETTER_QUEUE)
-        await self._dead_letters.route_held(
-            context.namespace, DEFAULT_EXCHANGE, topic.topic_id if topic else "", letter
-        )
+        route = LetterRoute(DEFAULT_EXCHANGE, DEAD_LETTER_QUEUE)
+        self._dead_letters.submit(context.namespace, queue, [record], DEATH_REASON_REJECTED, route)
 
     # --- sending ---------------------------------------------------------------------------------
 

@@ -56,6 +56,12 @@ def show_accounts(output: Output, accounts: Mapping[str, MessageAccount]) -> Non
     ]
     if causes:
         output.items(causes, (*names, *_CAUSE_COLUMNS))
+    for name, one in counted.items():
+        if one.waiting_dead_letters:
+            print(
+                f"Dead letters waiting in {shown_name(shown(name))}: {one.waiting_dead_letters:,},"
+                f" because {shown(one.dead_letter_wait_reason)}."
+            )
     if late := [name for name, account in counted.items() if account.began_late]:
         print(
             f"The counts of {shown_name(shown(late))} began at an upgrade or a salvage, and omit"

@@ -165,7 +165,7 @@ def health(strict: bool) -> int:
 
 
 async def dead_letter_warnings(client: Client) -> list[str]:
-    """Names the queues whose dead letters have nowhere to go. The statistics list those first."""
+    """Names the queues whose dead letters cannot leave. The statistics list those first."""
     try:
         statistics = await client.admin.get_statistics(max_items=PAGE_SIZE_MAX)
     except FeatureNotEnabled:  # The node has an earlier release.
@@ -180,6 +180,16 @@ async def dead_letter_warnings(client: Client) -> list[str]:
         warnings.append(shown(readable(text)))
     if more := len(lacking) - len(warnings):
         warnings.append(f"at least {more:,} more subscriptions lack their dead-letter target")
+    waiting = [
+        one
+        for one in statistics.subscriptions
+        if one.dead_letter_wait_reason and not one.lacks_dead_letter_target
+    ]
+    for one in waiting[:_QUEUE_WARNINGS_MAX]:
+        text = f"the dead letters of subscription {one.name} of {one.topic} wait"
+        warnings.append(shown(readable(f"{text}: {one.dead_letter_wait_reason}")))
+    if more := len(waiting[_QUEUE_WARNINGS_MAX:]):
+        warnings.append(f"the dead letters of at least {more:,} more subscriptions wait")
     return warnings
 
 

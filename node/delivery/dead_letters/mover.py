@@ -3,97 +3,77 @@
 The source's log gives each dead letter a number before anything else happens. The leader then reads
 a batch, resolves its destinations, stores it in each of them, and settles it. A destination
 remembers the numbers of each source, so any leader can continue and a repeat is not stored.
+
+Each *pass* begins with the oldest letter. It goes on past routed letters that must wait, and takes
+up new ones until the next pass is due.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
-from itertools import chain
-from typing import NamedTuple
+from itertools import takewhile
 
 from cluster import features
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.counters import NodeCounters
-from node.base.records.batches import batch_of, records_of
-from node.base.records.deaths import DEATHS_HEADER
-from node.base.records.headers import remove_headers, with_headers
+from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.delivery.dead_letters.exchange_router import DeadLetterRouter, dead_letter
-from node.delivery.dead_letters.letters import (
-    BATCH_BYTES,
-    BATCH_RECORDS,
-    encoded,
-    numbered_by,
-    retry_after_s,
-    without_oldest_deaths,
-)
-from node.delivery.dead_letters.routes import RoutedLetter, RoutePlan
+from node.delivery.dead_letters.conversion import due_message, routed_letter, topic_records
+from node.delivery.dead_letters.exchange_router import DeadLetterRouter
+from node.delivery.dead_letters.letters import numbered_by, retry_after_s
+from node.delivery.dead_letters.reading import GivenUp, next_batch
+from node.delivery.dead_letters.routes import Destination, RoutedLetter, RoutePlan
 from node.delivery.dead_letters.storing import LetterStore, TargetPartition
-from node.delivery.queue.leader.planner import EXPIRED, MAXLEN
+from node.delivery.dead_letters.transit import DestinationKey, Outcome, Transit
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
-from node.partition.offset_bits import ranges_of, run_bits, runs
-from node.partition.queues.queue import Queue
-from node.partition.queues.rows import DeadLetters, FailedAttempt
+from node.partition.offset_bits import run_bits
+from node.partition.queues.rows import DeadLetters
+from node.partition.queues.turn import DEFAULT_TARGET_PREFIX, LetterRoute
 from node.store.metadata.copies import is_inert
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.restore.apply import hidden_shared_count
 from node.store.metadata.restore.commands import restore_of
-from node.store.metadata.topics.model import Topic
-from node.store.metadata.topics.subscription_settings import QueueSettings
-from node.store.replica.fetching import Fetcher, until_miss
-from node.store.replica.local import LocalReplica
-from node.store.replica.store import StoredBatch
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE
+from node.store.metadata.topics.model import Topic, namespace_of
+from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
+from node.store.replica.fetching import Fetcher
 from node.store.tiering.errors import NotCached
-from quorumq.v1 import queues_pb2
-from quorumq.v1.records_pb2 import Record
+from quorumq.v1.queues_pb2 import DeathOrigin
 
 logger = logging.getLogger(__name__)
 
-_BATCHES_READ_MAX, _READ_BYTES_MAX = 256, 4 << 20  # for one batch of dead letters
-_RECORD_COST_BYTES = 64  # decoding takes time even for an empty record
-_DEATH_US, _DEATHS_PER_STEP = 25, 50  # to add a death to a record
+# A pass ends when this many letters wait, which bounds the cost of a retry.
+WAITING_MAX = 1_000
+# It also ends this far behind the oldest letter, because destinations keep a bit for each number.
+OVERTAKING_MAX = 100_000
+
+_DEATH_US = 25  # to add a death to a record
+_DEATHS_PER_STEP = 50
 _ASK_S = 10.0
-_ADDED_BYTES_MAX = 64 << 10  # of the headers that consumers add to one routed batch
-_STUCK_FAILURES = 10  # in a row, which take about a minute
-_REJECTED = "rejected"  # the reason that protocol adapters give
-
-
-class _GivenUp(NamedTuple):
-    """Holds a dead letter as its source partition stores it."""
-
-    row: DeadLetters
-    offset: int
-    data: bytes
-
-
-class _Moved(NamedTuple):
-    """Holds the arguments of `DeadLetterProgress.record_moved`."""
-
-    below: int
-    discarded: tuple[int, ...] = ()
+_ACTIVEMQ_ROUTE = LetterRoute(DEFAULT_EXCHANGE, DEAD_LETTER_QUEUE)
 
 
 @dataclass(eq=False)
 class DeadLetterMover:
     """Runs a task for each queue that this node leads and that has dead letters.
 
-    `admit` takes the names of a subscription, its topic and its dead-letter topic. The letters wait
-    while it raises RequestRefused.
+    `names_of` returns the namespace and the name of the queue that has a subscription id. `admit`
+    takes the names of a subscription, its topic and its dead-letter topic. The letters wait while
+    it raises RequestRefused.
     """
 
     router: PartitionRouter
     store: LetterStore
     exchanges: DeadLetterRouter
+    names_of: Callable[[str], tuple[str, str] | None]
     tasks: TaskGroup
     counters: NodeCounters
     admit: Callable[[str, str, str], None]
@@ -103,233 +83,260 @@ class DeadLetterMover:
 
     def move(self, leader: QueueLeader) -> None:
         """Starts moving the queue's dead letters, until none are left or its leader ends."""
-        self._moving.start(leader, self._move_all, leader)
+        leader.dead_letters.note_arrival()
+        self._moving.start(leader, lambda: _QueueMover(self, leader).run())
 
-    async def _move_all(self, leader: QueueLeader) -> None:
-        failures, fetcher = 0, Fetcher()
-        while leader.queue.dead_letters and not leader.has_ended:
-            try:
-                if moved := await self._move_batch(leader):
-                    await leader.dead_letters.record_moved(*moved)
+
+@dataclass(slots=True)
+class _Pass:
+    next_number: int = 0
+    waiting_letters: int = 0
+    wait_reason: str = ""
+    has_ended: bool = False
+
+
+class _QueueMover:
+    """Moves the dead letters of one queue in one partition."""
+
+    def __init__(self, node: DeadLetterMover, leader: QueueLeader) -> None:
+        self._node = node
+        self._catalog = node.router.catalog
+        self._leader = leader
+        self._letters = leader.queue.dead_letters
+        self._fetcher = Fetcher()
+        self._transit = Transit()
+        self._pass = _Pass()
+
+    async def run(self) -> None:
+        progress = self._leader.dead_letters
+        failures = 0
+        while self._letters and not self._leader.has_ended:
+            oldest = self._letters.first_number
+            self._pass = _Pass()
+            self._transit.obstacles.clear()
+            await self._move_present()
+            progress.note_wait(self._pass.wait_reason)
+            if self._letters.first_number > oldest:
                 failures = 0
-            except NotCached as miss:
+            if self._pass.wait_reason:
                 failures += 1
-                with suppress(NotCached):
-                    await fetcher.fetch(miss)
-                    failures = 0
-            except (CorruptRow, CorruptEntry) as error:
-                await self.router.repair(leader.local, error)
-                failures += 1
-            except RequestRefused as refused:
-                if not failures:
-                    logger.warning(
-                        "group %d: dead letters of subscription %s wait: %s",
-                        leader.local.group_id,
-                        leader.queue.subscription_id,
-                        refused,
-                    )
-                failures += 1
-            if failures:
-                await asyncio.sleep(retry_after_s(failures))
-            # An operator can remove an exchange to free a queue whose dead letters are stuck.
-            if failures >= _STUCK_FAILURES:
-                leader.dead_letters.forget_former_exchange()
+                await self._move_arrivals(Deadline(retry_after_s(failures)))
+        progress.note_wait("")
 
-    async def _move_batch(self, leader: QueueLeader) -> _Moved | None:
-        """Moves one batch, if there is any. Raises RequestRefused."""
-        settings, queue, target = leader.dead_letters.settings_for_next(), leader.queue, None
-        is_routed = settings.rules is not None and settings.rules.dead_letter_exchange is not None
-        if is_routed or settings.dead_letter_topic:
-            self._refuse_if_inert(leader)
-        if settings.dead_letter_topic and not is_routed:
-            target = await self.router.topic(settings.dead_letter_topic, None, Deadline(_ASK_S))
-        # The row is read after the lookup, during which its records may have been trimmed.
-        row = next(iter(queue.dead_letters.values()), None)
-        if row is None:
-            return None
-        if target is None and not is_routed:
-            below = min(queue.next_dead_letter, row.first_number + DEAD_LETTERS_MAX)
-            self.counters.plain_dead_letters += below - row.first_number
-            return _Moved(below, (row.first_number, below))
-        source = self.router.catalog.topic(leader.local.topic)
-        if source is None:
-            raise RequestRefused("TOPIC_NOT_FOUND", "the topic of the dead letters was deleted")
-        topic_id = numbered_by(self.router, leader.local, source)
+    async def _move_arrivals(self, retry: Deadline) -> None:
+        progress = self._leader.dead_letters
+        while not self._pass.has_ended and await progress.await_letter(
+            self._pass.next_number, retry
+        ):
+            await self._move_present()
+        await asyncio.sleep(retry.left_s())
+
+    async def _move_present(self) -> None:
+        """Continues the pass up to the letter that is the newest now."""
+        end = self._letters.next_number
+        while self._pass.next_number < end and not (self._pass.has_ended or self._leader.has_ended):
+            try:
+                await self._move_batch()
+            except NotCached as miss:
+                try:
+                    await self._fetcher.fetch(miss)
+                except NotCached as error:
+                    self._end_pass("the remote store is unavailable", error)
+            except (CorruptRow, CorruptEntry) as error:
+                await self._node.router.repair(self._leader.local, error)
+                self._end_pass("they are being repaired", error)
+            except RequestRefused as refused:
+                self._end_pass(_wait_reason(refused), refused)
+
+    def _end_pass(self, reason: str, error: Exception) -> None:
+        self._pass.has_ended = True
+        self._note_wait(reason, error)
+
+    def _note_wait(self, reason: str, error: Exception) -> None:
+        if not (self._pass.wait_reason or self._letters.wait_reason):
+            names = self._leader.local.group_id, self._leader.queue.subscription_id
+            logger.warning("group %d: dead letters of subscription %s wait: %s", *names, error)
+        self._pass.wait_reason = self._pass.wait_reason or reason
+
+    async def _move_batch(self) -> None:
+        """Moves the next letters that have the same target. Raises RequestRefused."""
+        if (row := next(self._rows(), None)) is None:
+            self._pass.next_number = self._letters.next_number
+            return
+        oldest = self._letters.first_number
+        first = max(row.first_number, self._pass.next_number)
+        route = self._route_of(row)
+        topic_name = self._leader.settings().dead_letter_topic if route is None else ""
+        # A dead-letter topic takes a number for a repeat once it has stored a higher one.
+        if first >= oldest + (1 if topic_name else OVERTAKING_MAX):
+            self._pass.has_ended = True
+            return
+        rows = takewhile(lambda other: self._route_of(other) == route, self._rows())
+        if route is None and not topic_name:
+            outcome = self._discard(rows, range(first, first + DEAD_LETTERS_MAX))
+        else:
+            source = self._active_source()
+            batch = next_batch(self._leader.local, rows, range(first, oldest + OVERTAKING_MAX))
+            if not batch:
+                self._pass.has_ended = True
+                return
+            outcome = await self._send(source, batch, route or topic_name)
+        await self._record(oldest, outcome)
+
+    def _rows(self) -> Iterator[DeadLetters]:
+        return (row for row in self._letters.values() if row.end_number > self._pass.next_number)
+
+    def _route_of(self, row: DeadLetters) -> LetterRoute | None:
+        route = self._leader.dead_letters.route_of(row.first_number)
+        is_for_activemq = route is None and row.reason.startswith(DEFAULT_TARGET_PREFIX)
+        if is_for_activemq and not self._leader.settings().dead_letter_topic:
+            return _ACTIVEMQ_ROUTE
+        return route
+
+    async def _record(self, oldest: int, outcome: Outcome) -> None:
+        ended = outcome.kept | outcome.dropped
+        self._pass.next_number = oldest + (ended | outcome.waiting).bit_length()
+        if outcome.obstacle is not None:
+            self._note_wait(_wait_reason(outcome.obstacle), outcome.obstacle)
+            self._pass.waiting_letters += outcome.waiting.bit_count()
+            version = self._leader.queue.context.machine_version
+            if self._pass.waiting_letters >= WAITING_MAX or version < features.DEAD_LETTER_OUTCOMES:
+                self._pass.has_ended = True
+        if ended:
+            await self._leader.dead_letters.record_moved(oldest, ended, outcome.dropped)
+
+    def _discard(self, rows: Iterable[DeadLetters], numbers: range) -> Outcome:
+        end = max(
+            row.end_number for row in takewhile(lambda row: row.first_number < numbers.stop, rows)
+        )
+        count = min(end, numbers.stop) - numbers.start
+        self._node.counters.plain_dead_letters += min(count, self._letters.records)
+        return Outcome(dropped=run_bits(numbers.start - self._letters.first_number, count))
+
+    async def _send(
+        self, source: Topic, batch: list[GivenUp], target: LetterRoute | str
+    ) -> Outcome:
+        leader = self._leader
         origin = DeadLetterOrigin(
-            topic_id, leader.local.partition, queue.subscription_id, row.first_number
+            numbered_by(self._node.router, leader.local, source),
+            leader.local.partition,
+            leader.queue.subscription_id,
+            self._letters.first_number,
         )
-        batch = _next_batch(leader.local, queue)
-        if (served := held_for(self.router.catalog, source.name)) is not None:
-            return _Moved(await self._to_served_topic(served, origin, batch))
-        if target is None:
-            return await self._through_exchange(leader, source, origin, batch)
-        if subscription := self.router.catalog.subscription_by_id(queue.subscription_id):
-            self.admit(subscription.name, source.name, target.name)
+        self._transit.forget_below(origin.number)
+        if (served := held_for(self._catalog, source.name)) is not None:
+            return await self._to_served_topic(served, origin, batch)
+        if isinstance(target, str):
+            return await self._to_topic(source, target, origin, batch)
+        return await self._through_exchange(source, target, origin, batch)
+
+    async def _to_topic(
+        self, source: Topic, name: str, origin: DeadLetterOrigin, batch: list[GivenUp]
+    ) -> Outcome:
+        node = self._node
+        target = await node.router.topic(name, None, Deadline(_ASK_S))
+        subscription = self._catalog.subscription_by_id(origin.subscription_id)
+        if subscription is not None:
+            node.admit(subscription.name, source.name, target.name)
         # A repeat is recognized only by the same partition, so added ones are not used.
-        partition = TargetPartition(
-            target.group_ids[leader.local.partition % target.initial_partitions]
-        )
-        name = subscription.name if subscription else ""
-        records = _with_headers(source.name, leader.local.partition, name, batch)
-        below = (await self.store.store(partition, origin, batch_of(records))).next_number
-        self.counters.plain_dead_letters += max(0, below - origin.number)
-        return _Moved(below)
+        partition = TargetPartition(target.group_ids[origin.partition % target.initial_partitions])
+        queue = subscription.name if subscription else ""
+        records = topic_records(source.name, origin.partition, queue, batch)
+        below = (await node.store.store(partition, origin, batch_of(records))).next_number
+        count = min(below - origin.number, len(records))
+        node.counters.plain_dead_letters += count
+        return Outcome(kept=run_bits(0, count))
 
     async def _to_served_topic(
-        self, name: str, origin: DeadLetterOrigin, batch: list[_GivenUp]
-    ) -> int:
-        """Moves the due records of a holding queue, which arrive as ordinary messages."""
-        topic, letters = await self.router.topic(name, None, Deadline(_ASK_S)), []
-        for given_up in batch:
-            record = Record.FromString(given_up.data)
-            record.ClearField("due")
-            record.dedup_id = ""
-            # In a batch with an origin, a producer's header would pass for the broker's.
-            remove_headers(record, lambda header: header == DEATHS_HEADER)
-            letters.append(RoutedLetter(record, frozenset(), has_expired=False))
-            if len(letters) % _DEATHS_PER_STEP == 0:
-                await self.exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
-        await self.exchanges.forward(topic, letters, origin)
-        return origin.number + len(letters)
+        self, name: str, origin: DeadLetterOrigin, batch: list[GivenUp]
+    ) -> Outcome:
+        """Moves the due records of a holding queue. They wait while a queue is full."""
+        topic = await self._node.router.topic(name, None, Deadline(_ASK_S))
+        letters = await self._converted(batch, origin, due_message)
+        bits = sum(1 << place for place in letters)
+        key = DestinationKey(topic.topic_id)
+        version = self._leader.queue.context.machine_version
+        plan = RoutePlan(self._catalog, namespace_of(name), DEFAULT_EXCHANGE, letters, version)
+        plan.destinations[key] = Destination(None, topic, bits, prompt=bits)
+        if await self._node.exchanges.copies.store_all(plan, origin, self._transit):
+            raise RequestRefused("QUOTA", f"a queue of topic {topic.name} is full")
+        if key in self._transit.obstacles:
+            raise self._transit.obstacles[key]
+        return Outcome(kept=bits)
 
     async def _through_exchange(
-        self, leader: QueueLeader, source: Topic, origin: DeadLetterOrigin, batch: list[_GivenUp]
-    ) -> _Moved:
-        """Adds a death to each record, and routes it through the queue's dead-letter exchange."""
-        settings, machine = leader.dead_letters.settings_for_next(), leader.local.store.machine
-        rules, names = settings.rules, self.exchanges.names_of(origin.subscription_id)
-        subscription = self.router.catalog.subscription_by_id(origin.subscription_id)
-        if names is None or subscription is None or not rules or rules.dead_letter_exchange is None:
+        self, source: Topic, route: LetterRoute, origin: DeadLetterOrigin, batch: list[GivenUp]
+    ) -> Outcome:
+        names = self._node.names_of(origin.subscription_id)
+        subscription = self._catalog.subscription_by_id(origin.subscription_id)
+        if names is None or subscription is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
-        self._check_restored(names[0], source)
-        unnumbered = machine.origins.unnumbered(machine.machine_version, leader.queue)
-        letters: list[RoutedLetter] = []
-        added_bytes = 0
-        for number, (row, offset, data) in enumerate(batch[: unnumbered or None], origin.number):
-            added_bytes += len(row.headers)
-            if added_bytes > _ADDED_BYTES_MAX and letters:
-                break
-            record = with_headers(data, row.headers)
-            reason = _death_reason(row, settings)
-            is_explained = reason == queues_pb2.DEATH_REASON_REJECTED and row.reason != _REJECTED
-            place = queues_pb2.DeathOrigin(
-                topic=source.name,
-                subscription=subscription.name,
-                partition=origin.partition,
-                offset=offset,
-                failed_attempts=row.history.failed_attempts,
-                at_ms=row.given_up_at_ms,
-                reason=row.reason if is_explained else "",
-            )
-            key = rules.dead_letter_routing_key
-            letters.append(dead_letter(record, names[1], reason, place, key))
-            if unnumbered:  # Earlier releases give a letter the same id.
-                record.dedup_id = (
-                    f"{origin.topic_id}/{origin.partition}/{origin.subscription_id}/{number}"
-                )
-            if len(letters) % _DEATHS_PER_STEP == 0:
-                await self.exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
-        plan = RoutePlan(self.router.catalog, names[0], rules.dead_letter_exchange, letters)
-        plan.is_upgraded = machine.machine_version >= features.ROUTED_LETTERS
-        plan.uses_publisher = unnumbered > 0
-        await self.exchanges.route(plan, origin)
-        discarded = ranges_of(origin.number, run_bits(0, len(letters)) & ~plan.stored)
-        return _Moved(origin.number + len(letters), tuple(chain.from_iterable(discarded)))
+        namespace, queue = names
+        if source.restored_by and self._is_being_restored(namespace, source):
+            raise RequestRefused("OPERATION_CONFLICT", "some queues are not restored yet")
+        settings = self._leader.settings()
+        machine = self._leader.local.store.machine
+        unnumbered_end = origin.number + machine.origins.unnumbered(
+            machine.machine_version, self._leader.queue
+        )
+        unnumbered = [one for one in batch if one.number < unnumbered_end]
+        place = DeathOrigin(
+            topic=source.name, subscription=subscription.name, partition=origin.partition
+        )
 
-    def _refuse_if_inert(self, leader: QueueLeader) -> None:
-        topic = self.router.catalog.topic(leader.local.topic)
-        if topic is not None and is_inert(topic):
-            leader.dead_letters.forget_former_exchange()  # It may be removed before the activation.
+        def convert(given_up: GivenUp) -> RoutedLetter:
+            letter = routed_letter(given_up, queue, place, settings, route)
+            if unnumbered:  # Earlier releases give a letter the same id.
+                prefix = f"{origin.topic_id}/{origin.partition}/{origin.subscription_id}"
+                letter.record.dedup_id = f"{prefix}/{given_up.number}"
+            return letter
+
+        letters = await self._converted(unnumbered or batch, origin, convert)
+        plan = RoutePlan(self._catalog, namespace, route.exchange, letters, machine.machine_version)
+        plan.is_at_least_once = settings.is_at_least_once(machine.machine_version)
+        plan.uses_publisher = bool(unnumbered)
+        return await self._node.exchanges.route(plan, origin, self._transit)
+
+    async def _converted(
+        self,
+        batch: list[GivenUp],
+        origin: DeadLetterOrigin,
+        convert: Callable[[GivenUp], RoutedLetter],
+    ) -> dict[int, RoutedLetter]:
+        letters = {}
+        for given_up in batch:
+            letters[given_up.number - origin.number] = convert(given_up)
+            if len(letters) % _DEATHS_PER_STEP == 0:
+                await self._node.exchanges.copies.spend(_DEATH_US * _DEATHS_PER_STEP)
+        return letters
+
+    def _active_source(self) -> Topic:
+        """Returns the queue's topic. Raises RequestRefused unless it may send letters."""
+        topic = self._catalog.topic(self._leader.local.topic)
+        if topic is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
+        if is_inert(topic):
+            # An operator removes the exchange of a copy so that its letters never go there.
+            self._leader.dead_letters.forget_former_route()
             text = f"{topic.name} is an inert copy; see `quorumq topic activate`"
             raise RequestRefused("OPERATION_CONFLICT", text)
+        return topic
 
-    def _check_restored(self, namespace: str, source: Topic) -> None:
-        """Raises RequestRefused while a restore is still revealing its topics, because a hidden
-        queue is on no route."""
-        if source.restored_by and hidden_shared_count(self.router.catalog, source):
-            raise RequestRefused("OPERATION_CONFLICT", "some queues are not restored yet")
-        for other in self.router.catalog.topics_in(namespace) if source.restored_by else ():
-            if other.is_hidden and restore_of(other) == restore_of(source):
-                raise RequestRefused("OPERATION_CONFLICT", f"{other.name} is not restored yet")
-
-
-def _with_headers(topic: str, partition: int, queue: str, batch: list[_GivenUp]) -> list[bytes]:
-    """Returns as many records as one command holds, as the dead-letter topic stores them."""
-    found: list[bytes] = []
-    size, last_row, common = 0, None, b""
-    for row, offset, data in batch:
-        if row is not last_row:
-            last_row, common = row, _headers(topic, partition, queue, row) + row.headers
-        record = without_oldest_deaths(data) + common + encoded([("offset", offset)])
-        size += len(record)
-        if found and size > BATCH_BYTES:
-            break
-        found.append(record)
-    return found
+    def _is_being_restored(self, namespace: str, source: Topic) -> bool:
+        """Returns whether the source's restore still has hidden queues, which are on no route."""
+        return hidden_shared_count(self._catalog, source) > 0 or any(
+            other.is_hidden and restore_of(other) == restore_of(source)
+            for other in self._catalog.topics_in(namespace)
+        )
 
 
-def _headers(topic: str, partition: int, queue: str, row: DeadLetters) -> bytes:
-    """Returns the headers that all records of the row share."""
-    return encoded(
-        [
-            ("reason", row.reason),
-            ("topic", topic),
-            ("partition", partition),
-            ("subscription", queue),
-            ("attempts", row.history.failed_attempts),
-            ("first-at-ms", row.history.failed_at_ms or row.given_up_at_ms),
-            ("last-at-ms", row.given_up_at_ms),
-            *(("history", _attempt_text(attempt)) for attempt in row.history.attempts),
-        ]
-    )
-
-
-def _death_reason(row: DeadLetters, settings: QueueSettings) -> queues_pb2.DeathReason:
-    if row.reason == EXPIRED:
-        return queues_pb2.DEATH_REASON_EXPIRED
-    if row.reason == MAXLEN:
-        return queues_pb2.DEATH_REASON_MAXLEN
-    if row.reason != _REJECTED and 0 < settings.failed_attempts_max <= row.history.failed_attempts:
-        return queues_pb2.DEATH_REASON_DELIVERY_LIMIT
-    return queues_pb2.DEATH_REASON_REJECTED
-
-
-def _attempt_text(attempt: FailedAttempt) -> str:
-    at = datetime.fromtimestamp(attempt.at_ms / 1000, tz=UTC)
-    return f"{at.isoformat(timespec='milliseconds').replace('+00:00', 'Z')} {attempt.reason}"
-
-
-def _next_batch(local: LocalReplica, queue: Queue) -> list[_GivenUp]:
-    """Returns the dead letters with the next numbers. Raises CorruptRow, CorruptEntry."""
-    found: list[_GivenUp] = []
-    size = 0
-    for given_up in until_miss(_stored_records(local, queue)):
-        size += len(given_up.data)
-        if found and (size > BATCH_BYTES or len(found) == BATCH_RECORDS):
-            break
-        found.append(given_up)
-    return found
-
-
-def _stored_records(local: LocalReplica, queue: Queue) -> Iterator[_GivenUp]:
-    """Yields the dead letters with the next numbers, each with its row and offset, until it has
-    read enough. Raises CorruptRow, CorruptEntry."""
-    batch_count = read_bytes = 0
-    stored: StoredBatch | None = None
-    bodies: Sequence[bytes] = ()
-    next_number = next(iter(queue.dead_letters.values())).first_number
-    for row in queue.dead_letters.values():
-        if row.first_number != next_number:
-            break  # The rows between are gone, and a command needs consecutive numbers.
-        next_number += row.bits.bit_count()
-        for first, last in runs(row.base_offset, row.bits):
-            for offset in range(first, last + 1):
-                # Records that expired together may lie in several batches.
-                if stored is None or not 0 <= offset - stored.row.base_offset < len(bodies):
-                    if batch_count == _BATCHES_READ_MAX or read_bytes >= _READ_BYTES_MAX:
-                        return
-                    (stored,) = local.store.read(offset, bytes_max=0)
-                    bodies = records_of(stored.batch)
-                    batch_count += 1
-                    read_bytes += sum(map(len, bodies)) + _RECORD_COST_BYTES * len(bodies)
-                yield _GivenUp(row, offset, bodies[offset - stored.row.base_offset])
+def _wait_reason(refused: RequestRefused) -> str:
+    """Names no destination, because those who may describe the queue may have no right to it."""
+    match refused.reason:
+        case "OPERATION_CONFLICT":
+            return refused.error.message
+        case "TOPIC_NOT_FOUND":
+            return "the dead-letter topic does not exist"
+        case "QUOTA":
+            return "a destination is full"
+    return f"a destination is unavailable ({refused.reason})"

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
+from cluster import features
+from node.base.filters.records import predicate_steps
+from node.base.filters.subjects import matches_subject
 from node.base.rpc.errors import RequestRefused
-from node.delivery.dead_letters.storing import TargetPartition
-from node.delivery.dead_letters.targets import address_of, partition_of_key
+from node.base.work.budget import RECORD_US
+from node.base.work.runners import PacedWork
+from node.base.work.steps import Steps
+from node.delivery.dead_letters.targets import address_of
+from node.delivery.dead_letters.transit import DestinationKey
 from node.partition.offset_bits import offsets_of
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.metadata.topics.topic_settings import settings_of
 from quorumq.v1.records_pb2 import Record
 
-_QUEUE_US = 2  # to examine a destination
+_QUEUE_US = 8  # to examine a destination
 
 
 class ReceivingQueue(Protocol):
@@ -27,6 +34,12 @@ class ReceivingQueue(Protocol):
 
     @property
     def topic_id(self) -> str: ...
+
+    @property
+    def storage_id(self) -> str: ...
+
+    @property
+    def resource(self) -> str: ...
 
     @property
     def subscription(self) -> str | None: ...
@@ -46,18 +59,17 @@ class LetterCopy(NamedTuple):
 class Exchanges(Protocol):
     """Describes the part of routing that dead letters use. Its calls may raise RequestRefused."""
 
+    work: PacedWork
+
     async def route_letter(
         self, namespace: str, exchange: str, record: Record
     ) -> Sequence[ReceivingQueue]:
         """Returns the queues of the record's route, and none if the exchange is missing."""
 
-    async def pace(self, cost_us: int) -> None:
-        """Charges the node's work budget, and waits if it is exhausted."""
-
     async def copy_letters(
         self, namespace: str, exchange: str, copies: Sequence[LetterCopy]
-    ) -> list[RequestRefused | None]:
-        """Publishes the copies, and returns for each why a queue has refused it."""
+    ) -> list[dict[str, RequestRefused]]:
+        """Publishes the copies, and returns the refusals of each by `storage_id`."""
 
 
 class RoutedLetter(NamedTuple):
@@ -69,107 +81,122 @@ class RoutedLetter(NamedTuple):
 
 
 @dataclass(slots=True)
+class Destination:
+    """Holds the bits of the letters for a topic, or without one for a queue that takes them as
+    published messages. The `prompt` ones have passed no delayed exchange."""
+
+    queue: ReceivingQueue | None
+    topic: Topic | None
+    bits: int = 0
+    prompt: int = 0
+
+
+@dataclass(slots=True)
 class RoutePlan:
-    """Describes where the letters of a batch go. Bit i stands for the i-th letter.
+    """Describes where one attempt sends `letters`, which are keyed by their places (transit.py).
 
-    `topics` is keyed by topic id and addressee. `copied` lists, by letter, the queues that are
-    served by the publisher. `routed` has the letters that go anywhere, and `retried` those that go
-    only to delay queues. `prompt` has, by the keys of `topics`, those that reach the topic without
-    passing a delayed exchange. Afterwards, `stored` has those that a destination has accepted.
+    `routed` has the bits of those that reach any queue, even one whose filter excludes them, and
+    `retried` of those that go only to delay queues.
 
-    During an upgrade, `uses_publisher` sends letters to replicated queues as earlier releases did,
-    so that their dedup ids match. `is_upgraded` exempts those that the publisher cannot store.
+    During an upgrade to features.ROUTED_LETTERS, `uses_publisher` sends letters to replicated
+    queues as earlier releases did, so that their dedup ids match.
     """
 
     catalog: TopicCatalog
     namespace: str
     exchange: str
-    letters: Sequence[RoutedLetter]
-    topics: dict[tuple[str, str], int] = field(default_factory=dict)
-    prompt: dict[tuple[str, str], int] = field(default_factory=dict)
-    copied: dict[int, list[ReceivingQueue]] = field(default_factory=dict)
+    letters: Mapping[int, RoutedLetter]
+    machine_version: int
+    is_at_least_once: bool = False
+    uses_publisher: bool = False
+    destinations: dict[DestinationKey, Destination] = field(default_factory=dict)
+    bits: int = 0
     routed: int = 0
     retried: int = 0
-    stored: int = 0
-    uses_publisher: bool = False
-    is_upgraded: bool = True
 
     async def resolve(self, exchanges: Exchanges) -> None:
         """Fills in the destinations. Raises RequestRefused."""
         # Most letters share a cached route, which is therefore examined only once.
         routes: dict[int, Sequence[ReceivingQueue]] = {}
-        shares: dict[tuple[int, frozenset[str], bool], int] = {}
-        for place, (record, skipped, _) in enumerate(self.letters):
-            queues = await exchanges.route_letter(self.namespace, self.exchange, record)
+        shares: dict[tuple[int, frozenset[str]], int] = {}
+        for place, letter in self.letters.items():
+            queues = await exchanges.route_letter(self.namespace, self.exchange, letter.record)
             routes[id(queues)] = queues
-            share = id(queues), skipped, record.HasField("key")
+            share = id(queues), letter.skipped
             shares[share] = shares.get(share, 0) | 1 << place
-        for (route, skipped, has_key), bits in shares.items():
-            self._add(routes[route], skipped, has_key, bits)
-            await exchanges.pace(_QUEUE_US * (len(routes[route]) + len(skipped)))
+        for (route, skipped), bits in shares.items():
+            self.bits |= bits
+            await exchanges.work.run(self._add_route(routes[route], skipped, bits))
 
-    def _add(
-        self, queues: Sequence[ReceivingQueue], skipped: frozenset[str], has_key: bool, bits: int
-    ) -> None:
-        """Adds the queues of one route as destinations of these letters."""
-        catalog, copied = self.catalog, []
+    def _add_route(
+        self, queues: Sequence[ReceivingQueue], skipped: frozenset[str], bits: int
+    ) -> Steps[None]:
+        catalog = self.catalog
         # A copy in the topic of a skipped queue would reach that queue too.
         shared = {address_of(catalog, self.namespace, name).topic for name in skipped}
+        yield _QUEUE_US * len(skipped)
+        delay_queues = 0
         for queue in queues:
-            topic = catalog.topic_by_id(queue.topic_id) if queue.topic_id else None
-            if queue.name in skipped or (queue.topic_id and topic is None):
+            yield _QUEUE_US
+            if queue.name in skipped:
                 continue
-            if topic is not None and topic.name in shared:
-                row = catalog.subscription_by_name(topic.number, queue.subscription or "")
-                if row is not None and self.is_upgraded:
-                    self._add_topic(topic, row.subscription_id, bits, queue)
-            elif topic is None or self._is_published(topic, has_key):
-                copied.append(queue)
-            else:
-                self._add_topic(topic, "", bits, queue)
-        if copied:
+            if not queue.topic_id:
+                self.routed |= bits
+                self._add(queue, None, bits)
+                continue
+            if (topic := catalog.topic_by_id(queue.topic_id)) is None:
+                raise destination_deleted()
+            row = catalog.subscription_by_name(topic.number, queue.subscription or "")
+            addressee = ""
+            if topic.name in shared:
+                if row is None or self.machine_version < features.ROUTED_LETTERS:
+                    continue
+                addressee = row.subscription_id
+            wanted = bits
+            if row is not None and not row.is_placeholder:
+                settings = settings_with_policies(catalog, row)
+                delay_queues += settings.delay_ms is not None
+                wanted = yield from self._matching(settings, bits)
             self.routed |= bits
-            self.copied.update(dict.fromkeys(offsets_of(0, bits), copied))
-        if queues and all(map(self._is_delay_queue, queues)):
+            is_published = not addressee and self._is_published(topic)
+            self._add(queue, None if is_published else topic, wanted, addressee)
+        if delay_queues == len(queues):
             self.retried |= bits
 
-    def _is_delay_queue(self, queue: ReceivingQueue) -> bool:
-        topic = self.catalog.topic_by_id(queue.topic_id)
-        if topic is None:
-            return False
-        row = self.catalog.subscription_by_name(topic.number, queue.subscription or "")
-        if row is None or row.is_placeholder:
-            return False
-        return settings_with_policies(self.catalog, row).delay_ms is not None
-
-    def _add_topic(self, topic: Topic, addressee: str, bits: int, queue: ReceivingQueue) -> None:
-        key = topic.topic_id, addressee
-        self.topics[key] = self.topics.get(key, 0) | bits
+    def _add(
+        self, queue: ReceivingQueue, topic: Topic | None, bits: int, addressee: str = ""
+    ) -> None:
+        key = DestinationKey(queue.storage_id, addressee)
+        destination = self.destinations.setdefault(key, Destination(queue, topic))
+        destination.bits |= bits
         if not queue.is_delayed:
-            self.prompt[key] = self.prompt.get(key, 0) | bits
-        self.routed |= bits
+            destination.prompt |= bits
 
-    def _is_published(self, topic: Topic, has_key: bool) -> bool:
-        """Returns whether the letters go to this topic as earlier releases sent them."""
-        if not (self.uses_publisher and self.is_upgraded):
+    def _matching(self, settings: QueueSettings, bits: int) -> Steps[int]:
+        """Returns the letters that a queue's filters accept."""
+        pattern = settings.subject_filter
+        if not (pattern or settings.filter or settings.selector):
+            return bits
+        matching = 0
+        for place in offsets_of(0, bits):
+            record = self.letters[place].record
+            yield RECORD_US
+            if pattern and not matches_subject(pattern, record.subject):
+                continue
+            if (yield from predicate_steps(settings.filter, settings.selector, record)):
+                matching |= 1 << place
+        return matching
+
+    def _is_published(self, topic: Topic) -> bool:
+        """Returns whether the letters go to this topic as earlier releases sent them. After the
+        upgrade, those that the publisher cannot store are exempt."""
+        if not self.uses_publisher or self.machine_version < features.ROUTED_LETTERS:
             return self.uses_publisher
         settings = settings_of(topic)
-        return settings.machine.dedup_window_count > 0 and (has_key or not settings.compaction)
+        has_keys = all(letter.record.HasField("key") for letter in self.letters.values())
+        return settings.machine.dedup_window_count > 0 and (has_keys or not settings.compaction)
 
 
-def split_by_partition(
-    topic: Topic, addressee: str, letters: Sequence[RoutedLetter], bits: int, source_partition: int
-) -> dict[TargetPartition, int]:
-    """Assigns each letter by its key. Those without one stay together, which keeps their order."""
-    shares = {0: bits}
-    if topic.partitions > 1:
-        shares = {}
-        for place in offsets_of(0, bits):
-            record, partition = letters[place].record, source_partition % topic.partitions
-            if record.HasField("key"):
-                partition = partition_of_key(topic, record.key)
-            shares[partition] = shares.get(partition, 0) | 1 << place
-    return {
-        TargetPartition(topic.group_ids[partition], topic.partition_epoch, addressee): share
-        for partition, share in shares.items()
-    }
+def destination_deleted() -> RequestRefused:
+    """Asks for another attempt, since another queue may have taken the destination's place."""
+    return RequestRefused("OPERATION_CONFLICT", "a destination was deleted", retriable=True)

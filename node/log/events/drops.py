@@ -7,8 +7,10 @@ from typing import NamedTuple
 from node.partition.accounts.account import Cause
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.events.model import EventResource, StoredEvent
+from node.store.metadata.events.names import queue_resource
 from node.store.metadata.events.resources import Limits, Target
 from node.store.metadata.policies.precedence import RETENTION_FIELDS
+from node.store.metadata.topics.model import STREAM_PLACEHOLDER
 from node.store.metadata.topics.topic_settings import settings_of
 from node.v1.definitions_pb2 import StoredRedisKey
 
@@ -19,6 +21,7 @@ class _Drop(NamedTuple):
     settings: tuple[str, ...] = ()
 
 
+_LETTER_DROP = "DeadLetterDrop"
 # The other causes lose nothing, or are requests, whose events also name the caller.
 _DROPS = {
     Cause.TTL: _Drop("MessageTtl", "they expired", ("message_ttl_ms",)),
@@ -65,6 +68,29 @@ def partition_drop(
     ):
         return target.event("LengthLimit", "the stream was trimmed before they were consumed")
     return drop_event(target.resource(), cause, limits)
+
+
+def refused_letters(
+    catalog: TopicCatalog, topic: str, subscription: str, reason: str
+) -> StoredEvent | None:
+    """Returns the event for dead letters that this destination has refused for good."""
+    why = "it was full" if reason == "QUOTA" else f"it could not store them ({reason})"
+    return _letter_drop(catalog, topic, subscription, f"it refused dead letters because {why}")
+
+
+def unsent_letters(catalog: TopicCatalog, topic: str, subscription: str) -> StoredEvent | None:
+    """Returns the event for refused messages that this queue could not dead-letter."""
+    return _letter_drop(catalog, topic, subscription, "too many dead letters waited on its node")
+
+
+def _letter_drop(
+    catalog: TopicCatalog, name: str, subscription: str, detail: str
+) -> StoredEvent | None:
+    if (topic := catalog.topic_by_name(name)) is not None:
+        row = catalog.subscription_by_name(topic.number, subscription or STREAM_PLACEHOLDER)
+        return Target(catalog, topic, row).event(_LETTER_DROP, detail)
+    # The queue is exclusive. A reply address has no name.
+    return StoredEvent(_LETTER_DROP, queue_resource(name), detail=detail) if name else None
 
 
 def _topic_drop(target: Target, cause: Cause) -> StoredEvent | None:

@@ -458,7 +458,11 @@ class CopySender:
                     )
 
     async def store(
-        self, messages: Sequence[RoutedMessage], deadline: Deadline, transaction: bytes = b""
+        self,
+        messages: Sequence[RoutedMessage],
+        deadline: Deadline,
+        transaction: bytes = b"",
+        on_refusal: RefusalListener | None = None,
     ) -> Failures:
         """Waits for room, sends the messages and returns their results."""
         try:
@@ -466,7 +470,7 @@ class CopySender:
                 await self.room(self.topics_of(messages))
         except TimeoutError:
             raise no_room() from None
-        sequence = CopySequence(self._work, transaction=transaction)
+        sequence = CopySequence(self._work, transaction=transaction, on_refusal=on_refusal)
         return await answered(
             messages,
             lambda part, done: self.send(sequence, part, [None] * len(part), deadline.at, done),

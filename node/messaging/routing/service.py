@@ -8,16 +8,17 @@ from typing import cast
 from cluster.tasks import TaskGroup
 from node.base.counters import NodeCounters
 from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import WorkBudget
 from node.base.work.runners import PacedWork
-from node.delivery.dead_letters.routes import LetterCopy
+from node.delivery.dead_letters.routes import LetterCopy, destination_deleted
 from node.log.events.unroutable import UnroutableMessages
 from node.log.produce.publisher import BatchingPublisher
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.queues.transient.service import TransientQueues
 from node.messaging.routing.barrier import TopologyBarrier
-from node.messaging.routing.copies import CopySender, Failures, RoutedMessage
+from node.messaging.routing.copies import CopySender, RoutedMessage
 from node.messaging.routing.router import ExchangeRouter, Route, RoutedQueue
 from node.messaging.routing.topology import RoutingTopology
 from node.store.metadata.catalog_access import CatalogAccess
@@ -55,6 +56,7 @@ class RoutingCore:
         self.mqtt_router = ExchangeRouter(
             catalog, queues, transient.directory, self.work, reaches_mqtt=False
         )
+        self._exclusive_queues = transient.directory
         self.copies = CopySender(
             catalog, publisher, transient, refused, unroutable, counters, self.work
         )
@@ -74,14 +76,11 @@ class RoutingCore:
         )
         return () if route is None else route.destinations
 
-    async def pace(self, cost_us: int) -> None:
-        """Charges the work budget, and waits for a later iteration if that exhausts it."""
-        await self.work.run(cost for cost in (cost_us,))
-
     async def copy_letters(
         self, namespace: str, exchange: str, copies: Sequence[LetterCopy]
-    ) -> Failures:
-        """Publishes dead letters to queues that `route_letter` has returned."""
+    ) -> list[dict[str, RequestRefused]]:
+        """Publishes dead letters to queues that `route_letter` has returned. Returns the refusals
+        of each by `storage_id`."""
         stored = StoredExchange(namespace=namespace, name=exchange, kind=ExchangeKind.FANOUT)
         routes: dict[int, Route] = {}
         messages = []
@@ -89,4 +88,20 @@ class RoutingCore:
             if (route := routes.get(id(queues))) is None:
                 route = routes[id(queues)] = Route(stored, cast("Sequence[RoutedQueue]", queues))
             messages.append(RoutedMessage(route, data, has_dedup_id))
-        return await self.copies.store(messages, Deadline(HOLD_S))
+        refusals: dict[int, dict[str, RequestRefused]] = {id(one): {} for one in messages}
+
+        def note(message: RoutedMessage, storage_id: str | None, refused: RequestRefused) -> None:
+            assert storage_id is not None, "no message had failed before it was sent"
+            refusals[id(message)][storage_id] = refused
+
+        await self.copies.store(messages, Deadline(HOLD_S), on_refusal=note)
+        # The sender reports no failure for a queue that has ended meanwhile.
+        ended = {route: self._ended_queues(route) for route in routes.values()}
+        return [refusals[id(one)] | ended[one.route] for one in messages]
+
+    def _ended_queues(self, route: Route) -> dict[str, RequestRefused]:
+        return {
+            target.storage_id: destination_deleted()
+            for target in route.targets
+            if not (target.is_mailbox or self._exclusive_queues.has(target))
+        }

@@ -27,6 +27,8 @@ class Balance(NamedTuple):
     began_late: bool = False
     replayed: int = 0
     filtered: int = 0
+    waiting_letters: int = 0
+    wait_reason: str = ""
 
     @property
     def unaccounted(self) -> int:
@@ -42,9 +44,14 @@ def balance_of(machine: Partition, subscription_id: str) -> Balance | None:
     if (account := machine.account_of(subscription_id)) is None:
         return None
     acknowledged, filtered = account.acknowledged, account.filtered
+    waiting_letters = 0
+    wait_reason = ""
     if (queue := machine.queues.get(subscription_id)) is not None:
         waiting = queue.backlog_records(machine.stable_offset)
         in_flight = in_flight_records(machine, queue)
+        if queue.dead_letters and queue.dead_letters.wait_reason:
+            waiting_letters = queue.dead_letters.records
+            wait_reason = queue.dead_letters.wait_reason
     else:
         position = stable_position(machine, subscription_id)
         acknowledged += machine.count_records(account.counted_below, position)
@@ -61,6 +68,8 @@ def balance_of(machine: Partition, subscription_id: str) -> Balance | None:
         began_late=account.began_late,
         replayed=account.replayed,
         filtered=filtered,
+        waiting_letters=waiting_letters,
+        wait_reason=wait_reason,
     )
 
 

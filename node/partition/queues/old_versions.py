@@ -28,6 +28,8 @@ _TURN_FIELDS_SINCE = {
     "interrupted": features.INTERRUPTED_DELIVERIES,
     "grant_terms": features.GRANT_TERMS,
     "expiry_delays_ms": features.POLICIES,
+    "waiting_letters": features.DEAD_LETTER_OUTCOMES,
+    "letter_route": features.DEAD_LETTER_OUTCOMES,
 }
 ALL_TURN_FIELDS_SINCE = max(_TURN_FIELDS_SINCE.values())
 _EMPTY_TURN = QueueTurn(0)

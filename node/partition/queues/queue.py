@@ -32,7 +32,7 @@ from node.partition.commands import (
     QUEUE_ROWS_MAX,
     SESSIONS_MAX,
 )
-from node.partition.offset_bits import SettledOffsets, lowest, ranges_of, run_bits, runs
+from node.partition.offset_bits import SettledOffsets, ranges_of, run_bits, runs
 from node.partition.queues.rows import (
     DroppedRecords,
     History,
@@ -55,7 +55,7 @@ from node.partition.queues.tables import (
     SessionTable,
     WaitingTable,
 )
-from node.partition.queues.turn import DUE, SessionOpening, SettlementOutcome
+from node.partition.queues.turn import DUE, QueueTurn, SessionOpening, SettlementOutcome
 from node.partition.redis_groups.group import StreamGroup
 
 _NEVER_DELIVERED = History()
@@ -377,19 +377,16 @@ class Queue:
 
     # --- settling without a consumer -------------------------------------------------------------
 
-    def confirm_dead_letters(self, number: int, discarded: Sequence[int], at_ms: int) -> None:
-        """Settles the dead letters below a number. All were stored, except for the runs in
-        `QueueTurn.discarded_letters`."""
-        for row_id, row in list(self.dead_letters.items()):
-            if row.first_number >= number:
-                return
-            bits = lowest(row.bits, number - row.first_number)
+    def confirm_dead_letters(self, turn: QueueTurn, at_ms: int) -> None:
+        """Settles the dead letters that the turn reports as stored or discarded."""
+        leaving = self.dead_letters.below(turn.dead_lettered_below, turn.waiting_letters)
+        for row_id, row, bits in list(leaving):
             self.dead_letters.remove(row_id, row, bits)
             self.settled.add(row.base_offset, bits)
             if row.reason == DUE and not row.cause:  # A holding queue has passed them on.
                 self.count_acknowledged(0, bits.bit_count())
                 continue
-            lost = bits & numbered(row, discarded)
+            lost = bits & numbered(row, turn.discarded_letters)
             self.count_removed(row.cause, row.base_offset, lost, at_ms)
             self.count_removed(row.cause, row.base_offset, bits ^ lost, at_ms, is_dead_letter=True)
 

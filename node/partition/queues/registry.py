@@ -1,8 +1,8 @@
 """Holds the queue subscriptions of a partition, and writes them to checkpoints.
 
-The segments are `queues/<number>/core`, `/dropped`, `/presence`, `/rows/<block>`, `/sessions`,
-`/settled/<block>`, `/totals` and `/group/...`. Only changed ones are written, so a lease that lasts
-for hours is written once.
+The segments are `queues/<number>/core`, `/dropped`, `/presence`, `/route`, `/rows/<block>`,
+`/sessions`, `/settled/<block>`, `/totals` and `/group/...`. Only changed ones are written, so a
+lease that lasts for hours is written once.
 """
 
 from __future__ import annotations
@@ -27,9 +27,11 @@ from node.partition.queues.rows import (
     SessionPresence,
     Waiting,
     decode_presence,
+    decode_route,
     decode_rows,
     decode_sessions,
     encode_presence,
+    encode_route,
     encode_rows,
     encode_sessions,
 )
@@ -169,6 +171,8 @@ class Queues:
             queue.sessions.presence.update(presence)
         elif kind == b"dropped":
             queue.dropped = DroppedRecords(*SegmentReader(name, data).numbers(_DROPPED))
+        elif kind == b"route":
+            queue.dead_letters.route = decode_route(name, data)
         elif kind == b"totals":
             queue.account = read_account(SegmentReader(name, data))
         elif kind == b"settled":
@@ -190,6 +194,8 @@ def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
     if queue.dropped != DroppedRecords():
         dropped = VERSION_BYTE + _DROPPED.pack(*astuple(queue.dropped))
         frozen.append((prefix + b"dropped", lambda: dropped))
+    if queue.dead_letters.route is not None:
+        frozen.append((prefix + b"route", partial(encode_route, queue.dead_letters.route)))
     if queue.account is not None:
         account = queue.account.copy()
         frozen.append((prefix + b"totals", lambda: VERSION_BYTE + account.encode()))

@@ -14,8 +14,8 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from node.partition.accounts.account import Cause
-from node.partition.offset_bits import bytes_of, lowest, run_bits
-from node.partition.queues.turn import LEASE_EXPIRED
+from node.partition.offset_bits import bytes_of, lowest, offsets_of, run_bits
+from node.partition.queues.turn import LEASE_EXPIRED, LetterRoute
 from node.partition.state import FORMAT_VERSION, VERSION_BYTE, SegmentReader, UnknownFormat
 
 # These bound the memory that each failed record takes on every replica.
@@ -168,13 +168,19 @@ class Waiting(_Records):
 @dataclass(slots=True)
 class DeadLetters(_Records):
     """Holds records that are in transit to the dead-letter topic, which detects repeats by number.
-    The lowest record has `first_number`, and the others follow consecutively."""
+    The lowest record has `first_number`, and the others follow consecutively. They leave out the
+    numbers of the records in `gaps`, which lay between them and have left."""
 
     first_number: int
     given_up_at_ms: int
     reason: str
     headers: bytes
     cause: Cause = Cause.UNSPECIFIED
+    gaps: int = 0
+
+    @property
+    def end_number(self) -> int:
+        return self.first_number + (self.bits | self.gaps).bit_count()
 
 
 @dataclass(slots=True)
@@ -216,13 +222,21 @@ def among(row: Row, offsets: tuple[int, ...], found: dict[int, None]) -> int:
 
 def numbered(row: DeadLetters, bounds: Sequence[int]) -> int:
     """Returns the bits of the letters in sorted runs, each given by its first and end number."""
-    bits, end_number = 0, row.first_number + row.bits.bit_count()
+    bits = 0
+    counted = row.bits | row.gaps
     begin = bisect_right(bounds, row.first_number) // 2 * 2
-    for at in range(begin, bisect_left(bounds, end_number), 2):
+    for at in range(begin, bisect_left(bounds, row.end_number), 2):
         skipped = bounds[at] - row.first_number
-        earlier = lowest(row.bits, skipped) if skipped > 0 else 0
-        bits |= lowest(row.bits, bounds[at + 1] - row.first_number) ^ earlier
-    return bits
+        earlier = lowest(counted, skipped) if skipped > 0 else 0
+        bits |= lowest(counted, bounds[at + 1] - row.first_number) ^ earlier
+    return bits & row.bits
+
+
+def numbered_offsets(row: DeadLetters) -> Iterator[tuple[int, int]]:
+    """Yields the number and the offset of each letter."""
+    for number, bit in enumerate(offsets_of(0, row.bits | row.gaps), row.first_number):
+        if not row.gaps >> bit & 1:
+            yield number, row.base_offset + bit
 
 
 def below(row: Row, offset: int) -> int:
@@ -275,6 +289,8 @@ _SESSION = struct.Struct("<QQHH")  # number, timeout, lengths of the id and the 
 _LEASE, _WAITING, _DEAD_LETTERS = 1, 2, 3
 _PREPARED = 4  # from version 12 on
 _LETTERS_WITH_CAUSE = 5  # from version 23 on
+_LETTERS_WITH_GAPS = 6  # from version 25 on; the gaps follow the cause, and are as long as the bits
+_ROUTE = struct.Struct("<Q?HH")  # end number, whether it has a key, lengths of exchange and key
 _PREPARED_TAIL = struct.Struct("<I?")  # the limit of failed attempts, whether a letter follows
 _HAS_ATTEMPTS = 0x80  # a flag in the kind: a count and the attempts follow the bits
 _WAS_LOST, _IS_SUSPECT, _HAS_DEADLINES = 0x40, 0x20, 0x10  # more flags, from version 5 on
@@ -295,6 +311,7 @@ def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
                 kind, first, second = _WAITING, row.due_at_ms, 0
             case DeadLetters():
                 kind = _LETTERS_WITH_CAUSE if row.cause else _DEAD_LETTERS
+                kind = _LETTERS_WITH_GAPS if row.gaps else kind
                 first, second = row.first_number, row.given_up_at_ms
             case Prepared():
                 kind, first, second = _PREPARED, row.transaction, row.lease_id
@@ -330,7 +347,8 @@ def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
         parts.append(deadlines)
         if type(row) is DeadLetters:
             parts.append(_encode_letter(row.reason, row.headers))
-            parts.append(bytes((row.cause,)) if row.cause else b"")
+            parts.append(bytes((row.cause,)) if row.cause or row.gaps else b"")
+            parts.append(row.gaps.to_bytes(size, "little") if row.gaps else b"")
         elif type(row) is Prepared:
             parts.append(_PREPARED_TAIL.pack(row.failed_attempts_max, row.letter is not None))
             parts.append(_encode_letter(*row.letter) if row.letter is not None else b"")
@@ -356,10 +374,11 @@ def decode_rows(name: bytes, data: bytes) -> list[tuple[int, Row]]:
             rows.append((row_id, Lease(*common, first, second, expired, deadlines)))
         elif kind == _WAITING:
             rows.append((row_id, Waiting(*common, first)))
-        elif kind in (_DEAD_LETTERS, _LETTERS_WITH_CAUSE):
+        elif kind in (_DEAD_LETTERS, _LETTERS_WITH_CAUSE, _LETTERS_WITH_GAPS):
             reason, headers = _decode_letter(reader)
-            cause = Cause(reader.take(1)[0] if kind == _LETTERS_WITH_CAUSE else 0)
-            rows.append((row_id, DeadLetters(*common, first, second, reason, headers, cause)))
+            cause = Cause(reader.take(1)[0] if kind != _DEAD_LETTERS else 0)
+            gaps = int.from_bytes(reader.take(size), "little") if kind == _LETTERS_WITH_GAPS else 0
+            rows.append((row_id, DeadLetters(*common, first, second, reason, headers, cause, gaps)))
         elif kind == _PREPARED:
             failed_attempts_max, has_letter = reader.numbers(_PREPARED_TAIL)
             letter = _decode_letter(reader) if has_letter else None
@@ -377,6 +396,21 @@ def _encode_letter(reason: str, headers: bytes) -> bytes:
 def _decode_letter(reader: SegmentReader) -> tuple[str, bytes]:
     reason_bytes, header_bytes = reader.numbers(_LENGTHS)
     return reader.text(reason_bytes), reader.take(header_bytes)
+
+
+def encode_route(route: LetterRoute) -> bytes:
+    exchange = route.exchange.encode()
+    key = (route.routing_key or "").encode()
+    head = _ROUTE.pack(route.end_number, route.routing_key is not None, len(exchange), len(key))
+    return VERSION_BYTE + head + exchange + key
+
+
+def decode_route(name: bytes, data: bytes) -> LetterRoute:
+    """Reverses `encode_route`. Raises UnknownFormat."""
+    reader = SegmentReader(name, data)
+    end_number, has_key, exchange_bytes, key_bytes = reader.numbers(_ROUTE)
+    exchange = reader.text(exchange_bytes)
+    return LetterRoute(exchange, reader.text(key_bytes) if has_key else None, end_number)
 
 
 def _encode_deadlines(lease: Lease) -> bytes:

@@ -7,12 +7,14 @@ the methods defined here, which maintain its totals, its indexes and the checkpo
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
+from node.partition.offset_bits import first_bit, run_bits
 from node.partition.queues import rows
 from node.partition.queues.lease_deadlines import reduced_to
+from node.partition.queues.turn import LetterRoute
 
 SETTLED_LEASES_KEPT = 1_024
 
@@ -253,15 +255,37 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
     """Holds the records that were given up and are not yet stored in the dead-letter topic.
 
     Invariants: each record has a number below `next_number`, by which that topic detects repeats.
-    Numbers increase with row ids, are consecutive within a row, and never change. `remove` must
-    therefore take either the lowest or the highest records of a row.
+    Numbers increase with row ids and never change.
+
+    `route` is the latest exchange that a leader has recorded. `wait_reason` is the leader's note
+    for those who describe the queue, and is not replicated state.
     """
 
-    __slots__ = ("next_number",)
+    __slots__ = ("next_number", "route", "wait_reason")
 
     def __init__(self, ids: RowIds) -> None:
         super().__init__(ids)
         self.next_number = 1
+        self.route: LetterRoute | None = None
+        self.wait_reason = ""
+
+    @property
+    def first_number(self) -> int:
+        """The number of the oldest letter, or `next_number` if there is none."""
+        return next((row.first_number for row in self.values()), self.next_number)
+
+    def below(
+        self, number: int, spared: Sequence[int]
+    ) -> Iterator[tuple[int, rows.DeadLetters, int]]:
+        """Yields the id, row and bits of the letters below a number, except the `spared` runs."""
+        for row_id, row in self.items():
+            if row.first_number >= number:
+                return
+            bits = row.bits if row.end_number <= number else rows.numbered(row, (0, number))
+            if spared:
+                bits &= ~rows.numbered(row, spared)
+            if bits:
+                yield row_id, row, bits
 
     @property
     def given_up_records(self) -> int:
@@ -274,12 +298,15 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
         self.next_number += SKIPPED_LETTER_NUMBERS
         for row in self.values() if includes_pending else ():
             row.first_number += SKIPPED_LETTER_NUMBERS
+        if includes_pending and self.route is not None and self.route.end_number:
+            end_number = self.route.end_number + SKIPPED_LETTER_NUMBERS
+            self.route = self.route._replace(end_number=end_number)
 
     def add(self, row: rows.DeadLetters, row_id: int = 0) -> None:
         """Adds a row. Unless it is restored, its `first_number` must be `next_number`."""
         self[row_id or self.ids.allocate()] = row
         self.records += row.bits.bit_count()
-        self.next_number = max(self.next_number, row.first_number + row.bits.bit_count())
+        self.next_number = max(self.next_number, row.end_number)
 
     def remove(self, row_id: int, row: rows.DeadLetters, bits: int) -> None:
         count, rest = bits.bit_count(), row.bits ^ bits
@@ -288,6 +315,8 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
         if not rest:
             del self[row_id]
             return
-        are_lowest = (bits & -bits) < (rest & -rest)
-        first_number = row.first_number + count if are_lowest else row.first_number
-        self[row_id] = replace(row, bits=rest, first_number=first_number)
+        gone = row.gaps | bits
+        earlier = gone & run_bits(0, first_bit(rest))
+        gaps = (gone ^ earlier) & run_bits(0, rest.bit_length())
+        first_number = row.first_number + earlier.bit_count()
+        self[row_id] = replace(row, bits=rest, first_number=first_number, gaps=gaps)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import IntEnum
+from typing import NamedTuple
 
 from node.partition.accounts.account import Cause
 
@@ -27,6 +28,8 @@ FINAL_REASONS = {
     DISCARDED_UNDELIVERABLE: (Cause.REJECTION, False),
     STORED_BY_ADAPTER: (Cause.REJECTION, True),
 }
+# Begins the reason of a rejection that goes to ActiveMQ.DLQ unless its queue has a target.
+DEFAULT_TARGET_PREFIX = "%default:"
 RECLAIM_PREFIX = "%reclaimed-"
 
 
@@ -153,6 +156,17 @@ class GrantsAhead:
     granted: tuple[int, ...]
 
 
+class LetterRoute(NamedTuple):
+    """Names a dead-letter exchange, and any routing key that replaces a letter's own.
+
+    If the queue has lost that exchange, the route serves only the numbers below `end_number`.
+    """
+
+    exchange: str
+    routing_key: str | None = None
+    end_number: int = 0
+
+
 @dataclass(slots=True)
 class QueueTurn:
     """Lists the changes to one queue, which are applied in the order of the fields.
@@ -203,6 +217,9 @@ class QueueTurn:
 
     From machine version 23 on, `discarded_letters` has the first and the end number of each run of
     dead letters below `dead_lettered_below` that no destination has stored.
+
+    From machine version 25 on, `waiting_letters` has such runs of those that stay in the queue, and
+    `letter_route` is remembered for later leaders.
     """
 
     queue: int
@@ -241,3 +258,5 @@ class QueueTurn:
     grant_terms: tuple[int, ...] = ()
     expiry_delays_ms: tuple[int, ...] = ()
     discarded_letters: tuple[int, ...] = ()
+    waiting_letters: tuple[int, ...] = ()
+    letter_route: LetterRoute | None = None

@@ -89,9 +89,9 @@ class TurnApplier:
             else:
                 self._classify(sorting, next_offset)
         if turn.dead_lettered_below:
-            queue.confirm_dead_letters(
-                turn.dead_lettered_below, turn.discarded_letters, self._wall_time_ms
-            )
+            queue.confirm_dead_letters(turn, self._wall_time_ms)
+        if turn.letter_route is not None:
+            queue.dead_letters.route = turn.letter_route
         self._grant(next_offset)
         for eviction in turn.evicted:
             self._evict(eviction)

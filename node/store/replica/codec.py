@@ -25,6 +25,7 @@ from node.partition.queues.turn import (
     Eviction,
     GiveUp,
     GrantsAhead,
+    LetterRoute,
     QueueAcks,
     QueueTurn,
     RecordGroup,
@@ -304,6 +305,8 @@ def _encode_deliver(message: pb.Command, command: c.Deliver) -> None:
                 values[name] = map(_TURN_LISTS[name][0], value)
         if (ahead := turn.ahead) is not None:
             values["ahead"] = pb.GrantsAhead(next_offset=ahead.next_offset, granted=ahead.granted)
+        if turn.letter_route is not None:
+            values["letter_route"] = pb.LetterRoute(**turn.letter_route._asdict())
         message.deliver.turns.add(**values)
 
 
@@ -315,6 +318,9 @@ def _decode_turn(body: pb.QueueTurn) -> QueueTurn:
             value = tuple(map(_TURN_LISTS[name][1], value))
         elif name == "ahead":
             value = GrantsAhead(value.next_offset, tuple(value.granted))
+        elif name == "letter_route":
+            key = value.routing_key if value.HasField("routing_key") else None
+            value = LetterRoute(value.exchange, key, value.end_number)
         elif not isinstance(value, (int, str)):
             value = tuple(value)
         setattr(turn, name, value)

@@ -181,7 +181,7 @@ async def test_letters_from_memory_wait_for_their_destination(cluster):
     source = await declared(cluster, length_max=0, overflow=overflow, **into("dead"))
     hold(dead)
     assert await source.publish(*numbers(3)) == ["QUOTA"] * 3
-    await asyncio.sleep(20)
+    await asyncio.sleep(150)
     hold(dead, 0)
     await asyncio.sleep(11)
     assert await dead.values() == numbers(3)

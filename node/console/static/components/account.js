@@ -49,6 +49,12 @@ export function accountCard(account) {
         "critical",
         `The counts are off by ${account.unaccounted}. Please report this defect.`,
       ),
+    account.waiting_dead_letters !== undefined &&
+      notice(
+        "warning",
+        `${plural(account.waiting_dead_letters, "dead letter")} cannot leave, because ` +
+          `${account.dead_letter_wait_reason}.`,
+      ),
     facts({
       Received: html`<strong>${count(account.received)}</strong> = ${terms.join(" + ")}`,
       "Counted since": notes.filter(Boolean).join(" "),

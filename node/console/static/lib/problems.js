@@ -311,7 +311,14 @@ export function* subscriptionProblems(it, samples) {
       `The dead-letter ${it.dead_letter_topic ? "topic" : "exchange"} of ${name} does not exist`,
       it.dead_letter_topic
         ? `Create the topic ${shortName(it.dead_letter_topic)}. Until then, its dead letters wait.`
-        : "Create the exchange and bind a queue. Until then, its dead letters are discarded.",
+        : "Create the exchange and bind a queue. Until then, its dead letters are discarded, " +
+            "unless its strategy is at-least-once.",
+    );
+  } else if (it.dead_letter_wait_reason) {
+    yield to("View settings", "settings")(
+      "warning",
+      `${plural(it.dead_lettering_records, "dead letter")} of ${name} not stored yet`,
+      `They wait because ${it.dead_letter_wait_reason}.`,
     );
   } else if (pending.length && pending.every(Boolean)) {
     yield to("View settings", "settings")(

@@ -1,19 +1,23 @@
 """Records in the log which dead letters of a queue have reached their destination.
 
-Dead letters are numbered consecutively, so the progress of their mover (dead_letters/mover.py) is
-one number, which the queue's next turn carries into the log. A turn is one command of the
-queue's leader.
+The queue's next turn carries the progress of their mover (dead_letters/mover.py) into the log. A
+turn is one command of the queue's leader.
 
-A queue can lose its dead-letter exchange while dead letters still wait for it. This module
-therefore also remembers the settings by which those move.
+A queue can lose its dead-letter exchange while dead letters still wait for it. The log therefore
+also records that exchange, so that they go there under any leader.
 """
 
 from __future__ import annotations
 
 import asyncio
+from itertools import chain
 
+from cluster import features
+from node.base.background.timing import wait_at_most
+from node.base.rpc.call import Deadline
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
-from node.partition.queues.turn import QueueTurn
+from node.partition.offset_bits import ranges_of, run_bits
+from node.partition.queues.turn import LetterRoute, QueueTurn
 from node.store.metadata.topics.subscription_settings import QueueSettings
 
 
@@ -27,12 +31,11 @@ class DeadLetterProgress(LeaderPart):
         super().__init__(context)
         self._moved_below = 0  # a dead letter number, or 0 if there is nothing to record
         self._discarded: tuple[int, ...] = ()
+        self._waiting: tuple[int, ...] = ()
+        self._arrival: asyncio.Event | None = None
         self.waiters: list[asyncio.Future[None]] = []
         self._has_ended = False
-        # The latest settings that had a dead-letter exchange, and the number of the first dead
-        # letter after the exchange was removed. That number is None while the exchange is set.
-        self._exchange_settings: QueueSettings | None = None
-        self._exchange_ends_at: int | None = None
+        self._route = self._queue.dead_letters.route
 
     def may_be_in_transit(self, below_offset: int) -> bool:
         """Returns whether records below the offset may be on their way to another queue."""
@@ -42,56 +45,85 @@ class DeadLetterProgress(LeaderPart):
         is_removing = scheduler.plan.removes_records or scheduler.backlog.expiry.expired_rows
         return bool(self._queue.dead_letters or (is_removing and self._settings().gives_up_expired))
 
-    async def record_moved(self, below: int, discarded: tuple[int, ...]) -> None:
-        """Records that the dead letters with lower numbers have left. QueueTurn explains the column
-        of those that were `discarded`."""
+    async def record_moved(self, first_number: int, ended: int, dropped: int) -> None:
+        """Records that dead letters have left. Bit n stands for the number `first_number` + n."""
         if not self._has_ended:
-            self._moved_below = below
-            self._discarded = discarded
+            self._moved_below = first_number + ended.bit_length()
+            self._discarded = _column(first_number, dropped)
+            self._waiting = _column(first_number, run_bits(0, ended.bit_length()) ^ ended)
             self._wake()
             await self._new_waiter()
 
     async def until_moved(self, below: int) -> None:
         """Returns when no dead letter with a lower number is left, or the leader has ended."""
-        while self._has_letters_below(below) and not self._has_ended:
+        while self._queue.dead_letters.first_number < below and not self._has_ended:
             await self._new_waiter()
 
-    def settings_for_next(self) -> QueueSettings:
-        """Returns the settings by which the next dead letters move. Those that were given up for an
-        exchange still go there if the queue has no target now, as after a policy's deletion."""
-        current = self._settings()
-        if self._exchange_settings is None or current.keeps_dead_letters:
-            return current
-        if self._exchange_ends_at is None or self._has_letters_below(self._exchange_ends_at):
-            return self._exchange_settings
-        return current
+    async def await_letter(self, number: int, deadline: Deadline) -> bool:
+        """Returns whether a letter has got this number before the deadline and the leader's end."""
+        letters = self._queue.dead_letters
+        if letters.next_number <= number:
+            self._arrival = asyncio.Event()
+            await wait_at_most(deadline.left_s(), self._arrival.wait())
+        return letters.next_number > number and deadline.left_s() > 0 and not self._has_ended
 
-    def forget_former_exchange(self) -> None:
-        self._exchange_settings = None
+    def note_arrival(self) -> None:
+        if self._arrival is not None:
+            self._arrival.set()
+
+    def note_wait(self, reason: str) -> None:
+        """Publishes why the dead letters wait, or an empty reason if they move."""
+        if not self._has_ended:
+            self._queue.dead_letters.wait_reason = reason
+
+    def route_of(self, number: int) -> LetterRoute | None:
+        """Returns a letter's exchange. One that was given up for an exchange still goes there if
+        the queue has no target now, as after a policy's deletion."""
+        settings = self._settings()
+        self._follow(settings)
+        route = self._route
+        if route is None or not route.end_number:
+            return route
+        return route if number < route.end_number and not settings.dead_letter_topic else None
+
+    def forget_former_route(self) -> None:
+        if self._route is not None and self._route.end_number:
+            self._route = self._route._replace(end_number=1)
+
+    def _follow(self, settings: QueueSettings) -> None:
+        rules = settings.rules
+        if rules is not None and rules.dead_letter_exchange is not None:
+            if self._route != (rules.dead_letter_exchange, rules.dead_letter_routing_key, 0):
+                self._route = LetterRoute(rules.dead_letter_exchange, rules.dead_letter_routing_key)
+        elif self._route is not None and not self._route.end_number:
+            self._route = self._route._replace(end_number=self._queue.next_dead_letter)
 
     def add_to(self, turn: QueueTurn, settings: QueueSettings) -> None:
-        """Puts the progress into a turn, and notes whether the queue still has its exchange."""
-        if settings.rules is not None and settings.rules.dead_letter_exchange is not None:
-            self._exchange_settings = settings
-            self._exchange_ends_at = None
-        elif self._exchange_ends_at is None:
-            self._exchange_ends_at = self._queue.next_dead_letter
+        """Puts the progress into a turn, and a changed route as soon as a letter may need it."""
+        queue = self._queue
         turn.dead_lettered_below = self._moved_below
         turn.discarded_letters = self._discarded
+        turn.waiting_letters = self._waiting
+        if settings.rules is not None or self._route is not None:
+            self._follow(settings)
+        if self._route != queue.dead_letters.route:
+            is_needed = queue.dead_letters or queue.leased_records or turn.dropped or turn.evicted
+            if is_needed and queue.context.machine_version >= features.DEAD_LETTER_OUTCOMES:
+                turn.letter_route = self._route
 
     def turn_ended(self) -> None:
-        if self.waiters and not self._has_letters_below(self._moved_below):
+        if self.waiters and not any(
+            self._queue.dead_letters.below(self._moved_below, self._waiting)
+        ):
             self._moved_below = 0
             self._discarded = ()
+            self._waiting = ()
             self._resume_waiters()
 
     def end(self) -> None:
+        self.note_wait("")
         self._has_ended = True
         self._resume_waiters()
-
-    def _has_letters_below(self, below: int) -> bool:
-        first = next(iter(self._queue.dead_letters.values()), None)
-        return first is not None and first.first_number < below
 
     def _new_waiter(self) -> asyncio.Future[None]:
         self.waiters.append(asyncio.get_running_loop().create_future())
@@ -102,3 +134,7 @@ class DeadLetterProgress(LeaderPart):
             if not waiter.done():
                 waiter.set_result(None)
         self.waiters = []
+
+
+def _column(first_number: int, bits: int) -> tuple[int, ...]:
+    return tuple(chain.from_iterable(ranges_of(first_number, bits)))

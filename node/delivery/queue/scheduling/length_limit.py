@@ -58,7 +58,8 @@ class LengthLimit:
     Whether a record is ready is certain only after its classification. No record is evicted or
     refused on account of unclassified ones, unless they are known to be plain or the queue has no
     rows left to classify them. Records that wait for a transaction count against an append, because
-    a commit cannot be refused. Reads raise as BatchReader's.
+    a commit cannot be refused. So do at-least-once dead letters, which may wait indefinitely.
+    Reads raise as BatchReader's.
     """
 
     def __init__(self, queue: Queue, reader: BatchReader, *, is_local: bool = False) -> None:
@@ -72,7 +73,9 @@ class LengthLimit:
 
     def sync_from_state(self, backlog: BacklogIndex, rules: QueueRules) -> bool:
         """Returns whether `evict` and `admit` may be called."""
-        return rules.length_bytes_max is None or self._bytes.sync_from_state(backlog)
+        if rules.length_bytes_max is None:
+            return True
+        return self._bytes.sync_from_state(backlog, with_letters=rules.is_at_least_once)
 
     def ready_records(self, backlog: BacklogIndex) -> int:
         """Returns the queue's length, in which unclassified records count as ready."""
@@ -163,6 +166,8 @@ class LengthLimit:
             waiting += machine.count_records(machine.stable_offset, machine.next_offset)
         # Records for which a consumer has credit never become ready.
         waiting -= consumers.proposed_records + consumers.credit
+        if self._queue.dead_letters and rules.is_at_least_once:
+            waiting = max(0, waiting) + self._queue.dead_letter_records
         is_filtered = settings.subject_filter or settings.filter or settings.selector
         is_plain = not (append.features & _CONDITIONAL or is_filtered)
         overflow = self._overflow(sizes, rules, waiting)

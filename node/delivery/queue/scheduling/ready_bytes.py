@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from array import array
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from itertools import accumulate
 
@@ -18,7 +18,7 @@ from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.partition.offset_bits import run_bits, runs
 from node.partition.queues.queue import Queue
-from node.partition.queues.rows import Waiting
+from node.partition.queues.rows import Row
 
 
 class ReadyBytes:
@@ -35,7 +35,7 @@ class ReadyBytes:
         self._reader = reader
         self._seeks = queue.seeks
         self._synced_at = 0, 0  # the applied index and the wall time
-        self._rows: dict[int, tuple[Waiting, array[int]]] = {}  # with their records' sizes
+        self._rows: dict[int, tuple[Row, array[int]]] = {}  # with their records' sizes
         self.in_rows = 0
         # The batches from the cursor on: base offset, and the running sums of their sizes.
         self._ahead: deque[tuple[int, array[int]]] = deque()
@@ -61,10 +61,14 @@ class ReadyBytes:
             at = _rank(row.bits, first)
             yield from sizes[at : at + last - first + 1]
 
-    def sync_from_state(self, backlog: BacklogIndex) -> bool:
+    def sync_from_state(self, backlog: BacklogIndex, *, with_letters: bool) -> bool:
         """Works for a time slice, and returns whether it is done. Raises as BatchReader does."""
         moment = self._reader.store.machine.applied_index, backlog.now_ms
-        if self._synced_at != moment and self._sync_ahead() and self._sync_rows(backlog):
+        if (
+            self._synced_at != moment
+            and self._sync_ahead()
+            and self._sync_rows(backlog, with_letters)
+        ):
             self._synced_at = moment
         return self._synced_at == moment
 
@@ -88,11 +92,13 @@ class ReadyBytes:
             self._scanned_to = stored.next_offset
         return True
 
-    def _sync_rows(self, backlog: BacklogIndex) -> bool:
-        waiting: dict[int, Waiting] = self._queue.waiting
+    def _sync_rows(self, backlog: BacklogIndex, with_letters: bool) -> bool:
+        waiting: Mapping[int, Row] = self._queue.waiting
         has_time = self._reader.budget.time_slice()
         if self._queue.delayed_records or backlog.expiry.expired_rows:
-            waiting = {row_id: row for row_id, row in waiting.items() if backlog.is_due(row)}
+            waiting = {n: row for n, row in self._queue.waiting.items() if backlog.is_due(row)}
+        if with_letters and self._queue.dead_letters:
+            waiting = {**waiting, **self._queue.dead_letters}
         for row_id in [row_id for row_id in self._rows if row_id not in waiting]:
             self.in_rows -= sum(self._rows.pop(row_id)[1])
         for row_id, row in waiting.items():
@@ -102,7 +108,7 @@ class ReadyBytes:
                 return False
         return True
 
-    def _measure(self, row_id: int, row: Waiting, has_time: Callable[[], bool]) -> bool:
+    def _measure(self, row_id: int, row: Row, has_time: Callable[[], bool]) -> bool:
         """Updates the sizes of a changed row: it removes the records that have left, and reads
         those that have joined. Returns False if the time slice ends first."""
         known = self._rows.get(row_id)

@@ -136,13 +136,16 @@ class QueueViews:
         return await self._count(local, request)
 
     async def _finish(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
-        """Counts a queue that is about to be deleted. Delayed and held-back messages are ready."""
+        """Counts a queue that is about to be deleted. Delayed and held-back messages are ready,
+        and so are dead letters that still wait."""
         leader = await self._leader(local, request.subscription_id)
         await _route_dead_letters(leader)
         info = await self._count(local, request)
         machine = local.store.machine
         backlog = leader.queue.backlog_records(machine.stable_offset)
-        info.ready_messages = backlog + held_back_records(machine)
+        info.ready_messages = (
+            backlog + held_back_records(machine) + leader.queue.dead_letter_records
+        )
         return info
 
     async def _purge(

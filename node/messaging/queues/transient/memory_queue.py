@@ -48,7 +48,7 @@ from node.messaging.queues.transient.spill import SpillAccount, SpillPage, Spill
 from node.messaging.queues.transient.targeted import TargetedConsumers
 from node.partition.accounts.account import Cause, Totals, with_total
 from node.partition.accounts.balance import Balance
-from node.partition.queues.turn import FINAL_REASONS, backoff_ms
+from node.partition.queues.turn import FINAL_REASONS, LetterRoute, backoff_ms
 from node.store.metadata.topics.subscription_settings import rules_of
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
@@ -84,8 +84,7 @@ class InMemoryQueueHost(Protocol):
     spill: SpillStore
     counters: NodeCounters
 
-    @property
-    def has_dead_letter_room(self) -> bool:
+    def has_dead_letter_room(self, queue: InMemoryQueue, route: LetterRoute) -> bool:
         """Returns whether `dead_letter` can take a message of any size."""
 
     def dead_letter(
@@ -93,6 +92,7 @@ class InMemoryQueueHost(Protocol):
         queue: InMemoryQueue,
         record: Record,
         reason: pb.DeathReason,
+        route: LetterRoute,
         on_end: Callable[[bool], None] | None = None,
     ) -> None:
         """Takes a message for the queue's dead-letter exchange, and calls no queue meanwhile.
@@ -197,7 +197,7 @@ class InMemoryQueue:
         self._counts = _Counts(since_ms=host.wall_ms())
         self._ready = ReadyMessages()
         self._spilled = SpillAccount(target.name)
-        self._dead_letters: deque[tuple[HeldMessage, pb.DeathReason, bytes]] = deque()
+        self._dead_letters: deque[tuple[HeldMessage, pb.DeathReason, bytes, LetterRoute]] = deque()
         self._consumers = ReceiverRotation(is_single_active=config.single_active_consumer)
         # Once there is one, it serves all consumers, and `_consumers` wakes none.
         self._targeted: TargetedConsumers | None = None
@@ -714,8 +714,8 @@ class InMemoryQueue:
         self._host.counters.transient_refused_messages += 1
         if self.config.overflow == pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX:
             self._host.counters.transient_dropped_messages += 1
-            if self.config.HasField("dead_letter_exchange"):
-                self._host.dead_letter(self, record, pb.DEATH_REASON_MAXLEN)
+            if (route := self._letter_route()) is not None:
+                self._host.dead_letter(self, record, pb.DEATH_REASON_MAXLEN, route)
         return self._full()
 
     def _full(self) -> RequestRefused:
@@ -735,13 +735,20 @@ class InMemoryQueue:
 
     def _drop(self, message: HeldMessage, reason: pb.DeathReason, headers: bytes = b"") -> None:
         self._host.counters.transient_dropped_messages += 1
-        if not self.config.HasField("dead_letter_exchange"):
+        if (route := self._letter_route()) is None:
             self._count_removed(_CAUSES[reason], 1)
             self._forget(message)
             return
-        self._dead_letters.append((message, reason, headers))
+        self._dead_letters.append((message, reason, headers, route))
         if len(self._dead_letters) == 1:  # Otherwise `_resume` is due.
             self._send_dead_letters()
+
+    def _letter_route(self) -> LetterRoute | None:
+        config = self.config
+        if not config.HasField("dead_letter_exchange"):
+            return None
+        key = config.dead_letter_routing_key if config.HasField("dead_letter_routing_key") else None
+        return LetterRoute(config.dead_letter_exchange, key)
 
     def _send_dead_letters(self) -> None:
         """Hands over dead letters in order, as fast as the disk and the router allow."""
@@ -749,13 +756,12 @@ class InMemoryQueue:
         for _ in range(_DROPS_PER_TURN):
             if not letters:
                 return
-            message, reason, headers = letters[0]
+            message, reason, headers, former_route = letters[0]
+            route = self._letter_route() or former_route  # Its policy may have been deleted.
             if message.page is not None and message.page.is_lost:
                 self._host.counters.transient_unreadable_messages += 1
                 self._count_removed(Cause.DAMAGE, 1)
-            elif not self.config.HasField("dead_letter_exchange"):
-                self._count_removed(_CAUSES[reason], 1)  # Its policy was deleted meanwhile.
-            elif not self._host.has_dead_letter_room:
+            elif not self._host.has_dead_letter_room(self, route):
                 self._resume_after(_DEAD_LETTER_PAUSE_S)
                 return
             elif (data := self._content(message)) is None:
@@ -763,7 +769,7 @@ class InMemoryQueue:
             else:
                 self._counts.letters_in_transit += 1
                 on_end = partial(self._letter_ended, _CAUSES[reason])
-                self._host.dead_letter(self, with_headers(data, headers), reason, on_end)
+                self._host.dead_letter(self, with_headers(data, headers), reason, route, on_end)
             letters.popleft()
             self._forget(message)
         self._resume_after(0)

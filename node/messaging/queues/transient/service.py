@@ -20,7 +20,7 @@ from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems
-from node.delivery.dead_letters.exchange_router import DeadLetterRouter
+from node.delivery.dead_letters.memory import MemoryLetters
 from node.log.events.service import EventLog
 from node.messaging.queues.transient import directory
 from node.messaging.queues.transient.budget import TransientBudget
@@ -37,6 +37,7 @@ from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.prepared import PreparedCopies
 from node.messaging.queues.transient.reaper import TransientReaper
 from node.messaging.queues.transient.spill import SpillStore
+from node.partition.queues.turn import LetterRoute
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
@@ -117,7 +118,7 @@ class TransientQueues:
         spread: Callable[[], Awaitable[object]],
         spill_files: SpillFiles,
         events: EventLog,
-        dead_letters: DeadLetterRouter,
+        dead_letters: MemoryLetters,
     ) -> None:
         """`spread` returns when the other nodes route by this node's version of the catalog."""
         self.directory = TransientDirectory(objects.catalog)
@@ -237,9 +238,8 @@ class TransientQueues:
         if within_s > 0:
             await self._reaper.await_discarded(min(within_s, _REMOVAL_WAIT_S))
 
-    @property
-    def has_dead_letter_room(self) -> bool:
-        return self._dead_letters.has_room
+    def has_dead_letter_room(self, queue: InMemoryQueue, route: LetterRoute) -> bool:
+        return self._dead_letters.has_room(namespace_of(queue.key), route)
 
     def wall_ms(self) -> int:
         return self._cluster.time.now_ms()
@@ -249,19 +249,11 @@ class TransientQueues:
         queue: InMemoryQueue,
         record: Record,
         reason: DeathReason,
+        route: LetterRoute,
         on_end: Callable[[bool], None] | None = None,
     ) -> None:
-        config = queue.config
-        has_key = config.HasField("dead_letter_routing_key")
-        self._dead_letters.submit(
-            namespace_of(queue.key),
-            queue.name,
-            [record],
-            reason,
-            exchange=config.dead_letter_exchange,
-            routing_key=config.dead_letter_routing_key if has_key else None,
-            on_end=on_end,
-        )
+        namespace = namespace_of(queue.key)
+        self._dead_letters.submit(namespace, queue.name, [record], reason, route, on_end)
 
     def queue_closed(self, queue: InMemoryQueue) -> None:
         del self._held[queue.target.token]

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields, replace
 from functools import lru_cache
 
+from cluster import features
 from node.base.filters.cel import FILTER_BYTES_MAX, FilterError, record_filter, stored_form
 from node.base.filters.selector import SelectorError, compile_selector
 from node.base.records.ingest import HEADER_NAME_BYTES_MAX, SUBJECT_BYTES_MAX
@@ -175,6 +176,10 @@ class QueueSettings:
         if self.rules is None or self.rules.dead_letter_exchange is None:
             return None
         return self.rules.message_ttl_ms
+
+    def is_at_least_once(self, machine_version: int) -> bool:
+        is_enabled = machine_version >= features.DEAD_LETTER_OUTCOMES
+        return is_enabled and self.rules is not None and self.rules.is_at_least_once
 
     def retry_after_ms(self, failed_attempts: int) -> int:
         """Returns the retry delay without jitter, which doubles with each earlier failure."""

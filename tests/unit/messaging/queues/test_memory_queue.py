@@ -31,7 +31,7 @@ class RecordingHost:
         self.tasks = TaskGroup("host")
         self.files = SimSpillFiles()
         self.spill = SpillStore(self.files, self.counters, self.tasks)
-        self.has_dead_letter_room = True
+        self.has_room = True
         self.dead = []
         self.queues = []
 
@@ -44,7 +44,10 @@ class RecordingHost:
     def wall_ms(self):
         return 1_000
 
-    def dead_letter(self, _queue, record, reason, on_end=None):
+    def has_dead_letter_room(self, _queue, _route):
+        return self.has_room
+
+    def dead_letter(self, _queue, record, reason, _route, on_end=None):
         if on_end is not None:
             on_end(True)
         self.dead.append((record.value, pb.DeathReason.Name(reason).removeprefix("DEATH_REASON_")))

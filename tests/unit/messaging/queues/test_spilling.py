@@ -142,12 +142,12 @@ async def test_dead_letters_wait_for_the_router_and_outlast_their_queue(host):
     receiver = await RecordingReceiver.of(queue)
     put(queue, *values)
     await disk_is_idle(host)
-    host.has_dead_letter_room = False
+    host.has_room = False
     receiver.settle(Disposition.REJECT)
     queue.close()
     await asyncio.sleep(1)
     assert not host.dead
-    host.has_dead_letter_room = True
+    host.has_room = True
     await asyncio.sleep(1)
     assert host.dead == [(value, "REJECTED") for value in values]
     assert is_empty(host)
@@ -158,11 +158,11 @@ async def test_dead_letters_wait_for_the_router_and_outlast_their_queue(host):
 async def test_expiry_pauses_while_many_dead_letters_wait(host):
     without_memory(host)
     queue, values = host.queue(message_ttl_ms=10), numbered(memory_queue.DEAD_LETTERS_MAX + 50, 8)
-    host.has_dead_letter_room = False
+    host.has_room = False
     put(queue, *values)
     await asyncio.sleep(1)
     assert queue.message_count == 50
-    host.has_dead_letter_room = True
+    host.has_room = True
     assert await queue.take() == (None, 0)
     await asyncio.sleep(1)
     assert [value for value, _ in host.dead] == values

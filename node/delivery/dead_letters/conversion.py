@@ -1,0 +1,125 @@
+"""Turns the records that a queue has given up into those that their destinations store."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from node.base.records.deaths import DEATHS_HEADER, add_death, cycle_queues
+from node.base.records.headers import exchange_of, remove_exchange, remove_headers, with_headers
+from node.base.records.ingest import RESERVED_PREFIX
+from node.delivery.dead_letters.letters import BATCH_BYTES, encoded, without_oldest_deaths
+from node.delivery.dead_letters.reading import GivenUp
+from node.delivery.dead_letters.routes import RoutedLetter
+from node.delivery.queue.leader.planner import EXPIRED, MAXLEN
+from node.partition.queues.rows import DeadLetters, FailedAttempt
+from node.partition.queues.turn import DEFAULT_TARGET_PREFIX, LetterRoute
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from quorumq.v1 import queues_pb2
+from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, Death, DeathOrigin, DeathReason
+from quorumq.v1.records_pb2 import Record
+
+_REJECTED = "rejected"  # the reason that protocol adapters give
+
+
+def dead_letter(
+    record: Record, queue: str, reason: DeathReason, origin: DeathOrigin, routing_key: str | None
+) -> RoutedLetter:
+    """Turns the record into the message that the dead-letter exchange routes."""
+    origin.exchange = exchange_of(record)
+    origin.routing_key = record.subject
+    if not (record.subject or origin.exchange):
+        record.subject = queue  # It was sent to the queue itself, as if by the default exchange.
+    death = Death(
+        queue=queue,
+        reason=reason,
+        first_at_ms=origin.at_ms,
+        exchange=origin.exchange,
+        routing_keys=[record.subject],
+    )
+    history = add_death(record, death, origin)
+    # A record from a dead-letter topic has such headers.
+    remove_headers(record, lambda name: name.startswith(RESERVED_PREFIX))
+    remove_exchange(record)
+    if routing_key is not None:
+        record.subject = routing_key
+    record.dedup_id = ""  # The next queue would take a returning message for a repeat.
+    return RoutedLetter(record, frozenset(cycle_queues(history)), reason == DEATH_REASON_EXPIRED)
+
+
+def routed_letter(
+    given_up: GivenUp, queue: str, source: DeathOrigin, settings: QueueSettings, route: LetterRoute
+) -> RoutedLetter:
+    """Converts a letter of a replicated queue. `source` names its subscription and partition."""
+    row = given_up.row
+    text = row.reason.removeprefix(DEFAULT_TARGET_PREFIX)
+    reason = _death_reason(row, settings)
+    is_explained = reason == queues_pb2.DEATH_REASON_REJECTED and text != _REJECTED
+    origin = DeathOrigin(
+        offset=given_up.offset,
+        failed_attempts=row.history.failed_attempts,
+        at_ms=row.given_up_at_ms,
+        reason=text if is_explained else "",
+    )
+    origin.MergeFrom(source)
+    record = with_headers(given_up.data, row.headers)
+    return dead_letter(record, queue, reason, origin, route.routing_key)
+
+
+def due_message(given_up: GivenUp) -> RoutedLetter:
+    """Converts a due record of a holding queue, which arrives as an ordinary message."""
+    record = Record.FromString(given_up.data)
+    record.ClearField("due")
+    record.dedup_id = ""
+    # In a batch with an origin, a producer's header would pass for the broker's.
+    remove_headers(record, lambda header: header == DEATHS_HEADER)
+    return RoutedLetter(record, frozenset(), has_expired=False)
+
+
+def topic_records(topic: str, partition: int, queue: str, batch: list[GivenUp]) -> list[bytes]:
+    """Returns as many records as one command holds, as the dead-letter topic stores them."""
+    found: list[bytes] = []
+    size, last_row, common = 0, None, b""
+    for row, number, offset, data in batch:
+        if number != batch[0].number + len(found):
+            break  # The command needs consecutive numbers.
+        if row is not last_row:
+            last_row, common = row, _headers(topic, partition, queue, row) + row.headers
+        record = without_oldest_deaths(data) + common + encoded([("offset", offset)])
+        size += len(record)
+        if found and size > BATCH_BYTES:
+            break
+        found.append(record)
+    return found
+
+
+def _headers(topic: str, partition: int, queue: str, row: DeadLetters) -> bytes:
+    """Returns the headers that all records of the row share."""
+    return encoded(
+        [
+            ("reason", row.reason.removeprefix(DEFAULT_TARGET_PREFIX)),
+            ("topic", topic),
+            ("partition", partition),
+            ("subscription", queue),
+            ("attempts", row.history.failed_attempts),
+            ("first-at-ms", row.history.failed_at_ms or row.given_up_at_ms),
+            ("last-at-ms", row.given_up_at_ms),
+            *(("history", _attempt_text(attempt)) for attempt in row.history.attempts),
+        ]
+    )
+
+
+def _death_reason(row: DeadLetters, settings: QueueSettings) -> queues_pb2.DeathReason:
+    if row.reason == EXPIRED:
+        return queues_pb2.DEATH_REASON_EXPIRED
+    if row.reason == MAXLEN:
+        return queues_pb2.DEATH_REASON_MAXLEN
+    is_rejected = row.reason == _REJECTED or row.reason.startswith(DEFAULT_TARGET_PREFIX)
+    if not is_rejected and 0 < settings.failed_attempts_max <= row.history.failed_attempts:
+        return queues_pb2.DEATH_REASON_DELIVERY_LIMIT
+    return queues_pb2.DEATH_REASON_REJECTED
+
+
+def _attempt_text(attempt: FailedAttempt) -> str:
+    reason = attempt.reason.removeprefix(DEFAULT_TARGET_PREFIX)
+    at = datetime.fromtimestamp(attempt.at_ms / 1000, tz=UTC)
+    return f"{at.isoformat(timespec='milliseconds').replace('+00:00', 'Z')} {reason}"

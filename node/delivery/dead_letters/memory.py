@@ -1,0 +1,191 @@
+"""Dead-letters the records that no partition stores, which a crash therefore loses.
+
+These are the dead letters of exclusive queues, and the messages that REJECT_PUBLISH_DLX refuses.
+This process numbers them, so that a partition recognizes a repeat.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from cluster import features
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.coalescer import Coalescer, batch_length
+from node.base.rpc.errors import RequestRefused
+from node.delivery.dead_letters.conversion import dead_letter
+from node.delivery.dead_letters.exchange_router import DeadLetterRouter
+from node.delivery.dead_letters.letters import BATCH_BYTES, BATCH_RECORDS, retry_after_s
+from node.delivery.dead_letters.routes import RoutedLetter, RoutePlan
+from node.delivery.dead_letters.targets import address_of
+from node.delivery.dead_letters.transit import Outcome, Transit
+from node.delivery.queue.leader.registry import DispatcherRegistry
+from node.log.events.drops import unsent_letters
+from node.log.produce.overflow import records_in
+from node.partition.commands import Append, DeadLetterOrigin
+from node.partition.offset_bits import offsets_of
+from node.partition.queues.turn import LetterRoute
+from node.store.metadata.holding_queues import held_for
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.policies.queues import settings_with_policies
+from node.store.replica.local import LocalReplica
+from quorumq.v1 import queues_pb2
+from quorumq.v1.queues_pb2 import DeathOrigin, DeathReason
+from quorumq.v1.records_pb2 import Record
+
+logger = logging.getLogger(__name__)
+
+PENDING_BYTES_MAX = 32 << 20
+_RECORD_OVERHEAD_BYTES = 512
+
+
+class _PendingLetter(NamedTuple):
+    letter: RoutedLetter
+    size: int
+    on_end: Callable[[bool], None] | None
+
+
+@dataclass(eq=False)
+class MemoryLetters:
+    """Serves all queues of a node. `names_of` returns the namespace and the name of the queue that
+    has a subscription id."""
+
+    router: PartitionRouter
+    exchanges: DeadLetterRouter
+    names_of: Callable[[str], tuple[str, str] | None]
+    tasks: TaskGroup
+    wall_ms: Callable[[], int]
+
+    def __post_init__(self) -> None:
+        # By namespace and route, so that an unavailable destination delays no other route.
+        self._pending = Coalescer(self.tasks, "dead letters", self._route_next)
+        self._pending_bytes = 0
+        # Numbers start again with each process, which therefore is an origin of its own.
+        self._process = f"memory of node {self.router.node_id} since {self.wall_ms()}"
+        self._next_number = 1
+
+    def has_room(self, namespace: str, route: LetterRoute) -> bool:
+        """Returns whether `submit` accepts a record. Most room is reserved for idle routes."""
+        is_busy = (namespace, route) in self._pending
+        return self._pending_bytes < (PENDING_BYTES_MAX // 4 if is_busy else PENDING_BYTES_MAX)
+
+    def submit(
+        self,
+        namespace: str,
+        queue: str,
+        records: Sequence[Record],
+        reason: DeathReason,
+        route: LetterRoute,
+        on_end: Callable[[bool], None] | None = None,
+    ) -> None:
+        """Routes copies of the records in order. Those beyond PENDING_BYTES_MAX are dropped.
+
+        A caller that has checked `has_room` learns from `on_end` whether its record was kept.
+        """
+        try:
+            pending = self._pending[namespace, route]
+        except TaskGroupClosing:
+            return
+        origin = DeathOrigin(at_ms=self.wall_ms())
+        for accepted, record in enumerate(records):
+            if self._pending_bytes >= PENDING_BYTES_MAX:
+                self._report_excess(namespace, queue, len(records) - accepted)
+                return
+            data = record.SerializeToString()
+            size = len(data) + _RECORD_OVERHEAD_BYTES
+            self._pending_bytes += size
+            letter = dead_letter(Record.FromString(data), queue, reason, origin, route.routing_key)
+            pending.append(_PendingLetter(letter, size, on_end))
+
+    def _report_excess(self, namespace: str, queue: str, count: int) -> None:
+        catalog = self.router.catalog
+        self.exchanges.counters.lost_dead_letters += count
+        self.exchanges.events.tally(
+            unsent_letters, count, catalog, *address_of(catalog, namespace, queue)
+        )
+
+    def admit(self, dispatchers: DispatcherRegistry, local: LocalReplica, append: Append) -> bool:
+        """Implements AppendGate. Refuses a batch that would overfill a queue, and dead-letters its
+        records if the queue says so."""
+        verdict = dispatchers.admit(local, append)
+        if isinstance(verdict, bool):
+            return verdict
+        leader, overflow = verdict
+        rules = leader.settings().rules
+        assert rules is not None
+        is_kept = (
+            rules.overflow == queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX and overflow.refused
+        )
+        # The refusal aborts a transaction, none of whose records may appear anywhere.
+        is_kept = is_kept and append.transaction is None
+        is_kept = is_kept and not self._will_repeat(append.origin)
+        names = self.names_of(leader.queue.subscription_id) if is_kept else None
+        if names is not None and rules.dead_letter_exchange is not None:
+            route = LetterRoute(rules.dead_letter_exchange, rules.dead_letter_routing_key)
+            refused = records_in(append)[: overflow.refused]
+            self.submit(*names, refused, queues_pb2.DEATH_REASON_MAXLEN, route)
+        raise overflow.refusal()
+
+    def _will_repeat(self, origin: DeadLetterOrigin | None) -> bool:
+        """Returns whether a batch comes from a queue that offers it again after a refusal."""
+        catalog = self.router.catalog
+        row = catalog.subscription_by_id(origin.subscription_id) if origin else None
+        if row is None or (source := catalog.topic(row.topic)) is None:
+            return False
+        if held_for(catalog, source.name) is not None:
+            return True
+        return settings_with_policies(catalog, row).is_at_least_once(
+            catalog.counters.machine_version
+        )
+
+    async def _route_next(
+        self, key: tuple[str, LetterRoute], pending: deque[_PendingLetter]
+    ) -> None:
+        """Routes one batch, with as many attempts as it takes."""
+        namespace, route = key
+        sizes = (one.size - _RECORD_OVERHEAD_BYTES for one in pending)
+        count = batch_length(sizes, BATCH_RECORDS, BATCH_BYTES)
+        batch = {place: pending.popleft() for place in range(count)}
+        source = f"{self._process} to {route.exchange!r} with {route.routing_key!r}"
+        origin = DeadLetterOrigin(source, 0, "", self._next_number)
+        self._next_number += count
+        transit = Transit()
+        failures = 0
+        while True:
+            outcome = await self._attempt(namespace, route, batch, origin, transit)
+            for place in offsets_of(0, outcome.kept | outcome.dropped):
+                ended = batch.pop(place)
+                self._pending_bytes -= ended.size
+                if ended.on_end is not None:
+                    ended.on_end(bool(outcome.kept >> place & 1))
+            if not batch:
+                return
+            if not failures:
+                logger.warning(
+                    "dead letters for exchange %r wait: %s", route.exchange, outcome.obstacle
+                )
+            failures += 1
+            await asyncio.sleep(retry_after_s(failures))
+
+    async def _attempt(
+        self,
+        namespace: str,
+        route: LetterRoute,
+        batch: Mapping[int, _PendingLetter],
+        origin: DeadLetterOrigin,
+        transit: Transit,
+    ) -> Outcome:
+        catalog = self.router.catalog
+        version = catalog.counters.machine_version
+        letters = {place: one.letter for place, one in batch.items()}
+        plan = RoutePlan(catalog, namespace, route.exchange, letters, version)
+        plan.uses_publisher = version < features.ROUTED_LETTERS
+        transit.obstacles.clear()
+        try:
+            return await self.exchanges.route(plan, origin, transit)
+        except RequestRefused as refused:
+            return Outcome(obstacle=refused)

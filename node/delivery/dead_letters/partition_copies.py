@@ -1,0 +1,226 @@
+"""Stores a batch of routed dead letters in the partitions of its replicated destinations."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from functools import lru_cache, partial
+from typing import NamedTuple
+
+from node.base.records.batches import batch_of
+from node.base.records.delay_header import delayed_copy
+from node.base.records.headers import exchange_field
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all, ask_each
+from node.base.work.budget import BYTES_PER_US, RECORD_US
+from node.base.work.runners import PacedWork
+from node.delivery.dead_letters.routes import RoutedLetter, RoutePlan, destination_deleted
+from node.delivery.dead_letters.storing import LetterStore, TargetPartition
+from node.delivery.dead_letters.targets import partition_of_key
+from node.delivery.dead_letters.transit import DestinationKey, Transit
+from node.log.produce.fan_out_window import FanOutWindow, is_wide
+from node.log.produce.group_appends import COPIED_BYTES_MAX, COPIES_MAX
+from node.log.produce.group_requests import GroupRequests
+from node.partition.commands import DeadLetterOrigin
+from node.partition.offset_bits import bytes_of, offsets_of
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.shared.model import topic_of_instance
+from node.store.metadata.topics.model import Topic
+from node.v1 import command_pb2
+from node.v1.shared_pb2 import AppendCopiesRequest
+
+_BATCH_US = 300  # to send and store a batch, without its records
+
+
+class _Share(NamedTuple):
+    """Names the letters for one partition, those of them that are delayed, and the shared group
+    that can store them with those of other partitions, or 0."""
+
+    bits: int
+    delayed: int
+    host_id: int
+
+
+class _Part(NamedTuple):
+    destination: DestinationKey
+    partition: TargetPartition
+
+
+@dataclass(eq=False)
+class PartitionCopies:
+    """Serves all queues of a node. `work` and `groups` are functions because their services feed
+    the queues, and so are built later."""
+
+    router: PartitionRouter
+    store: LetterStore
+    work: Callable[[], PacedWork]
+    groups: Callable[[], GroupRequests]
+    window: FanOutWindow
+
+    def __post_init__(self) -> None:
+        self._turn = asyncio.Lock()
+
+    async def spend(self, cost_us: int) -> None:
+        """Waits until the node's work budget allows this much."""
+        # Concurrent senders take turns, or they would all resume in the same iteration.
+        async with self._turn:
+            await self.work().run(cost for cost in (cost_us,))
+
+    async def store_all(
+        self, plan: RoutePlan, origin: DeadLetterOrigin, transit: Transit
+    ) -> dict[DestinationKey, int]:
+        """Notes the stored copies and the failures in `transit`. Returns the bits of the copies
+        that full queues have refused."""
+        shares = await self._shares(plan, origin, transit)
+        records = {place: one.record.SerializeToString() for place, one in plan.letters.items()}
+        is_paced = is_wide(len(shares), (len(shares) - 1) * sum(map(len, records.values())))
+        # The queues of a fanout share one batch.
+        batch_for = lru_cache(1)(partial(_batch_of_letters, records, exchange_field(plan.exchange)))
+
+        async def store_together(parts: list[_Part]) -> None:
+            share = shares[parts[0]]
+            batch = batch_for(share.bits, share.delayed)
+            at_once = max(1, min(COPIES_MAX, COPIED_BYTES_MAX // len(batch)))
+            for first in range(0, len(parts), at_once):
+                some = parts[first : first + at_once]
+                request = _copies_request(some, replace(origin, bits=share.bits), batch)
+                fan_out = plan.exchange if is_paced else None
+                for at in await self._store_copies(share.host_id, request, fan_out):
+                    transit.note_stored(some[at].destination, shares.pop(some[at]).bits)
+
+        async def store(part: _Part) -> int:
+            bits = shares[part].bits
+            batch = batch_for(bits, shares[part].delayed)
+            await self.spend(_BATCH_US + RECORD_US * bits.bit_count() + len(batch) // BYTES_PER_US)
+            passing = self.window.passing(plan.exchange, part.partition.group_id, len(batch))
+            async with passing if is_paced else nullcontext():
+                response = await self.store.store(part.partition, replace(origin, bits=bits), batch)
+            return int.from_bytes(response.stored_bits, "little")
+
+        # Whatever the groups have not confirmed is sent again, which its origin makes harmless.
+        await ask_all(_equal_shares(shares), store_together)
+        refused: dict[DestinationKey, int] = {}
+        for part, answer in zip(shares, await ask_all(list(shares), store), strict=True):
+            key = part.destination
+            if isinstance(answer, RequestRefused):
+                is_deleted = self.router.is_deleted(part.partition.group_id)
+                transit.obstacles[key] = destination_deleted() if is_deleted else answer
+                continue
+            transit.note_stored(key, answer)
+            if unstored := shares[part].bits & ~answer:
+                refused[key] = refused.get(key, 0) | unstored
+        return refused
+
+    async def _shares(
+        self, plan: RoutePlan, origin: DeadLetterOrigin, transit: Transit
+    ) -> dict[_Part, _Share]:
+        """Returns what each partition has yet to get."""
+        shares = {}
+        for key, destination in plan.destinations.items():
+            topic = destination.topic
+            bits = transit.unanswered(key, destination.bits)
+            if topic is None or not bits or key in transit.obstacles:
+                continue
+            try:
+                stored = await self._stored_before_growth(topic, key.addressee, origin, bits)
+            except RequestRefused as refused:
+                transit.obstacles[key] = refused
+                continue
+            transit.note_stored(key, stored)
+            host_id = 0 if key.addressee else self._reachable_host(topic)
+            split = _split_by_partition(topic, plan.letters, bits & ~stored, origin.partition)
+            for number, some in split.items():
+                target = TargetPartition(
+                    topic.group_ids[number], topic.partition_epoch, key.addressee
+                )
+                shares[_Part(key, target)] = _Share(some, some & ~destination.prompt, host_id)
+            await self.spend(RECORD_US * (bits.bit_count() if topic.partitions > 1 else 1))
+        return shares
+
+    def _reachable_host(self, topic: Topic) -> int:
+        """Returns the topic's shared group, unless the other queues would have to wait for it."""
+        host_id = 0 if self.router.catalog.is_mirrored else self.groups().host_of(topic)
+        return host_id if host_id and self.router.reaches_leader(host_id) else 0
+
+    async def _store_copies(
+        self, host_id: int, request: AppendCopiesRequest, fan_out: str | None
+    ) -> list[int]:
+        """Returns the places of the copies that are stored. Raises RequestRefused."""
+        count = len(request.numbers)
+        size = len(request.batches[0])
+        await self.spend(_BATCH_US + size // BYTES_PER_US)
+        async with self.window.passing_copies(fan_out, host_id, lambda: (count, count * size)):
+            response = await self.groups().send(host_id, request, Deadline(HOLD_S))
+        return sorted(set(range(count)).difference(response.unstored))
+
+    async def _stored_before_growth(
+        self, topic: Topic, addressee: str, origin: DeadLetterOrigin, bits: int
+    ) -> int:
+        """Returns the letters that the topic has already, since an earlier attempt may have placed
+        them by an earlier slot map. The fences of a growth refuse any that are still under way."""
+        if not topic.growths:
+            return 0
+
+        async def ask(group_id: int) -> int:
+            target = TargetPartition(group_id, addressee=addressee)
+            return await self.store.stored(target, replace(origin, bits=bits))
+
+        stored, older = 0, len(topic.growths[-1].boundary_offsets)
+        for answer in await ask_each(topic.group_ids[:older], ask):
+            stored |= answer
+        return stored
+
+
+def _split_by_partition(
+    topic: Topic, letters: Mapping[int, RoutedLetter], bits: int, source_partition: int
+) -> dict[int, int]:
+    """Assigns each letter by its key. Those without one stay together, which keeps their order."""
+    if bits and topic.partitions == 1:
+        return {0: bits}
+    shares: dict[int, int] = {}
+    for place in offsets_of(0, bits):
+        record = letters[place].record
+        partition = source_partition % topic.partitions
+        if record.HasField("key"):
+            partition = partition_of_key(topic, record.key)
+        shares[partition] = shares.get(partition, 0) | 1 << place
+    return shares
+
+
+def _equal_shares(shares: dict[_Part, _Share]) -> list[list[_Part]]:
+    """Returns the sets of partitions that get the same batch in the same shared group."""
+    parts: dict[_Share, list[_Part]] = {}
+    for part, share in shares.items():
+        if share.host_id:
+            parts.setdefault(share, []).append(part)
+    return [some for some in parts.values() if len(some) > 1]
+
+
+def _batch_of_letters(
+    records: Mapping[int, bytes], header: bytes, bits: int, delayed: int
+) -> bytes:
+    copies = [
+        (delayed_copy(records[n]) if delayed >> n & 1 else records[n]) + header
+        for n in offsets_of(0, bits)
+    ]
+    return batch_of(copies)
+
+
+def _copies_request(
+    parts: Sequence[_Part], origin: DeadLetterOrigin, batch: bytes
+) -> AppendCopiesRequest:
+    return AppendCopiesRequest(
+        batches=[batch],
+        numbers=[topic_of_instance(part.partition.group_id) for part in parts],
+        batch_places=[0] * len(parts),
+        origin=command_pb2.DeadLetterOrigin(
+            topic_id=origin.topic_id,
+            partition=origin.partition,
+            subscription_id=origin.subscription_id,
+            number=origin.number,
+            bits=bytes_of(origin.bits),
+        ),
+    )

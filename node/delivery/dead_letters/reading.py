@@ -1,0 +1,68 @@
+"""Reads a batch of a queue's dead letters from its partition."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from node.base.records.batches import records_of
+from node.delivery.dead_letters.letters import BATCH_BYTES, BATCH_RECORDS
+from node.partition.queues.rows import DeadLetters, numbered_offsets
+from node.store.replica.fetching import until_miss
+from node.store.replica.local import LocalReplica
+
+# These limit one batch of dead letters.
+_BATCHES_READ_MAX = 256
+_READ_BYTES_MAX = 4 << 20
+_ADDED_BYTES_MAX = 64 << 10  # of the headers that consumers add
+_RECORD_COST_BYTES = 64  # decoding takes time even for an empty record
+
+
+class GivenUp(NamedTuple):
+    """Holds a dead letter as its source partition stores it."""
+
+    row: DeadLetters
+    number: int
+    offset: int
+    data: bytes
+
+
+def next_batch(local: LocalReplica, rows: Iterable[DeadLetters], numbers: range) -> list[GivenUp]:
+    """Returns the first letters that have one of these numbers. Raises CorruptRow, CorruptEntry,
+    and NotCached if the first is offloaded."""
+    found: list[GivenUp] = []
+    size = 0
+    added_bytes = 0
+    for given_up in until_miss(_stored_records(local, rows, numbers)):
+        size += len(given_up.data)
+        added_bytes += len(given_up.row.headers)
+        is_too_large = size > BATCH_BYTES or added_bytes > _ADDED_BYTES_MAX
+        if found and (is_too_large or len(found) == BATCH_RECORDS):
+            break
+        found.append(given_up)
+    return found
+
+
+def _stored_records(
+    local: LocalReplica, rows: Iterable[DeadLetters], numbers: range
+) -> Iterator[GivenUp]:
+    batch_count = 0
+    read_bytes = 0
+    base_offset = 0
+    bodies: Sequence[bytes] = ()
+    for row in rows:
+        for number, offset in numbered_offsets(row):
+            if number < numbers.start:
+                continue
+            if number >= numbers.stop:
+                return
+            # Records that expired together may lie in several batches.
+            if not 0 <= offset - base_offset < len(bodies):
+                if batch_count == _BATCHES_READ_MAX or read_bytes >= _READ_BYTES_MAX:
+                    return
+                (stored,) = local.store.read(offset, bytes_max=0)
+                base_offset = stored.row.base_offset
+                bodies = records_of(stored.batch)
+                batch_count += 1
+                read_bytes += sum(map(len, bodies)) + _RECORD_COST_BYTES * len(bodies)
+            yield GivenUp(row, number, offset, bodies[offset - base_offset])

@@ -1,0 +1,61 @@
+"""Remembers what the destinations have done with dead letters that are still in their queue.
+
+A letter's *place* is its number less that of the oldest letter of its source. In all `bits`, bit n
+stands for the letter at place n.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from node.base.rpc.errors import RequestRefused
+
+
+class DestinationKey(NamedTuple):
+    """Identifies a topic or an exclusive queue. With an `addressee`, only that subscription of the
+    topic receives the letters."""
+
+    storage_id: str
+    addressee: str = ""
+
+
+class Outcome(NamedTuple):
+    """Holds the bits of the letters that a destination has `kept`, of those that are `dropped`, and
+    of those that are `waiting` for another attempt because of the `obstacle`."""
+
+    kept: int = 0
+    dropped: int = 0
+    waiting: int = 0
+    obstacle: RequestRefused | None = None
+
+
+@dataclass(slots=True)
+class Transit:
+    """Lasts across the attempts for one source, so that no destination is asked twice for a letter.
+
+    `answered` has the letters that a destination has stored or refused for good, and `kept` those
+    that any has stored. A destination in `obstacles` gets no later letters, which would overtake
+    those that wait. It is not replicated: a partition also recognizes a repeat by its number.
+    """
+
+    first_number: int = 0
+    kept: int = 0
+    answered: dict[DestinationKey, int] = field(default_factory=dict)
+    obstacles: dict[DestinationKey, RequestRefused] = field(default_factory=dict)
+
+    def forget_below(self, number: int) -> None:
+        gone = number - self.first_number
+        self.first_number = number
+        self.kept >>= gone
+        self.answered = {key: rest for key, bits in self.answered.items() if (rest := bits >> gone)}
+
+    def unanswered(self, key: DestinationKey, bits: int) -> int:
+        return bits & ~self.answered.get(key, 0)
+
+    def note_stored(self, key: DestinationKey, bits: int) -> None:
+        self.kept |= bits
+        self.note_answered(key, bits)
+
+    def note_answered(self, key: DestinationKey, bits: int) -> None:
+        self.answered[key] = self.answered.get(key, 0) | bits
