@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from cluster import features
+from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
@@ -136,7 +137,10 @@ class _QueueMover:
         end = self._letters.next_number
         while self._pass.next_number < end and not (self._pass.has_ended or self._leader.has_ended):
             try:
+                await self._upgrade_machine()
                 await self._move_batch()
+            except (RaftRefused, ProposalLost, ProposalOutcomeUnknown) as error:
+                self._end_pass("the queue's leader is changing", error)
             except NotCached as miss:
                 try:
                     await self._fetcher.fetch(miss)
@@ -147,6 +151,14 @@ class _QueueMover:
                 self._end_pass("they are being repaired", error)
             except RequestRefused as refused:
                 self._end_pass(_wait_reason(refused), refused)
+
+    async def _upgrade_machine(self) -> None:
+        """A new partition lags behind the cluster's version, and a shared one until it is asked."""
+        leader = self._leader
+        version = features.DEAD_LETTER_OUTCOMES
+        if leader.queue.context.machine_version < version <= self._catalog.counters.machine_version:
+            await self._node.router.ensure_machine_version(leader.local, version)
+            leader.wake()  # Its next turn records the route.
 
     def _end_pass(self, reason: str, error: Exception) -> None:
         self._pass.has_ended = True

@@ -197,7 +197,7 @@ async def test_letters_outlast_their_policy_their_leader_and_many_attempts(clust
     await asyncio.sleep(1)
     await reject_new(source, b"without an exchange")
     await source.avoid_leader().stop()
-    assert await outcomes(source, after_s=12 * RETRY_S) == dict(dropped=1, waiting=3)
+    assert await outcomes(source, after_s=7 * RETRY_S) == dict(dropped=1, waiting=3)
     failed.via = source.via
     hold(failed, 0)
     assert await outcomes(source) == dict(dropped=1, kept=3)

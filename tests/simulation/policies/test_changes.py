@@ -53,10 +53,10 @@ async def test_dead_letters_on_their_way_outlast_their_policy(cluster):
 
 
 @with_api(nodes=1)
-async def test_the_exchange_of_a_deleted_policy_is_retried_for_a_while(cluster):
+async def test_the_exchange_of_a_deleted_policy_is_retried(cluster):
     failed = await declared(cluster, "failed")
     target = {"dead_letter_exchange": "", "dead_letter_routing_key": "failed"}
-    for refused_s, arrived in (3, [b"old"]), (60, []):
+    for refused_s in (3, 60):
         queue = await declared(cluster, f"q{refused_s}")
         await queue.publish(b"old", b"new")
         hold(failed)
@@ -66,7 +66,7 @@ async def test_the_exchange_of_a_deleted_policy_is_retried_for_a_while(cluster):
         await asyncio.sleep(refused_s)
         hold(failed, until=0)
         await asyncio.sleep(11)
-        assert await failed.values() == arrived
+        assert await failed.values() == [b"old"]
 
 
 @with_api(nodes=1)

@@ -184,7 +184,9 @@ class Dispatcher:
         is_behind = any(offset != stable_offset for offset in leaders.idle.values())
         if is_behind or leaders.is_adding or self._in_flight or self._pending or self._lingering:
             return 0
-        if not all(one.is_unused and not one.queue.dead_letters for one in leaders.busy.values()):
+        if not all(one.is_unused for one in leaders.busy.values()):
+            return 0
+        if any(one.queue.dead_letters for one in leaders.by_number.values()):
             return 0
         times = [one.lifetime.time_to_work_ms() for one in leaders.with_rules.values()]
         due = (one.next_due_ms(now) for one in leaders.by_number.values())
