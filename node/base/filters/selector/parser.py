@@ -255,3 +255,9 @@ def _check_ordered(sign: Token, *operands: Expression) -> None:
             raise SelectorError(sign.position, f"{problem}; to negate it, write NOT (...)")
         if isinstance(operand.value, str):
             raise SelectorError(sign.position, f"{sign.kind} does not apply to a string literal")
+
+
+def conjunction(selector: str, condition: str) -> str:
+    """Returns a valid selector with a further condition. It may end in a line comment."""
+    prefixes = found[0] if (found := _PREFIXES.match(selector)) else ""
+    return f"{prefixes}({selector.removeprefix(prefixes)}\n) AND ({condition})"

@@ -22,6 +22,7 @@ from node.api.transactions.buffer import TransactionBudget
 from node.base.filters.selector import Selector, SelectorError, admit_selector
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations import management
+from node.protocols.activemq.destinations.consumer_options import require_supported
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.feeds import Receiver, SubscribeOptions
@@ -162,6 +163,7 @@ class Client:
         if len(self._subscriptions) >= SUBSCRIPTIONS_MAX:
             text = f"a connection may have {SUBSCRIPTIONS_MAX} consumers"
             raise DestinationError(Problem.RESOURCE_LIMIT, text)
+        require_supported(options)
         selector = _compiled(options.selector)
         durable = self._durable(options, selector) if options.durable_name else None
         subscription = Subscription(

@@ -41,13 +41,16 @@ class SubscribeOptions:
     is_auto_ack: bool = False  # Each message is acknowledged as it is delivered.
     is_exclusive: bool = False  # One such consumer gets all messages, and the others stand by.
     priority: int = 0
-    # A topic's messages are left out if their id begins with the connection's id and a colon.
+    # Messages are left out if their id begins with the connection's id and a colon.
     is_no_local: bool = False
     is_own: Callable[[Message], bool] | None = None  # This replaces that test of the id.
     durable_name: str = ""  # needs a client id
     new_queue: QueueConfig | None = None  # the settings of a queue that it creates
     is_browser: bool = False  # Its messages need no acknowledgement, but count for `prefetch`.
     stream: StreamOptions = FROM_NEXT  # Only stream queues use it.
+    # A topic refuses these two.
+    is_retroactive: bool = False
+    pending_max: int = 0
 
 
 class Receiver(Protocol):

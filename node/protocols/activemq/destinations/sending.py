@@ -14,7 +14,7 @@ from node.api.exchanges.publishing import ExchangePublisher, RoutedMessage
 from node.base.progress import Progress
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.destination import Destination
-from node.protocols.activemq.destinations.errors import DestinationError, error_of
+from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.parts import ClientParts, as_errors
 from node.protocols.activemq.destinations.records import record_of, short_id
@@ -144,6 +144,10 @@ class Sender:
                 if not publisher.has_room:
                     await publisher.room()
             copies = await self.prepare(message.destination, message.new_queue)
+            members = message.destination.parts()
+            if not copies and any(one.is_pattern and not one.is_topic for one in members):
+                text = f"no queue matches {message.destination}"
+                raise DestinationError(Problem.INVALID_DESTINATION, text)
             if is_scheduled(message) and lacks_holding_queue(message, copies):
                 with as_errors():
                     await self._parts.retrying(partial(self._targets.open_holding_queues, copies))

@@ -30,6 +30,7 @@ from node.protocols.activemq.destinations.browsing import (
     replicated_messages,
     temporary_messages,
 )
+from node.protocols.activemq.destinations.consumer_options import queue_selector
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
 from node.protocols.activemq.destinations.feeds import Feed, FeedOrigin
@@ -72,8 +73,7 @@ class FeedAttacher:
         self._api = self.parts.api.destinations
         self._directory = self._api.directory
         self._options = options = self.subscription.options
-        # The queues of a durable subscriber have its selector already.
-        self._queue_selector = self.selector.text if self.selector and not self.durable else ""
+        self._queue_selector = queue_selector(options, self.parts.connection_id)
         self._members = [one for one in members_of(options.destination) if not one.is_advisory]
         self._subscribers = (
             [self.durable]

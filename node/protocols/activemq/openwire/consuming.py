@@ -108,6 +108,8 @@ class Consuming:
             is_no_local=info.no_local,
             durable_name=name if destination.is_topic else "",
             is_browser=info.is_browser,
+            is_retroactive=info.is_retroactive,
+            pending_max=info.pending_max,
         )
         if options.durable_name:
             await self.claim_client_id()

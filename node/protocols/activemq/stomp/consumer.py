@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import re
+from dataclasses import replace
 from typing import Protocol
 
 from node.api.admin.connections.calls import ClientActivity, client_text
 from node.api.queues import streams
 from node.api.queues.streams import StartKind, StreamOptions, StreamStart
 from node.base.filters.selector import SelectorError, admit_selector
+from node.protocols.activemq.destinations.consumer_options import with_options
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.destinations.feeds import SubscribeOptions
 from node.protocols.activemq.destinations.message import Message
-from node.protocols.activemq.destinations.subscription import Subscription
+from node.protocols.activemq.destinations.subscription import UNACKNOWLEDGED_MAX, Subscription
 from node.protocols.activemq.stomp.frames import Frame, SentHeaders, StompError, Version, quoted
 from node.protocols.activemq.stomp.messages import headers_of, queue_settings
 from node.protocols.activemq.stomp.names import DestinationNames
@@ -23,6 +25,10 @@ from node.protocols.activemq.stomp.names import DestinationNames
 QUEUE_PREFETCH, TOPIC_PREFETCH, DURABLE_PREFETCH, BROWSER_PREFETCH = 1_000, 32_767, 100, 500
 # All headers of a STOMP message are text, which this prefix lets a selector compare with numbers.
 _CONVERTING = "convert_string_expressions:"
+_SUBSCRIBER_QUEUE_HEADERS = (
+    *("x-queue-name", "x-message-ttl", "x-max-length", "x-max-length-bytes", "x-max-priority"),
+    *("x-expires", "x-max-age", "x-dead-letter-exchange", "x-dead-letter-routing-key"),
+)
 _NUMBERED_START = re.compile(r"(offset|timestamp)=([0-9]{1,20})")
 
 
@@ -49,7 +55,8 @@ def durable_name(frame: Frame) -> str:
 
 def options_of(frame: Frame, destination: Destination, version: Version) -> SubscribeOptions:
     """Raises StompError."""
-    durable, is_browser = durable_name(frame), frame.flag("browser")
+    durable = durable_name(frame)
+    is_browser = frame.flag("browser") or frame.flag("activemq.browser")
     if any(part.is_advisory for part in destination.parts()):
         raise StompError(f"advisory topics are not supported: {quoted(destination.name)}")
     if durable and not destination.is_topic:
@@ -59,21 +66,39 @@ def options_of(frame: Frame, destination: Destination, version: Version) -> Subs
     prefetch = TOPIC_PREFETCH if destination.is_topic else QUEUE_PREFETCH
     if is_browser or durable:
         prefetch = BROWSER_PREFETCH if is_browser else DURABLE_PREFETCH
-    return SubscribeOptions(
+    if destination.is_topic:
+        _refuse_subscriber_queue(frame)
+    elif frame.flag("exclusive"):
+        raise StompError("exclusive is not supported: use /temp-queue/ or activemq.exclusive")
+    options = SubscribeOptions(
         destination=destination,
         name=client_text(frame.headers.get("id", "")),
         selector=_selector(frame.headers.get("selector", "")),
-        # STOMP cannot pull, so a window of 0 would never deliver anything.
-        prefetch=max(frame.number("activemq.prefetchSize", prefetch, bits=32), 1),
+        prefetch=frame.number("prefetch-count", prefetch, bits=32) or UNACKNOWLEDGED_MAX,
         is_auto_ack=frame.headers.get("ack") not in ("client", "client-individual"),
-        is_exclusive=frame.flag("activemq.exclusive"),
-        priority=frame.number("activemq.priority", 0, bits=8),
-        is_no_local=frame.flag("activemq.noLocal"),
+        priority=frame.number("x-priority", 0, bits=32),
         durable_name=durable,
         new_queue=None if is_browser or destination.is_topic else queue_settings(frame),
         is_browser=is_browser,
         stream=_stream_options(frame),
     )
+    try:
+        options = with_options(options, frame.headers, "activemq.")
+    except ValueError as error:
+        raise StompError(f"the header {error}") from None
+    # STOMP cannot pull, so a window of 0 would never deliver anything.
+    return replace(options, prefetch=max(options.prefetch or 0, 1))
+
+
+def _refuse_subscriber_queue(frame: Frame) -> None:
+    """In RabbitMQ, these headers configure the queue that a topic's subscriber gets."""
+    for header in _SUBSCRIBER_QUEUE_HEADERS:
+        if header in frame.headers:
+            raise StompError(f"{header} is not supported for a topic: use a queue")
+    is_durable = frame.flag("durable") or frame.flag("persistent")
+    is_kept = frame.headers.get("auto-delete", "").lower() == "false"
+    if is_durable and is_kept and not durable_name(frame):
+        raise StompError("durable is not supported for a topic: use activemq.subscriptionName")
 
 
 def _stream_options(frame: Frame) -> StreamOptions:

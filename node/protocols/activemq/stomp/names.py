@@ -19,6 +19,8 @@ _PREFIXES = {
     Kind.TEMPORARY_TOPIC: "/remote-temp-topic/",
 }
 _OWN_PREFIXES = {Kind.TEMPORARY_QUEUE: "/temp-queue/", Kind.TEMPORARY_TOPIC: "/temp-topic/"}
+# A queue with such a name would not have the messages that a client of RabbitMQ expects.
+_RABBITMQ_PREFIXES = ("/exchange/", "/amq/queue/")
 _ALL_PREFIXES = (*_PREFIXES.values(), *_OWN_PREFIXES.values())
 
 
@@ -88,6 +90,8 @@ class DestinationNames:
         for kind, prefix in _PREFIXES.items():
             if member.startswith(prefix):
                 return Destination(kind, member.removeprefix(prefix))
+        if member.startswith(_RABBITMQ_PREFIXES):
+            raise StompError(f"{quoted(member)} is not supported: use /queue/ or /topic/")
         if not member.startswith(_ALL_PREFIXES):
             return parse_destination(member)
         if (temporary := self._temporaries.get(member)) is None:

@@ -13,6 +13,7 @@ from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.amqp.topology import retrying
 from node.protocols.amqp10 import filters, termini
 from node.protocols.amqp10 import performatives as p
+from node.protocols.amqp10.activemq.address_options import with_address_options
 from node.protocols.amqp10.activemq.client import JmsClient
 from node.protocols.amqp10.activemq.sending import DestinationTarget, RelayTarget, is_destination
 from node.protocols.amqp10.activemq.subscribing import DestinationSource
@@ -149,9 +150,8 @@ def _destination_of(terminus: p.Source | p.Target) -> Destination:
     address = terminus.address or ""
     if not is_destination(address):
         raise Amqp10Error(Condition.INVALID_FIELD, f"bad address '{address[:255]}'")
-    return parse_destination(
-        address, Kind.TOPIC if "topic" in terminus.capabilities else Kind.QUEUE
-    )
+    kind = Kind.TOPIC if "topic" in terminus.capabilities else Kind.QUEUE
+    return parse_destination(address.partition("?")[0], kind)
 
 
 def _options(
@@ -165,7 +165,7 @@ def _options(
     if has_topic:
         reply.expiry_policy = "never" if is_durable else "link-detach"
         reply.timeout = 0
-    return SubscribeOptions(
+    options = SubscribeOptions(
         destination=destination,
         selector=filters.apply_selector(link),
         priority=consumer_priority(link.attach),
@@ -173,3 +173,4 @@ def _options(
         durable_name=link.attach.name if is_durable else "",
         is_browser=is_browser,
     )
+    return with_address_options(options, reply.address or "")

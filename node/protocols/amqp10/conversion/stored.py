@@ -103,7 +103,7 @@ def joined_data(message: Message) -> bytes:
 def annotated_destination(address: str, kind: object) -> Destination:
     """Takes the annotation TO_KIND or REPLY_KIND. Only a prefix marks a temporary destination."""
     is_topic = kind == JMS_KINDS.index(Kind.TOPIC)
-    return parse_destination(address, Kind.TOPIC if is_topic else Kind.QUEUE)
+    return parse_destination(address.partition("?")[0], Kind.TOPIC if is_topic else Kind.QUEUE)
 
 
 def reply_name(message: Message) -> str | None:

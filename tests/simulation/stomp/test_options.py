@@ -1,0 +1,58 @@
+"""Checks that the headers of ActiveMQ and RabbitMQ that affect delivery are honoured or refused."""
+
+import pytest
+
+from tests.simulation.stomp.client import StompFailure
+from tests.simulation.stomp.harness import with_stomp
+from tests.simulation.stomp.test_messages import left_in
+
+
+async def arriving(client):
+    return [message.body for message in await client.take_within(1)]
+
+
+@with_stomp(nodes=1)
+async def test_what_cannot_be_honoured_is_refused(cluster):
+    client = await cluster.connect()
+    for destination, headers, text in (
+        ("/topic/t", {"activemq.retroactive": "true"}, "retroactive"),
+        ("/queue/q,/topic/t", {"activemq.maximumPendingMessageLimit": 5}, "maximumPending"),
+        ("/topic/t", {"durable": "true", "auto-delete": "false"}, "durable"),
+        ("/topic/t", {"x-queue-name": "shared"}, "x-queue-name"),
+        ("/topic/t", {"x-message-ttl": 5}, "x-message-ttl"),
+        ("/queue/q", {"exclusive": "true"}, "exclusive"),
+        ("/queue/q", {"activemq.priority": 128}, "activemq.priority is not a 8-bit"),
+        ("/exchange/amq.topic/key", {}, "not supported"),
+        ("/amq/queue/q", {}, "not supported"),
+    ):
+        with pytest.raises(StompFailure, match=text):
+            await client.subscribe(destination, **headers)
+    with pytest.raises(StompFailure, match="no queue matches"):
+        await client.publish("/queue/missing.*", b"refused")
+    await client.subscribe("/queue/q", activemq={"retroactive": "true"})
+    await client.publish("/queue/q", b"kept")
+    assert await arriving(client) == [b"kept"]
+
+
+@with_stomp(nodes=1)
+async def test_rabbitmqs_priority_and_prefetch_rank_consumers(cluster):
+    low, high = await cluster.connect(), await cluster.connect()
+    await low.subscribe("/queue/q")
+    await high.subscribe("/queue/q", "client", **{"x-priority": 1_000, "prefetch-count": 2})
+    assert await arriving(high) == []
+    for body, receiver in ((b"a", high), (b"b", high), (b"c", low)):
+        await low.publish("/queue/q", body)
+        assert await arriving(receiver) == [body]
+
+
+@with_stomp(nodes=1)
+async def test_no_local_leaves_a_connections_own_messages_in_their_queue(cluster):
+    own, other = await cluster.connect(), await cluster.connect()
+    await own.subscribe("/queue/q", selector="n = 1 OR n = 2", activemq={"noLocal": "true"})
+    await own.publish("/queue/q", b"own", n=1)
+    await other.publish("/queue/q", b"foreign", n=1)
+    await other.publish("/queue/q", b"unselected", n=3)
+    assert await arriving(own) == [b"foreign"]
+    await other.subscribe("/queue/q", activemq={"browser": "true", "selector": "n = '3'"})
+    assert await arriving(other) == [b"unselected", b""]
+    assert await left_in(cluster, "/queue/q") == [b"own", b"unselected"]
