@@ -81,7 +81,7 @@ async def test_link_properties_and_stream_filters_apply_at_a_destination(_, sess
     await asyncio.sleep(1)  # The leader learns of the credit.
     await fill(session, "a", "b")
     assert bodies_of(await preferred.take(2)) == ["a", "b"]
-    with ends("link", Condition.PRECONDITION_FAILED, "3000 ms"):
+    with ends("link", Condition.RESOURCE_LIMIT_EXCEEDED, "3000 ms"):
         await preferred.failure()
     await channel.declare("log", {"x-queue-type": "stream"}, durable=True)
     source = p.Source(address="queue://log", filter={"rabbitmq:stream-filter": "eu"})

@@ -106,6 +106,7 @@ final class JmsChecks {
     delaying.send(session.createMessage());
     try (var consumer = session.createConsumer(queue)) {
       Checks.expect(true, next(consumer).getJMSDeliveryTime() <= System.currentTimeMillis());
+      Checks.expect(false, session.createBrowser(queue).getEnumeration().hasMoreElements());
     }
     System.out.println("queues");
   }
@@ -157,7 +158,19 @@ final class JmsChecks {
       }
       Checks.expect(List.of("1", "0"), rest(session.createConsumer(queue)));
     }
+    rollBackPrefetch(session.createTopic("prices." + name));
     System.out.println("transactions");
+  }
+
+  private void rollBackPrefetch(Destination destination) throws JMSException {
+    try (var work = connection.createSession(Session.SESSION_TRANSACTED)) {
+      var consumer = work.createConsumer(destination);
+      send(destination, 0, 3);
+      next(consumer);
+      work.rollback();
+      Checks.expect(true, next(consumer).getJMSRedelivered());
+      Checks.expect(List.of("1", "2"), rest(consumer));
+    }
   }
 
   private void redelivery(JmsConnectionFactory factory) throws JMSException {
