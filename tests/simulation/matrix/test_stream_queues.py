@@ -152,6 +152,22 @@ async def test_listings_redrives_and_events_treat_it_as_its_topic(cluster, clien
     assert (event.operation, event.subscription) == ("DeleteQueue", "")
 
 
+@with_native
+async def test_records_that_return_to_a_subscription_are_not_counted(cluster, client):
+    await client.routing.declare_queue("log", stream=True)
+    await client.admin.create_topic("failed")
+    await client.admin.create_subscription("log", "work", kind="queue", dead_letter_topic="failed")
+    for sent in (1, 2, 3):
+        await client.send("log", b"job")
+        pulled = await client.pull("log", "work", sent, wait_ms=2_000)
+        await client.settle([one.receipt for one in pulled], "dead_letter")
+        await asyncio.sleep(1)
+        await client.admin.redrive("failed")
+        await asyncio.sleep(3)
+        assert (await client.routing.get_queue("log")).ready_messages == sent
+    assert len(await client.pull("log", "work", 10)) == len(await read(cluster)) == 3
+
+
 @history.with_history(kind=AmqpCluster)
 async def test_offloaded_messages_are_read_through_an_outage(cluster, client):
     await declare(await cluster.channel())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from functools import partial
+from weakref import WeakKeyDictionary
 
 from cluster.api import Cluster, peer_method
 from node.base.records.ingest import NUMBER_MAX
@@ -13,7 +13,7 @@ from node.base.rpc.fan_out import ask_all
 from node.delivery.dead_letters.pending import PendingLetters
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.streams.options import StartKind, StreamStart
-from node.store.metadata.catalog import TopicCatalog
+from node.messaging.queues.streams.redriven import RedrivenRecords
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.store.replica.fetching import Fetcher
@@ -35,7 +35,8 @@ class StreamViews:
         self._cluster = cluster
         self._router = router
         self._consumers = Counter[str]()  # of this node, by topic id
-        self.count = router.offer("stream.count", partial(_count, router.catalog))
+        self.count = router.offer("stream.count", self._count)
+        self._redriven = WeakKeyDictionary[PartitionStore, RedrivenRecords]()
         self._locate = router.offer("stream.locate", _locate)
         cluster.calls.serve(_CONSUMERS, self._serve_consumers)
 
@@ -76,24 +77,27 @@ class StreamViews:
         elsewhere = sum(one.consumers for one in answers if isinstance(one, QueueInfo))
         return self._consumers[topic_id] + elsewhere
 
+    async def _count(self, local: LocalReplica, request: own.CountQueueRequest) -> QueueInfo:
+        """Leaves out the dead letters that a redrive has taken, and those that it has returned."""
+        await local.group.read_index()
+        returned = 0
+        if local.store.machine.redrives.has_returned:
+            redriven = self._redriven.setdefault(local.store, RedrivenRecords())
+            await redriven.scan(local.store)
+            returned = redriven.count(local.store)
+        stored = PendingLetters(self._router.catalog, local, with_settled=True).count()
+        info = QueueInfo(ready_messages=max(0, stored - returned), delayed_messages=0)
+        if (blocking := blocking_transaction(local)) is not None:
+            info.withheld_messages = blocking.withheld_records
+            info.blocking_transaction_id = blocking.transaction_id
+        return info
+
     async def _serve_consumers(self, request: own.StreamConsumersRequest) -> QueueInfo:
         return QueueInfo(consumers=self._consumers[request.topic_id])
 
 
 def _clamped(number: int) -> int:
     return max(0, min(number, NUMBER_MAX))
-
-
-async def _count(
-    catalog: TopicCatalog, local: LocalReplica, request: own.CountQueueRequest
-) -> QueueInfo:
-    await local.group.read_index()
-    stored = PendingLetters(catalog, local, with_settled=True)  # without redriven dead letters
-    info = QueueInfo(ready_messages=stored.count(), delayed_messages=0)
-    if (blocking := blocking_transaction(local)) is not None:
-        info.withheld_messages = blocking.withheld_records
-        info.blocking_transaction_id = blocking.transaction_id
-    return info
 
 
 async def _locate(

@@ -1,0 +1,67 @@
+"""Counts the records of a stream that its readers skip, because they are for one subscription.
+
+A redrive appends such records. The state machine knows only their latest run, so the earlier ones
+are found in the record index.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import islice
+
+from node.base.rpc.call import Deadline
+from node.partition.commands import ADDRESSED
+from node.store.replica.fetching import OptionalFetcher, remote_blocks, until_miss
+from node.store.replica.store import PartitionStore, row_features
+from node.store.tiering.errors import NotCached
+
+_ROWS_PER_TURN = 500
+_SCAN_S = 1.0
+
+
+class RedrivenRecords:
+    """Reads each index row of a partition once. If that takes long, or the remote store is down,
+    a count is too low and the next one continues."""
+
+    def __init__(self) -> None:
+        self._runs: list[range] = []
+        self._scanned_to = 0
+
+    async def scan(self, store: PartitionStore) -> None:
+        """Raises CorruptRow."""
+        deadline = Deadline(_SCAN_S)
+        fetcher = OptionalFetcher()
+        while self._scanned_to < store.machine.redrives.last_returned.start and deadline.left_s():
+            try:
+                self._scan_some(store, store.machine.redrives.last_returned.start)
+            except NotCached as miss:
+                if not await fetcher.fetch(miss):
+                    return
+            await asyncio.sleep(0)
+
+    def count(self, store: PartitionStore) -> int:
+        machine = store.machine
+        self._runs = [run for run in self._runs if run.stop > machine.first_offset]
+        runs = [*self._runs, machine.redrives.last_returned]
+        return sum(
+            machine.count_records(run.start, min(run.stop, machine.stable_offset)) for run in runs
+        )
+
+    def _scan_some(self, store: PartitionStore, end: int) -> None:
+        offset = max(self._scanned_to, store.machine.first_offset)
+        block = (
+            next(remote_blocks(store, offset), None)
+            if offset < store.machine.local_offset
+            else None
+        )
+        if block is not None and not block.features & ADDRESSED:
+            self._scanned_to = block.next_offset
+            return
+        rows = list(islice(until_miss(store.live_rows(offset)), _ROWS_PER_TURN))
+        for row in rows:
+            if row.base_offset < end and row_features(row) & ADDRESSED:
+                first = row.base_offset
+                if self._runs and self._runs[-1].stop == first:
+                    first = self._runs.pop().start
+                self._runs.append(range(first, row.next_offset))
+        self._scanned_to = min(rows[-1].next_offset, end) if rows else end
