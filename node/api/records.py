@@ -13,6 +13,9 @@ from node.base.records.deaths import DEATHS_HEADER as DEATHS_HEADER
 from node.base.records.deaths import deaths_of as deaths_of
 from node.base.records.delay_header import DELAY_HEADER as DELAY_HEADER
 from node.base.records.delay_header import stated_delay_ms as stated_delay_ms
+from node.base.records.extra_keys import ExtraKeys as ExtraKeys
+from node.base.records.extra_keys import add_extra_keys as add_extra_keys
+from node.base.records.headers import EXTRA_KEYS_HEADER as EXTRA_KEYS_HEADER
 from node.base.records.ingest import CODEC_ZSTD as CODEC_ZSTD
 from node.base.records.ingest import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
 from node.base.records.ingest import HEADERS_MAX as HEADERS_MAX

@@ -9,6 +9,7 @@ from quorumq.v1.records_pb2 import HEADER_TYPE_STRING, Header, Record
 
 # A record without this header came through the default exchange, or through none.
 EXCHANGE_HEADER = "x-quorumq-exchange"
+EXTRA_KEYS_HEADER = "x-quorumq-routing-keys"  # See extra_keys.py.
 _BROKER_PREFIX = "x-quorumq-"
 _HEADERS_MAX = HEADERS_MAX - 50  # A record that keeps returning must leave room for the broker's.
 
@@ -38,6 +39,11 @@ def exchange_of(record: Record) -> str:
         if header.name == EXCHANGE_HEADER:
             return header.value.decode(errors="replace")
     return ""
+
+
+def remove_route(record: Record) -> None:
+    """Removes the exchange and the additional keys with which the record was published."""
+    remove_headers(record, lambda name: name in (EXCHANGE_HEADER, EXTRA_KEYS_HEADER))
 
 
 def remove_exchange(record: Record) -> None:

@@ -5,7 +5,14 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from node.base.records.deaths import DEATHS_HEADER, add_death, cycle_queues
-from node.base.records.headers import exchange_of, remove_exchange, remove_headers, with_headers
+from node.base.records.extra_keys import extra_keys_of
+from node.base.records.headers import (
+    exchange_of,
+    remove_exchange,
+    remove_headers,
+    remove_route,
+    with_headers,
+)
 from node.base.records.ingest import RESERVED_PREFIX
 from node.delivery.dead_letters.letters import BATCH_BYTES, encoded, without_oldest_deaths
 from node.delivery.dead_letters.reading import GivenUp
@@ -18,6 +25,7 @@ from quorumq.v1 import queues_pb2
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, Death, DeathOrigin, DeathReason
 from quorumq.v1.records_pb2 import Record
 
+_LISTED_KEYS_MAX = 100  # of the additional ones in a death, of which a record can have many
 _REJECTED = "rejected"  # the reason that protocol adapters give
 
 
@@ -29,21 +37,27 @@ def dead_letter(
     origin.routing_key = record.subject
     if not (record.subject or origin.exchange):
         record.subject = queue  # It was sent to the queue itself, as if by the default exchange.
+    shown, blind = extra_keys_of(record)
     death = Death(
         queue=queue,
         reason=reason,
         first_at_ms=origin.at_ms,
         exchange=origin.exchange,
-        routing_keys=[record.subject],
+        routing_keys=[record.subject, *shown[:_LISTED_KEYS_MAX]],
     )
     history = add_death(record, death, origin)
     # A record from a dead-letter topic has such headers.
     remove_headers(record, lambda name: name.startswith(RESERVED_PREFIX))
-    remove_exchange(record)
-    if routing_key is not None:
+    extra_keys: tuple[str, ...] = ()
+    if routing_key is None:
+        remove_exchange(record)
+        extra_keys = (*shown, *blind)
+    else:
+        remove_route(record)
         record.subject = routing_key
     record.dedup_id = ""  # The next queue would take a returning message for a repeat.
-    return RoutedLetter(record, frozenset(cycle_queues(history)), reason == DEATH_REASON_EXPIRED)
+    skipped = frozenset(cycle_queues(history))
+    return RoutedLetter(record, skipped, reason == DEATH_REASON_EXPIRED, extra_keys)
 
 
 def routed_letter(

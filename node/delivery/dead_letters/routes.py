@@ -62,7 +62,7 @@ class Exchanges(Protocol):
     work: PacedWork
 
     async def route_letter(
-        self, namespace: str, exchange: str, record: Record
+        self, namespace: str, exchange: str, keys: tuple[str, ...], record: Record
     ) -> Sequence[ReceivingQueue]:
         """Returns the queues of the record's route, and none if the exchange is missing."""
 
@@ -78,6 +78,7 @@ class RoutedLetter(NamedTuple):
     record: Record
     skipped: frozenset[str]
     has_expired: bool
+    extra_keys: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -120,7 +121,10 @@ class RoutePlan:
         routes: dict[int, Sequence[ReceivingQueue]] = {}
         shares: dict[tuple[int, frozenset[str]], int] = {}
         for place, letter in self.letters.items():
-            queues = await exchanges.route_letter(self.namespace, self.exchange, letter.record)
+            keys = letter.record.subject, *letter.extra_keys
+            queues = await exchanges.route_letter(
+                self.namespace, self.exchange, keys, letter.record
+            )
             routes[id(queues)] = queues
             share = id(queues), letter.skipped
             shares[share] = shares.get(share, 0) | 1 << place

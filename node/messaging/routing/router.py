@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 
+from node.base.records.extra_keys import KEYS_MAX as KEYS_MAX
 from node.base.records.headers import exchange_field
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedWork
@@ -46,7 +47,6 @@ from node.store.metadata.routing.model import (
 from node.store.metadata.topics.names import escape
 from quorumq.v1.records_pb2 import Header, Record
 
-KEYS_MAX = 1_000  # of one message
 STEPS_MAX = 250_000  # of one published message; see StepBudget
 # Counts the keys and the queues of the cached routes.
 CACHED_ITEMS_MAX = 50_000

@@ -62,15 +62,14 @@ class RoutingCore:
         )
 
     async def route_letter(
-        self, namespace: str, exchange: str, record: Record
+        self, namespace: str, exchange: str, keys: tuple[str, ...], record: Record
     ) -> Sequence[RoutedQueue]:
-        """Routes a dead letter by its subject and headers. The exchange may be internal or missing.
+        """Routes a dead letter by its keys and headers. The exchange may be internal or missing.
 
         Raises RequestRefused.
         """
         if not self.barrier.is_current():
             await self.barrier.catch_up(Deadline(HOLD_S))
-        keys = (record.subject,)
         route = await self.router.resolve(
             namespace, exchange, keys, lambda: record.headers, record=lambda: record
         )

@@ -9,10 +9,13 @@ from typing import NamedTuple
 from node.api.exchanges.publishing import EXCHANGE_HEADER
 from node.api.records import (
     DEATHS_HEADER,
+    EXTRA_KEYS_HEADER,
     HEADERS_MAX,
     NUMBER_MAX,
     TTL_MS_MAX,
+    ExtraKeys,
     WireProtocol,
+    add_extra_keys,
     is_ordinary_name,
     protocol_data,
 )
@@ -72,7 +75,11 @@ def open_envelope(
         raise precondition_failed(
             f"user_id property set to '{_shown(claimed)}' but authenticated user was '{user}'"
         )
-    routing_keys = (routing_key, *_extra_routing_keys(table)) if table else (routing_key,)
+    routing_keys: tuple[str, ...] = (routing_key,)
+    extra_keys = None
+    if "CC" in table or "BCC" in table:
+        extra_keys = ExtraKeys(_listed_keys(table, "CC"), _listed_keys(table, "BCC"))
+        routing_keys += (*extra_keys.shown, *extra_keys.blind)
     if asks_for_direct_reply := values.get(BasicProperty.REPLY_TO) == _DIRECT_REPLY_TO:
         if (address := reply_address()) is None:
             raise precondition_failed("fast reply consumer does not exist")
@@ -85,6 +92,8 @@ def open_envelope(
         properties = join_properties(values)
     record = _record_of(values, table)
     record.subject = routing_key
+    if extra_keys is not None:
+        add_extra_keys(record, extra_keys)
     record.protocol_data = _PROTOCOL_PREFIX + properties
     return PublishEnvelope(
         exchange,
@@ -113,14 +122,10 @@ def _parse_method(method: bytes) -> tuple[str, str, int]:
         raise precondition_failed("exchange names and routing keys must be UTF-8") from error
 
 
-def _extra_routing_keys(table: FieldTable) -> list[str]:
-    keys = []
-    for name in ("CC", "BCC"):
-        if name in table:
-            if not isinstance(listed := table[name], list):
-                raise precondition_failed(f"invalid message: the header {name} must be an array")
-            keys += [key for key in listed if isinstance(key, str) and len(key) < 256]
-    return keys
+def _listed_keys(table: FieldTable, name: str) -> list[str]:
+    if not isinstance(listed := table.get(name, []), list):
+        raise precondition_failed(f"invalid message: the header {name} must be an array")
+    return [key for key in listed if isinstance(key, str) and len(key) < 256]
 
 
 def _record_of(values: PropertyValues, table: FieldTable) -> pb.Record:
@@ -151,7 +156,8 @@ def _record_of(values: PropertyValues, table: FieldTable) -> pb.Record:
 
 
 def _is_ordinary(name: str) -> bool:
-    return is_text(name) and is_ordinary_name(name) and name not in (DEATHS_HEADER, EXCHANGE_HEADER)
+    is_own = name in (DEATHS_HEADER, EXCHANGE_HEADER, EXTRA_KEYS_HEADER)
+    return is_text(name) and is_ordinary_name(name) and not is_own
 
 
 def _ttl_ms(expiration: bytes) -> int:

@@ -10,6 +10,7 @@ from node.api.queues.streams import STREAM_OFFSET
 from node.api.records import (
     DEATHS_HEADER,
     DELAY_HEADER,
+    EXTRA_KEYS_HEADER,
     WireProtocol,
     deaths_of,
     payload_of,
@@ -133,7 +134,7 @@ def _foreign_properties(record: Record) -> bytes:
         is_property = flag is not BasicProperty.USER_ID and isinstance(value, str)
         if flag is not None and is_property and len(header.value) <= SHORT_STRING_BYTES_MAX:
             values.setdefault(flag, header.value)
-        elif header.name not in (EXCHANGE_HEADER, DEATHS_HEADER):
+        elif header.name not in (EXCHANGE_HEADER, DEATHS_HEADER, EXTRA_KEYS_HEADER):
             table.setdefault(header.name, value)
     if table:
         fields = [encode_fields({name: value}) for name, value in table.items()]

@@ -12,6 +12,7 @@ from uuid import UUID
 from node.api.exchanges.publishing import EXCHANGE_HEADER
 from node.api.records import (
     DEATHS_HEADER,
+    EXTRA_KEYS_HEADER,
     HEADERS_MAX,
     NUMBER_MAX,
     WireProtocol,
@@ -42,7 +43,7 @@ from quorumq.v1.queues_pb2 import DeathHistory
 
 _BASIC, _JMS = WireProtocol.AMQP.value, WireProtocol.JMS.value
 _HEADERS_MAX = HEADERS_MAX - 100  # The broker appends headers of its own.
-_OWN_HEADERS = (DEATHS_HEADER, EXCHANGE_HEADER)
+_OWN_HEADERS = (DEATHS_HEADER, EXCHANGE_HEADER, EXTRA_KEYS_HEADER)
 _PROPERTY_HEADERS = {
     "message_id": "message-id",
     "correlation_id": "correlation-id",

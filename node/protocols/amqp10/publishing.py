@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
+from node.api.records import ExtraKeys, add_extra_keys
 from node.base.filters.jms_fields import DEFAULT_PRIORITY
 from node.base.records.wire_fields import field_head
 from node.base.rpc.errors import RequestRefused
@@ -106,6 +107,8 @@ class ExchangeTarget(TargetTerminus):
         if message.header.priority is None and not exchange:
             record.priority = self._default_priority(key)
         keys = (key, *_extra_routing_keys(message))
+        if len(keys) > 1:
+            add_extra_keys(record, ExtraKeys(keys[1:]))
         matched = message.annotations | message.application_properties
         routing = _Routing(exchange, keys, lambda: routing_headers(matched), lambda: record)
         fields = record.SerializeToString()

@@ -8,7 +8,6 @@ from tests.amqp.parity.comparison import Difference
 from tests.amqp.parity.probe import MethodCall, call
 from tests.amqp.parity.scenarios import (
     consume,
-    dead_letters_to,
     declare,
     get,
     publish,
@@ -30,14 +29,6 @@ def _delivery(tag: int, body: str, **properties: object) -> dict[str, object]:
 
 def _close(code: int, text: str, class_id: int, method_id: int) -> list[dict[str, object]]:
     return [{"reply_code": code, "reply_text": text, "class_id": class_id, "method_id": method_id}]
-
-
-def _dead_letter(*routing_keys: str) -> list[dict[str, object]]:
-    origin = {"exchange": "", "queue": "@q0", "reason": "rejected"}
-    death = {**origin, "count": 1, "time": "a time", "routing-keys": list(routing_keys)}
-    headers = {f"x-{end}-death-{key}": origin[key] for end in ("first", "last") for key in origin}
-    headers |= {"CC": ["other"], "x-death": [death]}
-    return [_delivery(2, "m", headers=headers) | {"routing_key": "@dead0"}]
 
 
 _DECLARED = [{"queue": "@q0", "message_count": 0, "consumer_count": 0}]
@@ -119,13 +110,6 @@ DIFFERENCES = {
             "1 Basic.GetOk": ([_FETCHED], None),
             "queues": ({"@q0": (0, 1)}, {"@q0": (1, 1)}),
         },
-    ),
-    "Dead-lettering ignores `CC` and `BCC` keys": KnownDifference(
-        [
-            *(declare("@dead0"), declare(**dead_letters_to("@dead0"))),
-            *(publish(headers={"CC": ["other"]}), get(), consume(1, "@dead0"), reject(1)),
-        ],
-        {"1 Basic.Deliver": (_dead_letter("@q0", "other"), _dead_letter("@q0"))},
     ),
     "a full queue aborts all of it": KnownDifference(
         [

@@ -129,6 +129,18 @@ SCENARIOS: dict[str, list[MethodCall]] = {
         publish(headers={"CC": ["@q1", "@q0"], "BCC": ["@q2"]}),
         *(get(queue) for queue in ("@q0", "@q1", "@q2")),
     ],
+    "dead letters follow CC and BCC": [
+        declare(**{"x-dead-letter-exchange": "amq.direct"}),
+        *(declare(queue) for queue in ("@dead0", "@dead1")),
+        call(1, "Queue.Bind", queue="@dead0", exchange="amq.direct", routing_key="shown"),
+        call(1, "Queue.Bind", queue="@dead1", exchange="amq.direct", routing_key="blind"),
+        publish(headers={"CC": ["shown"], "BCC": ["blind"]}),
+        *(get(), consume(1, "@dead0"), reject(1), get("@dead1")),
+    ],
+    "a dead-letter routing key replaces CC": [
+        *(declare("@dead0"), declare(**dead_letters_to("@dead0"))),
+        *(publish(headers={"CC": ["@q0"]}), get(), consume(1, "@dead0"), reject(1)),
+    ],
     "types of header values": [
         declare(),
         call(1, "Queue.Bind", queue="@q0", exchange="amq.match", arguments={"k": None, "n": 1.0}),

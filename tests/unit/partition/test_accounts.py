@@ -13,7 +13,8 @@ from node.partition import commands as c
 from node.partition.accounts import removals
 from node.partition.accounts.account import RUNS_KEPT, Cause
 from node.partition.accounts.balance import balance_of
-from node.partition.queues.turn import Eviction, GiveUp
+from node.partition.queues import rows
+from node.partition.queues.turn import Eviction, GiveUp, LetterRoute
 from tests.tiers import tiered
 from tests.unit.partition.test_properties import Checkpoint, whole_state
 from tests.unit.partition.test_queues import (
@@ -85,6 +86,21 @@ def test_only_dead_letters_that_a_destination_has_stored_count_as_dead_lettered(
     assert counts(p) == dict(received=10, in_flight=1, **lost, **stored)
     history = p.queue.account.history
     assert [n for n in range(9) if not history.find(n).is_dead_letter] == [1, 3, 4, 5]
+
+
+def test_dead_letters_that_wait_keep_their_numbers_and_their_route():
+    p = counting()
+    p.apply(c.SetMachineVersion(p.stamp(), features.DEAD_LETTER_OUTCOMES))
+    p.turn(granted=(1, 0, 0, 0, 10))
+    p.turn(given_up=(GiveUp(1, 0, 10),), letter_route=LetterRoute("dlx", ""))
+    for _ in range(2):  # The leader repeats it.
+        p.turn(dead_lettered_below=10, waiting_letters=(2, 3, 5, 7), discarded_letters=(3, 4))
+    assert counts(p) == dict(received=10, in_flight=4, rejection=1, dead_rejection=5)
+    p.turn(dead_lettered_below=6)
+    ((row_id, row),) = p.queue.dead_letters.items()
+    assert list(rows.numbered_offsets(row)) == [(6, 5), (10, 9)]
+    assert rows.decode_rows(b"", rows.encode_rows([(row_id, row)])) == [(row_id, row)]
+    assert rows.decode_route(b"", rows.encode_route(p.queue.dead_letters.route)) == ("dlx", "", 0)
 
 
 def test_a_stream_counts_only_what_it_had_not_committed():

@@ -19,7 +19,7 @@ from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
 from node.base.background.timing import RETRY_S, SLOW_RETRY_S, backoff_s, every, wait_at_most
 from node.base.counters import NodeCounters
-from node.base.records.headers import remove_exchange
+from node.base.records.headers import remove_route
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import BYTES_PER_US
@@ -175,7 +175,7 @@ class _Forwarder:
         if match is None or 0 < found.expires_at_ms <= self._context.now_ms():
             self._context.counters.mqtt_mapping_skipped_records += 1
             return None
-        remove_exchange(record)
+        remove_route(record)
         topic, mapped = match
         return message_of(record)._replace(
             topic=topic, qos=min(mapped.qos, 2), expires_at_ms=found.expires_at_ms

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from node.api.destinations.directory import DURABLE_PREFIX
 from node.api.exchanges.publishing import EXCHANGE_HEADER
-from node.api.records import DEATHS_HEADER, NUMBER_MAX, WireProtocol, deaths_of
+from node.api.records import DEATHS_HEADER, EXTRA_KEYS_HEADER, NUMBER_MAX, WireProtocol, deaths_of
 from node.api.schedules import DUE_HEADER, ID_HEADER, NUMBER_HEADER
 from node.base.filters.java_values import PropertyValue
 from node.base.filters.jms_fields import (
@@ -154,6 +154,7 @@ def _finish_properties(
         if isinstance(value, bytes):
             properties[name] = Nested(value)
     properties.pop(EXCHANGE_HEADER, None)
+    properties.pop(EXTRA_KEYS_HEADER, None)
     if is_due and JOB_ID in properties and message.type != REPORT_TYPE:
         _describe_occurrence(message, record)
     if DEATHS_HEADER in properties:
