@@ -327,6 +327,9 @@ type QueueConfig struct {
 	RetentionMs          *int64                 `protobuf:"varint,18,opt,name=retention_ms,json=retentionMs,proto3,oneof" json:"retention_ms,omitempty"`
 	DeadLetterStrategy   *DeadLetterStrategy    `protobuf:"varint,19,opt,name=dead_letter_strategy,json=deadLetterStrategy,proto3,enum=quorumq.v1.DeadLetterStrategy,oneof" json:"dead_letter_strategy,omitempty"`
 	ArgumentsJson        *string                `protobuf:"bytes,20,opt,name=arguments_json,json=argumentsJson,proto3,oneof" json:"arguments_json,omitempty"`
+	ArgumentsAddedLater  *bool                  `protobuf:"varint,21,opt,name=arguments_added_later,json=argumentsAddedLater,proto3,oneof" json:"arguments_added_later,omitempty"`
+	DefaultDeliveryLimit *uint32                `protobuf:"varint,22,opt,name=default_delivery_limit,json=defaultDeliveryLimit,proto3,oneof" json:"default_delivery_limit,omitempty"`
+	HighPriorityFrom     *uint32                `protobuf:"varint,23,opt,name=high_priority_from,json=highPriorityFrom,proto3,oneof" json:"high_priority_from,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -499,6 +502,27 @@ func (x *QueueConfig) GetArgumentsJson() string {
 		return *x.ArgumentsJson
 	}
 	return ""
+}
+
+func (x *QueueConfig) GetArgumentsAddedLater() bool {
+	if x != nil && x.ArgumentsAddedLater != nil {
+		return *x.ArgumentsAddedLater
+	}
+	return false
+}
+
+func (x *QueueConfig) GetDefaultDeliveryLimit() uint32 {
+	if x != nil && x.DefaultDeliveryLimit != nil {
+		return *x.DefaultDeliveryLimit
+	}
+	return 0
+}
+
+func (x *QueueConfig) GetHighPriorityFrom() uint32 {
+	if x != nil && x.HighPriorityFrom != nil {
+		return *x.HighPriorityFrom
+	}
+	return 0
 }
 
 type Death struct {
@@ -1962,7 +1986,8 @@ var File_quorumq_v1_queues_proto protoreflect.FileDescriptor
 const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\n" +
 	"\x17quorumq/v1/queues.proto\x12\n" +
-	"quorumq.v1\"\x8b\t\n" +
+	"quorumq.v1\"\xfe\n" +
+	"\n" +
 	"\vQueueConfig\x12\x18\n" +
 	"\adurable\x18\x01 \x01(\bR\adurable\x12\x1f\n" +
 	"\vauto_delete\x18\x02 \x01(\bR\n" +
@@ -1987,7 +2012,10 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\fretention_ms\x18\x12 \x01(\x03H\n" +
 	"R\vretentionMs\x88\x01\x01\x12U\n" +
 	"\x14dead_letter_strategy\x18\x13 \x01(\x0e2\x1e.quorumq.v1.DeadLetterStrategyH\vR\x12deadLetterStrategy\x88\x01\x01\x12*\n" +
-	"\x0earguments_json\x18\x14 \x01(\tH\fR\rargumentsJson\x88\x01\x01B\x11\n" +
+	"\x0earguments_json\x18\x14 \x01(\tH\fR\rargumentsJson\x88\x01\x01\x127\n" +
+	"\x15arguments_added_later\x18\x15 \x01(\bH\rR\x13argumentsAddedLater\x88\x01\x01\x129\n" +
+	"\x16default_delivery_limit\x18\x16 \x01(\rH\x0eR\x14defaultDeliveryLimit\x88\x01\x01\x121\n" +
+	"\x12high_priority_from\x18\x17 \x01(\rH\x0fR\x10highPriorityFrom\x88\x01\x01B\x11\n" +
 	"\x0f_message_ttl_msB\x11\n" +
 	"\x0f_idle_expiry_msB\x0f\n" +
 	"\r_priority_maxB\r\n" +
@@ -2000,7 +2028,10 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\a_streamB\x0f\n" +
 	"\r_retention_msB\x17\n" +
 	"\x15_dead_letter_strategyB\x11\n" +
-	"\x0f_arguments_json\"\x84\x02\n" +
+	"\x0f_arguments_jsonB\x18\n" +
+	"\x16_arguments_added_laterB\x19\n" +
+	"\x17_default_delivery_limitB\x15\n" +
+	"\x13_high_priority_from\"\x84\x02\n" +
 	"\x05Death\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12/\n" +
 	"\x06reason\x18\x02 \x01(\x0e2\x17.quorumq.v1.DeathReasonR\x06reason\x12\x14\n" +

@@ -65,6 +65,7 @@ class Routing(ServiceCalls):
         delayed: bool = False,
         hash_header: str = "",
         hash_property: str = "",
+        arguments_json: str | None = None,
     ) -> pb.DeclareExchangeResponse:
         """Creates an exchange unless it exists. Raises AlreadyExists if it has other settings."""
         _check_choice("type", type, EXCHANGE_TYPES)
@@ -78,6 +79,7 @@ class Routing(ServiceCalls):
             delayed=delayed,
             hash_header=hash_header,
             hash_property=hash_property,
+            arguments_json=arguments_json,
         )
         request = pb.DeclareExchangeRequest(name=name, namespace=namespace, config=config)
         return await self._call(methods.DECLARE_EXCHANGE, request)

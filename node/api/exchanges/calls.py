@@ -142,6 +142,9 @@ class RoutingApi:
     ) -> pb.DeclareExchangeResponse:
         wanted, catalog = forms.stored_exchange(request, context), self._core.catalog
         await self._review_exchange(wanted.namespace, wanted.name, context)
+        may_change = context.has(exchange_right(Action.ADMIN, wanted.namespace, wanted.name))
+        if not may_change and catalog.exchange(wanted.namespace, wanted.name):
+            wanted = replace(wanted, arguments_json="")
         is_new = await self._topology.declare(wanted, Deadline.of(context))
         row = catalog.exchange(wanted.namespace, wanted.name) or wanted
         return pb.DeclareExchangeResponse(

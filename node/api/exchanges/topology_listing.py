@@ -29,6 +29,7 @@ from node.store.metadata.routing.model import (
     StoredExchange,
 )
 from node.store.metadata.routing.tables import RoutingTables
+from node.store.metadata.topics.recorded_arguments import check_arguments
 from quorumq.v1 import routing_pb2 as pb
 
 # One call examines at most this many bindings, so a page may be short although more follow.
@@ -51,6 +52,8 @@ def stored_exchange(request: pb.DeclareExchangeRequest, context: RequestContext)
             "config.type", "must be DIRECT, FANOUT, TOPIC, HEADERS or CONSISTENT_HASH"
         )
     _check_hash_settings(config)
+    if config.HasField("arguments_json"):
+        check_arguments(config.arguments_json)
     alternate = _optional_name(config, "alternate_exchange")
     default_alternate = _optional_name(config, "default_alternate_exchange")
     return StoredExchange(
@@ -65,6 +68,7 @@ def stored_exchange(request: pb.DeclareExchangeRequest, context: RequestContext)
         is_delayed=config.delayed,
         hash_header=checked_text("config.hash_header", config.hash_header),
         hash_property=config.hash_property,
+        arguments_json=config.arguments_json,
     )
 
 
@@ -135,6 +139,7 @@ def exchange_info(catalog: RoutingTables, row: StoredExchange) -> pb.ExchangeInf
             delayed=row.is_delayed,
             hash_header=row.hash_header,
             hash_property=row.hash_property,
+            arguments_json=row.arguments_json or None,
         ),
         predeclared=row.name in PREDECLARED,
         binding_count=len(catalog.bindings_from(row.namespace, row.name)),

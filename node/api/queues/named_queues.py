@@ -75,16 +75,22 @@ class NamedQueueApi:
         *,
         is_server_named: bool = False,
         prefers_shared: bool = True,
+        replaces_arguments: bool = True,
     ) -> pb.DeclareQueueResponse:
         """Declares an exclusive queue if there is an `owner`, and otherwise a replicated one.
 
-        An adapter sets `is_server_named` if it has generated the name.
+        An adapter sets `is_server_named` if it has generated the name. It clears
+        `replaces_arguments` for applications, which must not overwrite what an operator recorded.
         """
         operation = "DeclareQueue" if owner is None else "DeclareExclusiveQueue"
         if request.config.stream:
             prefers_shared = False  # See `stream_spec`.
         declare = partial(
-            self._declare, owner, is_server_named, prefers_shared or request.prefers_shared
+            self._declare,
+            owner,
+            is_server_named,
+            prefers_shared or request.prefers_shared,
+            replaces_arguments,
         )
         rule = partial(self._declare_rule, is_server_named)
         return await self._admission.change(operation, declare, rule)(request, context)
@@ -165,6 +171,7 @@ class NamedQueueApi:
         owner: QueueOwner | None,
         is_server_named: bool,
         prefers_shared: bool,
+        replaces_arguments: bool,
         request: pb.DeclareQueueRequest,
         context: RequestContext,
     ) -> pb.DeclareQueueResponse:
@@ -178,7 +185,7 @@ class NamedQueueApi:
                 require(context, [declaring(right, exists=True, forwards=_may_forward(request))])
 
         spec = spec_of(request) if is_server_named else with_chosen_name(key, spec_of(request))
-        return await self._service.declare(
+        response = await self._service.declare(
             key,
             request.name,
             naming_subscriptions(replace(spec, prefers_shared=prefers_shared), context),
@@ -186,6 +193,14 @@ class NamedQueueApi:
             owner=owner,
             check=check,
         )
+        if response.already_existed and request.config.HasField("arguments_json"):
+            # Repeating a declaration takes a narrower right than changing the queue.
+            right = queue_right(Action.ADMIN, key, self._service.known(key), context)
+            if context.has(right):
+                await self._service.record_arguments(
+                    key, response.queue, request.config, context, replaces=replaces_arguments
+                )
+        return response
 
     async def _get(
         self, owner: QueueOwner | None, request: pb.GetQueueRequest, context: RequestContext

@@ -45,6 +45,13 @@ _TRANSACTION_COLUMNS = (
     ("held back", "withheld_messages"),
     ("by transaction", "blocking_transaction_id"),
 )
+_NOT_LISTED = (
+    "shows_delivery_count",
+    "arguments_json",
+    "arguments_added_later",
+    "default_delivery_limit",
+    "high_priority_from",
+)
 _PLACE_OPTIONS = ("namespace", "partitions", "replication_factor", "placement")
 _INT64_MAX = (1 << 63) - 1
 _UINT32 = click.IntRange(0, (1 << 32) - 1)
@@ -212,7 +219,8 @@ def list_queues(contains: str, limit: int, order: ListOrder | None, **scope: Any
     if output.form == "table":
         for row in rows:
             settings = _notable(row.get("config") or {}) | _notable(row.get("policy", {}))
-            settings.pop("shows_delivery_count", None)
+            for name in _NOT_LISTED:
+                settings.pop(name, None)
             if "exclusive_node_id" in row:
                 settings["exclusive_node_id"] = row["exclusive_node_id"]
             row["settings"] = settings or None

@@ -31,7 +31,7 @@ from node.messaging.queues.transient.service import TransientQueues
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.matching import MATCHED_PER_TURN
 from node.store.metadata.topics.model import namespace_of
-from node.store.metadata.topics.queue_settings import NotForStreams
+from node.store.metadata.topics.queue_settings import NotForStreams, refuse_other_config
 from node.store.shared.openings import DECLARATION_MS_MAX
 from quorumq.v1 import queues_pb2 as pb
 
@@ -137,6 +137,21 @@ class NamedQueues:
                 await self.replicated.spread()
             return pb.DeclareQueueResponse(queue=info, already_existed=not is_new)
         raise RequestRefused("OPERATION_CONFLICT", f"queue {key} was deleted", retriable=True)
+
+    async def record_arguments(
+        self, key: str, info: pb.QueueInfo, asked: pb.QueueConfig, call: Call, *, replaces: bool
+    ) -> None:
+        """Lets a queue take the arguments of a declaration that it has confirmed with `info`."""
+        row = self.declarations.directory.get(key)
+        if row is None or not row.subscription_config.HasField("declared"):
+            return
+        declared = row.subscription_config.declared
+        if declared != info.config:  # Another queue may have taken the name meanwhile.
+            refuse_other_config(row.name, asked=asked, current=declared)
+        recorded = await self.declarations.record_arguments(row, asked, call, replaces=replaces)
+        if recorded is not None:
+            info.config.CopyFrom(recorded)
+            await self.replicated.spread()
 
     async def delete(
         self,

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from node.base.records.ingest import BYTES_LIMIT
 from node.store.metadata.topics.model import STREAM_PLACEHOLDER
 from node.store.metadata.topics.queue_settings import check_config, subscription_config_of
-from node.store.metadata.topics.topic_settings import RETENTION_BYTES_MIN
+from node.store.metadata.topics.stream_limits import topic_limits
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import StartPosition
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig
@@ -72,7 +72,8 @@ def spec_of(request: DeclareQueueRequest) -> QueueSpec:
     if request.HasField("shared"):
         topic_config.placement = pb.PLACEMENT_SHARED if request.shared else pb.PLACEMENT_DEDICATED
     if request.config.stream:
-        return stream_spec(request.config, topic_config)
+        policy = request.policy if request.policy.ByteSize() else None
+        return stream_spec(request.config, topic_config, policy)
     return QueueSpec(
         subscription_config=subscription_config_of(request.config, request.policy),
         topic_config=topic_config,
@@ -80,17 +81,17 @@ def spec_of(request: DeclareQueueRequest) -> QueueSpec:
     )
 
 
-def stream_spec(config: QueueConfig, storage: pb.TopicConfig) -> QueueSpec:
+def stream_spec(
+    config: QueueConfig, storage: pb.TopicConfig, policy: QueueConfig | None = None
+) -> QueueSpec:
     """Takes checked settings. The topic is dedicated by default, as policies tier no shared one."""
-    topic_config = pb.TopicConfig(
-        retention_consumed=False, retention_ms=config.retention_ms or None
-    )
+    topic_config = topic_limits(config, policy)
+    topic_config.retention_consumed = False
     topic_config.MergeFrom(storage)
-    if config.HasField("length_bytes_max"):
-        topic_config.retention_bytes = max(config.length_bytes_max, RETENTION_BYTES_MIN)
     return QueueSpec(
         subscription_config=subscription_config_of(config, None),
         topic_config=topic_config,
         prefers_shared=False,
         subscription=STREAM_PLACEHOLDER,
+        policy=policy,
     )

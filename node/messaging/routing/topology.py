@@ -84,12 +84,15 @@ class RoutingTopology:
             raise default_exchange_refusal()
         if wanted.is_delayed or wanted.kind is ExchangeKind.CONSISTENT_HASH:
             await self._router.ensure_cluster_version(features.PLUGIN_EXCHANGES)
+        await self._router.ensure_cluster_version(features.ROUTING)  # A new cluster has none yet.
+        if self._catalog.counters.machine_version < features.STORED_DECLARATIONS:
+            wanted = replace(wanted, arguments_json="")
 
         def make() -> r.PutExchange | None:
             current = self._catalog.exchange(wanted.namespace, wanted.name)
             if current is not None:
                 _refuse_other_settings(wanted, current)
-                if wanted.default_alternate in ((), current.default_alternate):
+                if current.declared_again(wanted) == current:
                     return None
             _refuse_reserved(wanted.name)
             return r.PutExchange(exchange=wanted)

@@ -1,17 +1,21 @@
 """Converts the arguments of queue and exchange declarations to typed settings, and back.
 
-As in RabbitMQ, unknown arguments are ignored. The functions are pure, and take the values of an
-AMQP table or of JSON.
+As in RabbitMQ, unknown arguments are stored and have no effect. The functions are pure, and take
+the values of an AMQP table or of JSON.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
-from functools import partial
+from contextlib import suppress
+from functools import lru_cache, partial
 from typing import Any
 
+from node.api.queues.arguments import ARGUMENTS_BYTES_MAX
 from node.api.queues.streams import format_age, parse_age_ms
 from node.api.queues.streams import queue_type as queue_type
+from node.protocols.amqp.json_tables import json_text
 from quorumq.routing import DEAD_LETTER_STRATEGIES, OVERFLOWS, QUEUE_CHOICES
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1 import routing_pb2
@@ -34,6 +38,9 @@ TEN_YEARS_MS = 315_360_000_000
 _LENGTH_MAX = 2**53 - 1
 _DELIVERY_LIMIT_MAX = 9_999
 _NAME_BYTES_MAX = 255
+_DEFAULTS = {"x-overflow": "drop-head"}
+_QUORUM_DELIVERY_LIMIT = 20
+_QUORUM_HIGH_PRIORITY = 5
 _TYPE_NAMES = {
     bool: "bool",
     int: "long",
@@ -134,7 +141,7 @@ _STREAM_ARGUMENTS: _Converters = {
     "x-stream-max-segment-size-bytes": ("", partial(_number, most=3_000_000_000)),
     "x-stream-filter-size-bytes": ("", partial(_number, least=16, most=255)),
     "x-initial-cluster-size": ("", partial(_number, least=1)),
-    CONSUMER_TIMEOUT: ("", ack_timeout_ms),
+    CONSUMER_TIMEOUT: ("ack_timeout_ms", ack_timeout_ms),
 }
 ARGUMENT_OF_FIELD = {
     field: name for name, (field, _) in (_QUEUE_ARGUMENTS | _STREAM_ARGUMENTS).items() if field
@@ -156,14 +163,30 @@ def queue_config(
     if arguments.get("x-queue-type") == "stream":
         _check_stream(arguments, durable=durable, auto_delete=auto_delete)
         converters = _STREAM_ARGUMENTS
+    elif "x-max-age" in arguments:
+        raise InvalidArgument("x-max-age", "only streams support it; use x-message-ttl")
     for name, (field, convert) in converters.items():
         if name in arguments:
             fields[field] = _converted(name, convert, arguments[name])
     fields.pop("", None)
     if "dead_letter_routing_key" in fields and "dead_letter_exchange" not in fields:
         raise InvalidArgument("x-dead-letter-routing-key", "routing_key_but_no_dlx_defined")
-    fields["shows_delivery_count"] = arguments.get("x-queue-type") == "quorum"
-    return pb.QueueConfig(durable=durable, auto_delete=auto_delete, **fields)
+    config = pb.QueueConfig(durable=durable, auto_delete=auto_delete, **fields)
+    config.arguments_json = _as_json({"x-queue-type": "classic", **arguments})
+    if arguments.get("x-queue-type") == "quorum":
+        config.shows_delivery_count = True
+        if "x-delivery-limit" not in arguments:
+            config.default_delivery_limit = _QUORUM_DELIVERY_LIMIT
+        if "x-max-priority" not in arguments:
+            config.high_priority_from = _QUORUM_HIGH_PRIORITY
+    return config
+
+
+def _as_json(arguments: Mapping[str, object]) -> str:
+    """Returns the stored form of the arguments. Raises InvalidArgument."""
+    return str(
+        _converted("arguments", partial(json_text, bytes_max=ARGUMENTS_BYTES_MAX), arguments)
+    )
 
 
 def _check_stream(arguments: Mapping[str, object], *, durable: bool, auto_delete: bool) -> None:
@@ -189,6 +212,7 @@ def exchange_config(
         internal=internal,
         alternate_exchange=alternate_exchange(arguments),
         delayed=is_delayed,
+        arguments_json=_as_json(arguments),
     )
     for field, name in HASH_ARGUMENTS.items():
         if name in arguments and config.type == routing_pb2.EXCHANGE_TYPE_CONSISTENT_HASH:
@@ -196,8 +220,19 @@ def exchange_config(
     return config
 
 
-def exchange_declaration(config: routing_pb2.ExchangeConfig) -> tuple[str, dict[str, str]]:
-    """Returns the type and the arguments that declare an exchange with these settings."""
+def exchange_declaration(config: routing_pb2.ExchangeConfig) -> tuple[str, dict[str, Any]]:
+    """Returns the type and the arguments of an exchange, as `declared_arguments` does."""
+    kind, derived = derived_exchange_declaration(config)
+    with suppress(ValueError, RecursionError):
+        given = json.loads(config.arguments_json or "{}")
+        meant = exchange_config(kind, given, durable=True, auto_delete=False, internal=False)
+        if derived_exchange_declaration(meant) == (kind, derived):
+            return kind, json.loads(meant.arguments_json)
+    return kind, derived
+
+
+def derived_exchange_declaration(config: routing_pb2.ExchangeConfig) -> tuple[str, dict[str, str]]:
+    """Returns the type and the fewest arguments that declare an exchange with these settings."""
     kind = next(name for name, number in EXCHANGE_TYPES.items() if number == config.type)
     arguments = {
         name: value for field, name in HASH_ARGUMENTS.items() if (value := getattr(config, field))
@@ -224,7 +259,28 @@ def _converted(name: str, convert: Callable[[object], object], value: object) ->
 
 
 def declared_arguments(config: pb.QueueConfig) -> dict[str, Any]:
-    """Returns arguments for which `queue_config` gives these settings."""
+    """Returns the recorded arguments of a queue, or else those that its settings imply.
+
+    A native client can record any arguments, so those that contradict the settings do not count.
+    """
+    derived = _derived_arguments(config)
+    if not config.HasField("arguments_json"):
+        return derived
+    with suppress(ValueError, RecursionError):
+        text, meant = _interpreted(config.arguments_json)
+        if _DEFAULTS | meant == _DEFAULTS | derived:
+            return dict(json.loads(text))
+    return derived
+
+
+@lru_cache(maxsize=256)  # The queues of a long list have few different declarations.
+def _interpreted(arguments_json: str) -> tuple[str, dict[str, Any]]:
+    """Returns the arguments in stored form, and those that their settings imply."""
+    config = queue_config(json.loads(arguments_json), durable=True)
+    return config.arguments_json, _derived_arguments(config)
+
+
+def _derived_arguments(config: pb.QueueConfig) -> dict[str, Any]:
     return {"x-queue-type": queue_type(config), **_arguments(config)}
 
 

@@ -47,7 +47,7 @@ from node.protocols.amqp.deliveries import (
 from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
 from node.protocols.amqp.queues import find_queue
-from node.protocols.amqp.streams import stream_options
+from node.protocols.amqp.streams import refuse_stream_options, stream_options
 from quorumq.v1 import connections_pb2 as pb
 from quorumq.v1.messaging_pb2 import AckRequest
 
@@ -313,9 +313,11 @@ class ChannelConsuming:
         queue = replies or await find_queue(self._parts.api, connection, name)
         priority = _priority(method, name, connection.context.namespace)
         stream = FROM_NEXT
+        resource = errors.resource("queue", name, connection.context.namespace)
         if queue.is_stream:
-            resource = errors.resource("queue", name, connection.context.namespace)
             stream = stream_options(method, self.ledger, resource)
+        else:
+            refuse_stream_options(method, resource)
         consumer = ChannelConsumer(self.channel, self.ledger, queue, tag, is_auto_ack=method.no_ack)
         consumer.priority, consumer.on_cancelled = priority, self._consumer_ended
         consumer.on_many_held, consumer.is_exclusive = self._watch, method.exclusive

@@ -6,7 +6,7 @@ from node.api.broker import BrokerApi
 from node.api.queues.named_queues import QueueHandle, QueueLocked
 from node.api.queues.streams import NotForStreams
 from node.protocols.amqp import methods as m
-from node.protocols.amqp.arguments import queue_config
+from node.protocols.amqp.arguments import InvalidArgument, queue_config
 from node.protocols.amqp.declarations import (
     REPLY_QUEUE,
     RESERVED_PREFIX,
@@ -69,9 +69,13 @@ async def declare_queue(
         durable=method.durable and not method.exclusive,
         auto_delete=method.auto_delete,
     )
+    if method.exclusive and config.dead_letter_strategy == pb.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE:
+        raise InvalidArgument("x-dead-letter-strategy", "an exclusive queue does not support it")
     request = pb.DeclareQueueRequest(name=name, namespace=context.namespace, config=config)
     owner = connection.queue_owner() if method.exclusive else None
-    return await api.queues.declare_queue(request, context, owner, is_server_named=is_generated)
+    return await api.queues.declare_queue(
+        request, context, owner, is_server_named=is_generated, replaces_arguments=False
+    )
 
 
 class QueueMethods:

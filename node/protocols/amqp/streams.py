@@ -32,6 +32,13 @@ def stream_options(method: m.BasicConsume, ledger: ChannelDeliveries, queue: str
     return StreamOptions(start, value_filter)
 
 
+def refuse_stream_options(method: m.BasicConsume, queue: str) -> None:
+    """A consumer that expects to read or filter a stream would remove the messages of a queue."""
+    for name in (streams.STREAM_OFFSET, streams.STREAM_FILTER, streams.MATCH_UNFILTERED):
+        if name in method.arguments:
+            raise _invalid(name, queue, "only streams support it")
+
+
 def _start(value: FieldValue) -> StreamStart | None:
     if isinstance(value, EpochSeconds):
         return StreamStart(StartKind.TIME_MS, 1_000 * value)

@@ -1,4 +1,4 @@
-"""Creates what a plan has and the cluster lacks. Only policies are ever replaced."""
+"""Creates what a plan has and the cluster lacks. It also sets policies and records arguments."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from node.api.policy_rules import BINDINGS_PER_COMMAND_MAX, lowers_limits, refuse_other_config
+from node.api.queues.arguments import before_stored_declarations, with_recorded
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import for_each
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.work.runners import WorkPace
 from node.base.work.steps import slices
+from node.protocols.amqp.arguments import declared_arguments, exchange_declaration
 from node.protocols.rabbitmq_import.definitions import PREDECLARED
 from node.protocols.rabbitmq_import.plan import (
     ImportPlan,
@@ -39,6 +41,7 @@ from quorumq.v1.routing_pb2 import Binding, ExchangeConfig, ExchangeType
 from quorumq.v1.security_pb2 import AclAction
 
 _BINDING_US = 4
+_CHANGEABLE = ("default_alternate_exchange", "arguments_json")  # of an exchange
 _CALLS_MAX = 8  # at a time
 _CONFLICT_ADVICE = "Delete it and import again, or keep it as it is."
 # These concern one item. Any other error ends the import.
@@ -129,12 +132,11 @@ class TopologyImporter:
             present = _settings(current)
             names = ExchangeConfig.DESCRIPTOR.fields_by_name
             differing = [name for name in names if wanted.get(name) != present.get(name)]
-            # A declaration can change only the default alternate exchange.
-            conflicts = [name for name in differing if name != "default_alternate_exchange"]
+            conflicts = [name for name in differing if name not in _CHANGEABLE]
             if conflicts:
                 self._conflict(item, namespace, conflicts[0])
                 return
-            if not differing or "default_alternate_exchange" not in wanted:
+            if not _changes_exchange(current, config):
                 self.report.count("exchange", "unchanged")
                 return
         declare = partial(self._routing.declare_exchange, item.name, namespace=namespace, **wanted)
@@ -163,20 +165,34 @@ class TopologyImporter:
                 )
                 return
             if policy is None or policy == current.policy:
-                self.report.count("queue", "unchanged")
+                recorded = with_recorded(current.config, config, replaces=True)
+                if declared_arguments(recorded) == declared_arguments(current.config):
+                    self.report.count("queue", "unchanged")
+                    return
+            elif not await self._may_replace_policy(item, current, policy):
                 return
-            if not await self._may_replace_policy(item, current, policy):
-                return
+        declare = partial(self._declare_queue, planned._replace(policy=policy))
+        if await self._change(item, "created" if current is None else "updated", declare):
+            self._usable.add(("queue", namespace, item.name))
+
+    async def _declare_queue(self, planned: PlannedQueue) -> None:
+        item, namespace, config, policy = planned
         declare = partial(
             self._routing.declare_queue,
             item.name,
             namespace=namespace,
-            config=config,
             policy=policy,
             prefers_shared=True,
         )
-        if await self._change(item, "created" if current is None else "updated", declare):
-            self._usable.add(("queue", namespace, item.name))
+        try:
+            stored = (await declare(config=config)).queue.config
+        except errors.FeatureNotEnabled:  # The node belongs to an earlier release.
+            older = before_stored_declarations(config)
+            older.ClearField("dead_letter_strategy")
+            stored = (await declare(config=older)).queue.config
+        if declared_arguments(stored) != declared_arguments(config):
+            advice = "If a node runs an older version, upgrade it and import again."
+            self.report.note(item, "Its arguments do not read back as given.", advice)
 
     async def _may_replace_policy(
         self, item: ImportItem, current: QueueInfo, policy: QueueConfig
@@ -283,6 +299,15 @@ class TopologyImporter:
                 return
         problem = "The password is not imported, because a node runs an older version."
         self.report.note(item, problem, "Upgrade all nodes and import again.")
+
+
+def _changes_exchange(current: ExchangeConfig, asked: ExchangeConfig) -> bool:
+    """Returns whether an equivalent declaration sets the default alternate or the arguments."""
+    alternate = _settings(asked).get("default_alternate_exchange")
+    if alternate not in (None, _settings(current).get("default_alternate_exchange")):
+        return True
+    is_recorded = current.HasField("arguments_json")
+    return not is_recorded and exchange_declaration(asked) != exchange_declaration(current)
 
 
 def _settings(config: ExchangeConfig) -> dict[str, Any]:

@@ -183,7 +183,8 @@ class ImportPlan:
             auto_delete=definition.get("auto_delete", bool, False),
             internal=definition.get("internal", bool, False),
         )
-        self._note_ignored(item, arguments.keys() - amqp.exchange_declaration(config)[1].keys())
+        _, effective = amqp.derived_exchange_declaration(config)
+        self._note_ignored(item, arguments.keys() - effective.keys())
         self.exchanges.append(PlannedExchange(item, namespace, config))
 
     def _add_queue(self, item: ImportItem, namespace: str, definition: Definition) -> None:

@@ -22,6 +22,7 @@ from node.protocols.rabbitmq_import.report import ImportItem, ImportReport
 from quorumq import errors
 from quorumq.policies import Policies
 from quorumq.v1 import policies_pb2 as pb
+from quorumq.v1.queues_pb2 import QueueConfig
 from quorumq.v1.routing_pb2 import ExchangeConfig
 
 _MATCH_US = 100  # A pattern may use all its steps.
@@ -71,6 +72,9 @@ class PolicyImporter:
         item, namespace, config, _ = planned
         matched = await self._to_fold(item, namespace, queue_kind(config))
         if config.stream:
+            own = self._plan.own_policies.get(item)
+            if own is not None and matched == (own, None):
+                return planned._replace(policy=_stream_limits(own.settings))
             if any(matched):
                 problem = "Only a stored policy can change the retention of a stream."
                 self._report.lacks(item, problem, "Set it with `quorumq topic alter`.")
@@ -163,6 +167,13 @@ class PolicyImporter:
                     # Older nodes would refuse a queue that has this field.
                     found[is_operator].settings.ClearField("ack_timeout_ms")
         return found.get(False, self._plan.own_policies.get(item)), found.get(True)
+
+
+def _stream_limits(settings: pb.PolicySettings) -> QueueConfig:
+    return QueueConfig(
+        retention_ms=settings.retention_ms or None,
+        length_bytes_max=settings.retention_bytes or settings.length_bytes_max or None,
+    )
 
 
 def _identity(policy: pb.Policy) -> tuple[str, str, bool]:

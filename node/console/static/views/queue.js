@@ -289,6 +289,7 @@ function settings({ namespace, name: queue, config, policy }) {
     const text = isQuantity ? exactQuantity(value, type) : (options?.[value] ?? value);
     return [label, `${text === "" ? blank : text}${origin}`];
   });
+  entries.push(["Declared arguments", config.arguments_json ?? ""]);
   return [
     effectiveSettings({ namespace, queue }),
     card("Queue settings", facts(Object.fromEntries(entries))),

@@ -77,6 +77,7 @@ function exchangeSettings({ config }) {
     config.hash_header && `Hashes header ${config.hash_header}`,
     config.hash_property && `Hashes ${config.hash_property}`,
     alternate !== undefined && `Alternate: ${exchangeLabel(alternate)}`,
+    (config.arguments_json ?? "{}") !== "{}" && `Arguments: ${config.arguments_json}`,
   ];
   return html`<span class="wrapped">${settings.filter(Boolean).join(" · ") || NONE}</span>`;
 }

@@ -77,6 +77,7 @@ class BacklogIndex:
         self.ttl_review.configure(settings)
         has_groups = settings.message_groups or self.groups is not None
         self.ready.is_strict = settings.is_declared or has_groups
+        self.ready.interleaves = settings.high_priority_from > 0
         if settings.rules is None or not settings.rules.drops_head:
             self.evictable = None
         elif self.evictable is None:

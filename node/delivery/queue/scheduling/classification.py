@@ -456,6 +456,8 @@ class Classifier:
         priorities, most = columns.priorities, priority_max(self._settings)
         if not (priorities and most):
             return bytes(len(places))
+        if self._settings.high_priority_from:
+            return [most if priorities[place] >= most else 0 for place in places]
         return [min(priorities[place], most) for place in places]
 
     def _expiries_ms(

@@ -22,6 +22,7 @@ _TENANTS_PER_BATCH_MAX = 256
 _STALE_TENANTS_MAX = 1_000
 
 OVERTAKES_MAX = 7
+_INTERLEAVED_RECORDS = 2  # as in RabbitMQ's quorum queues
 _STALE_ROWS_MAX = 64
 
 # Asks the scheduler to evaluate the waiting row with this id again.
@@ -47,7 +48,8 @@ class ReadyRows:
 
     `records_by_priority` is exact and has no zero counts. If the order `is_strict`, no record
     overtakes one with a higher priority, or an older one with the same priority. Without
-    `has_tenants`, all rows count as those of one tenant.
+    `has_tenants`, all rows count as those of one tenant. A strict order that `interleaves` serves
+    the oldest record after every two with the highest priority.
 
     A row in `requeued_at` comes after all records below that offset. To fit it between two records,
     a row's rank is twice its first ready offset.
@@ -55,6 +57,7 @@ class ReadyRows:
 
     def __init__(self, *, is_strict: bool = False, has_tenants: bool = True) -> None:
         self.is_strict = is_strict
+        self.interleaves = False
         self._tenant_mask = -1 if has_tenants else 0
         self.records_by_priority: dict[int, int] = {}
         self.requeued_at: dict[int, int] = {}
@@ -113,6 +116,9 @@ class ReadyRows:
     def next(self) -> tuple[int, int, int]:
         """Returns the next row, its ready bits and the most records that its lease may have."""
         priorities = self._tenants[self._fairness.next()]
+        if self.interleaves and len(self.records_by_priority) > 1:
+            row_id = priorities.next_interleaved()
+            return row_id, self._rows[row_id][1], 1
         if self.is_strict:
             row_id, following = priorities.next_strictly()
             row, bits = self._rows[row_id]
@@ -230,6 +236,14 @@ class PriorityPolicy:
         if self._is_overtaking or urgent == oldest:
             return urgent[1], sys.maxsize
         return oldest[1], self._overtaking_records // OVERTAKES_MAX
+
+    def next_interleaved(self) -> int:
+        """Returns the row of the next single record."""
+        chosen = urgent = self._first(max(self._heaps))
+        if self._overtaking_records >= _INTERLEAVED_RECORDS:
+            chosen = min(map(self._first, self._heaps))
+        self._is_overtaking = chosen == urgent
+        return chosen[1]
 
     def next_strictly(self) -> tuple[int, int | None]:
         """Returns the most urgent row, and the rank of the next one with its priority."""

@@ -29,7 +29,7 @@ def priority_max(settings: QueueSettings) -> int:
     if settings.ordered_by_key:
         return 0
     if settings.rules and settings.is_declared:
-        return settings.rules.priority_max
+        return settings.rules.priority_max or settings.high_priority_from
     return ADAPTED_PRIORITY_MAX
 
 
@@ -38,6 +38,8 @@ def priority_range(batch_features: int, columns: bytes, settings: QueueSettings)
     if not (batch_features & FEATURES["priority"] and (most := priority_max(settings))):
         return 0, 0
     priorities = set(Columns.FromString(columns).priorities) or {0}
+    if settings.high_priority_from:
+        priorities = {most if one >= most else 0 for one in priorities}
     return min(*priorities, most), min(max(priorities), most)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -29,10 +30,12 @@ from node.store.metadata.topics import subscription_settings as settings
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, namespace_of
 from node.store.metadata.topics.names import SEPARATOR
 from node.store.metadata.topics.queue_settings import NotForStreams, other_setting
+from node.store.metadata.topics.recorded_arguments import before_stored_declarations, with_recorded
 from node.store.metadata.topics.topic_settings import feature_level_of, settings_of, violations
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import Earliest, StartPosition
+from quorumq.v1.queues_pb2 import QueueConfig
 
 ATTRIBUTE_BYTES_MAX = 60 << 10
 # A message of 1 MiB fits with its attributes, even if an adapter stores them twice.
@@ -91,6 +94,10 @@ class QueueDeclarations:
         deadline = Deadline.of(call)
         if spec.is_stream:
             await self._subscriptions.router.ensure_cluster_version(features.STREAM_QUEUES)
+        if spec.config is not None and not self._stores_declarations():
+            older = deepcopy(spec.subscription_config)
+            older.declared.CopyFrom(before_stored_declarations(spec.config))
+            spec = replace(spec, subscription_config=older)
         # Such a name may stand for a subscription that this node has yet to learn of.
         write = self._objects.write if SEPARATOR in name else self._objects.create
         if (stored := await write(partial(self._declaration, key, name, spec), deadline)) is None:
@@ -118,6 +125,35 @@ class QueueDeclarations:
         if (queue := await self._opened(key, deadline)) is None:
             raise _no_queue(key)
         return queue
+
+    async def record_arguments(
+        self, queue: NamedQueue, asked: QueueConfig, call: Call, *, replaces: bool
+    ) -> QueueConfig | None:
+        """Applies `with_recorded` to a declared queue. Returns its settings if they change."""
+        if not self._stores_declarations():
+            return None
+        topic, row = self._rows(queue)
+        config = pb.SubscriptionConfig.FromString(row.settings)
+        recorded = with_recorded(config.declared, asked, replaces=replaces)
+        if recorded == config.declared or self._catalog.why_read_only(topic):
+            return None
+
+        def make() -> t.AlterSubscription:
+            if (latest := self._catalog.subscription_by_id(queue.subscription_id)) is None:
+                raise RequestRefused("OPERATION_CONFLICT", "the queue was deleted", retriable=True)
+            config.ParseFromString(latest.settings)
+            config.declared.CopyFrom(with_recorded(config.declared, asked, replaces=replaces))
+            return t.AlterSubscription(
+                subscription_id=latest.subscription_id,
+                settings_version=latest.settings_version,
+                settings=settings.stored(config),
+            )
+
+        await self._subscriptions.access.command(make, t.SubscriptionAltered, Deadline.of(call))
+        return config.declared
+
+    def _stores_declarations(self) -> bool:
+        return self._catalog.counters.machine_version >= features.STORED_DECLARATIONS
 
     async def set_attribute(
         self, queue: NamedQueue, name: str, derive: Callable[[bytes], bytes], call: Call

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from node.base.filters.selector import compile_selector
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.source import ConsumerOptions, MessageSource
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.replicated.queue import Counting, ReplicatedQueue, ReplicatedServices
+from node.messaging.queues.spec import QueueSpec
 from node.messaging.queues.streams.cursor import StreamCursor
 from node.messaging.queues.streams.options import StreamOptions
 from node.messaging.queues.streams.views import StreamViews
 from node.store.metadata.topics.queue_settings import NotForStreams
+from node.store.metadata.topics.stream_limits import altered_limits
+from node.store.metadata.topics.subscription_settings import LEASE_MS_MIN, bad_config
 from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.v1 import queues_pb2 as pb
 
@@ -44,11 +49,30 @@ class StreamQueue(ReplicatedQueue):
     def source(self, priority: int, options: ConsumerOptions | None = None) -> MessageSource:
         raise NotForStreams("taking single messages")
 
+    def ack_timeout_ms(self) -> int:
+        timeout_ms = self._row.subscription_config.declared.ack_timeout_ms
+        return max(timeout_ms, LEASE_MS_MIN) if timeout_ms else 0
+
+    def settings(self) -> pb.QueueInfo:
+        info = super().settings()
+        altered = altered_limits(info.config, self._row.topic_config)
+        if altered.ByteSize():
+            info.policy.CopyFrom(altered)
+        return info
+
+    async def confirm(self, spec: QueueSpec, call: Call) -> pb.QueueInfo | None:
+        info = await super().confirm(replace(spec, policy=None), call)
+        if info is None or spec.policy is None:
+            return info
+        if altered_limits(info.config, spec.topic_config) != info.policy:
+            raise bad_config("policy", "cannot change a stream queue; alter its topic instead")
+        return info
+
     async def purge(self, call: Call) -> int | None:
         raise NotForStreams("purging")
 
     def _settings_in_force(self) -> None:
-        """It has no timeouts, dead letters or expiry."""
+        """It has no leases, dead letters or expiry."""
 
     async def _counted(
         self, operation: Counting, request: CountQueueRequest, call: Call, deadline: Deadline

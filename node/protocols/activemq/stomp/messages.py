@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from node.api.destinations.calls import check_config
-from node.api.queues.streams import parse_age_ms
+from functools import lru_cache
+
 from node.base.filters.java_values import JavaFloat, PropertyValue
-from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.message import DEFAULT_PRIORITY, BodyType, Message
 from node.protocols.activemq.stomp.frames import Frame, StompError, quoted
 from node.protocols.activemq.stomp.names import DestinationNames
+from node.protocols.amqp.arguments import InvalidArgument, queue_config
 from quorumq.v1.queues_pb2 import QueueConfig
 
 _PRIORITY_MAX = 9
@@ -27,17 +27,17 @@ _BODY_TYPES = {"text": BodyType.TEXT, "bytes": BodyType.BYTES}
 _OPAQUE = (BodyType.MAP, BodyType.STREAM, BodyType.OBJECT)
 _NO_TRANSFORMATION = "this broker does not transform messages"
 
-_NUMBERS = {
-    "x-expires": "idle_expiry_ms",
-    "x-message-ttl": "message_ttl_ms",
-    "x-max-length": "length_max",
-    "x-max-length-bytes": "length_bytes_max",
-}
-_NAMES = {
-    "x-dead-letter-exchange": "dead_letter_exchange",
-    "x-dead-letter-routing-key": "dead_letter_routing_key",
-}
-_FIELDS = {**_NUMBERS, **_NAMES, "auto-delete": "auto_delete"}
+_NUMERIC_ARGUMENTS = (
+    *("x-expires", "x-message-ttl", "x-max-length", "x-max-length-bytes", "x-max-priority"),
+    *("x-stream-max-segment-size-bytes", "x-stream-filter-size-bytes"),
+)
+_TEXT_ARGUMENTS = (
+    "x-dead-letter-exchange",
+    "x-dead-letter-routing-key",
+    "x-queue-type",
+    "x-max-age",
+)
+_QUEUE_HEADERS = frozenset((*_NUMERIC_ARGUMENTS, *_TEXT_ARGUMENTS, "auto-delete"))
 
 
 def message_of(frame: Frame, names: DestinationNames, message_id: str, now_ms: int) -> Message:
@@ -139,32 +139,16 @@ def queue_settings(frame: Frame) -> QueueConfig | None:
     """Reads the headers with which RabbitMQ's clients give the settings of a queue to create.
     Returns None if the frame has none. Raises StompError."""
     headers = frame.headers
-    is_stream = headers.get("x-queue-type") == "stream"
-    if _FIELDS.keys().isdisjoint(headers) and not is_stream:
+    if _QUEUE_HEADERS.isdisjoint(headers):
         return None
-    config = QueueConfig(auto_delete=frame.flag("auto-delete"))
-    if is_stream:
-        config.MergeFrom(_stream_settings(headers.get("x-max-age")))
-    for header, field in _NUMBERS.items():
-        if (number := frame.number(header, 0)) < 0:
-            raise StompError(f"{header} must not be negative")
-        if header in headers:
-            setattr(config, field, number)
-    for header, field in _NAMES.items():
-        if header in headers:
-            setattr(config, field, headers[header])
+    texts = [(name, headers[name]) for name in _TEXT_ARGUMENTS if name in headers]
+    numbers = [(name, frame.number(name, 0)) for name in _NUMERIC_ARGUMENTS if name in headers]
     try:
-        check_config(config)
-    except RequestRefused as refused:
-        text = refused.error.message
-        for header, field in _FIELDS.items():
-            text = text.replace(f"config.{field}:", header)
-        raise StompError(text) from None
-    return config
+        return _queue_config((*texts, *numbers), frame.flag("auto-delete"))
+    except InvalidArgument as error:
+        raise StompError(str(error)[:300]) from None
 
 
-def _stream_settings(age: str | None) -> QueueConfig:
-    retention_ms = None if age is None else parse_age_ms(age)
-    if age is not None and retention_ms is None:
-        raise StompError(f"x-max-age must be an age such as 7D, not {quoted(age)}")
-    return QueueConfig(stream=True, durable=True, retention_ms=retention_ms)
+@lru_cache(maxsize=64)  # Clients repeat the headers with every message.
+def _queue_config(arguments: tuple[tuple[str, object], ...], auto_delete: bool) -> QueueConfig:
+    return queue_config(dict(arguments), durable=True, auto_delete=auto_delete)

@@ -6,17 +6,15 @@ same ends, so a path names one by its *properties key*, which encodes its routin
 
 from __future__ import annotations
 
-import base64
 import hashlib
-import math
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from decimal import Decimal
 from typing import Any
 from urllib.parse import quote, quote_plus
 
 from node.base.rpc.errors import bad_request
+from node.protocols.amqp.json_tables import json_value
 from node.protocols.amqp.record_headers import field_value, headers_of
 from node.protocols.amqp.tables import MalformedTable, decode_table
 from node.protocols.amqp.vhosts import vhost_of
@@ -151,21 +149,5 @@ def _argument(header: Header) -> Any:
     if header.type == HEADER_TYPE_BYTES:  # This is how `headers_of` stores tables and arrays.
         with suppress(MalformedTable):
             if (table := decode_table(header.value)).keys() == {""}:
-                return _as_json(table[""])
-    return _as_json(field_value(header))
-
-
-def _as_json(value: object) -> Any:
-    match value:
-        case str():
-            return value.encode(errors="replace").decode()
-        case bytes():
-            return base64.b64encode(value).decode()
-        case float() | Decimal():
-            return float(value) if math.isfinite(value) else str(value)
-        case Mapping():
-            return {_as_json(name): _as_json(inner) for name, inner in value.items()}
-        case list():
-            return [*map(_as_json, value)]
-        case _:
-            return value
+                return json_value(table[""])
+    return json_value(field_value(header))

@@ -28,8 +28,8 @@ _TOPICS_PER_CALL = 500
 _FEATURE_FLAGS = {
     "implicit_default_bindings": "Every queue is bound to the default exchange",
     "quorum_queue": "Queues are replicated with Raft",
-    # RabbitMQ ties at-least-once dead-lettering to this flag, so NServiceBus requires it.
-    "stream_queue": "Dead-lettering is at least once; queues of type stream are not supported",
+    "stream_filtering": "Consumers of a stream can filter its messages",
+    "stream_queue": "Queues can have the type stream",
 }
 
 _LISTENER_NAMES = {"mqtt_websocket": "http/web-mqtt", "stomp_websocket": "http/web-stomp"}

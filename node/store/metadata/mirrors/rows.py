@@ -241,8 +241,12 @@ class _RowCopier:
                 raise NotCopied(f"this cluster has one with another {old.difference(source)}")
             self._tables.drop(old)  # The source has replaced it, and its bindings follow.
             self._put_exchange(source)
-        elif old.default_alternate != source.default_alternate:
-            self._tables.put(replace(old, default_alternate=source.default_alternate))
+        else:
+            new = replace(old, default_alternate=source.default_alternate)
+            if self._is_copied(old):
+                new = replace(new, arguments_json=source.arguments_json)
+            if new != old:
+                self._tables.put(new)
 
     def _put_binding(self, source: StoredBinding) -> None:
         tables = self._tables

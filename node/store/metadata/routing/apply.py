@@ -37,8 +37,8 @@ def put_exchange(tables: RoutingTables, command: r.PutExchange) -> CatalogReply:
         return _add(tables, [new], [])
     if old.difference(new):
         return stale(f"exchange {new.name} has other settings")
-    if new.default_alternate not in ((), old.default_alternate):
-        tables.put(replace(old, default_alternate=new.default_alternate))
+    if (changed := old.declared_again(new)) != old:
+        tables.put(changed)
     return r.TopologyChanged(count=0)
 
 

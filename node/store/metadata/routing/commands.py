@@ -8,7 +8,7 @@ from node.store.metadata.routing.model import StoredBinding, StoredExchange
 
 
 class PutExchange(CatalogCommand):
-    """Creates an exchange, or replaces the `default_alternate` of an otherwise equal one."""
+    """Creates an exchange, or applies `declared_again` to an equivalent one."""
 
     exchange: StoredExchange
 

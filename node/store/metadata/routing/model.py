@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 
 EXCHANGES_MAX = 20_000
@@ -71,6 +71,15 @@ class StoredExchange:
     is_delayed: bool = False
     hash_header: str = ""
     hash_property: str = ""
+    arguments_json: str = ""  # as in ExchangeConfig; empty if they are not recorded
+
+    def declared_again(self, other: StoredExchange) -> StoredExchange:
+        """Returns this exchange after an equivalent declaration."""
+        arguments_json = self.arguments_json
+        if self.number and not arguments_json and other.arguments_json != "{}":
+            arguments_json = other.arguments_json
+        default_alternate = other.default_alternate or self.default_alternate
+        return replace(self, default_alternate=default_alternate, arguments_json=arguments_json)
 
     def difference(self, other: StoredExchange) -> str:
         """Returns the public name of a setting that makes two declarations differ, if any."""

@@ -8,6 +8,7 @@ from google.protobuf.message import Message
 
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.field_masks import refuse_unknown_fields
+from node.store.metadata.topics.recorded_arguments import check_arguments, has_original_arguments
 from node.store.metadata.topics.subscription_settings import (
     LEASED_RECORDS_MAX,
     bad_config,
@@ -28,9 +29,16 @@ _RANGES = {
     "length_bytes_max": (0, 2**53 - 1),
     "overflow": (0, pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX),
     "delivery_limit": (0, 9_999),
+    "default_delivery_limit": (0, 9_999),
+    "high_priority_from": (1, 255),
     "dead_letter_strategy": (1, pb.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE),
 }
+_RETENTION_RANGE = {"retention_ms": (1_000, 2**53 - 1)}
+_ARGUMENT_FIELDS = ("arguments_json", "arguments_added_later")
+_TYPE_DEFAULTS = ("default_delivery_limit", "high_priority_from")
 _NOT_IN_POLICY = (
+    *_ARGUMENT_FIELDS,
+    *_TYPE_DEFAULTS,
     "durable",
     "auto_delete",
     "single_active_consumer",
@@ -40,8 +48,16 @@ _NOT_IN_POLICY = (
     "stream",
     "retention_ms",
 )
-STREAM_FIELDS = ("stream", "durable", "retention_ms", "length_bytes_max")
-_NOT_COMPARED = ("dead_letter_strategy", "shows_delivery_count", "message_groups", "ack_timeout_ms")
+STREAM_LIMITS = ("retention_ms", "length_bytes_max")
+STREAM_FIELDS = ("stream", "durable", "ack_timeout_ms", *STREAM_LIMITS, *_ARGUMENT_FIELDS)
+_NOT_COMPARED = (
+    "dead_letter_strategy",
+    "shows_delivery_count",
+    "message_groups",
+    "ack_timeout_ms",
+    *_ARGUMENT_FIELDS,
+    *_TYPE_DEFAULTS,
+)
 
 
 class NotForStreams(RequestRefused):
@@ -58,18 +74,13 @@ def queue_type(config: pb.QueueConfig) -> str:
     return "quorum" if config.shows_delivery_count else "classic"
 
 
-def declared_type(config: pb.QueueConfig) -> str | None:
-    """Returns the queue's type, or None if it counts as classic only because none was recorded."""
-    kind = queue_type(config)
-    return kind if kind != "classic" or config.HasField("arguments_json") else None
-
-
 def check_config(config: pb.QueueConfig, policy: pb.QueueConfig | None = None) -> None:
     """Raises RequestRefused BAD_CONFIG, with a violation that names the field."""
-    check_values(config, "config", {"retention_ms": (1_000, 2**53 - 1)})
+    check_values(config, "config", _RETENTION_RANGE)
     if config.stream:
         _check_stream(config, policy)
-    elif config.HasField("retention_ms"):
+        return
+    if config.HasField("retention_ms"):
         raise bad_config("config.retention_ms", "applies only to a stream queue")
     if policy is not None:
         for field, _ in policy.ListFields():
@@ -88,8 +99,10 @@ def _check_stream(config: pb.QueueConfig, policy: pb.QueueConfig | None) -> None
         raise bad_config("config.durable", "must be set for a stream queue")
     if config.retention_ms % 1_000:
         raise bad_config("config.retention_ms", "must be a whole number of seconds")
-    if policy is not None and policy.ByteSize():
-        raise bad_config("policy", "does not apply to a stream queue; alter its topic instead")
+    if policy is not None:
+        if any(field.name not in STREAM_LIMITS for field, _ in policy.ListFields()):
+            raise bad_config("policy", "does not apply to a stream queue, apart from its retention")
+        check_values(policy, "policy", _RETENTION_RANGE)
 
 
 def check_values(settings: Message, prefix: str, ranges: Mapping[str, tuple[int, int]]) -> None:
@@ -99,6 +112,8 @@ def check_values(settings: Message, prefix: str, ranges: Mapping[str, tuple[int,
         name = f"{prefix}.{field.name}"
         if field.name == "selector":
             check_selector_setting(value)
+        elif field.name == "arguments_json":
+            check_arguments(value)
         elif isinstance(value, str) and len(value.encode()) > TEXT_BYTES_MAX:
             raise bad_config(name, f"is longer than {TEXT_BYTES_MAX} bytes")
         if allowed := ranges.get(field.name) or _RANGES.get(field.name):
@@ -122,10 +137,20 @@ def refuse_other_config(name: str, *, asked: pb.QueueConfig, current: pb.QueueCo
         return
     if asked.stream != current.stream:
         raise other_setting(name, "stream", f"'{queue_type(asked)}'", f"'{queue_type(current)}'")
-    for field in pb.QueueConfig.DESCRIPTOR.fields:
-        received, stored = _text(asked, field.name), _text(current, field.name)
-        if received != stored and field.name not in _NOT_COMPARED:
-            raise other_setting(name, field.name, received, stored)
+    fields = pb.QueueConfig.DESCRIPTOR.fields
+    compared = [one.name for one in fields if one.name not in _NOT_COMPARED]
+    if asked.dead_letter_strategy and not _may_add_strategy(asked, current):
+        compared.append("dead_letter_strategy")
+    for field in compared:
+        received, stored = _text(asked, field), _text(current, field)
+        if received != stored:
+            raise other_setting(name, field, received, stored)
+
+
+def _may_add_strategy(asked: pb.QueueConfig, current: pb.QueueConfig) -> bool:
+    """Returns whether an earlier release may have dropped the argument that a client repeats."""
+    is_known = has_original_arguments(current) or current.HasField("dead_letter_strategy")
+    return asked.HasField("arguments_json") and not is_known
 
 
 def other_setting(queue: str, field: str, received: str, stored: str) -> RequestRefused:
@@ -143,6 +168,9 @@ def _text(config: pb.QueueConfig, name: str) -> str:
     if name == "overflow":
         label = pb.QueueOverflow.Name(value or pb.QUEUE_OVERFLOW_DROP_HEAD)
         return repr(label.removeprefix("QUEUE_OVERFLOW_").lower().replace("_", "-"))
+    if name == "dead_letter_strategy":
+        is_at_least_once = value == pb.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE
+        return "'at-least-once'" if is_at_least_once else "'at-most-once'"
     if isinstance(value, bool):
         return f"'{str(value).lower()}'"
     is_set = any(field.name == name for field, _ in config.ListFields())

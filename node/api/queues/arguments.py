@@ -1,0 +1,9 @@
+"""Offers adapters the catalog's rules for the arguments of declarations."""
+
+from node.store.metadata.topics.recorded_arguments import (
+    ARGUMENTS_BYTES_MAX,
+    before_stored_declarations,
+    with_recorded,
+)
+
+__all__ = ["ARGUMENTS_BYTES_MAX", "before_stored_declarations", "with_recorded"]

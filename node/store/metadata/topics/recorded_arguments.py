@@ -1,0 +1,76 @@
+"""Checks the arguments that are stored with a declaration, and decides when they may be added.
+
+Tools such as Terraform replace a queue whose arguments do not read back as they were declared. The
+arguments that a queue is created with never change. A queue that was created without any, as by an
+earlier release, takes those of a later, equivalent declaration.
+"""
+
+from __future__ import annotations
+
+import json
+from copy import deepcopy
+
+from node.store.metadata.topics.subscription_settings import bad_config
+from quorumq.v1.queues_pb2 import QueueConfig
+
+ARGUMENTS_BYTES_MAX = 4_096
+# Earlier releases have accepted these arguments without storing a setting. Neither deletes data.
+_ADDED_SETTINGS = ("dead_letter_strategy", "ack_timeout_ms")
+
+
+def check_arguments(text: str) -> None:
+    """Raises RequestRefused BAD_CONFIG unless the text is a JSON object that fits."""
+    field = "config.arguments_json"
+    if len(text.encode()) > ARGUMENTS_BYTES_MAX:
+        raise bad_config(field, f"is longer than {ARGUMENTS_BYTES_MAX} bytes")
+    try:
+        is_object = isinstance(json.loads(text), dict)
+    except (ValueError, RecursionError):
+        is_object = False
+    if not is_object:
+        raise bad_config(field, "must be a JSON object")
+
+
+def before_stored_declarations(config: QueueConfig) -> QueueConfig:
+    """Returns the settings without those that need `features.STORED_DECLARATIONS`."""
+    older = deepcopy(config)
+    older.ClearField("arguments_json")
+    older.ClearField("arguments_added_later")
+    older.ClearField("default_delivery_limit")
+    older.ClearField("high_priority_from")
+    return older
+
+
+def has_original_arguments(config: QueueConfig) -> bool:
+    return config.HasField("arguments_json") and not config.arguments_added_later
+
+
+def with_recorded(current: QueueConfig, asked: QueueConfig, *, replaces: bool) -> QueueConfig:
+    """Returns the settings of a queue after an equivalent declaration.
+
+    Only one that `replaces` overwrites the arguments of another, because applications may disagree
+    about those that are not compared.
+    """
+    if has_original_arguments(current) or not _describes(asked, current):
+        return current
+    result = deepcopy(current)
+    for field, value in asked.ListFields():
+        if field.name in _ADDED_SETTINGS:
+            setattr(result, field.name, value)
+    if current.HasField("arguments_json"):
+        is_recorded = replaces or result != current
+    else:  # The type reads back in any case, which spares most queues a change of the catalog.
+        is_recorded = bool(json.loads(asked.arguments_json).keys() - {"x-queue-type"})
+    if is_recorded:
+        result.arguments_json = asked.arguments_json
+        result.arguments_added_later = True
+    return result
+
+
+def _describes(asked: QueueConfig, current: QueueConfig) -> bool:
+    """Returns whether there are arguments that also match the settings which are not compared."""
+    return (
+        asked.HasField("arguments_json")
+        and asked.shows_delivery_count == current.shows_delivery_count
+        and all(getattr(current, name) in (0, getattr(asked, name)) for name in _ADDED_SETTINGS)
+    )
