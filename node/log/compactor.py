@@ -95,7 +95,7 @@ class KeyCompactor:
         may_release = is_held and queues != self._queues_seen.get(local.group_id)
         is_dirty = end > max(progress.scanned_offset, machine.first_offset)
         has_work = is_dirty or may_release or progress.has_expiries(expired_until_ms)
-        if has_work and _is_worthwhile(store, end, store.stamp().wall_time_ms):
+        if has_work and _is_worthwhile(store, settings, end, store.stamp().wall_time_ms):
             submit = partial(self._submit, local, local.group.term, settings)
             await CompactionPass(store, submit, end=end, expired_until_ms=expired_until_ms).run()
             self._queues_seen[local.group_id] = queues
@@ -137,9 +137,9 @@ class KeyCompactor:
         return reply
 
 
-def _is_worthwhile(store: PartitionStore, end: int, now_ms: int) -> bool:
+def _is_worthwhile(store: PartitionStore, settings: TopicSettings, end: int, now_ms: int) -> bool:
     """A pass reads the whole partition. It waits until half of that is new, or for a millisecond
-    per record and KiB that it would read again."""
+    per record and KiB that it would read again, but no longer than `max.compaction.lag.ms`."""
     machine = store.machine
     scanned = machine.compaction.scanned_offset
     total, unscanned, beyond = (
@@ -147,7 +147,9 @@ def _is_worthwhile(store: PartitionStore, end: int, now_ms: int) -> bool:
         for offset in (0, scanned, max(scanned, end))
     )
     old, new = total - unscanned, unscanned - beyond
-    return new >= old or now_ms - machine.compaction.ended_at_ms >= old
+    limits = settings.kafka_limits
+    pause_ms = old if limits is None else min(old, limits.compaction_lag_ms)
+    return new >= old or now_ms - machine.compaction.ended_at_ms >= pause_ms
 
 
 def _queue_states(machine: PartitionMachine) -> _QueueStates:

@@ -28,6 +28,7 @@ from node.log.produce.service import ProduceService
 from node.partition.commands import SequenceRules, TransactionRef
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.kafka_configs import KafkaLimits
 from node.store.metadata.topics.producer_ids import ProducerIds
 from node.store.metadata.topics.topic_settings import settings_of
 from node.v1 import wire_pb2 as wire
@@ -45,6 +46,7 @@ class AppendTarget(NamedTuple):
     limits: BatchLimits
     first_offset: int  # This is what the replica on this node knows, or -1.
     uses_append_time: bool
+    kafka_limits: KafkaLimits | None
 
 
 class SelfFencedSequence(NamedTuple):
@@ -107,6 +109,7 @@ class LogWritingApi:
                 settings.limits,
                 first_offset,
                 settings.uses_append_time,
+                settings.kafka_limits,
             )
 
     async def append(

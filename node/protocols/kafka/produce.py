@@ -18,14 +18,13 @@ from weakref import WeakKeyDictionary
 from kafka.protocol.producer import ProduceRequest, ProduceResponse
 
 from node.api.auth.quotas import Traffic
-from node.api.records import BatchLimits
 from node.api.topics.log_writing import AppendTarget, SelfFencedSequence
 from node.api.transactions.fenced import ProducerEpoch
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from node.protocols.connection.server import ProtocolServer
-from node.protocols.kafka.batches.batch_decoder import RUN_BYTES, KafkaBatchDecoder
+from node.protocols.kafka.batches.batch_decoder import RUN_BYTES, KafkaBatchDecoder, RecordBounds
 from node.protocols.kafka.batches.batch_format import (
     CODEC_MASK,
     TRANSACTIONAL,
@@ -244,7 +243,7 @@ class KafkaProduce(KafkaModule):
         assert target is not None
         may_be_large = header.attributes & CODEC_MASK or len(data) > LARGE_BODY_BYTES
         async with self._inflations.reserved(user) if may_be_large else nullcontext():
-            decoder = KafkaBatchDecoder(data, header, keeps_times=not target.uses_append_time)
+            decoder = self._decoder(data, header, target)
             for size in decoder.steps(target.limits.batch_bytes_max):
                 await self._yield_after(size)
             batch = decoder.batch
@@ -252,6 +251,21 @@ class KafkaProduce(KafkaModule):
             if len(batch) > max(LARGE_BODY_BYTES, _GROWTH_MAX * len(data)):
                 return await self._log.append(target, batch, sequence, call.context)
         return await self._log.append(target, batch, sequence, call.context)
+
+    def _decoder(
+        self, data: bytes, header: KafkaBatchHeader, target: AppendTarget
+    ) -> KafkaBatchDecoder:
+        bounds = None
+        if (limits := target.kafka_limits) is not None:
+            now_ms = self._api.wall_ms()
+            bounds = RecordBounds(
+                earliest_ms=now_ms - limits.timestamp_before_ms,
+                latest_ms=now_ms + limits.timestamp_after_ms,
+                decompressed_bytes_max=limits.decompressed_record_bytes,
+            )
+        return KafkaBatchDecoder(
+            data, header, keeps_times=not target.uses_append_time, bounds=bounds
+        )
 
     async def _yield_after(self, size: int) -> None:
         self._unyielded_bytes += size
@@ -291,19 +305,18 @@ class KafkaProduce(KafkaModule):
             for data, pending in zip(topic.partition_data, batches, strict=True):
                 if room and pending.code in _RECORD_FAULTS and pending.target is not None:
                     async with self._inflations.reserved(call.context.principal.name):
-                        faults = await self._faults(
-                            bytes(data.records), pending.target.limits, room
-                        )
+                        faults = await self._faults(bytes(data.records), pending.target, room)
                     pending.name_records(faults)
                     room -= len(faults)
 
-    async def _faults(self, data: bytes, limits: BatchLimits, count_max: int) -> dict[int, str]:
+    async def _faults(self, data: bytes, target: AppendTarget, count_max: int) -> dict[int, str]:
         """Returns what is wrong with each invalid record, by its index in the batch."""
         faults: dict[int, str] = {}
+        limits = target.limits
         if len(data) > limits.record_bytes_max:
             return faults  # The batch was refused for its own size, without being decoded.
         with suppress(KafkaRefused):  # The error message describes a fault of the whole batch.
-            decoder = KafkaBatchDecoder(data, parse_header(data))
+            decoder = self._decoder(data, parse_header(data), target)
             for size in decoder.decompression(limits.batch_bytes_max):
                 await self._yield_after(size)
             for index, (size, fault) in enumerate(decoder.examine(limits)):

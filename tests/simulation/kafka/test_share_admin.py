@@ -96,6 +96,7 @@ async def test_configs_change_only_the_settings_that_they_name_and_outlast_the_g
         (30_000, 3, ""),
     ]
     assert await group.configure(share_session_timeout_ms=4_000) == "INVALID_CONFIG"
+    assert await group.configure(share_isolation_level="read_uncommitted") == "INVALID_CONFIG"
     given = {"share_session_timeout_ms": 4_000, "share_heartbeat_interval_ms": 1_000}
     assert await group.configure(wire.AlterConfigsRequest, **given) == "NONE"
     assert await settings() == (30_000, 5, "")

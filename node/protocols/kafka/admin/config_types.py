@@ -133,7 +133,7 @@ TOPIC_CONFIGS: dict[str, ConfigDefinition] = {
     "max.compaction.lag.ms": integer(LONG_MAX, 1),
     "max.decompressed.message.bytes": integer(INT_MAX - 8, 1, INT_MAX - 8),
     "max.message.bytes": integer(1_048_588, 0, INT_MAX),
-    # Kafka's default is one hour, but no timestamp is refused for being in the future.
+    # Kafka's default is one hour, which would refuse records that earlier releases have accepted.
     "message.timestamp.after.max.ms": integer(LONG_MAX, 0),
     "message.timestamp.before.max.ms": integer(LONG_MAX, 0),
     "message.timestamp.type": choice("CreateTime", "LogAppendTime"),

@@ -64,8 +64,8 @@ GROUP_CONFIGS: dict[str, ConfigDefinition] = {
     DEAD_LETTER_CONFIG: ConfigDefinition(
         ConfigType.STRING, "", _is_topic, "a topic name that does not begin with __"
     ),
+    "share.isolation.level": choice("read_committed"),
     # These have no effect. Their defaults say what happens instead.
-    "share.isolation.level": choice("read_committed", "read_uncommitted"),
     "errors.deadletterqueue.copy.record.enable": boolean("true"),
     **{f"{protocol}.assignment.interval.ms": integer(0, 0, _HOUR_MS) for protocol in _PROTOCOLS},
 }

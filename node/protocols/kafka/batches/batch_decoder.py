@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import chain, islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import zstandard
 from aiokafka.errors import CorruptRecordException
@@ -58,19 +58,46 @@ _CACHED_NAME_LENGTH_MAX = 200
 _ANY_HEADER = KafkaBatchHeader(0, 0, 0, 0, record_count=1)  # passes the checks of a produced batch
 
 
+class RecordBounds(NamedTuple):
+    """Holds what a topic's Kafka configs allow at one moment."""
+
+    earliest_ms: int
+    latest_ms: int
+    decompressed_bytes_max: int
+
+    def check_time(self, timestamp_ms: int | None) -> None:
+        if timestamp_ms is None or timestamp_ms == NO_TIMESTAMP:
+            return
+        if not self.earliest_ms <= timestamp_ms <= self.latest_ms:
+            text = f"timestamp {timestamp_ms} is not within {self.earliest_ms} to {self.latest_ms}"
+            raise KafkaRefused(KafkaCode.INVALID_TIMESTAMP, text)
+
+    def check_size(self, size: int) -> None:
+        if size > self.decompressed_bytes_max:
+            raise invalid(f"a record of {size} bytes exceeds max.decompressed.message.bytes")
+
+
 class KafkaBatchDecoder:
     """Decodes one batch in steps, so that its caller can let other work run in between.
 
     Every method raises KafkaRefused for a batch that must not be stored.
     """
 
-    def __init__(self, data: bytes, header: KafkaBatchHeader, *, keeps_times: bool = True) -> None:
+    def __init__(
+        self,
+        data: bytes,
+        header: KafkaBatchHeader,
+        *,
+        keeps_times: bool = True,
+        bounds: RecordBounds | None = None,
+    ) -> None:
         """`header` must come from `parse_header(data)`, which checks size and checksum. Without
         `keeps_times`, the records get no timestamps, so that all readers see their append time."""
         _check_header(header)
         self.batch = b""  # This is the result of `steps`. It is compressed if the input was.
         self._data = data
         self._keeps_times = keeps_times
+        self._bounds = bounds
         self._header = header
         self._body = memoryview(b"")
         self._step_items = 0  # the records and headers of the latest step
@@ -174,6 +201,8 @@ class KafkaBatchDecoder:
             if record.timestamp != last_timestamp_ms and keeps_times:
                 last_timestamp_ms = record.timestamp
                 timestamp = _timestamp_field(record.timestamp)
+                if self._bounds is not None:
+                    self._bounds.check_time(record.timestamp)
             rest = timestamp
             if record.headers or (not timestamp and keeps_times):
                 rest = self._rest(record.timestamp, timestamp, record.headers)
@@ -188,6 +217,8 @@ class KafkaBatchDecoder:
             encoded.append(rest if key is None else _KEY[len(key)] + key + rest)
             if is_full:
                 break
+        if self._bounds is not None and self._header.attributes & batch_format.CODEC_MASK:
+            self._bounds.check_size(max(map(len, encoded), default=0))
         self._record_count += len(encoded)
         self._step_items = len(encoded) + self._header_count - headers_before
         return encoded

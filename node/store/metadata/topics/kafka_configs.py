@@ -1,14 +1,45 @@
 """Stores the configs that Kafka clients gave a topic, as part of its serialized settings.
 
 They therefore change atomically with the settings, and are backed up and restored with them. Only
-the Kafka adapter interprets them, except for the timestamp type, which applies to every producer.
+the Kafka adapter interprets them, except for the timestamp type and the maximum compaction lag.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from node.v1.definitions_pb2 import KafkaConfig, StoredKafkaConfigs
+
+_UNLIMITED = 2**63 - 1
+_NUMBER = re.compile(r"\+?[0-9]{1,20}")
+
+
+class KafkaLimits(NamedTuple):
+    """Holds the limits that have no setting in `TopicConfig`."""
+
+    timestamp_before_ms: int
+    timestamp_after_ms: int
+    decompressed_record_bytes: int
+    compaction_lag_ms: int
+
+
+def kafka_limits_of(settings: bytes) -> KafkaLimits | None:
+    """Returns None if the topic has none of them."""
+    given = {
+        name: int(text)
+        for name, text in kafka_configs_of(settings).items()
+        if _NUMBER.fullmatch(text)
+    }
+    difference_ms = given.get("message.timestamp.difference.max.ms", _UNLIMITED)
+    limits = KafkaLimits(
+        timestamp_before_ms=given.get("message.timestamp.before.max.ms", difference_ms),
+        timestamp_after_ms=given.get("message.timestamp.after.max.ms", difference_ms),
+        decompressed_record_bytes=given.get("max.decompressed.message.bytes", _UNLIMITED),
+        compaction_lag_ms=given.get("max.compaction.lag.ms", _UNLIMITED),
+    )
+    return limits if min(limits) < _UNLIMITED else None
 
 
 def kafka_configs_of(settings: bytes) -> dict[str, str]:

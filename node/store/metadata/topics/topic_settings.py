@@ -13,7 +13,7 @@ from cluster.controller.model import REPLICATION_FACTOR_MAX
 from node.base.records.ingest import BYTES_LIMIT, FEATURE_LEVELS, BatchLimits, features_at
 from node.partition import commands
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.topics.kafka_configs import uses_append_time
+from node.store.metadata.topics.kafka_configs import KafkaLimits, kafka_limits_of, uses_append_time
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
 from node.v1.definitions_pb2 import StoredKafkaConfigs, StoredRedisKey
 from quorumq.v1 import admin_pb2 as pb
@@ -84,6 +84,7 @@ class TopicSettings:
     local_retention_bytes: int
     local_retention_ms: int
     uses_append_time: bool = False
+    kafka_limits: KafkaLimits | None = None
 
     @property
     def is_tiered(self) -> bool:
@@ -186,6 +187,7 @@ def _parse_common(settings: bytes, version: int) -> TopicSettings:
         local_retention_bytes=config.local_retention_bytes,
         local_retention_ms=config.local_retention_ms,
         uses_append_time=uses_append_time(StoredKafkaConfigs.FromString(settings).kafka_configs),
+        kafka_limits=kafka_limits_of(settings),
     )
 
 
