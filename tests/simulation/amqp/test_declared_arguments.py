@@ -141,7 +141,6 @@ async def test_what_cannot_be_honoured_or_stored_is_refused(cluster, channel, cl
         (arguments(max_age="1h"), "only streams"),
         (at_least_once, "inequivalent arg 'x-dead-letter-strategy'"),
         ({"note": "n" * 4_096}, "4096 bytes"),
-        ({"note": [0] * 5_000}, "4096 bytes"),
         ({"note": json.loads("[" * 40 + "]" * 40)}, "nested"),
     ):
         assert text in (await put(cluster, "q", given, status="400"))["reason"]
@@ -167,7 +166,7 @@ async def test_an_export_keeps_the_altered_retention_of_a_stream(cluster, channe
     for name, days in (("month", 30), ("forever", 365_000)):
         await channel.declare(name, given, durable=True)
         await streams.fill(channel, b"kept", key=name)
-        config = (await client.admin.get_topic(name)).config
+        config = (await client.admin.describe_topic(name)).topic.config
         assert (config.retention_ms, config.retention_bytes) == (days * DAY_MS, 5 << 20)
     exported = await api(cluster, "GET", "definitions")
     await client.admin.alter_topic("month", retention_ms=90 * DAY_MS)

@@ -148,6 +148,7 @@ class QueueSettings:
     rules: QueueRules | None = None
     is_declared: bool = False  # DeclareQueue created it, so it has rules and a strict order.
     ack_timeout_ms: int = 0
+    high_priority_from: int = 0  # If it is set, the queue has two priorities.
     by_policy: frozenset[str] = frozenset()  # the fields of PolicySettings that a policy decides
 
     @property
@@ -186,7 +187,7 @@ class QueueSettings:
         return backoff_ms(failed_attempts, self.retry_delay_ms, self.retry_delay_ms_max)
 
 
-_DERIVED_FIELDS = ("rules", "is_declared", "ack_timeout_ms", "by_policy")
+_DERIVED_FIELDS = ("rules", "is_declared", "ack_timeout_ms", "high_priority_from", "by_policy")
 _QUEUE_FIELDS = tuple(f.name for f in fields(QueueSettings) if f.name not in _DERIVED_FIELDS)
 _FIELDS = {
     pb.SUBSCRIPTION_KIND_STREAM: ("revoke_timeout_ms", "idle_expiry_ms"),
@@ -321,8 +322,18 @@ def with_defaults(kind: int, settings: bytes) -> pb.SubscriptionConfig:
         if not config.HasField(name):
             setattr(config, name, value)
     if kind == pb.SUBSCRIPTION_KIND_QUEUE and not config.HasField("failed_attempts_max"):
-        config.failed_attempts_max = _FAILED_ATTEMPTS_MAX if config.dead_letter_topic else 0
+        config.failed_attempts_max = _default_attempts_max(config)
     return config
+
+
+def _default_attempts_max(config: pb.SubscriptionConfig) -> int:
+    """A limit that nobody has asked for applies only if dead letters have somewhere to go."""
+    if config.dead_letter_topic:
+        return _FAILED_ATTEMPTS_MAX
+    has_limit = config.declared.HasField("default_delivery_limit")
+    if has_limit and effective_config(config).HasField("dead_letter_exchange"):
+        return config.declared.default_delivery_limit + 1
+    return 0
 
 
 @lru_cache(maxsize=SUBSCRIPTIONS_MAX)  # Leaders call this on every tick.
@@ -333,6 +344,8 @@ def queue_settings(settings: bytes) -> QueueSettings:
     if not config.HasField("declared"):
         return QueueSettings(**values)
     declared = effective_config(config)
+    if not declared.priority_max:
+        values["high_priority_from"] = declared.high_priority_from
     parsed = QueueSettings(**values, rules=rules_of(declared), is_declared=True)
     return with_ack_timeout(parsed, declared.ack_timeout_ms)
 
