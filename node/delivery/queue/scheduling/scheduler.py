@@ -535,7 +535,11 @@ class LeaseScheduler:
         is_head_needed = leases.is_open or rules.drops_head or self.targeting.needs_turns
         if rules.has_length_limit and self._length.exceeds(backlog, rules, divisor=2):
             self.recalls.request()
-        if rules.priority_max and self._hold_for_classification(is_head_needed, is_scanned):
+        # Most quorum queues never see a priority, and must not wait for a scan of their backlog.
+        has_priorities = rules.priority_max or (
+            settings.high_priority_from and backlog.classifier.has_priorities_ahead
+        )
+        if has_priorities and self._hold_for_classification(is_head_needed, is_scanned):
             return False
         if not rules.drops_head or self._store.machine.machine_version < features.DECLARED_QUEUES:
             return True
