@@ -45,6 +45,7 @@ from node.api.auth.source_recorder import SourceRecorder
 from node.api.backup import BackupApi
 from node.api.broker import BrokerApi
 from node.api.channels import ChannelApi
+from node.api.context import RequestContext
 from node.api.destinations.calls import DestinationApi
 from node.api.exchanges.calls import RoutingApi
 from node.api.mirrors.calls import MirrorApi
@@ -273,6 +274,9 @@ class Services:
             router, store, exchanges, names_of, self._tasks, self._counters, admit
         )
 
+    async def _open_default_target(self, namespace: str) -> None:
+        await self.api.destinations.open_dead_letter_queue(RequestContext(namespace=namespace))
+
     def _build_consuming(self, channels: NodeChannels) -> None:
         router, counters, wall_ms = self._router, self._counters, self._wall_ms
         self._channels = SharedChannels(channels)
@@ -384,6 +388,7 @@ class Services:
             counters=counters,
             budget=dispatchers.budget,
             tasks=tasks,
+            open_default_target=self._open_default_target,
         )
         self._live = LiveFanOut(cluster, self._routing.work, counters, tasks)
         declarations = QueueDeclarations(self._objects, admin.topics, admin.subscriptions)
@@ -598,7 +603,6 @@ class Services:
             self._admin,
             self._queues.streams.readers,
             self._admission,
-            dead_letters=self._dead_letters,
             live=self._live,
         )
 

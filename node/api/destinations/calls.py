@@ -41,7 +41,6 @@ from node.api.queues.named_queues import NamedQueueApi
 from node.base.records.ingest import BYTES_LIMIT, FEATURES, PRIORITY_MAX, BatchLimits
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
-from node.delivery.dead_letters.memory import MemoryLetters
 from node.messaging.live.service import LiveFanOut
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.handle import QueueHandle
@@ -53,7 +52,6 @@ from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.queue import ExclusiveQueue
 from node.messaging.routing.router import Route, RoutedQueue
 from node.messaging.routing.service import RoutingCore
-from node.partition.queues.turn import LetterRoute
 from node.store.metadata.holding_queues import (
     HOLDING_ATTRIBUTE,
     HOLDING_EXCHANGE,
@@ -71,12 +69,9 @@ from node.v1.objects_pb2 import AuditedQueue
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import Earliest, StartPosition
 from quorumq.v1.queues_pb2 import (
-    DEATH_REASON_REJECTED,
-    DeathOrigin,
     DeleteQueueRequest,
     QueueConfig,
 )
-from quorumq.v1.records_pb2 import Record
 
 __all__ = [
     "DestinationApi",
@@ -127,7 +122,6 @@ class DestinationApi:
         readers: TopicReaders,
         admission: Admission,
         *,
-        dead_letters: MemoryLetters,
         live: LiveFanOut,
     ) -> None:
         self.directory = DestinationDirectory(
@@ -150,7 +144,6 @@ class DestinationApi:
             "DeleteTopic", self._delete_unused_topic, DELETE_TOPIC
         )
         self._admin = admin
-        self._dead_letters = dead_letters
         self._named = NamedQueueApi(queues, admission)
         self._watchers: dict[Callable[[], None], None] = {}
         self._is_change_due = False
@@ -256,25 +249,10 @@ class DestinationApi:
             await self._admission.authorize(ticket, None, lambda *_: (_consuming(queue),))
             await ticket.guard(partial(run, ticket.check))
 
-    async def held_record(
-        self, topic: str, place: tuple[int, int], context: RequestContext
-    ) -> Record:
-        """Reads a record again that a queue has delivered to the caller."""
-        request = pb.GetRecordRequest(
-            topic=topic, partition=place[0], offset=place[1], max_message_bytes=2 * BYTES_LIMIT
-        )
-        with AS_REFUSALS:
-            return (await self._admin.partitions.get_record(request, context)).record
-
-    async def store_dead_letter(
-        self, record: Record, queue: str, origin: DeathOrigin, context: RequestContext
-    ) -> None:
-        """Adds a record that the caller holds and has rejected to ActiveMQ.DLQ, which must be open.
-
-        It needs no right, like the dead-lettering of a queue, and modifies the record.
-        """
-        route = LetterRoute(DEFAULT_EXCHANGE, DEAD_LETTER_QUEUE)
-        self._dead_letters.submit(context.namespace, queue, [record], DEATH_REASON_REJECTED, route)
+    @property
+    def has_default_target(self) -> bool:
+        """Returns whether every queue's leader understands DEFAULT_TARGET_PREFIX."""
+        return self._catalog.counters.machine_version >= features.DEAD_LETTER_OUTCOMES
 
     # --- sending ---------------------------------------------------------------------------------
 

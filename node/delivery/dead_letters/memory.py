@@ -81,6 +81,7 @@ class MemoryLetters:
         reason: DeathReason,
         route: LetterRoute,
         on_end: Callable[[bool], None] | None = None,
+        explanation: str = "",
     ) -> None:
         """Routes copies of the records in order. Those beyond PENDING_BYTES_MAX are dropped.
 
@@ -90,7 +91,7 @@ class MemoryLetters:
             pending = self._pending[namespace, route]
         except TaskGroupClosing:
             return
-        origin = DeathOrigin(at_ms=self.wall_ms())
+        origin = DeathOrigin(at_ms=self.wall_ms(), reason=explanation)
         for accepted, record in enumerate(records):
             if self._pending_bytes >= PENDING_BYTES_MAX:
                 self._report_excess(namespace, queue, len(records) - accepted)

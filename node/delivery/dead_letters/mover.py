@@ -31,6 +31,7 @@ from node.delivery.dead_letters.letters import numbered_by, retry_after_s
 from node.delivery.dead_letters.reading import GivenUp, next_batch
 from node.delivery.dead_letters.routes import Destination, RoutedLetter, RoutePlan
 from node.delivery.dead_letters.storing import LetterStore, TargetPartition
+from node.delivery.dead_letters.targets import ACTIVEMQ_ROUTE
 from node.delivery.dead_letters.transit import DestinationKey, Outcome, Transit
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
@@ -44,7 +45,6 @@ from node.store.metadata.restore.apply import hidden_shared_count
 from node.store.metadata.restore.commands import restore_of
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
 from node.store.metadata.topics.model import Topic, namespace_of
-from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
 from node.store.replica.fetching import Fetcher
 from node.store.tiering.errors import NotCached
 from quorumq.v1.queues_pb2 import DeathOrigin
@@ -59,7 +59,6 @@ OVERTAKING_MAX = 100_000
 _DEATH_US = 25  # to add a death to a record
 _DEATHS_PER_STEP = 50
 _ASK_S = 10.0
-_ACTIVEMQ_ROUTE = LetterRoute(DEFAULT_EXCHANGE, DEAD_LETTER_QUEUE)
 
 
 @dataclass(eq=False)
@@ -202,7 +201,7 @@ class _QueueMover:
         route = self._leader.dead_letters.route_of(row.first_number)
         is_for_activemq = route is None and row.reason.startswith(DEFAULT_TARGET_PREFIX)
         if is_for_activemq and not self._leader.settings().dead_letter_topic:
-            return _ACTIVEMQ_ROUTE
+            return ACTIVEMQ_ROUTE
         return route
 
     async def _record(self, oldest: int, outcome: Outcome) -> None:

@@ -7,6 +7,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from node.base.rpc.errors import RequestRefused
+from node.partition.queues.turn import LetterRoute
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.partition_router import full_name
@@ -23,8 +24,10 @@ from node.store.metadata.topics.model import (
     TopicGrowth,
     namespace_of,
 )
-from node.store.metadata.topics.names import escape
+from node.store.metadata.topics.names import DEAD_LETTER_QUEUE, escape
 from node.store.metadata.topics.subscription_settings import QueueSettings
+
+ACTIVEMQ_ROUTE = LetterRoute(DEFAULT_EXCHANGE, DEAD_LETTER_QUEUE)
 
 _OWN_SUBSCRIPTION = "queue"  # A queue without an object is this subscription of its topic.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import cast
 
 from cluster.tasks import TaskGroup
@@ -12,6 +12,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import WorkBudget
 from node.base.work.runners import PacedWork
 from node.delivery.dead_letters.routes import LetterCopy, destination_deleted
+from node.delivery.dead_letters.targets import ACTIVEMQ_ROUTE
 from node.log.events.unroutable import UnroutableMessages
 from node.log.produce.publisher import BatchingPublisher
 from node.messaging.queues.refused_copies import RefusedCopies
@@ -43,7 +44,10 @@ class RoutingCore:
         counters: NodeCounters,
         budget: WorkBudget,
         tasks: TaskGroup,
+        open_default_target: Callable[[str], Awaitable[None]],
     ) -> None:
+        """`open_default_target` creates the ActiveMQ.DLQ of a namespace."""
+        self._open_default_target = open_default_target
         self.work = PacedWork(budget)
         self.catalog = catalog = partitions.catalog
         queues = QueueDirectory(catalog)
@@ -70,6 +74,8 @@ class RoutingCore:
         """
         if not self.barrier.is_current():
             await self.barrier.catch_up(Deadline(HOLD_S))
+        if exchange == ACTIVEMQ_ROUTE.exchange and record.subject == ACTIVEMQ_ROUTE.routing_key:
+            await self._open_default_target(namespace)
         route = await self.router.resolve(
             namespace, exchange, keys, lambda: record.headers, record=lambda: record
         )

@@ -14,7 +14,7 @@ from node.partition.queues.old_versions import DEAD_LETTER_RETRY_MS, retries_dea
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, History, Lease, Waiting
 from node.partition.queues.tables import WaitingTable
-from node.partition.queues.turn import CLIENT_EXPIRED, FINAL_REASONS, QueueTurn
+from node.partition.queues.turn import CLIENT_EXPIRED, FINAL_REASONS, STORED_BY_ADAPTER, QueueTurn
 
 # Isolation costs a round trip per record, and most losses are not caused by a record. A larger
 # window is therefore redelivered normally once before its records become suspects.
@@ -118,7 +118,7 @@ class Requeuer:
             cause = Cause.UNSPECIFIED
         elif cause is Cause.REJECTION and reason == CLIENT_EXPIRED:
             cause = Cause.TTL
-        elif cause is Cause.REJECTION and reason in FINAL_REASONS:
+        elif cause is Cause.REJECTION and self._is_final(reason):
             cause, is_kept = FINAL_REASONS[reason]
             self._queue.settled.add(row.base_offset, bits)
             self._queue.count_removed(cause, row.base_offset, bits, now_ms, is_dead_letter=is_kept)
@@ -132,6 +132,11 @@ class Requeuer:
         letters.add(
             DeadLetters(row.base_offset, bits, history, number, now_ms, reason, headers, cause)
         )
+
+    def _is_final(self, reason: str) -> bool:
+        if reason == STORED_BY_ADAPTER:
+            return self._machine_version < features.DEAD_LETTER_OUTCOMES
+        return reason in FINAL_REASONS
 
     def _with_failure(self, history: History, reason: str) -> History:
         kept_reason = reason if self._turn.keeps_attempts else None

@@ -21,7 +21,7 @@ CLIENT_EXPIRED = "Message Expired"  # the reason of a record that has expired in
 # Protocol adapters reject records with these reasons if they need no dead letter from the queue.
 DISCARDED_EXPIRED = "%expired"
 DISCARDED_UNDELIVERABLE = "%undeliverable"
-STORED_BY_ADAPTER = "%dead-lettered"
+STORED_BY_ADAPTER = "%dead-lettered"  # Only releases before machine version 25 send it.
 # The cause of each, and whether the record counts as dead-lettered.
 FINAL_REASONS = {
     DISCARDED_EXPIRED: (Cause.TTL, False),

@@ -7,8 +7,9 @@ import pytest
 from node.api.context import RequestContext
 from node.api.queues.consuming import Disposition
 from node.base.rpc.errors import RequestRefused
+from node.protocols.activemq.destinations.destination import parse_destination
 from quorumq.v1 import admin_pb2 as admin
-from quorumq.v1.queues_pb2 import DeclareQueueRequest
+from quorumq.v1.queues_pb2 import DeclareQueueRequest, DeleteQueueRequest
 from tests.simulation.consume.test_redriving import ended
 from tests.simulation.destinations.harness import DLQ, with_destinations
 
@@ -54,6 +55,33 @@ async def test_poisoned_messages_are_listed_and_redriven(cluster):
     assert [one.body.decode() for one in returned if one.destination.name == "pre"] == bodies
     assert all(one.properties == {"n": 1} for one in returned)
     assert (await cluster.queue(DLQ)).ready_messages == 0
+
+
+@pytest.mark.parametrize("transaction", [None, "tx"])
+@with_destinations(nodes=1)
+async def test_a_rejection_counts_as_a_dead_letter_only_if_it_is_kept(cluster, *, transaction):
+    await declare(cluster, "pre")
+    jms, temporary = cluster.jms(), "temp-queue://ID:a:1"
+    await jms.client.create_temporary(parse_destination(temporary))
+    names = "pre", "auto", temporary
+    for name in names:
+        await jms.send(name, "kept")
+        await jms.send(name, "discarded", is_persistent=False)
+    consumer = await jms.subscribe(",".join(names))
+    last = (await consumer.take(6))[-1]
+    await cluster.api().queues.delete_queue(DeleteQueueRequest(name=DLQ), RequestContext())
+    jms.client.begin("tx")
+    consumer.subscription.settle(
+        last.tag, Disposition.REJECT, cumulative=True, transaction=transaction, cause="boom"
+    )
+    await jms.client.commit("tx")
+    await asyncio.sleep(3)
+    for name in names:
+        account = (await cluster.queue(name)).account
+        assert (account.dead_lettered, account.removed) == (1, 1), name
+    for letter in await (await jms.subscribe(DLQ)).take(3):
+        assert letter.message.body == b"kept"
+        assert letter.message.properties == {"dlqDeliveryFailureCause": "boom"}
 
 
 @pytest.mark.longer

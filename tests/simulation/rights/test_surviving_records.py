@@ -6,6 +6,7 @@ import pytest
 
 from node.api.auth import forwards
 from node.api.auth.permissions import Action
+from node.api.queues.consuming import Disposition
 from node.cli.backup import small_topics
 from quorumq.v1 import admin_pb2, mqtt_pb2, queues_pb2, routing_pb2
 from tests.simulation.amqp.client import closes
@@ -98,6 +99,21 @@ async def test_a_redrive_closes_its_destination_as_far_as_its_source_is_denied(s
         await site.manage.admin.redrive(request, root())
         await asyncio.sleep(3)
     await check(site, closed=["all", "from-pay"], readable=["from-shop", "shop"])
+
+
+@with_users(nodes=1)
+async def test_the_rejections_of_a_queue_without_a_target_close_activemq_dlq(users):
+    await users.user("ann", "consume default/*", "deny consume pay")
+    await queue(users, "pay")
+    worker = await users.jms("worker", "produce pay", "consume pay")
+    await worker.send("pay", "SECRET")
+    consumer = await worker.subscribe("pay")
+    consumer.subscription.settle((await consumer.take())[0].tag, Disposition.REJECT)
+    await worker.flush()
+    await delete_queue(users, "pay")
+    await check(users, closed=["ActiveMQ.DLQ"])
+    await users.grant("ann", "consume ActiveMQ.DLQ")
+    assert "SECRET" in await pull(users, "ann", "ActiveMQ.DLQ", 1_000)
 
 
 @with_users(nodes=1)

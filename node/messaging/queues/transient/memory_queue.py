@@ -23,6 +23,7 @@ from node.base.filters.records import record_predicate
 from node.base.records.groups import GROUP_HEADER_BYTES, group_of
 from node.base.records.headers import with_headers
 from node.base.rpc.errors import RequestRefused
+from node.delivery.dead_letters.targets import ACTIVEMQ_ROUTE
 from node.delivery.push.rotation import ReceiverRotation
 from node.delivery.push.source import (
     NO_OPTIONS,
@@ -48,7 +49,7 @@ from node.messaging.queues.transient.spill import SpillAccount, SpillPage, Spill
 from node.messaging.queues.transient.targeted import TargetedConsumers
 from node.partition.accounts.account import Cause, Totals, with_total
 from node.partition.accounts.balance import Balance
-from node.partition.queues.turn import FINAL_REASONS, LetterRoute, backoff_ms
+from node.partition.queues.turn import DEFAULT_TARGET_PREFIX, FINAL_REASONS, LetterRoute, backoff_ms
 from node.store.metadata.topics.subscription_settings import rules_of
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
@@ -77,6 +78,14 @@ class Ending(Enum):
     NODE_LOST = "NodeLost"
 
 
+class _DeadLetter(NamedTuple):
+    message: HeldMessage
+    reason: pb.DeathReason
+    headers: bytes
+    route: LetterRoute
+    explanation: str
+
+
 class InMemoryQueueHost(Protocol):
     """Describes what a queue needs from its node."""
 
@@ -94,6 +103,7 @@ class InMemoryQueueHost(Protocol):
         reason: pb.DeathReason,
         route: LetterRoute,
         on_end: Callable[[bool], None] | None = None,
+        explanation: str = "",
     ) -> None:
         """Takes a message for the queue's dead-letter exchange, and calls no queue meanwhile.
         `on_end` learns whether a destination has stored it."""
@@ -197,7 +207,7 @@ class InMemoryQueue:
         self._counts = _Counts(since_ms=host.wall_ms())
         self._ready = ReadyMessages()
         self._spilled = SpillAccount(target.name)
-        self._dead_letters: deque[tuple[HeldMessage, pb.DeathReason, bytes, LetterRoute]] = deque()
+        self._dead_letters: deque[_DeadLetter] = deque()
         self._consumers = ReceiverRotation(is_single_active=config.single_active_consumer)
         # Once there is one, it serves all consumers, and `_consumers` wakes none.
         self._targeted: TargetedConsumers | None = None
@@ -492,7 +502,7 @@ class InMemoryQueue:
         headers: bytes = b"",
         on_lost: Callable[[], None] | None = None,
     ) -> None:
-        """Keeps no reason, and never loses a settlement."""
+        """Never loses a settlement."""
         if self.is_closed:
             return
         config, (first_ms, longest_ms) = self.config, self._limits.retry_delays_ms
@@ -511,7 +521,7 @@ class InMemoryQueue:
                 self._count_removed(cause, 1, is_dead_letter=is_kept)
                 self._forget(message)
             elif disposition is Disposition.REJECT:
-                self._drop(message, pb.DEATH_REASON_REJECTED, headers)
+                self._drop(message, pb.DEATH_REASON_REJECTED, headers, reason)
             elif disposition is Disposition.RETURN:
                 message.deliveries -= 1
                 self._ready.push(message)
@@ -733,13 +743,19 @@ class InMemoryQueue:
             self.unsettled_count += 1
         return SourcedMessage(Record.FromString(data), message.deliveries, message)
 
-    def _drop(self, message: HeldMessage, reason: pb.DeathReason, headers: bytes = b"") -> None:
+    def _drop(
+        self, message: HeldMessage, reason: pb.DeathReason, headers: bytes = b"", text: str = ""
+    ) -> None:
         self._host.counters.transient_dropped_messages += 1
-        if (route := self._letter_route()) is None:
+        route = self._letter_route()
+        if route is None and text.startswith(DEFAULT_TARGET_PREFIX):
+            route = ACTIVEMQ_ROUTE
+        if route is None:
             self._count_removed(_CAUSES[reason], 1)
             self._forget(message)
             return
-        self._dead_letters.append((message, reason, headers, route))
+        explanation = text.removeprefix(DEFAULT_TARGET_PREFIX)
+        self._dead_letters.append(_DeadLetter(message, reason, headers, route, explanation))
         if len(self._dead_letters) == 1:  # Otherwise `_resume` is due.
             self._send_dead_letters()
 
@@ -756,7 +772,7 @@ class InMemoryQueue:
         for _ in range(_DROPS_PER_TURN):
             if not letters:
                 return
-            message, reason, headers, former_route = letters[0]
+            message, reason, headers, former_route, explanation = letters[0]
             route = self._letter_route() or former_route  # Its policy may have been deleted.
             if message.page is not None and message.page.is_lost:
                 self._host.counters.transient_unreadable_messages += 1
@@ -769,7 +785,8 @@ class InMemoryQueue:
             else:
                 self._counts.letters_in_transit += 1
                 on_end = partial(self._letter_ended, _CAUSES[reason])
-                self._host.dead_letter(self, with_headers(data, headers), reason, route, on_end)
+                record = with_headers(data, headers)
+                self._host.dead_letter(self, record, reason, route, on_end, explanation)
             letters.popleft()
             self._forget(message)
         self._resume_after(0)

@@ -251,9 +251,12 @@ class TransientQueues:
         reason: DeathReason,
         route: LetterRoute,
         on_end: Callable[[bool], None] | None = None,
+        explanation: str = "",
     ) -> None:
         namespace = namespace_of(queue.key)
-        self._dead_letters.submit(namespace, queue.name, [record], reason, route, on_end)
+        self._dead_letters.submit(
+            namespace, queue.name, [record], reason, route, on_end, explanation
+        )
 
     def queue_closed(self, queue: InMemoryQueue) -> None:
         del self._held[queue.target.token]

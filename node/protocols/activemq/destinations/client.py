@@ -254,7 +254,7 @@ class Client:
             if (failure := ended.failure) is not None:
                 raise DestinationError(Problem.ROLLED_BACK, failure.text, failure.refusal)
             with ExitStack() as stack:
-                acks, afterwards = await enlist(held, stack, lambda one: one.feed.keeps_rejected())
+                acks, afterwards = await enlist(held, stack, lambda one: one.feed.can_reject())
                 await self._sender.commit(ended, [*acks, *other_acks])
         except BaseException as error:
             # This is safe even if the outcome is unknown: a release does not affect a prepared

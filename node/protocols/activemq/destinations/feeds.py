@@ -26,7 +26,6 @@ from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.records import generated_id, message_of
 from quorumq.v1.queues_pb2 import QueueConfig
-from quorumq.v1.records_pb2 import Record
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,13 +72,11 @@ class Receiver(Protocol):
 
 
 class Delivered(NamedTuple):
-    """Remembers an unacknowledged message. It has its record only if no topic stores that."""
+    """Remembers an unacknowledged message."""
 
     feed: Feed
     receipt: Any
     message_id: str
-    delivery_count: int
-    record: Record | None
 
 
 class Attachment(Protocol):
@@ -121,7 +118,7 @@ class FeedOrigin(NamedTuple):
 class Feed:
     """Implements `PushReceiver`, and outlives its consumption while messages are unsettled.
 
-    Unless its queue `keeps_rejected` messages, they have to be copied to ActiveMQ.DLQ instead.
+    Unless its queue `keeps_rejected` messages, a rejection asks it to use ActiveMQ.DLQ.
     """
 
     source: SettlingSource
@@ -139,6 +136,7 @@ class Feed:
         # This returns whether a message may arrive soon, where the source's count is not enough.
         self.may_have_more: Callable[[], Awaitable[bool]] | None = None
         self._sink = sink
+        self._api = parts.api.destinations
         self._wall_ms = parts.api.wall_ms
         is_no_local = sink.options.is_no_local and origin.destination.is_topic
         is_own = sink.options.is_own or partial(_has_id_prefix, f"{parts.connection_id}:")
@@ -148,6 +146,10 @@ class Feed:
 
     def attached(self, consumption: Attachment) -> None:
         self._consumption, self.source = consumption, consumption.source
+
+    def can_reject(self) -> bool:
+        """Returns False during an upgrade, if the queue's leader might drop a rejected message."""
+        return self._api.has_default_target or not self.origin.topic or self.keeps_rejected()
 
     def wake(self) -> None:
         if self._consumption is not None:
@@ -173,8 +175,7 @@ class Feed:
             self._skip(receipt, has_expired=not is_own)
             return
         self.held += not self.is_auto_ack
-        kept = record if not self.origin.topic and not self.keeps_rejected() else None
-        delivered = Delivered(self, receipt, message.message_id, count, kept)
+        delivered = Delivered(self, receipt, message.message_id)
         self._sink.accept(message, delivered, count - 1)
 
     def cancelled(self, why: RequestRefused) -> None:

@@ -11,14 +11,14 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from functools import partial
 
-from node.api.exchanges.publishing import PATIENCE_S
 from node.api.queues.consuming import (
+    DEFAULT_TARGET_PREFIX,
     DISCARDED_EXPIRED,
-    STORED_BY_ADAPTER,
     Disposition,
     SettlingSource,
 )
 from node.api.queues.ledger import (
+    Settlement,
     Tagged,
     by_consumer,
     receipt_of,
@@ -28,11 +28,11 @@ from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.feeds import Delivered, Feed
 from node.protocols.activemq.destinations.parts import ClientParts
-from quorumq.v1.queues_pb2 import DeathOrigin
 
 CAUSE_BYTES_MAX = 1_000
 # A client that never waits for its settlements must not make sources pile up.
 _SOURCES_MAX = 256
+_UPGRADE_PAUSE_S = 5.0
 
 
 @dataclass(slots=True, eq=False)
@@ -72,14 +72,13 @@ class Settlements:
         for feed, deliveries in by_feed.items():
             feed.held -= len(deliveries)
             current = self.touch(feed.source)
+            receipts = list(map(receipt_of, deliveries))
             is_dead_letter = disposition is Disposition.REJECT and cause != DISCARDED_EXPIRED
-            if is_dead_letter and not feed.keeps_rejected():
-                work = self._copy_and_settle(feed, deliveries, cause, current)
-                current.add(self._parts.start(work, "dead letters"))
+            if is_dead_letter and not feed.can_reject():
+                self._parts.start(_return_later(feed.source, receipts), "rejections")
                 continue
             # A lost lease has the effect of a release, which therefore cannot fail.
             is_final = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
-            receipts = list(map(receipt_of, deliveries))
             on_lost = current.note_loss if is_final else None
             feed.source.settle(receipts, disposition, reason=cause, on_lost=on_lost)
 
@@ -125,42 +124,27 @@ class Settlements:
         except RequestRefused as refused:
             current.note_refusal(refused)
 
-    async def _copy_and_settle(
-        self, feed: Feed, deliveries: list[Delivered], cause: str, current: _Unflushed
-    ) -> None:
-        """A failure between the two steps leaves the messages in both queues."""
-        receipts = list(map(receipt_of, deliveries))
-        try:
-            for one in deliveries:
-                async with asyncio.timeout(PATIENCE_S):
-                    await self._store_dead_letter(one, cause)
-        except (RequestRefused, TimeoutError) as error:
-            text = f"a message could not be dead-lettered: {str(error) or 'it took too long'}"
-            current.failure = DestinationError(Problem.ACKNOWLEDGEMENT_LOST, text)
-            feed.source.settle(receipts, Disposition.REQUEUE)
-        else:
-            feed.source.settle(
-                receipts, Disposition.REJECT, reason=STORED_BY_ADAPTER, on_lost=current.note_loss
-            )
-            await self._flush_sources({feed.source: None}, current)
 
-    async def _store_dead_letter(self, delivered: Delivered, cause: str) -> None:
-        parts, feed, record = self._parts, delivered.feed, delivered.record
-        api, source = parts.api.destinations, feed.origin
-        origin = DeathOrigin(
-            failed_attempts=delivered.delivery_count, at_ms=parts.api.wall_ms(), reason=cause
-        )
-        if record is None:
-            place = origin.partition, origin.offset = feed.source.place_of(delivered.receipt)
-            origin.topic, origin.subscription = source.topic, source.subscription
-            record = await parts.retrying(partial(api.held_record, source.topic, place))
-        await parts.retrying(api.open_dead_letter_queue)
-        await api.store_dead_letter(record, source.queue, origin, parts.new_context())
+async def _return_later(source: SettlingSource, receipts: list[object]) -> None:
+    """The pause keeps a consumer from spinning, and a return counts toward no delivery limit."""
+    await asyncio.sleep(_UPGRADE_PAUSE_S)
+    source.settle(receipts, Disposition.RETURN)
 
 
 async def _flush(source: SettlingSource, _context: object) -> None:
     await source.flush()
 
 
-def fitted_cause(cause: str) -> str:
-    return cause.encode(errors="replace")[:CAUSE_BYTES_MAX].decode(errors="ignore")
+def rejections(taken: Tagged[Delivered], cause: str) -> list[Settlement[Delivered]]:
+    """Asks those queues for ActiveMQ.DLQ that have no dead-letter target of their own."""
+    by_reason: dict[str, Tagged[Delivered]] = {}
+    for tag, delivered in taken:
+        reason = cause if delivered.feed.keeps_rejected() else DEFAULT_TARGET_PREFIX + cause
+        by_reason.setdefault(reason, []).append((tag, delivered))
+    return [
+        Settlement(some, Disposition.REJECT, _fitted(reason)) for reason, some in by_reason.items()
+    ]
+
+
+def _fitted(reason: str) -> str:
+    return reason.encode(errors="replace")[:CAUSE_BYTES_MAX].decode(errors="ignore")

@@ -27,7 +27,7 @@ from node.protocols.activemq.destinations.errors import DestinationError, Proble
 from node.protocols.activemq.destinations.feeds import Delivered, Feed, Receiver, SubscribeOptions
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.parts import ClientParts
-from node.protocols.activemq.destinations.settling import Settlements, fitted_cause
+from node.protocols.activemq.destinations.settling import Settlements, rejections
 from node.protocols.activemq.destinations.transactions import Held, OpenTransactions, Transaction
 from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
@@ -136,14 +136,18 @@ class Subscription:
         within: Transaction | None,
         cause: str,
     ) -> int:
-        if taken:
-            cause = cause and fitted_cause(cause)
-            if within is None:
-                self.settlements.settle(taken, disposition, cause)
-            else:
-                held = within.settlements.setdefault(self._restore, [])
-                held.append(Settlement(taken, disposition, cause))
-            self.resume()
+        if not taken:
+            return 0
+        if disposition is Disposition.REJECT:
+            settlements = rejections(taken, cause)
+        else:
+            settlements = [Settlement(taken, disposition, "")]
+        if within is None:
+            for settlement in settlements:
+                self.settlements.settle(*settlement)
+        else:
+            within.settlements.setdefault(self._restore, []).extend(settlements)
+        self.resume()
         return len(taken)
 
     def expire(self, tag: int, *, cumulative: bool = False, first: int = 0) -> int:

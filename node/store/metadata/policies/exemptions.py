@@ -76,7 +76,7 @@ _WILDCARD = Exemption(
     "JMS and STOMP subscribers of several topics, which would receive acknowledged messages again",
 )
 _ACTIVEMQ_DLQ = Exemption(
-    ("idle_expiry_ms",), f"{DEAD_LETTER_QUEUE}, which a dead letter would not create again"
+    ("idle_expiry_ms",), f"{DEAD_LETTER_QUEUE}, which holds the dead letters of other queues"
 )
 _OWN_DEAD_LETTERS = Exemption(
     DEAD_LETTER_FIELDS, "queues with their own dead-letter topic, which receives their dead letters"

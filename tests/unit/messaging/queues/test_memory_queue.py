@@ -47,7 +47,7 @@ class RecordingHost:
     def has_dead_letter_room(self, _queue, _route):
         return self.has_room
 
-    def dead_letter(self, _queue, record, reason, _route, on_end=None):
+    def dead_letter(self, _queue, record, reason, _route, on_end=None, _explanation=""):
         if on_end is not None:
             on_end(True)
         self.dead.append((record.value, pb.DeathReason.Name(reason).removeprefix("DEATH_REASON_")))
