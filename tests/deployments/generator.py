@@ -210,9 +210,39 @@ class _StepSource:
     def _change_majority(self) -> Steps:
         if self._unavailable:
             yield from self.recovery()
-        else:
-            self._unavailable.append(self._random.choice(self._topology.queue_names[1:]))
-            yield m.LoseMajority(self._unavailable[-1])
+            return
+        links = list(self._dead_letter_links()) or [self._topology.queue_names[:2]]
+        source, target = self._random.choice(links)
+        self._unavailable.append(target)
+        yield m.LoseMajority(target)
+        # An outage is short, so traffic and a change follow at once.
+        self._filled += [source] * 3
+        yield from (replace(one, exchange="", key=source) for one in self._publish())
+        yield from self._take()
+        changes = (self._replace_queue, self._move_bindings, self._change_policy)
+        yield from self._random.choice(changes)()
+
+    def _dead_letter_links(self) -> Iterator[tuple[str, str]]:
+        for name, queue in self._topology.queues.items():
+            exchange = queue.arguments.get("x-dead-letter-exchange")
+            targets = [
+                one.destination for one in self._topology.bindings if one.exchange == exchange
+            ]
+            if exchange == "":
+                targets = [queue.arguments.get("x-dead-letter-routing-key")]
+            yield from (
+                (name, one) for one in targets if one != name and one in self._topology.queues
+            )
+
+    def _move_bindings(self) -> Steps:
+        """Gives the bindings of an unavailable queue to another, and replaces the former."""
+        name = self._unavailable[-1]
+        other = self._random.choice([one for one in self._topology.queue_names if one != name])
+        for at, binding in enumerate(self._topology.bindings):
+            if binding.destination == name:
+                self._topology.bindings[at] = replace(binding, destination=other)
+                yield self._topology.bindings[at]
+        yield from self._replace_queue()
 
     def _restore(self) -> Steps:
         yield m.Restore(self._queue_in_use(), f"@copy{next(self._numbers)}")

@@ -156,7 +156,7 @@ class OpenWire(Receiver):
 
     async def _take(self, _count):
         arrived = await self.consumer.take(len(self.consumer.dispatches))
-        return [(_text(one), one) for one in arrived if one.message is not None]
+        return [(dispatched_text(one), one) for one in arrived if one.message is not None]
 
     async def _acknowledge(self, dispatch):
         self.consumer.ack([dispatch], AckType.INDIVIDUAL)
@@ -165,7 +165,7 @@ class OpenWire(Receiver):
         await self.client.close()
 
 
-def _text(dispatch):
+def dispatched_text(dispatch):
     is_text = isinstance(dispatch.message, TextMessage)
     return text_of(dispatch) if is_text else bytes(dispatch.message.content).decode()
 

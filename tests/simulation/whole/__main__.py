@@ -13,11 +13,9 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 from tests.simulation.__main__ import seeds_of
-from tests.simulation.whole import admin_calls, pairs
+from tests.simulation.whole import admin_calls, features, pairs
 from tests.simulation.whole.mutants import MUTANTS
 from tests.simulation.whole.run import first_detection, run_seed
-
-_PAIRS_SHOWN_MAX = 40
 
 
 def main():
@@ -36,14 +34,15 @@ def main():
 
 
 def _run_all(arguments):
-    totals, seed_counts, pair_counts = Counter(), Counter(), Counter()
+    totals, seed_counts = Counter(), Counter()
+    reached_pairs = set()
     broken, failed = defaultdict(list), 0
     spawn = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(arguments.processes, mp_context=spawn) as pool:
         for report in pool.map(partial(run_seed, focus=arguments.focus), arguments.seeds):
             totals.update(report.facts)
             seed_counts.update(list(+report.facts))
-            pair_counts.update(pairs.reached(report.facts))
+            reached_pairs.update(report.pairs)
             for rule in dict(report.violations):
                 broken[rule].append(report.seed)
             if report.violations:
@@ -54,19 +53,22 @@ def _run_all(arguments):
     for name in sorted(seed_counts):
         print(f"{seed_counts[name]:6} {totals[name]:8}  {name}")
     if not arguments.focus:
-        _print_coverage(pair_counts, totals)
+        _print_coverage(reached_pairs, totals)
     print(f"\n{len(arguments.seeds)} seeds, {failed} failed")
     for rule, seeds in sorted(broken.items()):
         print(f"{len(seeds):6}  {rule}: {' '.join(map(str, seeds[:20]))}")
     return 1 if failed else 0
 
 
-def _print_coverage(pair_counts, totals):
+def _print_coverage(reached_pairs, totals):
     possible = pairs.possible()
-    reached = possible & set(pair_counts)
-    print(f"\n{len(reached)} of {len(possible)} pairs of features reached; the rarest, in seeds:")
-    for pair in sorted(sorted(possible), key=pair_counts.__getitem__)[:_PAIRS_SHOWN_MAX]:
-        print(f"{pair_counts[pair]:6}  {' + '.join(pair)}")
+    reached = possible & reached_pairs
+    print(f"\n{len(reached)} of {len(possible)} pairs of features have acted on one resource")
+    for name in features.names():
+        met = {other for pair in reached if name in pair for other in pair} - {name}
+        missed = set(features.names()) - met - {name}
+        label, shown = ("only", met) if len(met) < len(missed) else ("all but", missed)
+        print(f"{len(met):6}  {name}: {label} {' '.join(sorted(shown)) or 'itself'}")
     for pair, reason in pairs.IMPOSSIBLE.items():
         print(f"left out: {' + '.join(pair)}, because {reason}")
     missed = sorted(admin_calls.PLAYED - admin_calls.called(totals))

@@ -30,12 +30,14 @@ class FinalState:
     `waiting` has pairs of a message and a queue. `totals` has the counts of "expired" and
     "exhausted" records by queue. `node_totals` has those of "evicted" and "overflowed" records, or
     is None if a crash may have lost counts. `accounts` has the MessageAccount of each queue.
+    `default_dead_letters` counts what ActiveMQ.DLQ has received.
     """
 
     waiting: set
     totals: dict
     node_totals: dict | None
     accounts: dict = field(default_factory=dict)
+    default_dead_letters: float = 0
 
 
 class Accounting:
@@ -61,6 +63,24 @@ class Accounting:
             if ledger.origin is None and message.met_full_queue:
                 self._check_refusal(message)
         self._check_totals()
+        if ledger.origin is None:  # A backup captures the queues at different times.
+            for queue in self._state.accounts:
+                self._check_dead_letter_count(queue)
+
+    def _check_dead_letter_count(self, queue):
+        """A destination must have received each message that the queue counts as dead-lettered."""
+        accounts = self._state.accounts
+        if any(accounts[one].began_late for one in (queue, *queue.targets)):
+            return
+        kept = 0 if queue.targets else self._state.default_dead_letters
+        for target in queue.targets:
+            direct = (one for one in self._ledger.messages.values() if target in one.route.queues)
+            confirmed = (one for one in direct if one.confirmed_at < NEVER)
+            kept += accounts[target].received
+            kept -= sum(bool(self._was_stored(one, target)) for one in confirmed)
+        if (counted := accounts[queue].dead_lettered) > kept:
+            text = f"{queue.name} counts {counted}, but destinations have kept at most {kept}"
+            self.violations.append(("dead letters miscounted", text))
 
     def expectation(self, queue):
         """Returns what the broker's account of the queue must show."""

@@ -62,7 +62,15 @@ async def drain(world):
             cause: sum(node.counters[name] for node in nodes)
             for cause, name in _NODE_COUNTERS.items()
         }
-    return FinalState(waiting, totals, node_totals, accounts)
+    return FinalState(waiting, totals, node_totals, accounts, await _default_dead_letters(world))
+
+
+async def _default_dead_letters(world):
+    try:
+        described = await world.client.admin.describe_subscription("ActiveMQ.DLQ", SUBSCRIPTION)
+    except NotFound:
+        return 0
+    return inf if described.account.began_late else described.account.received
 
 
 def _has_held_groups(world, queue):

@@ -98,6 +98,12 @@ class WholeCluster(Amqp10Cluster, KafkaCluster):
         self.options = replace(self.options, host=host, retention_interval_ms=1_000)
         self.service_options = replace(self.service_options, records_history=True)
 
+    def topic_names(self):
+        """Returns those that any running node knows."""
+        catalogs = [one.catalog for one in self.brokers()]
+        shared = {row.topic.name for one in catalogs for row in one.shared.rows()}
+        return shared | {topic.name for one in catalogs for topic in one.topics()}
+
     def use_store(self, store, users):
         self.remote, self.store_users = store, users
         users.append(self)

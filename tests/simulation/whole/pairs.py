@@ -1,60 +1,37 @@
 """Makes rare features meet in ordinary seeds, and finds the pairs that seeds have reached."""
 
+from collections import defaultdict
 from itertools import combinations
 from random import Random
 
-# A feature has taken part in a seed if that has counted a fact which begins with one of its texts.
-EVIDENCE = {
-    "added_nodes": "nodes added",
-    "amqp": ("delivered by AMQP get", "delivered by AMQP consume", "published over AMQP"),
-    "amqp10": ("delivered by AMQP 1.0", "accepted over AMQP 1.0", "AMQP 1.0 transaction"),
-    "amqp_transactions": "AMQP transaction",
-    "backups": "backups",
+from tests.simulation.whole import features
+from tests.simulation.whole.ledger import NEVER
+
+# The ledger knows the queues of these features' clients, by the names that they have there.
+CLIENTS = {
+    "amqp": ("AMQP", "AMQP get", "AMQP consume"),
+    "amqp10": ("AMQP 1.0", "AMQP 1.0 destination"),
+    "amqp_transactions": ("AMQP transaction",),
+    "fast_workers": ("fast worker",),
+    "jms": ("JMS", "JMS transaction"),
+    "kafka": ("Kafka",),
+    "kafka_shares": ("share group",),
+    "kafka_transactions": ("Kafka transaction",),
+    "native_calls": ("native publish", "native pull"),
+    "native_streams": ("native stream",),
+    "native_transactions": ("native transaction",),
+    "redis": ("Redis",),
+    "sqs": ("SQS",),
+    "stomp": ("STOMP", "STOMP transaction"),
+}
+# These act on whole nodes, and so on every resource, in a seed that has counted one of the facts.
+NODE_WIDE = {
+    "added_nodes": ("nodes added",),
     "clock_jumps": ("clocks set back", "short clock jump"),
-    "connections": "rpc: ListConnections",
-    "delayed_topics": "delayed message of a topic",
-    "encryption": "encrypted node",
-    "exclusive_queues": ("exclusive queue that refuses", "delivered by an exclusive queue"),
-    "fan_out": "fan-out: grouped",
-    "fast_workers": "delivered by fast worker",
-    "group_shares": "provisioned queue",
-    "growth": "partitions added to a queue",
-    "jms": ("stored by JMS", "delivered by JMS"),
-    "kafka": ("produced over Kafka", "read by Kafka"),
-    "kafka_admin": ("Kafka config set", "leader elected by Kafka"),
-    "kafka_groups": ("group coordinators placed", "group abandoned"),
-    "kafka_members": "record read by a Kafka group",
-    "kafka_share_admin": "share group parked",
-    "kafka_shares": ("delivered by share group", "accepted by a share group"),
-    "kafka_transactions": "Kafka transaction",
-    "kafka_zones": ("read with LogAppendTime", "sent to another replica"),
-    "mirrors": "mirror: ",
-    "moving_in": "moving in: ",
-    "mqtt": "mqtt-deliver: ok",
-    "mqtt_mappings": "mqtt: mapped",
-    "native_calls": ("stored by native publish", "delivered by native pull"),
-    "native_streams": ("stored by native stream", "delivered by native stream"),
-    "native_transactions": "native transaction",
-    "operator": "operator: ",
-    "placements": "moved out of a shared group",
-    "policies": "policy set",
-    "redis": ("stored by Redis", "Redis entry"),
-    "redis_expiry": "Redis key",
-    "redis_pubsub": "Pub/Sub message received",
-    "redrives": "redrives",
-    "reports": "reports compared",
-    "reused_names": ("redis name", "amqp name"),
-    "schedules": "scheduled occurrences",
-    "selectors_and_groups": "selective queue",
-    "session_queues": "delivered by a queue with auto-delete",
-    "sqs": ("stored by SQS", "delivered by SQS"),
-    "stomp": ("stored by STOMP", "delivered by STOMP"),
-    "stream_queues": "delivered by a stream queue",
-    "stream_transactions": "stream transaction",
-    "tiering": "tiering: objects recorded",
-    "transfer_limits": "transfer limit changed",
-    "upgrades": "rolling upgrade",
-    "workers": "several workers",
+    "encryption": ("encrypted node",),
+    "transfer_limits": ("transfer limit changed",),
+    "upgrades": ("rolling upgrade",),
+    "workers": ("several workers",),
 }
 IMPOSSIBLE = {("group_shares", "upgrades"): "a restart redistributes the message groups"}
 # These are too costly or too demanding to meet each other by chance.
@@ -86,12 +63,24 @@ def with_operator(seeds):
     return [seed for seed in seeds if "operator" in required_features(seed)]
 
 
-def reached(facts):
-    """Returns the pairs of the features that have taken part in a seed."""
-    counted = list(+facts)
-    found = [name for name, texts in EVIDENCE.items() if any(f.startswith(texts) for f in counted)]
-    return set(combinations(sorted(found), 2))
+def reached(world):
+    """Returns the pairs of features that have acted on one resource."""
+    actors = defaultdict(set, {name: set(some) for name, some in world.actors.items()})
+    for client, name in _uses(world.ledger):
+        actors[name] |= {feature for feature, clients in CLIENTS.items() if client in clients}
+    everywhere = {name for name, facts in NODE_WIDE.items() if any(map(world.facts.get, facts))}
+    return {pair for some in actors.values() for pair in combinations(sorted(some | everywhere), 2)}
+
+
+def _uses(ledger):
+    for message in ledger.messages.values():
+        if message.confirmed_at < NEVER:
+            yield from ((message.producer, queue.name) for queue in message.route.queues)
+            if message.route.exchange:
+                yield message.producer, message.route.exchange
+    for one in ledger.all_handlings():
+        yield one.consumer.partition("#")[0], one.queue.name
 
 
 def possible():
-    return set(combinations(sorted(EVIDENCE), 2)) - set(IMPOSSIBLE)
+    return set(combinations(features.names(), 2)) - set(IMPOSSIBLE)

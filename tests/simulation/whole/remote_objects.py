@@ -49,6 +49,9 @@ class RemoteObjects:
                 for name in {one.name for one in remote.segments(known)} - self._recorded:
                     self._recorded.add(name)
                     self._world.facts["tiering: objects recorded"] += 1
+                    topics = node.broker.catalog.topics()
+                    owners = (one.name for one in topics if group.group_id in one.group_ids)
+                    self._world.acted_on("tiering", *owners)
                     if name not in self._store.objects and name not in self._deleted:
                         self._report("recorded before its upload", name)
 

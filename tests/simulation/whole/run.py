@@ -30,6 +30,7 @@ class SeedReport:
     facts: Counter = field(default_factory=Counter)
     violations: list = field(default_factory=list)
     context: list = field(default_factory=list)
+    pairs: set = field(default_factory=set)
     steps: int = 0
 
     def failure(self):
@@ -75,7 +76,7 @@ def _draw_world(random, report, focus, patch):
     """Returns the World, and the feature that runs alone in it or ""."""
     required = {focus} if focus else pairs.required_features(report.seed)
     layout = Layout(Random(random.random()))
-    has_faults = random.random() < (0.9 if focus else 0.6)
+    has_faults = random.random() < (0.6 if focus in ("", "deployments") else 0.9)
     if required & {"added_nodes", "group_shares", "upgrades"}:
         has_faults = "upgrades" in required
     alone = "" if focus == "mirrors" else focus  # A standby needs the traffic of the others.
@@ -84,6 +85,8 @@ def _draw_world(random, report, focus, patch):
     weights = [1, 6, 3] if alone else [12, 7, 1]
     if "operator" in required:  # It runs for longer, beside a second cluster.
         weights = [15, 4, 1]
+    if focus == "deployments":  # Most of its checks need many seeds rather than many nodes.
+        weights = [6, 3, 1]
     if "added_nodes" in required:
         weights = [1, 0, 0]
     cluster = WholeCluster(random, nodes=random.choices([1, 3, 4], weights)[0])
@@ -93,6 +96,7 @@ def _draw_world(random, report, focus, patch):
     world.facts, world.violations = report.facts, report.violations
     world.focus, world.patch = focus, patch
     world.required = required
+    world.context = report.context
     report.context += [f"{len(cluster.nodes)} nodes"]
     report.context += [f"{q} -> {[target.name for target in q.targets]}" for q in layout.queues]
     for prepare in features.offering("prepare"):
@@ -199,3 +203,4 @@ def _summarize(world, cluster, report):
     for message in world.ledger.messages.values():
         if message.confirmed_at < NEVER:
             facts[f"stored by {message.producer}"] += 1
+    report.pairs = pairs.reached(world)

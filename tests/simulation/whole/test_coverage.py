@@ -1,13 +1,18 @@
 """Checks that the simulation leaves out no feature or operation, and detects planted bugs."""
 
 import pkgutil
-from collections import Counter
+import re
+from pathlib import Path
+from random import Random
 
 import pytest
 
 from tests.simulation.whole import admin_calls, features, pairs
+from tests.simulation.whole.layout import QueuePlan, RoutePlan
+from tests.simulation.whole.ledger import SentMessage, WholeLedger
 from tests.simulation.whole.mutants import MUTANTS
 from tests.simulation.whole.run import first_detection, run_seed
+from tests.simulation.whole.world import World
 
 
 def test_every_mutating_rpc_is_played_or_listed_with_a_reason():
@@ -25,12 +30,23 @@ def test_seeds_call_every_rpc_that_is_listed_as_played():
 
 
 def test_every_feature_counts_in_the_pairs():
-    assert set(pairs.EVIDENCE) == {one.name for one in pkgutil.iter_modules(features.__path__)}
+    sources = "".join(path.read_text() for path in Path(__file__).parent.rglob("*.py"))
+    reporting = re.findall(r'acted_on\("(\w+)"', sources)
+    assert {*pairs.CLIENTS, *pairs.NODE_WIDE, *reporting} == set(features.names())
 
 
-def test_a_pair_is_reached_only_if_both_features_have_done_something():
-    facts = Counter({"backups": 1, "stored by SQS": 3, "moving in: drained messages compared": 0})
-    assert pairs.reached(facts) == {("backups", "sqs")}
+def test_a_pair_is_reached_only_if_both_features_have_acted_on_one_resource():
+    world = World(None, WholeLedger(None), Random(0), has_faults=False)
+    route = RoutePlan([QueuePlan("work", "declared")], "work")
+    world.ledger.messages = {
+        b"confirmed": SentMessage(b"confirmed", route, "SQS", b"", 0.0, confirmed_at=1.0),
+        b"unanswered": SentMessage(b"unanswered", route, "Kafka", b"", 0.0),
+    }
+    for feature, name in ("backups", "default/work"), ("schedules", "ticks"):
+        world.acted_on(feature, name)
+    assert pairs.reached(world) == {("backups", "sqs")}
+    world.facts["several workers"] += 1
+    assert ("schedules", "workers") in pairs.reached(world)
 
 
 def test_every_mutant_still_has_its_target():

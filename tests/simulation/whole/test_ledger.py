@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from quorumq.v1.queues_pb2 import MessageAccount
 from tests.simulation.loop import run_simulation
 from tests.simulation.whole import delivery_rules, transaction_rules
 from tests.simulation.whole.accounting import Accounting, FinalState
@@ -65,6 +66,15 @@ class _History:
             ]
 
         return sorted(dict(run_simulation(judge, seed=0)))
+
+
+def test_a_counted_dead_letter_must_have_been_received():
+    dead = QueuePlan("dead", "declared", "dead")
+    history = _History(targets=[dead])
+    history.state.accounts = {history.work: MessageAccount(dead_lettered=1), dead: MessageAccount()}
+    assert history.broken_rules() == ["dead letters miscounted"]
+    history.state.accounts[dead].received = 1
+    assert history.broken_rules() == []
 
 
 def test_a_record_that_is_nowhere_is_lost():

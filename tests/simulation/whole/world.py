@@ -2,7 +2,7 @@
 
 import asyncio
 import itertools
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from random import Random
@@ -35,6 +35,8 @@ class World:
         self.has_faults = has_faults
         self.facts = Counter()
         self.violations = []
+        self.actors = defaultdict(set)  # the features that have acted on each resource
+        self.context = []  # `--verbose` shows these lines with a failure.
         self.ends_at = NEVER  # Clients begin nothing after this time.
         self.before_traffic = []
         self.after_traffic = []  # These are awaited once the faults and the clients have ended.
@@ -52,6 +54,7 @@ class World:
         self.mirroring = None  # See features/mirrors.py.
         self.mqtt_devices = None  # See features/mqtt.py.
         self.mapped_traffic = None  # See features/mqtt_mappings.py.
+        self.deployment = None  # See features/deployments.py.
         self.operator = None  # See features/operator.py.
         self.changes_site = False  # A standby replaces the cluster.
         self.becomes_read_only = False  # A standby takes over during the traffic.
@@ -69,6 +72,11 @@ class World:
     def skips(self, feature, random, chance):
         """Draws whether a feature stays out of this run."""
         return random.random() < chance and feature not in self.required
+
+    def acted_on(self, feature, *resources):
+        """Notes for pairs.py that the feature has used or changed these queues or topics."""
+        for name in resources:
+            self.actors[name.removeprefix("default/")].add(feature)
 
     def fork_random(self):
         return Random(self._random.random())

@@ -10,7 +10,8 @@ A module defines any of these functions, and uses only public interfaces of the 
     transform(world, random, pipeline)   copies a stream, as stream_transactions.py describes
 
 Those that prepare are plain functions, and the others coroutines. Each returns at once if it does
-not apply to its arguments. pairs.py lists the facts which show that a module has taken part.
+not apply to its arguments. A module reports its resources with `world.acted_on`, unless pairs.py
+lists it.
 """
 
 import importlib
@@ -18,11 +19,14 @@ import pkgutil
 from functools import cache
 
 
+def names():
+    return sorted(one.name for one in pkgutil.iter_modules(__path__))
+
+
 @cache
 def offering(name):
     """Returns the function of this name from each module that has one."""
-    found = sorted(one.name for one in pkgutil.iter_modules(__path__))
-    modules = [importlib.import_module(f"{__name__}.{one}") for one in found]
+    modules = [importlib.import_module(f"{__name__}.{one}") for one in names()]
     return [getattr(module, name) for module in modules if hasattr(module, name)]
 
 

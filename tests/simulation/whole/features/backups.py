@@ -38,6 +38,7 @@ async def operate(world, random):
         if missing := [queue.name for queue in world.layout.queues if queue.name not in names]:
             world.violations.append(("topic missing from a backup", f"{missing}"))
             return
+        world.acted_on("backups", *names)
         await _restore(world, random, folder, backup, ledger)
 
 

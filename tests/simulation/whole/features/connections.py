@@ -31,3 +31,4 @@ async def _close(world, connection):
         return
     world.facts[f"{closed.protocol} connection closed by an operator"] += 1
     world.facts["message returned by closing its connection"] += closed.held_messages
+    world.acted_on("connections", *connection.sources)

@@ -73,6 +73,8 @@ async def _check(world, confirmed_at, complete_until, may_repeat):
         if owed <= counts.keys() or now() > give_up_at:
             break
     world.facts["delayed message of a topic"] += counts.total()
+    if counts:
+        world.acted_on("delayed_topics", _TOPIC)
     for value in sorted(owed | counts.keys()):
         if value not in confirmed_at or not 1 <= counts[value] <= 1 + (value in may_repeat):
             world.violations.append(("delayed topic", f"{value} is stored {counts[value]} times"))

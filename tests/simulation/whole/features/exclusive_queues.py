@@ -24,6 +24,7 @@ async def operate(world, random):
             bind = m.QueueBind(queue=name, exchange=route.last_exchange, routing_key=route.key)
             await channel.call(bind)
             bound_at = now()
+            world.acted_on("exclusive_queues", name, route.exchange)
             await world.some_time(random)
             if refuses:
                 world.facts["exclusive queue that refuses"] += 1

@@ -116,3 +116,5 @@ async def _check(world, sent):
         if stored != sorted(stored):
             world.violations.append(("fan-out order", f"{queue} has {stored}"))
         world.facts["fan-out: copies compared"] += len(stored)
+        if stored:
+            world.acted_on("fan_out", *_QUEUES)

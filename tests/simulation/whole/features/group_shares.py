@@ -71,3 +71,4 @@ async def _judge(world, channels, owners, new_group):
         text = f"{new_group} went to a consumer with {share} groups, among {shares}"
         world.violations.append(("new group not to the fewest", text))
     world.facts["provisioned queue: new group"] += 1
+    world.acted_on("group_shares", _QUEUE)

@@ -22,3 +22,4 @@ async def operate(world, random):
     with world.tolerating(QuorumqError):
         await grow()
         world.facts["partitions added to a queue"] += 1
+        world.acted_on("growth", queue.name)

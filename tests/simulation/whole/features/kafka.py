@@ -50,6 +50,8 @@ async def _check_topic(world, random, queue):
     if not (first.items() <= fetched.items() if queue.is_compacted else first == fetched):
         world.violations.append(("readers disagree", f"Kafka read {fetched}, native {first}"))
     world.facts["read by Kafka"] += len(fetched)
+    if fetched:
+        world.acted_on("kafka", queue.name)
     entries = [(world.ledger.messages[one.value], one.partition) for one in stored]
     for message in world.ledger.messages.values():
         if queue not in message.route.queues or message.confirmed_at == NEVER:

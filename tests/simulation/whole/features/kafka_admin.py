@@ -28,6 +28,7 @@ async def operate(world, random):
             world.tolerate(code)
         elif "segment.ms" in await overrides(client, name):
             world.facts["Kafka config set"] += 1
+            world.acted_on("kafka_admin", name)
             world.after_drain.append(check_config)
     if world.has_faults:
         nodes = [random.choice(one.workers).node_id for one in world.cluster.machines.values()]

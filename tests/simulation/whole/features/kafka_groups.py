@@ -43,6 +43,7 @@ async def _abandon(world, random):
         began_at, member = now(), SimulatedMember(world.cluster, group, topic)
         if await _commit(world, member):
             world.facts["group abandoned"] += 1
+            world.acted_on("kafka_groups", name)
             check = _check_kept if group == "kept" else _check_expiry
             world.after_drain.append(lambda c=check, m=member, at=began_at: c(world, m, at))
 

@@ -103,6 +103,8 @@ class _Group:
             await self._step(member, positions)
             await asyncio.sleep(0.5)
         self.world.facts["record read by a Kafka group"] += len(self.read)
+        if self.read:
+            self.world.acted_on("kafka_members", _NAME)
         with suppress(ConnectionError):
             await member.leave()
         member.disconnect()

@@ -24,6 +24,7 @@ async def operate(world, random):
             answers = await asyncio.gather(*steps, return_exceptions=True)
         if answers == [["NONE"], "NONE"]:
             world.facts["share group parked"] += 1
+            world.acted_on("kafka_share_admin", _TOPIC)
             world.after_drain.append(lambda: _check(world))
         elif "UNSUPPORTED_VERSION" not in answers:  # The cluster may have older nodes.
             world.tolerate(answers)

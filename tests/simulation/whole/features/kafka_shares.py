@@ -169,6 +169,8 @@ async def _check_rest(world, history):
     if lost := set(history.stored) - history.tried - left:
         world.violations.append(("lost record", f"{sorted(lost)} of {_TOPIC}"))
     world.facts["accepted by a share group"] += len(history.accepted_at)
+    if history.accepted_at:
+        world.acted_on("kafka_shares", _TOPIC)
     async with asyncio.timeout(30):
         while left:
             pulled = await world.client.pull(_TOPIC, GROUP, 1_000, wait_ms=1_000)

@@ -140,6 +140,7 @@ async def _copy(world, random, pipeline, producer, claim):
     commit = random.random() < 0.8
     await _run(world, random, producer.end(commit=commit))
     world.facts["Kafka transaction with offsets committed"] += commit
+    world.acted_on("kafka_transactions", pipeline.source, *pipeline.sinks)
 
 
 async def _unread(world, random, group, *, topic, partition):

@@ -64,6 +64,7 @@ async def _follow(world, random, name, seen):
                 if record.offset in values:  # It is no abort marker.
                     seen[record.offset] = record.value
                     world.facts["read with LogAppendTime"] += record.timestamp_type
+                    world.acted_on("kafka_zones", name)
             world.facts["sent to another replica"] += found.preferred_read_replica >= 0
             here = next(n for n, one in clients.items() if one is client)
             node_id = max(0, found.preferred_read_replica) or (0 if found.error_code else here)

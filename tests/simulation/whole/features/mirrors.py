@@ -22,7 +22,7 @@ _STEP_S_MAX = 90.0
 _ENDINGS = "planned at rest", "planned in traffic", "forced", "forced"
 # The clients of these features do not follow a promotion, or need the source until they have ended.
 _NEED_THE_SOURCE = {"kafka_members", "moving_in", "mqtt", "mqtt_mappings"}
-_NEED_WRITES = {"group_shares", "operator"}
+_NEED_WRITES = {"deployments", "group_shares", "operator"}
 
 
 def prepare_required(world, random):
@@ -192,6 +192,7 @@ class Mirroring:
         await self._promote(self._old, "back")
         self._old.serve(world)
         self._world.facts["mirror: failbacks"] += 1
+        self._world.acted_on("mirrors", *self._new.cluster.topic_names())
 
     async def _fail_back_drained(self, world):
         before, count = await audit.drain(world), len(world.ledger.all_handlings())

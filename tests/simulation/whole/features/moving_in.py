@@ -80,6 +80,7 @@ class _Move:
         for name, clients in self._clients.items():
             await self._operator.until(name, lambda one: one.state == pb.MIRROR_STATE_PROMOTED)
             world.violations += await clients.violations(world)
+        world.acted_on("moving_in", *self._source.cluster.topic_names())
 
     async def _catch_up(self, clients):
         deadline = now() + _CATCH_UP_S_MAX

@@ -12,6 +12,8 @@ from node.store.metadata.topics.model import MQTT_OWNERS_TOPIC
 from tests.simulation.sockets import ClientTransport
 from tests.simulation.whole.ledger import now
 
+_QUEUES = ("default/mqtt-session-subscriber", "default/mqtt-session-offline", "default/mqtt-share")
+
 
 class Surroundings:
     def __init__(self, world, random):
@@ -61,6 +63,8 @@ async def operate(world, _random):
         if _is_too_old(world):
             await devices.set_up()  # It is refused until the upgrade.
         await devices.run()
+        names = world.cluster.topic_names()
+        world.acted_on("mqtt", *(name for name in names if name.startswith(_QUEUES)))
 
 
 async def _disturb(world, random):

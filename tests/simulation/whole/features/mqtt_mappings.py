@@ -104,3 +104,5 @@ class MappedTraffic:
         await listener.disconnect()
         world.facts["mqtt: mapped in"] += len(self._acknowledged)
         world.facts["mqtt: mapped out"] += len(sent)
+        if sent:
+            world.acted_on("mqtt_mappings", _TOPIC)

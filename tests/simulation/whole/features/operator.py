@@ -133,6 +133,7 @@ class _Operator:
             await self._access.suspend_the_clerk(random)
         await shop.publish_everywhere(random)
         await east.eventually("lost message", shop.find_loss)
+        self._world.acted_on("operator", *(one.topic for one in shop.subscribers))
         shop.check_routing()
         await shop.check_accounts()
         await self._restores.check()

@@ -21,3 +21,4 @@ async def operate(world, random):
         with world.tolerating(QuorumqError):
             await world.client.admin.alter_topic(name, placement="dedicated")
             world.facts["moved out of a shared group"] += 1
+            world.acted_on("placements", name)

@@ -42,6 +42,8 @@ async def operate(world, random):
             **settings,
         )
         world.facts["policy set"] += 1
+        if not settings.get("validate_only"):
+            world.acted_on("policies", *(queue.name for queue in queues))
 
     # The final checks expect the plan's length limit to hold.
     world.before_drain.insert(0, lambda: store(True, **limits))

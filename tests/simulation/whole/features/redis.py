@@ -118,6 +118,7 @@ class _Streams:
             else:
                 self.saw(one, reply, value, 0.0).confirmed_at = now()
                 self.world.facts["Redis entry added" + " in MULTI" * is_multi] += 1
+                self.world.acted_on("redis", one)
         entry = self.entries[key][self.random.choice(added)[1]]
         if not is_multi and entry.confirmed_at < NEVER and self.random.random() < 0.5:
             entry.may_be_deleted = True

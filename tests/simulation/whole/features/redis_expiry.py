@@ -32,6 +32,7 @@ async def _use(world, random, client, key):
                 return
             raise replies
         await asyncio.sleep(random.uniform(0.05, 0.25))
+        world.acted_on("redis_expiry", key)
         if await client.call(*random.choice([("PERSIST", key), ("EXPIRE", key, 3_600)])):
             stored.append(b"last")
             world.facts["Redis key renewed"] += 1

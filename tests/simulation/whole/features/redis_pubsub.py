@@ -57,6 +57,8 @@ async def _round(world, random, channel, subscribe, publish):
     pushes = listener.pushes()
     received = [tuple(map(int, one[-1].split())) for one in pushes if one != "OK"]
     world.facts["Pub/Sub message received"] += len(received)
+    if received:
+        world.acted_on("redis_pubsub", channel)
     for name in (0, 1):
         numbers = [number for sender, number in received if sender == name]
         _require(world, numbers == sorted(set(numbers)), "repeated or out of order", numbers)

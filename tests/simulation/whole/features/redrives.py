@@ -39,6 +39,8 @@ async def _redrive(world, random, queue, **options):
     period.ended_at = now()
     world.facts["redrives"] += 1
     world.facts["redriven records"] += operation.steps_done
+    if operation.steps_done:
+        world.acted_on("redrives", queue.name)
     return operation
 
 

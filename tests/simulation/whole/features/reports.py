@@ -18,6 +18,7 @@ async def operate(world, _random):
 async def _eventually(world, find_problem, queue):
     """Records still expire and return from lost consumers, so one look may be too early."""
     world.facts["reports compared"] += 1
+    world.acted_on("reports", queue.name)
     for _ in range(20):
         if not (problem := await find_problem(world, queue)):
             return

@@ -52,6 +52,7 @@ class _Name:
                 return
             await (self._let_expire(expiry_ms) if expiry_ms else self._insist(self.delete))
             self.world.facts[f"{self.protocol} name {'expired' if expiry_ms else 'deleted'}"] += 1
+            self.world.acted_on("reused_names", self.name)
             self._deleted_version = await self._catalog_version()
             self.kept, self.possible, self.may_expire_at = {}, set(self._undecided), NEVER
 

@@ -27,6 +27,8 @@ async def operate(world, random):
             if numbers != list(range(1, count + 1)):
                 world.violations.append(("schedule", f"{name} stored {numbers} of {count}"))
             world.facts["scheduled occurrences"] += len(numbers)
+            if numbers:
+                world.acted_on("schedules", _TOPIC)
 
     world.before_drain.append(finish)
     for _ in world.rounds(random):

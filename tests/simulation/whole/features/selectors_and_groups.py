@@ -63,6 +63,7 @@ class _Run:
     def received(self, client, value):
         self.deliveries.append((now(), client, value))
         self.world.facts[f"selective queue: delivered by {client.kind}"] += 1
+        self.world.acted_on("selectors_and_groups", _QUEUE)
 
     def settles(self, random, value):
         """Returns whether the client acknowledges the message, or else retries it."""

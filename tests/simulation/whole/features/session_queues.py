@@ -27,6 +27,7 @@ async def operate(world, random):
                     while (await client.take())[0].body != value:
                         pass
                 world.facts["delivered by a queue with auto-delete"] += 1
+                world.acted_on("session_queues", destination.removeprefix("/queue/"))
                 if random.random() < 0.5:
                     await client.call("DISCONNECT")
         await world.pause(random)

@@ -89,5 +89,7 @@ async def _check(world, random, confirmed, consumers):
             if len(consumer.received) < len(owed):
                 await consumer.visit(world, random, 2)
         world.facts["delivered by a stream queue"] += len(consumer.received)
+        if consumer.received:
+            world.acted_on("stream_queues", _NAME)
         if consumer.received != owed:
             world.violations.append(("stream queue", f"{consumer.received} arrived, not {owed}"))

@@ -58,6 +58,7 @@ async def operate(world, random):
         # Kafka clients do not keep the order of a key when partitions are added.
         await _check(world, pipeline, is_ordered=worker is transform or not pipeline.grown)
         world.facts[f"stream copied by {worker.__module__.rpartition('.')[2]}"] += 1
+        world.acted_on("stream_transactions", pipeline.source, *pipeline.sinks)
 
     world.before_drain.append(finish)
     world.after_restore.append(lambda restored: _check_restored(restored, pipeline))

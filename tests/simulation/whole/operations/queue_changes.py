@@ -38,13 +38,7 @@ class BroadPolicy:
         site = self._site
         delete = site.client.policies.delete_policy
         await site.insist(delete, "broad", allow_data_loss=True)
-        version = max(
-            one.catalog.version for one in [(await site.node()).broker, *site.cluster.brokers()]
-        )
-        await site.cluster.until(
-            lambda: all(one.catalog.version >= version for one in site.cluster.brokers()),
-            "deletion of the policy on all nodes",
-        )
+        await site.catch_up()
         await asyncio.sleep(_APPLIED_WITHIN_S)
         self._effects.close()
 
@@ -212,6 +206,7 @@ async def purge_a_queue_of_the_layout(site, random):
         try:
             purged = await site.client.routing.purge_queue(queue.name, force=True)
             world.facts["operator: purged records"] += purged
+            world.acted_on("operator", queue.name)
         except FailedPrecondition as error:
             if not ("open transaction" in str(error) and _has_open_transaction(world, queue)):
                 raise

@@ -43,6 +43,7 @@ class Restores:
             copy = world.name("copy").replace("#", "-")
             await backups.restore(site.client, folder, {name: copy})
             self._taken_at[copy] = taken_at
+            world.acted_on("operator", name, copy)
             world.facts["operator: restored under another name"] += 1
 
     async def check(self):

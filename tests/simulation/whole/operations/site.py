@@ -77,6 +77,14 @@ class Site:
             await asyncio.sleep(1.0)
         self.require(not problem, rule, problem)
 
+    async def catch_up(self):
+        """Waits until all running nodes know the catalog's latest change."""
+        brokers = self.cluster.brokers
+        version = max(one.catalog.version for one in [(await self.node()).broker, *brokers()])
+        await self.cluster.until(
+            lambda: all(one.catalog.version >= version for one in brokers()), "current catalogs"
+        )
+
     async def values(self, topic, client=None):
         async def read():
             while True:
