@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 from math import inf
 
+from node.base.records.groups import group_of
 from quorumq.errors import LeaseLost, NotFound
 from tests.simulation.whole import account_rules, delivery_rules, transaction_rules
 from tests.simulation.whole.accounting import Accounting, FinalState
@@ -41,9 +42,7 @@ async def drain(world):
                 if message.delay_ms == LONG_DELAY_MS and queue in message.route.queues:
                     waiting.add((message, queue))
                     delayed_in.add(one.partition)
-                elif _has_held_groups(world, queue) and one.partition > min(
-                    delayed_in, default=inf
-                ):
+                elif _awaits_older_partition(queue, one, delayed_in):
                     waiting.add((message, queue))
                 else:
                     due.append(f"{message} in {queue.name} (state {one.state})")
@@ -73,13 +72,10 @@ async def _default_dead_letters(world):
     return inf if described.account.began_late else described.account.received
 
 
-def _has_held_groups(world, queue):
-    """Destinations get message groups, which wait in an added partition for the older ones."""
-    messages = world.ledger.messages.values()
-    return queue.has_grown and any(
-        m.producer in ("JMS", "STOMP", "AMQP 1.0 destination") and queue in m.route.queues
-        for m in messages
-    )
+def _awaits_older_partition(queue, browsed, delayed_in):
+    """A message group waits in an added partition while an older one has a delayed record."""
+    has_group = group_of(browsed.record, by_key=False) is not None
+    return queue.has_grown and has_group and browsed.partition > min(delayed_in, default=inf)
 
 
 async def _take(world, queue):
