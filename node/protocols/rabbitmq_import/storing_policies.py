@@ -71,10 +71,10 @@ class PolicyImporter:
     async def with_folded_queue(self, planned: PlannedQueue) -> PlannedQueue:
         item, namespace, config, _ = planned
         matched = await self._to_fold(item, namespace, queue_kind(config))
+        own = self._plan.own_policies.get(item)
+        if own is not None and matched == (own, None):
+            return planned._replace(policy=_own_settings(config, own.settings))
         if config.stream:
-            own = self._plan.own_policies.get(item)
-            if own is not None and matched == (own, None):
-                return planned._replace(policy=_stream_limits(own.settings))
             if any(matched):
                 problem = "Only a stored policy can change the retention of a stream."
                 self._report.lacks(item, problem, "Set it with `quorumq topic alter`.")
@@ -169,11 +169,16 @@ class PolicyImporter:
         return found.get(False, self._plan.own_policies.get(item)), found.get(True)
 
 
-def _stream_limits(settings: pb.PolicySettings) -> QueueConfig:
-    return QueueConfig(
-        retention_ms=settings.retention_ms or None,
-        length_bytes_max=settings.retention_bytes or settings.length_bytes_max or None,
-    )
+def _own_settings(declared: QueueConfig, settings: pb.PolicySettings) -> QueueConfig | None:
+    """Restores an exported own policy. Unlike a folded one, it can raise a declared limit."""
+    values = {field.name: value for field, value in settings.ListFields()}
+    names = set(QueueConfig.DESCRIPTOR.fields_by_name) - {"retention_ms"}
+    if declared.stream:
+        names = {"retention_ms", "length_bytes_max"}
+        if settings.retention_bytes:
+            values["length_bytes_max"] = settings.retention_bytes
+    kept = {name: value for name, value in values.items() if name in names}
+    return QueueConfig(**kept) if kept else None
 
 
 def _identity(policy: pb.Policy) -> tuple[str, str, bool]:

@@ -74,7 +74,7 @@ DIFFERENCES = {
     "The type is not compared when a queue is declared again": KnownDifference(
         [declare(queue_type="quorum"), declare(queue_type="classic")], _ONLY_QUORUMQ_ACCEPTS
     ),
-    "Every flag and argument works with both types": KnownDifference(
+    "queues accept the same flags and arguments": KnownDifference(
         [declare(queue_type="classic", delivery_limit=1)], _ONLY_QUORUMQ_CREATES
     ),
     "are neither checked nor compared": KnownDifference(
@@ -83,21 +83,12 @@ DIFFERENCES = {
     "An argument that has its default value equals an absent one": KnownDifference(
         [declare(), declare(overflow="drop-head")], _ONLY_QUORUMQ_ACCEPTS
     ),
-    "There is no default delivery limit": KnownDifference(
+    "applies only while it has a dead-letter exchange": KnownDifference(
         [
             *(declare(queue_type="quorum"), publish(), consume(1)),
             *(reject(tag, requeue=True) for tag in range(1, 22)),
         ],
         {"1 Basic.Deliver": (None, [_REDELIVERY])},
-    ),
-    "Priorities need `x-max-priority`": KnownDifference(
-        [declare(queue_type="quorum"), publish("a"), publish("b", priority=9), consume(1)],
-        {
-            "1 Basic.Deliver": (
-                [_delivery(1, "b", priority=9), _delivery(2, "a")],
-                [_delivery(1, "a"), _delivery(2, "b", priority=9)],
-            )
-        },
     ),
     "finds nothing while another node has the active consumer": KnownDifference(
         [

@@ -39,6 +39,23 @@ _DEAD = dead_letters_to("@dead0")
 _FANOUT = call(1, "Exchange.Declare", exchange="@x0", exchange_type="fanout")
 
 SCENARIOS: dict[str, list[MethodCall]] = {
+    "the priorities of a quorum queue": [
+        declare(queue_type="quorum"),
+        *(publish(str(priority), priority=priority) for priority in (0, 4, 5, 9, 2, 7, 6, 1, 8)),
+        consume(1),
+    ],
+    "the default delivery limit of a quorum queue": [
+        declare("@dead0"),
+        declare(queue_type="quorum", **dead_letters_to("@dead0")),
+        publish(),
+        consume(1),
+        *(reject(tag, requeue=True) for tag in range(1, 22)),
+    ],
+    "a stream's arguments on another queue": [
+        declare(max_age="1h"),
+        declare(),
+        call(1, "Basic.Consume", queue="@q0", arguments={"x-stream-offset": "first"}),
+    ],
     "reserved names": [
         declare(),
         call(1, "Queue.Declare", queue="amq.mine"),

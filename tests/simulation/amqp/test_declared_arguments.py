@@ -11,7 +11,7 @@ from node.protocols.amqp.properties import BasicProperty, join_properties
 from node.protocols.amqp.tables import EpochSeconds
 from node.protocols.http.adapter import HttpAdapter
 from quorumq.errors import AlreadyExists, InvalidRequest
-from quorumq.v1.queues_pb2 import DEAD_LETTER_STRATEGY_AT_LEAST_ONCE
+from quorumq.v1.queues_pb2 import DEAD_LETTER_STRATEGY_AT_LEAST_ONCE, QueueConfig
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.amqp import streams
 from tests.simulation.amqp.client import closes
@@ -157,12 +157,17 @@ async def test_what_cannot_be_honoured_or_stored_is_refused(cluster, channel, cl
 
 
 @with_clients
-async def test_an_export_keeps_the_altered_retention_of_a_stream(cluster, channel, client):
+async def test_an_export_keeps_limits_that_were_changed_after_the_declaration(
+    cluster, channel, client
+):
     given = arguments(queue_type="stream", max_age="1h", max_length_bytes=1)
     for name, retention_ms in (("month", 30 * DAY_MS), ("forever", 0)):
         await put(cluster, name, given)
         await client.admin.alter_topic(name, retention_ms=retention_ms, retention_bytes=5 << 20)
+    raised = QueueConfig(message_ttl_ms=30 * DAY_MS)
+    await client.routing.declare_queue("jobs", message_ttl_ms=1_000, policy=raised)
     await recreate_from_export(cluster)
+    assert (await client.routing.get_queue("jobs")).policy == raised
     for name, days in (("month", 30), ("forever", 365_000)):
         await channel.declare(name, given, durable=True)
         await streams.fill(channel, b"kept", key=name)

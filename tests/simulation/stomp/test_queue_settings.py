@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from node.protocols.amqp.arguments import declared_arguments
+from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.stomp.client import StompFailure
 from tests.simulation.stomp.harness import with_stomp
 from tests.simulation.stomp.test_messages import left_in
@@ -38,6 +40,21 @@ async def test_a_subscription_creates_a_queue_with_limits_and_a_dead_letter_targ
     assert await left_in(cluster, "/queue/dead") == [b"first", b"evicted"]
     await asyncio.sleep(7)
     assert await left_in(cluster, "/queue/dead") == [b"expired"]
+
+
+@with_stomp
+async def test_the_headers_read_back_as_arguments(cluster):
+    stomp = await cluster.connect()
+    async with await ClusterBackend(cluster).connect() as client:
+        for given in (
+            {"x-queue-type": "classic", "x-max-priority": 3},
+            {"x-queue-type": "quorum", "x-message-ttl": 9_000},
+            {"x-queue-type": "stream", "x-max-age": "24h", "x-stream-filter-size-bytes": 32},
+        ):
+            name = given["x-queue-type"]
+            await stomp.publish(f"/queue/{name}", b"first", **given)
+            assert declared_arguments((await client.routing.get_queue(name)).config) == given
+        assert not (await client.routing.get_queue("classic")).policy.HasField("priority_max")
 
 
 @with_stomp
