@@ -62,7 +62,7 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
 from node.store.metadata.topics.model import REPLICATION_FACTOR, Topic
 from node.store.metadata.topics.names import escape
-from node.store.metadata.topics.queue_settings import check_config, subscription_config_of
+from node.store.metadata.topics.queue_settings import subscription_config_of
 from node.store.metadata.topics.subscription_settings import effective_config
 from node.store.metadata.topics.topic_settings import settings_of
 from node.v1.objects_pb2 import AuditedQueue
@@ -79,7 +79,6 @@ __all__ = [
     "NamedQueue",
     "SendTarget",
     "Topic",
-    "check_config",
 ]
 
 
@@ -612,6 +611,8 @@ def _subscription_config(
     declared = QueueConfig(durable=True, message_groups=has_groups)
     if settings is not None and name != DEAD_LETTER_QUEUE:  # That has other clients' messages.
         declared.MergeFrom(settings)
+    if declared.HasField("priority_max"):
+        policy.ClearField("priority_max")
     if name != DEAD_LETTER_QUEUE and not declared.HasField("dead_letter_exchange"):
         policy.dead_letter_exchange = DEFAULT_EXCHANGE
         policy.dead_letter_routing_key = DEAD_LETTER_QUEUE
