@@ -12,9 +12,14 @@ from bench.compare.processes import spawned
 from node.local_node import free_ports
 from tests.operations.programs import CACHE
 
+# Schedulers that spin while idle would take the processor from quorumq's nodes.
+_NO_SPINNING = "+sbwt none +sbwtdcpu none +sbwtdio none"
+
 
 @asynccontextmanager
-async def rabbitmq(folder: Path, ports: Sequence[int] = ()) -> AsyncIterator[str]:
+async def rabbitmq(
+    folder: Path, ports: Sequence[int] = (), *, settings: str = "", erlang_flags: str = ""
+) -> AsyncIterator[str]:
     """Yields the node's AMQP address. The first use installs RabbitMQ with micromamba.
 
     `ports` are those of AMQP, epmd, the distribution and, optionally, the management API. The exit
@@ -28,7 +33,7 @@ async def rabbitmq(folder: Path, ports: Sequence[int] = ()) -> AsyncIterator[str
     for port in management:
         text += f"management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = {port}\n"
         (folder / "enabled_plugins").write_text("[rabbitmq_management].")
-    config.write_text(text)
+    config.write_text(text + settings)
     environment = {
         "PATH": f"{programs}/lib/rabbitmq/sbin:{programs}/bin:{os.environ['PATH']}",
         "LANG": "C.UTF-8",
@@ -36,8 +41,7 @@ async def rabbitmq(folder: Path, ports: Sequence[int] = ()) -> AsyncIterator[str
         "ERL_EPMD_PORT": str(epmd),
         # Erlang would otherwise start epmd as a daemon that outlives the tests.
         "ERL_AFLAGS": "-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}",
-        # Schedulers that spin while idle would take the processor from quorumq's nodes.
-        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none",
+        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"{_NO_SPINNING} {erlang_flags}",
         "RABBITMQ_NODENAME": "parity@localhost",
         "RABBITMQ_DIST_PORT": str(distribution),
         "RABBITMQ_CONFIG_FILE": str(config),

@@ -22,7 +22,9 @@ class ReceivedMethod(NamedTuple):
 class ProbeConnection:
     """Collects what the broker sends in `received`, by channel, and confirms every close."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(
+        self, address: str, vhost: str = "/", user: str = "guest", password: str = "guest"
+    ) -> None:
         host, port = address.split(":")
         self._socket = socket.create_connection((host, int(port)), _TIMEOUT_S)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -31,11 +33,12 @@ class ProbeConnection:
         self.channels = {0}
         self._socket.sendall(header.ProtocolHeader().marshal())
         self.wait(0, ["Connection.Start"])
-        login = {"client_properties": {"capabilities": _CAPABILITIES}, "response": "\0guest\0guest"}
+        response = f"\0{user}\0{password}"
+        login = {"client_properties": {"capabilities": _CAPABILITIES}, "response": response}
         self.send(0, "Connection.StartOk", login)
         self.wait(0, ["Connection.Tune"])
         self.send(0, "Connection.TuneOk", {"channel_max": 100, "frame_max": 131072})
-        self.call(0, "Connection.Open", {})
+        self.call(0, "Connection.Open", {"virtual_host": vhost})
         self.received.clear()
 
     def close(self) -> None:

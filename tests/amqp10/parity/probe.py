@@ -43,13 +43,13 @@ class Probe:
     """A step is a tuple of the name of a method and its arguments."""
 
     @classmethod
-    async def connect(cls, endpoint):
+    async def connect(cls, endpoint, vhost=None, user="guest", password="guest"):
         self = cls()
         host, port = endpoint.split(":")
         _, self.client = await asyncio.get_running_loop().create_connection(
             SocketClient, host, port
         )
-        await self.client.open(user="guest", password="guest")
+        await self.client.open(user=user, password=password, vhost=vhost)
         self.management = await Management.on(await self.client.session())
         self.session = await self.client.session()
         return self

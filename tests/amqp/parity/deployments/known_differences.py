@@ -1,0 +1,177 @@
+"""The accepted differences from RabbitMQ. None loses, strands or exposes a message that it keeps.
+
+A difference that would put a message elsewhere is avoided, by changing the step for both brokers,
+so that the rest of the deployment can be compared. One in a detail is tolerated. Each function
+quotes the manual.
+"""
+
+from dataclasses import replace
+
+from tests.amqp.parity.deployments.player import AMQP, AMQP10, NATIVE, Fetch
+from tests.deployments import model as m
+
+_BODY_BYTES = 4
+_REQUEUES = ("release", "fail", "rollback")
+_AVOIDED = []
+_TOLERATED = []
+QUOTATIONS = []
+
+
+def avoiding(planned, now):
+    """Returns the steps to play in place of a planned one."""
+    steps = [planned]
+    for kind, avoid in _AVOIDED:
+        steps = [
+            new for old in steps for new in (avoid(old, now) if isinstance(old, kind) else [old])
+        ]
+    return steps
+
+
+def is_known(difference, now):
+    return any(
+        fields.intersection(difference.path) and applies(difference, now)
+        for fields, applies in _TOLERATED
+    )
+
+
+def _avoids(step_class, quotation):
+    QUOTATIONS.append(quotation)
+    return lambda function: _AVOIDED.append((step_class, function))
+
+
+def _tolerates(fields, quotation):
+    QUOTATIONS.append(quotation)
+    return lambda function: _TOLERATED.append((set(fields), function))
+
+
+@_avoids(m.Revoke, "needs a right on the queue, not on `amq.default`")
+def _right_to_write_to_a_queue(step, now):
+    """RabbitMQ lets the user publish all the same."""
+    if step.right == "read" or not step.resource.startswith("q"):
+        yield step
+
+
+@_avoids(m.Revoke, "Revoking a right ends the consumers that need it")
+def _revoked_consumer(step, now):
+    """RabbitMQ goes on delivering to it."""
+    for consumer in now.consumers_of(step.resource):
+        if consumer.is_restricted and step.right == "read":
+            yield m.Disconnect(consumer.consumer)
+    yield step
+
+
+@_avoids(m.Publish, "`x-max-length-bytes` counts only the body")
+def _size_of_an_amqp10_message(step, now):
+    """RabbitMQ counts the encoded sections, so its queue is full sooner."""
+    is_limited = any(0 < limit < 1000 for limit in now.values_ever("max-length-bytes"))
+    yield replace(step, protocol=AMQP) if is_limited and step.protocol == AMQP10 else step
+
+
+@_avoids(m.Publish, "Messages expire anywhere in a replicated queue, not only at its head")
+def _expiry_behind_the_head(step, now):
+    """RabbitMQ counts the expired message for longer, but never delivers it."""
+    blocked = [queue for queue in now.possible_targets(step) if now.counts[queue].ready]
+    if blocked and step.properties.get("ttl_ms") == 0:
+        step = replace(step, properties=step.properties | {"ttl_ms": 3_600_000})
+    if not any(now.setting(queue, "message-ttl") == 0 for queue in blocked):
+        yield step
+
+
+@_avoids(
+    m.Publish, "A quorum queue with `reject-publish` refuses the first message beyond its limit"
+)
+def _one_message_beyond_the_limit(step, now):
+    """RabbitMQ accepts that one. The publisher learns of the refusal."""
+    if not any(_is_exactly_full(queue, now) for queue in now.possible_targets(step)):
+        yield step
+
+
+def _is_exactly_full(queue, now):
+    if (now.type_of(queue), now.setting(queue, "overflow")) != ("quorum", "reject-publish"):
+        return False
+    bytes_max = now.setting(queue, "max-length-bytes")
+    limits = {now.setting(queue, "max-length"), bytes_max and bytes_max // _BODY_BYTES}
+    return now.counts[queue].ready + now.counts[queue].waiting_dead_letters in limits
+
+
+@_avoids(m.Publish, "a full queue aborts all of it")
+def _partial_transaction(step, now):
+    """Both brokers fail the commit, but RabbitMQ keeps the copies for other queues."""
+    modes = {now.setting(queue, "overflow") for queue in now.possible_targets(step)}
+    yield replace(step, transaction="") if modes - {None, "drop-head"} else step
+
+
+@_avoids(
+    m.Subscribe | Fetch, "A deny entry also covers the queues that receive the denied messages"
+)
+def _reach_of_a_denial(step, now):
+    """RabbitMQ lets the user read them there."""
+    is_open = step.queue not in now.unreadable and now.may_have_a_route(step.queue)
+    yield replace(step, is_restricted=False) if is_open else step
+
+
+@_avoids(Fetch, "`basic.get` works on a quorum queue with a single active consumer")
+def _get_with_a_single_active_consumer(step, now):
+    is_single = now.setting(step.queue, "single-active-consumer")
+    if not (is_single and now.type_of(step.queue) == "quorum" and step.protocol == AMQP):
+        yield step
+
+
+@_avoids(m.Settle, "A requeued message keeps its place")
+def _requeue_without_a_delivery_limit(step, now):
+    """RabbitMQ moves it to the back of a quorum queue whose limit is switched off."""
+    is_unlimited = now.setting(now.consumers[step.consumer].queue, "delivery-limit") == -1
+    yield replace(step, outcome="ack") if is_unlimited and step.outcome in _REQUEUES else step
+
+
+def _delivery(difference, now):
+    """Returns the consumer and RabbitMQ's message in which a difference lies."""
+    _, consumer, index, *_ = difference.path
+    return now.consumers[consumer], now.history[-1].messages[consumer][index]
+
+
+def _is_dead_letter(difference, now):
+    _, message = _delivery(difference, now)
+    return "x-first-death-queue" in message.get("headers", message.get("annotations"))
+
+
+@_tolerates(
+    ("redelivered", "x-delivery-count", "first_acquirer", "delivery_count"),
+    "A dead letter starts as a message that was never delivered",
+)
+def _deliveries_from_the_former_queue(difference, now):
+    """RabbitMQ carries a quorum queue's count over."""
+    return _is_dead_letter(difference, now)
+
+
+@_tolerates(("ttl",), "A dead letter has no `ttl`")
+def _ttl_of_a_dead_letter(difference, now):
+    """RabbitMQ shows the former `expiration` to AMQP 1.0 consumers, but does not apply it."""
+    return (
+        difference.path[3:] == ("ttl",)
+        and difference.quorumq is None
+        and _is_dead_letter(difference, now)
+    )
+
+
+@_tolerates(("delivery_count",), "Classic queues count failed deliveries too")
+def _failures_in_a_classic_queue(difference, now):
+    consumer, message = _delivery(difference, now)
+    return now.type_of(consumer.queue) in ("classic", "exclusive") and not message["first_acquirer"]
+
+
+@_tolerates(("delivery_count",), "A requeue through AMQP 0-9-1 counts as a failed delivery")
+def _requeues_through_amqp(difference, now):
+    _, message = _delivery(difference, now)
+    earlier = (one for past in now.history for new in past.messages.values() for one in new)
+    through_amqp = [one for one in earlier if one["body"] == message["body"] and "headers" in one]
+    return 0 < difference.quorumq - difference.rabbitmq <= len(through_amqp)
+
+
+@_tolerates(("annotations", "application"), "with its headers as application properties")
+def _headers_of_a_native_record(difference, now):
+    """RabbitMQ was sent an AMQP 0-9-1 message instead, whose `x-` headers become annotations."""
+    _, message = _delivery(difference, now)
+    publication = now.publication_of(message["body"])
+    name = difference.path[-1]
+    return publication.protocol == NATIVE and name in publication.headers and name.startswith("x-")

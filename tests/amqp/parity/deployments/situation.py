@@ -1,0 +1,96 @@
+"""What a virtual host of RabbitMQ contains at one point of a deployment."""
+
+from collections import Counter
+from typing import Any, NamedTuple
+
+from tests.amqp.parity.deployments.management_client import Refused
+from tests.amqp.parity.deployments.player import AMQP, Fetch, ReadBack
+from tests.deployments import model as m
+
+
+class Observation(NamedTuple):
+    step: m.Step
+    answer: Any
+    counts: dict  # by queue
+    messages: dict  # the new deliveries, by consumer
+
+
+class Situation:
+    def __init__(self, deployment):
+        self.deployment = deployment
+        self.queues = {}  # their first declarations
+        self.counts = {}
+        self.consumers = {}  # the steps that started them
+        self.held = Counter()  # by consumer
+        self.bindings = []  # including removed ones
+        self.unreadable = set()  # for the restricted user
+        self.history = []
+        self._policy_definitions = {}
+
+    def follow(self, observation):
+        self.history.append(observation)
+        step, answer, self.counts, messages = observation
+        self.held.update({consumer: len(new) for consumer, new in messages.items()})
+        if isinstance(answer, Refused):
+            return
+        match step:
+            case m.DeclareQueue():
+                self.queues.setdefault(step.queue, step)
+            case m.DeleteQueue():
+                self.queues.pop(step.queue, None)
+            case m.Bind():
+                self.bindings.append(step)
+            case m.Revoke(right="read"):
+                self.unreadable.add(step.resource)
+            case m.Grant(right="read"):
+                self.unreadable.discard(step.resource)
+            case m.Subscribe() | Fetch():
+                self.consumers[step.consumer] = step
+            case m.Settle():
+                if (step.outcome, self.consumers[step.consumer].protocol) != ("rollback", AMQP):
+                    self.held[step.consumer] -= 1
+            case m.Disconnect():
+                del self.consumers[step.consumer], self.held[step.consumer]
+            case ReadBack():
+                for name, queue in answer.get("queues", {}).items():
+                    self._policy_definitions[name] = queue.get("effective_policy_definition", {})
+
+    def type_of(self, queue):
+        return self.queues[queue].type if queue in self.queues else None
+
+    def consumers_of(self, queue):
+        return [one for one in self.consumers.values() if one.queue == queue]
+
+    def setting(self, queue, key):
+        """Returns the value that results from the queue's argument and its policies, or None."""
+        if queue not in self.queues:
+            return None
+        own = self.queues[queue].arguments.get(f"x-{key}")
+        of_policy = self._policy_definitions.get(queue, {}).get(key)
+        if own is None or of_policy is None:
+            return of_policy if own is None else own
+        if isinstance(own, int):
+            return min(own, of_policy)
+        return of_policy if (key, self.type_of(queue)) == ("overflow", "quorum") else own
+
+    def values_ever(self, key):
+        """Returns the values that any queue or policy of the deployment gives to a setting."""
+        queues = [one for one in self.deployment if isinstance(one, m.DeclareQueue)]
+        policies = [one for one in self.deployment if isinstance(one, m.SetPolicy)]
+        arguments = {one.arguments.get(f"x-{key}") for one in queues}
+        return (arguments | {one.definition.get(key) for one in policies}) - {None}
+
+    def possible_targets(self, publish):
+        """Returns the queues that a message names or, for an exchange, all that were ever bound."""
+        if publish.exchange:
+            return self.queues.keys() & {one.destination for one in self.bindings}
+        further = publish.headers.get("CC", []) + publish.headers.get("BCC", [])
+        return self.queues.keys() & {publish.key, *further}
+
+    def may_have_a_route(self, queue):
+        """Returns whether an exchange or another queue might ever pass messages to a queue."""
+        bound = {one.destination for one in self.deployment if isinstance(one, m.Bind)}
+        return queue in bound or "" in self.values_ever("dead-letter-exchange")
+
+    def publication_of(self, body):
+        return next(one.step for one in self.history if body in getattr(one.step, "bodies", ()))
