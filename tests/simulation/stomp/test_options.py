@@ -56,3 +56,19 @@ async def test_no_local_leaves_a_connections_own_messages_in_their_queue(cluster
     await other.subscribe("/queue/q", activemq={"browser": "true", "selector": "n = '3'"})
     assert await arriving(other) == [b"unselected", b""]
     assert await left_in(cluster, "/queue/q") == [b"own", b"unselected"]
+
+
+@with_stomp(nodes=1)
+async def test_other_names_of_a_messages_fields_take_effect(cluster):
+    client = await cluster.connect()
+    queue = "/queue/Consumer.A.VirtualTopic.t"
+    await client.publish(queue, b"plain", expiration="12/31")
+    await client.publish(queue, b"urgent", priority=0, JMSPriority=9)
+    await client.publish(queue, b"kept", expiration=100, JMSExpiration=0)
+    await client.publish(queue, b"expired", expiration=100, JMSDeliveryMode="PERSISTENT")
+    with pytest.raises(StompFailure, match="JMSDeliveryMode"):
+        await client.publish(queue, b"refused", JMSDeliveryMode="often")
+    await client.subscribe("/queue/ActiveMQ.DLQ")
+    (dead,) = await client.take()
+    assert (dead.body, dead["original-destination"]) == (b"expired", queue)
+    assert await left_in(cluster, queue) == [b"urgent", b"plain", b"kept"]

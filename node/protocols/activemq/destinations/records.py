@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
-from node.api.destinations.directory import DURABLE_PREFIX
+from node.api.destinations.directory import DIRECT_SUFFIX, DURABLE_PREFIX
 from node.api.exchanges.publishing import EXCHANGE_HEADER
 from node.api.records import DEATHS_HEADER, EXTRA_KEYS_HEADER, NUMBER_MAX, WireProtocol, deaths_of
 from node.api.schedules import DUE_HEADER, ID_HEADER, NUMBER_HEADER
@@ -181,7 +181,9 @@ def _describe_death(message: Message, record: Record, details: _Details) -> None
     if death.queue.startswith(_TEMPORARY_PREFIX):
         message.original_destination = parse_destination(death.queue)
     elif not death.queue.startswith(DURABLE_PREFIX) and message.destination.name != death.queue:
-        message.original_destination = Destination(Kind.QUEUE, death.queue)
+        message.original_destination = Destination(
+            Kind.QUEUE, death.queue.removesuffix(DIRECT_SUFFIX)
+        )
     if details.expires_at_ms:
         properties["originalExpiration"] = details.expires_at_ms
     properties[FAILURE_CAUSE] = failure_cause(history)

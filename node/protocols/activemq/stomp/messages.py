@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from dataclasses import replace
 from functools import lru_cache
 
 from node.base.filters.java_values import JavaFloat, PropertyValue
@@ -12,11 +14,22 @@ from node.protocols.amqp.arguments import InvalidArgument, queue_config
 from quorumq.v1.queues_pb2 import QueueConfig
 
 _PRIORITY_MAX = 9
+# ActiveMQ takes the name of a JMS field for its header, and prefers it.
+_JMS_NAMES = {
+    "JMSCorrelationID": "correlation-id",
+    "JMSDeliveryMode": "persistent",
+    "JMSExpiration": "expires",
+    "JMSPriority": "priority",
+    "JMSTimestamp": "timestamp",
+    "JMSType": "type",
+}
+_DELIVERY_MODES = {"persistent": "true", "2": "true", "non_persistent": "false", "1": "false"}
+_TTL = re.compile(r"[0-9]{1,12}")
 # These are fields of the message, belong to the frame, or could be mistaken for the broker's.
 _NOT_PROPERTIES = frozenset(
     (
         *("destination", "correlation-id", "expires", "timestamp", "priority", "type"),
-        *("reply-to", "persistent", "JMSXGroupID", "JMSXGroupSeq", "JMSCorrelationID", "JMSType"),
+        *("reply-to", "persistent", "JMSXGroupID", "JMSXGroupSeq"),
         *("receipt", "transaction", "content-length"),
         *("message-id", "redelivered", "subscription", "JMSXUserID"),
     )
@@ -42,6 +55,8 @@ _QUEUE_HEADERS = frozenset((*_NUMERIC_ARGUMENTS, *_TEXT_ARGUMENTS, "auto-delete"
 
 def message_of(frame: Frame, names: DestinationNames, message_id: str, now_ms: int) -> Message:
     """Raises StompError or DestinationError."""
+    if not _JMS_NAMES.keys().isdisjoint(frame.headers):
+        frame = _without_jms_names(frame)
     headers = frame.headers
     properties: dict[str, PropertyValue] = {
         name: value for name, value in headers.items() if name not in _NOT_PROPERTIES
@@ -59,17 +74,39 @@ def message_of(frame: Frame, names: DestinationNames, message_id: str, now_ms: i
         _body_type(headers),
         properties,
         message_id=message_id,
-        correlation_id=headers.get("JMSCorrelationID", headers.get("correlation-id")),
+        correlation_id=headers.get("correlation-id"),
         reply_to=reply_to,
-        type=headers.get("JMSType", headers.get("type")),
+        type=headers.get("type"),
         priority=min(max(frame.number("priority", DEFAULT_PRIORITY, bits=32), 0), _PRIORITY_MAX),
         is_persistent=headers.get("persistent") == "true",
         timestamp_ms=frame.number("timestamp", now_ms),
-        expires_at_ms=max(frame.number("expires", 0), 0),
+        expires_at_ms=_expiry_ms(frame, now_ms),
         group_id=headers.get("JMSXGroupID"),
         group_sequence=frame.number("JMSXGroupSeq", 0, bits=32),
         new_queue=_new_queue(frame),
     )
+
+
+def _without_jms_names(frame: Frame) -> Frame:
+    headers = dict(frame.headers)
+    if (mode := headers.get("JMSDeliveryMode")) is not None:
+        if mode.lower() not in _DELIVERY_MODES:
+            raise StompError(
+                f"JMSDeliveryMode must be PERSISTENT or NON_PERSISTENT: {quoted(mode)}"
+            )
+        headers["JMSDeliveryMode"] = _DELIVERY_MODES[mode.lower()]
+    for name, header in _JMS_NAMES.items():
+        if name in headers:
+            headers[header] = headers.pop(name)
+    return replace(frame, headers=headers)
+
+
+def _expiry_ms(frame: Frame, now_ms: int) -> int:
+    """`expiration` is RabbitMQ's time to live. Unless it is a number, it is only a property."""
+    if "expires" in frame.headers:
+        return max(frame.number("expires", 0), 0)
+    ttl = frame.headers.get("expiration")
+    return now_ms + int(ttl) if ttl and _TTL.fullmatch(ttl) else 0
 
 
 def _new_queue(frame: Frame) -> QueueConfig | None:
