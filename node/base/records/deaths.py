@@ -22,8 +22,10 @@ DEATHS_MAX = 100
 LETTER_PREFIX = "quorumq-dead-letter-"  # of the headers that a dead-letter topic adds instead
 
 _UNCOUNTED_BYTES_MAX, _FIELDS_MAX = 512, 20_000
-_REASONS = {
-    number: name.removeprefix("DEATH_REASON_").lower() for name, number in DeathReason.items()
+DEATH_REASONS = {
+    number: name.removeprefix("DEATH_REASON_").lower()
+    for name, number in DeathReason.items()
+    if number
 }
 
 
@@ -56,7 +58,17 @@ def _has_few_fields(value: memoryview) -> bool:
 
 def reason_of(history: DeathHistory) -> str:
     """Returns the reason of the latest death: the consumer's own words, or else AMQP's."""
-    return history.origin.reason or _REASONS.get(history.deaths[0].reason, "unspecified")
+    return history.origin.reason or DEATH_REASONS.get(history.deaths[0].reason, "unspecified")
+
+
+def death_summary(history: DeathHistory) -> dict[str, str]:
+    """Returns the headers in which RabbitMQ describes the first and the last death."""
+    fields = {}
+    for which, death in (("first", history.first), ("last", history.deaths[0])):
+        fields[f"x-{which}-death-exchange"] = death.exchange
+        fields[f"x-{which}-death-queue"] = death.queue
+        fields[f"x-{which}-death-reason"] = DEATH_REASONS.get(death.reason, "")
+    return fields
 
 
 def add_death(record: Record, death: Death, origin: DeathOrigin | None = None) -> DeathHistory:

@@ -20,6 +20,7 @@ from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.queues.transient.service import TransientQueues
 from node.messaging.routing.barrier import TopologyBarrier
 from node.messaging.routing.copies import CopySender, RoutedMessage
+from node.messaging.routing.dead_letter_headers import matched_headers
 from node.messaging.routing.router import ExchangeRouter, Route, RoutedQueue
 from node.messaging.routing.topology import RoutingTopology
 from node.store.metadata.catalog_access import CatalogAccess
@@ -77,7 +78,7 @@ class RoutingCore:
         if exchange == ACTIVEMQ_ROUTE.exchange and record.subject == ACTIVEMQ_ROUTE.routing_key:
             await self._open_default_target(namespace)
         route = await self.router.resolve(
-            namespace, exchange, keys, lambda: record.headers, record=lambda: record
+            namespace, exchange, keys, lambda: matched_headers(record), record=lambda: record
         )
         return () if route is None else route.destinations
 

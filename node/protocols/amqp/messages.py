@@ -16,6 +16,7 @@ from node.api.records import (
     payload_of,
     stated_delay_ms,
 )
+from node.base.records.deaths import DEATH_REASONS, death_summary
 from node.protocols.amqp.options import FRAME_BYTES_MAX
 from node.protocols.amqp.properties import (
     SHORT_STRING_BYTES_MAX,
@@ -49,12 +50,6 @@ _PERSISTENT = b"\x02"
 _OFFSET_FIELD = b"%c%bl" % (len(STREAM_OFFSET), STREAM_OFFSET.encode())
 _BEFORE_HEADERS = BasicProperty.CONTENT_TYPE, BasicProperty.CONTENT_ENCODING
 _HEADER_PROPERTIES = {name: flag for flag, name in PROPERTY_HEADERS.items()}
-DEATH_REASONS = {
-    queues_pb2.DEATH_REASON_REJECTED: "rejected",
-    queues_pb2.DEATH_REASON_EXPIRED: "expired",
-    queues_pb2.DEATH_REASON_MAXLEN: "maxlen",
-    queues_pb2.DEATH_REASON_DELIVERY_LIMIT: "delivery_limit",
-}
 
 
 class OutgoingMessage(NamedTuple):
@@ -185,15 +180,6 @@ def _death_fields(
 ) -> dict[str, FieldValue]:
     deaths = [_death_table(death, expiration) for death in history.deaths]
     return {"x-death": deaths, **death_summary(history)}
-
-
-def death_summary(history: queues_pb2.DeathHistory) -> dict[str, str]:
-    fields = {}
-    for which, death in (("first", history.first), ("last", history.deaths[0])):
-        fields[f"x-{which}-death-exchange"] = death.exchange
-        fields[f"x-{which}-death-queue"] = death.queue
-        fields[f"x-{which}-death-reason"] = DEATH_REASONS.get(death.reason, "")
-    return fields
 
 
 def _death_table(death: queues_pb2.Death, expiration: bytes | None) -> dict[str, FieldValue]:

@@ -19,11 +19,11 @@ from node.api.records import (
     deaths_of,
     is_ordinary_name,
 )
+from node.base.records.deaths import DEATH_REASONS, death_summary
 from node.base.records.groups import GROUP_HEADER
 from node.protocols.activemq.destinations import message as model
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.records import message_of
-from node.protocols.amqp.messages import DEATH_REASONS, death_summary
 from node.protocols.amqp.record_headers import KEY_HEADER, field_value, text_or_bytes, typed_bytes
 from node.protocols.amqp.tables import MalformedTable
 from node.protocols.amqp10.codec import WORK, Array, Char, Int, Symbol, Timestamp, UInt, ULong
@@ -56,7 +56,6 @@ _PROPERTY_HEADERS = {
 _X_EXCHANGE, _X_ROUTING_KEY = Symbol("x-exchange"), Symbol("x-routing-key")
 ADDED_BYTES_MAX = 1_000  # of the annotations that a consumer adds to a dead letter
 _ADDED_MAX = 100
-_ADDED_PREFIX = "x-opt-"
 _NO_PROPERTIES = Properties()
 
 # This describes one delivery: the failed attempts, whether it has the first acquirer, whether the
@@ -166,7 +165,7 @@ def annotation_headers(annotations: Mapping[str, Any]) -> bytes:
     outcome instead would bring its message back for ever."""
     headers = b""
     for name, value in islice(annotations.items(), _ADDED_MAX):
-        if name.startswith(_ADDED_PREFIX) and is_ordinary_name(name) and (typed := _typed(value)):
+        if name.startswith("x-") and is_ordinary_name(name) and (typed := _typed(value)):
             header = pb.Header(name=name, type=typed[0], value=typed[1])
             encoded = pb.Record(headers=[header]).SerializeToString()
             if len(headers) + len(encoded) <= ADDED_BYTES_MAX:
@@ -176,8 +175,14 @@ def annotation_headers(annotations: Mapping[str, Any]) -> bytes:
 
 def _added_annotations(record: pb.Record) -> dict[str, Any]:
     """Reverses `annotation_headers`. The publisher's own values keep their exact types."""
-    headers = {one.name: one for one in record.headers if one.name.startswith(_ADDED_PREFIX)}
-    if headers and record.protocol_data[:1] == stored.PROTOCOL:
+    is_own = record.protocol_data[:1] == stored.PROTOCOL
+    prefix = "x-" if is_own else "x-opt-"  # Other protocols have such headers of their own.
+    headers = {
+        one.name: one
+        for one in record.headers
+        if one.name.startswith(prefix) and not one.name.startswith("x-quorumq-")
+    }
+    if headers and is_own:
         with suppress(DecodeError):
             message, _, _ = stored.parse_data(record.protocol_data)
             for name, value in (message.annotations | message.application_properties).items():

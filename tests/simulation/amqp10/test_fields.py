@@ -10,7 +10,7 @@ from node.protocols.amqp10.sections import Header
 from tests.simulation.amqp10.client import ends, message
 from tests.simulation.amqp10.harness import QUEUE, bodies_of, fill, with_queue
 from tests.simulation.amqp10.management import Management
-from tests.simulation.amqp10.test_destinations import selector
+from tests.simulation.amqp10.test_destinations import NO_LOCAL, selector
 
 pytestmark = pytest.mark.longer
 
@@ -47,6 +47,23 @@ async def test_a_headers_exchange_matches_annotations_but_no_properties(_cluster
     assert await sender.send(application={"subject": "a"}) == p.ACCEPTED
     for name in ("x-zone", "x-key"):
         assert await sender.send(annotations={name: "a"}) == p.ACCEPTED
+
+
+@with_queue
+async def test_a_dead_letter_is_routed_by_its_death_and_annotations(_cluster, session, _channel):
+    management = await Management.on(session)
+    await management.declare("jobs", {"x-dead-letter-exchange": "amq.headers"})
+    wanted = {"x-last-death-queue": "jobs", "x-why": "late", "subject": "a"}
+    await management.bind("amq.headers", "q", "", {"x-match": "all-with-x", **wanted})
+    sender = await session.sender("/queues/jobs")
+    await sender.send("property", subject="a")
+    await sender.send("header", application={"subject": "a"})
+    receiver = await session.receiver("/queues/jobs", 2)
+    discarded = p.Modified(undeliverable_here=True, message_annotations={"x-why": "late"})
+    for one in await receiver.take(2):
+        receiver.settle(one, discarded)
+    (letter,) = await (await session.receiver(QUEUE, 1)).take()
+    assert (letter.body, letter.message.annotations["x-why"]) == ("header", "late")
 
 
 @with_queue
@@ -103,6 +120,8 @@ async def test_what_cannot_be_honoured_is_refused(cluster, session, channel):
         assert (await sender.send(to=to, annotations=annotations)).error.condition == condition
     with ends("link", Condition.NOT_IMPLEMENTED):
         await session.receiver(p.Source(address="/exchange/amq.topic/a", capabilities=("shared",)))
+    with ends("link", Condition.NOT_IMPLEMENTED):
+        await session.receiver(p.Source(address="q", filter=NO_LOCAL))
     await fill(session, "a")
     receiver = await session.receiver(QUEUE, 1)
     later = {"x-opt-delivery-time": cluster.nodes[1].clock.wall_ms() + 9_000}

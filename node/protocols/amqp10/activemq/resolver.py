@@ -165,11 +165,14 @@ def _options(
     if has_topic:
         reply.expiry_policy = "never" if is_durable else "link-detach"
         reply.timeout = 0
+    is_no_local = filters.apply_filter(link, filters.NO_LOCAL) is not None
+    if is_no_local and not all(one.is_topic for one in destination.parts()):
+        raise Amqp10Error(Condition.NOT_IMPLEMENTED, "no-local applies only to topics")
     options = SubscribeOptions(
         destination=destination,
         selector=filters.apply_selector(link),
         priority=consumer_priority(link.attach),
-        is_no_local=has_topic and filters.apply_filter(link, filters.NO_LOCAL) is not None,
+        is_no_local=is_no_local,
         durable_name=link.attach.name if is_durable else "",
         is_browser=is_browser,
     )
