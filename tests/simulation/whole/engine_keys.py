@@ -9,15 +9,15 @@ import re
 _WORDS = b"""
     accounts compacted compaction complete consumers coordinator core dedup departed dropped ended
     entries expiry fence group groups head holes idempotence idle import log mirror mqtt open
-    origins owners part pending positions presence producer producers queues redrives remote rows
-    serial sessions settled staged time times totals transactions undecided writer
+    origins owners part pending positions presence producer producers queues redrives remote route
+    rows serial sessions settled staged time times totals transactions undecided writer
 """
 _PART = rb"(%b|[0-9a-f]+)" % b"|".join(_WORDS.split())
 _SEGMENT = rb"%b(/%b)*" % (_PART, _PART)
 _NUMBER = rb"\0.{7}"  # The first byte tells a number from eight letters.
 _PAGES = (
     rb"g",
-    rb"[#bloswx\xfe]" + _NUMBER,
+    rb"[#bdloswx\xfe]" + _NUMBER,
     rb"n." + _NUMBER,
     rb"d.{8}" + _NUMBER,
     rb"i%b([er]%b|s%b)?" % (_NUMBER, _NUMBER, _SEGMENT),
