@@ -6,7 +6,7 @@ from functools import partial
 from quorumq.v1.admin_pb2 import RECORD_STATE_WAITING
 from tests.deployments import model
 from tests.simulation.whole.deployed import changes
-from tests.simulation.whole.deployed.configuration import DEFAULT_DEAD_LETTERS
+from tests.simulation.whole.deployed.configuration import DEFAULT_DEAD_LETTERS, PREFIX
 from tests.simulation.whole.deployed.connections import ANONYMOUS_ONLY
 from tests.simulation.whole.deployed.consumers import CONSUMERS
 from tests.simulation.whole.deployed.fates import Fates
@@ -58,6 +58,10 @@ async def _try_every_queue(player, random):
         if consumer.connections.token:
             await player.play(model.Settle(name, "ack"))
     await player.traffic.collect_pushed()
+    filled = [one for one in names if one != DEFAULT_DEAD_LETTERS and history.content(one)]
+    if filled and player.site.world.focus:  # Otherwise, the backup would be large.
+        names.append(f"{PREFIX}copy")
+        await player.play(model.Restore(random.choice(filled), names[-1]))
     for queue in names:
         for value in await player.site.values(queue, player.rights.client):
             if message := history.messages.get(value.decode()):

@@ -60,7 +60,7 @@ class History:
         self.outages = defaultdict(list)
         self.consumed_since = {}
         self.deleted = set()
-        self.copies = []  # the names of restored queues
+        self.copies = {}  # the original of each restored queue
 
     @property
     def configuration(self):

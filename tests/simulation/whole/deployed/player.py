@@ -83,6 +83,7 @@ class Player:
         before = self.history.configuration
         await self.traffic.collect_pushed()
         await self.survey()
+        self.rights.mark_surveyed()
         began_at = now()
         is_new = isinstance(step, model.DeclareQueue) and step.queue not in before.queues
         await self._apply(step, is_new=is_new)
@@ -124,7 +125,6 @@ class Player:
         if queue not in self.history.configuration.queues:
             return
         before_ms = await self._retention_ms(queue)
-        self.rights.inherit(queue, queue)
         self.history.deleted.add(queue)
         self.declared.pop(queue, None)
         await self._change(step)
@@ -147,8 +147,9 @@ class Player:
     async def _restore(self, step):
         if self._outages.queue or step.queue not in self.history.configuration.queues:
             return
-        self.history.copies.append(step.copy)
-        self.rights.inherit(step.copy, step.queue)
+        await self.survey_queue(step.queue)
+        self.history.copies[step.copy] = step.queue
+        self.rights.mark_copy(step.queue, step.copy)
         with self.site.world.tolerating(BackupFailed, QuorumqError):
             await changes.restore(self.site, step)
             self.site.world.facts["deployment: Restore"] += 1

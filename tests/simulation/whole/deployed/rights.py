@@ -2,7 +2,6 @@
 
 from tests.simulation.whole.deployed.configuration import DEFAULT_DEAD_LETTERS, PREFIX
 from tests.simulation.whole.deployed.connections import Connections
-from tests.simulation.whole.ledger import now
 from tests.simulation.whole.operations.bystanders import create_user
 
 _USER = f"{PREFIX}user"
@@ -17,7 +16,7 @@ class Rights:
         self.has_changed = False
         self._site = site
         self._history = history
-        self._former_sources = {}  # with the time until which they fed a queue's records
+        self._marks = set()  # a Message, its queue and a denied name
 
     async def create_user(self):
         site = self._site
@@ -33,6 +32,7 @@ class Rights:
 
     async def allow(self, right, resource):
         self.denied[right].discard(resource)
+        self._marks = {one for one in self._marks if one[2] in self.denied["read"]}
         await self._change(self._site.client.security.revoke, right, resource)
 
     async def _change(self, call, right, resource):
@@ -40,20 +40,30 @@ class Rights:
         await self._site.insist(call, _USER, _ACTIONS[right], topic=resource, deny=True)
         await self._site.catch_up()
 
-    def inherit(self, name, original):
-        """Notes that the original's records live on, in a copy or in a deleted queue's topic."""
-        self._former_sources[name] = self._history.configuration.sources_of(original), now()
+    def mark_surveyed(self):
+        """Notes the denied records, which must stay so when their route or queue is removed."""
+        for queue in self._history.configuration.queues:
+            for message, _ in self._history.content(queue):
+                self._marks |= {(message, queue, one) for one in self._denied_by(message, queue)}
+
+    def mark_copy(self, original, copy):
+        self.mark_surveyed()
+        self._marks |= {(m, copy, name) for m, queue, name in self._marks if queue == original}
+
+    def _denied_by(self, message, queue):
+        """Returns the denied names that the message has passed, and that feed the queue."""
+        sources = self._history.configuration.sources_of(queue)
+        if queue == DEFAULT_DEAD_LETTERS and message.poisoned_in == {message.key}:
+            settings = self._history.configuration.queues.get(message.key)
+            if settings and not settings.is_stream and settings.dead_letter_exchange is None:
+                sources.add(message.key)
+        names = {queue, message.exchange or message.key} & sources
+        names.add(self._history.copies.get(queue, queue))
+        return names & self.denied["read"]
 
     def check_read(self, message, queue, reader):
-        """A deny entry follows a message for as long as the route that it took exists."""
-        configuration = self._history.configuration
-        sources = configuration.sources_of(queue)
-        former, until = self._former_sources.get(queue, ((), 0.0))
-        if message.sending.ended_at < until:
-            sources |= former
-        if queue == DEFAULT_DEAD_LETTERS and message.poisoned_in == {message.key}:
-            sources |= message.poisoned_in - self._history.deleted
-        marks = sorted({queue, message.exchange or message.key} & sources & self.denied["read"])
-        text = f"{reader} has read {message} in {queue} despite a deny on {marks}"
-        self._site.require(not marks, "denied message read", text)
+        marked = {one for one in self.denied["read"] if (message, queue, one) in self._marks}
+        names = sorted(marked | self._denied_by(message, queue))
+        text = f"{reader} has read {message} in {queue} despite a deny on {names}"
+        self._site.require(not names, "denied message read", text)
         self._site.world.facts["deployment: read by the restricted user"] += 1
