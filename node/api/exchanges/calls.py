@@ -17,7 +17,8 @@ from node.api.context import RequestContext
 from node.api.exchanges import topology_listing as forms
 from node.api.exchanges.publishing import ExchangePublisher
 from node.api.queues.calls import QueueApi
-from node.base.records.headers import remove_exchange
+from node.base.records.extra_keys import ExtraKeys, add_extra_keys
+from node.base.records.headers import remove_route
 from node.base.records.ingest import HEADERS_MAX
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, check_within
@@ -251,7 +252,9 @@ async def _routed(publisher: ExchangePublisher, request: pb.PublishRequest) -> l
             await asyncio.sleep(0)
         keys = forms.checked_text("subject", record.subject), *more
         if len(record.headers) <= HEADERS_MAX + 1:
-            remove_exchange(record)
+            remove_route(record)
+            if more:
+                add_extra_keys(record, ExtraKeys(more))
         else:  # The record is refused when it is stored, and must cost little until then.
             del record.headers[HEADERS_MAX + 1 :]
         address = exchange, keys, partial(_headers_of, record), partial(_itself, record)
