@@ -213,7 +213,11 @@ class Services:
         self._tasks = TaskGroup("services", on_failure=cluster.task_failed)
         self._barrier = TopologyBarrier(cluster, self._tasks)
         self._access = CatalogAccess(
-            cluster.controller, router.catalog, self._tasks, is_leased=self._barrier.is_current
+            cluster.controller,
+            router.catalog,
+            self._tasks,
+            is_leased=self._barrier.is_current,
+            guard=lambda: self._recorder,
         )
         self._objects = CatalogObjects(router, self._access, self._random)
         self._events = EventLog(cluster, router, counters, self._tasks)
@@ -493,9 +497,9 @@ class Services:
         self._router.watch_catalog(admission.catalog_changed)
         self._tasks.start(admission.review_tickets(), name="revocation")
         # Deny entries can be prepared while authentication is disabled.
-        access.guard = recorder = SourceRecorder(access)
-        self._router.watch_catalog(recorder.catalog_changed)
-        self._tasks.start(recorder.run(), name="denied sources")
+        self._recorder: SourceRecorder = SourceRecorder(access)
+        self._router.watch_catalog(self._recorder.catalog_changed)
+        self._tasks.start(self._recorder.run(), name="denied sources")
         if admission.is_enabled:
             self._tasks.start(self._logins.review(), name="logins")
             self._tasks.start(admission.index_forwards(), name="deny entries")

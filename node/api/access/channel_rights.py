@@ -8,6 +8,8 @@ from node.api.access.ticket import Ticket
 from node.api.auth.permissions import Action, Channel, Permission
 from node.api.context import RequestContext
 from node.base.filters.topic_filters import split_shared
+from node.base.rpc.errors import ignoring
+from node.messaging.mqtt.routing.shares import share_name
 from node.store.metadata.security.model import MQTT_TOPIC_PREFIX as MQTT_PREFIX
 from node.store.metadata.security.model import REDIS_CHANNEL_PREFIX as REDIS_PREFIX
 
@@ -43,11 +45,11 @@ class ChannelRights:
     def may_subscribe(self, pattern: str, *, is_glob: bool = False) -> bool:
         return self.has(Action.CONSUME, pattern, is_glob=is_glob)
 
-    def may_receive(self, topic: str) -> bool:
+    def may_receive(self, topic: str, queue: str = "") -> bool:
         context = self.context
         if context.authorizer is None:
             return True
-        channel = Channel(self._prefix, self.namespace, topic, False, self._client_id)
+        channel = Channel(self._prefix, self.namespace, topic, False, self._client_id, False, queue)
         return context.has(Permission(Action.CONSUME, channel=channel))
 
     def has(self, action: Action, name: str, *, is_glob: bool = False) -> bool:
@@ -77,9 +79,19 @@ class ChannelRights:
             ticket = Ticket(operation, self.context, self.context.origin())
             await self._admission.authorize(ticket, None, check)
 
+    def share_key(self, topic_filter: str) -> str:
+        """Returns the queue of a shared subscription, or an empty string for any other filter."""
+        if split_shared(topic_filter)[0]:
+            with ignoring("BAD_NAME"):
+                return self.context.queue_key(share_name(topic_filter))
+        return ""
+
     def _permission(self, action: Action, name: str, is_glob: bool) -> Permission:
-        group = ""
+        group = queue = ""
         if action is Action.CONSUME and self._prefix == MQTT_PREFIX:
+            queue = self.share_key(name)
             group, name = split_shared(name)
-        channel = Channel(self._prefix, self.namespace, name, is_glob, self._client_id, bool(group))
+        channel = Channel(
+            self._prefix, self.namespace, name, is_glob, self._client_id, bool(group), queue
+        )
         return Permission(action, channel=channel)

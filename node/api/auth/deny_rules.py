@@ -15,7 +15,7 @@ from node.api.auth.rule_index import RuleIndex
 from node.base.filters.topic_filters import covers
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import former_names
-from node.store.metadata.denied_sources import ANY_SOURCE, SUBSCRIPTION_SEPARATOR
+from node.store.metadata.denied_sources import ANY_SOURCE, MAPPING_SEPARATOR, SUBSCRIPTION_SEPARATOR
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
@@ -90,11 +90,12 @@ class DenyRules:
 
     def refuses_source(self, source: str) -> bool:
         """Returns whether an entry refuses consuming all that a denied source stands for."""
-        if source == ANY_SOURCE:
-            return bool(self.unreadable)
         if source.startswith(MQTT_TOPIC_PREFIX):
             _, namespace, topic_filter = channel_rules.parts_of(source)
             return any(covers(one, topic_filter) for one in self.unreadable_filters(namespace))
+        source = source.partition(MAPPING_SEPARATOR)[0]
+        if source == ANY_SOURCE:
+            return bool(self.unreadable)
         pattern, _, subscription = source.partition(SUBSCRIPTION_SEPARATOR)
         return any(
             rule.action in _REFUSING[Action.CONSUME] and rule.subscription in ("", subscription)

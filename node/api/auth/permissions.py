@@ -62,6 +62,7 @@ class Channel(NamedTuple):
     is_glob: bool
     client_id: str  # of the caller
     is_shared: bool = False  # What a member may not receive would be lost to the other members.
+    queue: str = ""  # the topic of the session or the share that has stored the message
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from node.base.filters.topic_filters import overlaps
 from node.base.work.steps import Steps
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import awaits_promotion, former_names, is_standing_by
-from node.store.metadata.denied_sources import ANY_SOURCE
+from node.store.metadata.denied_sources import ANY_SOURCE, MAPPING_SEPARATOR
 from node.store.metadata.objects.model import MQTT_INBOUND_KIND, QUEUE_KIND
 from node.store.metadata.objects.mqtt_mappings import MappingDirectory, TargetMappings, translated
 from node.store.metadata.routing.model import ExchangeKind, StoredBinding
@@ -77,7 +77,7 @@ class RoutedDenies:
 
     def outbound_filters(self, rules: DenyRules, channel: Channel) -> Iterator[str]:
         """Yields the filters of the mappings that publish withheld messages at all the MQTT topics
-        of the channel, or at any of a shared one."""
+        of the channel, or at any of a shared one. For a queue, deleted mappings count too."""
         if not rules.unreadable or channel.prefix != MQTT_TOPIC_PREFIX:
             return
         find = self._mappings.overlapping if channel.is_shared else self._mappings.covering
@@ -85,6 +85,11 @@ class RoutedDenies:
             topic = self._catalog.topic_by_id(target.row.topic_id)
             if topic is not None and self.reach(rules, topic.name, is_outbound=True):
                 yield topic_filter
+        queue = self._catalog.topic_by_name(channel.queue) if channel.queue else None
+        for source in queue.denied_sources if queue else ():
+            former = source.partition(MAPPING_SEPARATOR)[2]
+            if former and overlaps(former, channel.name) and rules.refuses_source(source):
+                yield former
 
     def denied_sources(self, rules: DenyRules, place: Place) -> Steps[set[str]]:
         """Returns the resources of the entries that reach the place, and those that did before."""

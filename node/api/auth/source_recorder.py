@@ -7,8 +7,9 @@ that can remove a route first waits until its node has nothing left to record.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
+from itertools import islice
 
 from cluster import features
 from cluster.controller import commands as c
@@ -25,19 +26,28 @@ from node.base.work.runners import WorkPace
 from node.base.work.steps import Steps, completed, slices
 from node.delivery.dead_letters.selection import decode_arguments
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.denied_sources import ANY_SOURCE, merged_sources
+from node.store.metadata.denied_sources import ANY_SOURCE, MAPPING_SEPARATOR, merged_sources
 from node.store.metadata.objects import commands as o
-from node.store.metadata.objects.model import MQTT_INBOUND_KIND, POLICY_KINDS, QUEUE_KIND
+from node.store.metadata.objects.model import (
+    MQTT_INBOUND_KIND,
+    MQTT_OUTBOUND_KIND,
+    POLICY_KINDS,
+    QUEUE_KIND,
+)
+from node.store.metadata.objects.mqtt_mappings import MappingDirectory
 from node.store.metadata.renaming import RenameTopic
 from node.store.metadata.routing import commands as x
 from node.store.metadata.security.commands import AddAcls
+from node.store.metadata.security.model import MQTT_TOPIC_PREFIX
 from node.store.metadata.topics import commands as t
+from node.store.metadata.topics.model import SESSION_QUEUE_PREFIX, SHARE_QUEUE_PREFIX, Topic
+from node.v1.mqtt_topics_pb2 import StoredMappings
 
 _TOPICS_PER_COMMAND = 64
 _PLACE_US = 60
 _INDEX_POLL_S = 0.002
 _RETRY_S_MAX = 1.0
-_ROUTING_KINDS = (*POLICY_KINDS, MQTT_INBOUND_KIND)
+_ROUTING_KINDS = (*POLICY_KINDS, MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND)
 _REROUTING = (
     x.DropBindings,
     x.DropExchange,
@@ -59,6 +69,7 @@ class SourceRecorder:
         self._access = access
         self._catalog = access.catalog
         self._routed = RoutedDenies(access.catalog)
+        self._mappings = MappingDirectory(access.catalog)
         self._rules = DenyRules(access.catalog, ())  # of all principals
         self._rules_version: object = None
         self._due = asyncio.Event()
@@ -80,6 +91,17 @@ class SourceRecorder:
             raise RequestRefused("THROTTLED", text, retry_after_ms=1_000)
         if isinstance(command, c.StartOperation):
             await self._record_redrive(command, deadline)
+        elif isinstance(command, o.PutObject) and command.kind == MQTT_OUTBOUND_KIND:
+            kept = StoredMappings.FromString(command.value).filters
+            await self._record_unmapping(
+                command.topic_id, {one.topic_filter for one in kept}, deadline
+            )
+        elif isinstance(command, t.DeleteTopic):
+            await self._record_unmapping(command.topic_id, set(), deadline)
+        elif isinstance(command, t.DeleteSubscription):
+            for topic_id, target in list(self._mappings.outbound().items()):
+                if target.row.subscription_id == command.subscription_id:
+                    await self._record_unmapping(topic_id, set(), deadline)
 
     async def after(self, command: c.CatalogCommand, deadline: Deadline) -> None:
         """Delays the reply to a new deny entry until it covers everything that it reaches."""
@@ -200,6 +222,38 @@ class SourceRecorder:
             sources.update(rules.sources_of(Permission(Action.CONSUME, name, ALL_SUBSCRIPTIONS)))
         if destination is not None and destination.name != origin and sources:
             await self._add([destination.topic_id], merged_sources((), sources), deadline)
+
+    async def _record_unmapping(self, topic_id: str, kept: set[str], deadline: Deadline) -> None:
+        """Keeps a topic's outbound filters closed in the queues of MQTT, which may hold their
+        messages. Sessions come and go too often to record that in advance."""
+        target = self._mappings.outbound().get(topic_id)
+        topic = self._catalog.topic_by_id(topic_id)
+        if target is None or topic is None:
+            return
+        search = self._routed.denied_sources(self._current_rules(), topic_place(topic.name))
+        sources = {
+            source.partition(MAPPING_SEPARATOR)[0] + MAPPING_SEPARATOR + mapped.topic_filter
+            for source in completed(search)
+            for mapped in target.filters
+            if mapped.topic_filter not in kept and not source.startswith(MQTT_TOPIC_PREFIX)
+        }
+        for queues in self._mqtt_queues(target.namespace) if sources else ():
+            lacking = [one.topic_id for one in queues if not sources.issubset(one.denied_sources)]
+            if lacking:
+                await self._add(lacking, merged_sources((), sources), deadline)
+            await asyncio.sleep(0)
+
+    def _mqtt_queues(self, namespace: str) -> Iterator[list[Topic]]:
+        """Yields the topics of sessions and shares, as many at a time as one command takes."""
+        catalog = self._catalog
+        prefixes = f"{namespace}/{SESSION_QUEUE_PREFIX}", f"{namespace}/{SHARE_QUEUE_PREFIX}"
+        dedicated = [one for one in catalog.topics_in(namespace) if one.name.startswith(prefixes)]
+        yield from slices(dedicated, _TOPICS_PER_COMMAND)
+        for prefix in prefixes:
+            after = ""
+            while rows := list(islice(catalog.shared.rows(prefix, after), _TOPICS_PER_COMMAND)):
+                yield [one.topic for one in rows]
+                after = rows[-1].topic.name
 
     async def _add(
         self, topic_ids: Iterable[str], sources: tuple[str, ...], deadline: Deadline

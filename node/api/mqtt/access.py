@@ -83,8 +83,8 @@ class MqttAccess:
     def unwatch(self, changed: Callable[[], None]) -> None:
         self.admission.watchers.pop(changed, None)
 
-    def may_receive(self, topic: str) -> bool:
-        self.is_denying = not self.rights.may_receive(topic)
+    def may_receive(self, topic: str, queue: str = "") -> bool:
+        self.is_denying = not self.rights.may_receive(topic, queue)
         return not self.is_denying
 
     async def check_subscribe(self, topic_filter: str) -> None:

@@ -32,6 +32,7 @@ from node.messaging.mqtt.owners.lease import Claim, Loss
 from node.messaging.mqtt.publisher import MqttPublisher
 from node.messaging.mqtt.routing.shares import share_name
 from node.messaging.mqtt.routing.subscriptions import ChangeFence
+from node.messaging.mqtt.sessions.names import session_key
 from node.messaging.mqtt.sessions.service import ROOT_OWNER
 from node.messaging.mqtt.sessions.session import PersistentSession
 from node.messaging.mqtt.wills import stored_will
@@ -67,10 +68,11 @@ class _SessionOutput:
         self.release_live = deliveries.release_live
         self._deliveries = deliveries
         self._access = access
+        self._queue = session_key(access.namespace, access.client_id)
 
     def deliver(self, message: MqttMessage, packet_id: int, is_duplicate: bool) -> bool:
         """Checks the right, because it may have changed since the subscription was made."""
-        if is_allowed := self._access.may_receive(message.topic):
+        if is_allowed := self._access.may_receive(message.topic, self._queue):
             self._deliveries.add_stored(Delivery(message, packet_id, is_duplicate))
         return is_allowed
 

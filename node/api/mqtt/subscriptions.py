@@ -47,13 +47,14 @@ class _Share:
         self.options = options
         self.lost = owner.lose
         self._owner = owner
+        self._queue = owner.access.rights.share_key(options.filter)
 
     def room(self) -> int:
         return self._owner.deliveries.room() if hasattr(self, "member") else 0
 
     def deliver(self, message: MqttMessage, receipt: Any) -> bool:
         access = self._owner.access
-        if not access.may_receive(message.topic):
+        if not access.may_receive(message.topic, self._queue):
             if access.rights.may_subscribe(self.options.filter):
                 return False  # It does not match the filter, so it was sent straight to the queue.
             # The other members must still get it.

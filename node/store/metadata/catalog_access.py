@@ -107,7 +107,7 @@ class CatalogAccess:
 
     With `tasks`, concurrent callers share their catch-ups, and the entries that create and delete
     shared topics. `is_leased` returns whether this node is sure to know all policies, and has
-    recently reached the controller.
+    recently reached the controller. `guard` is a function because the guard proposes commands too.
     """
 
     def __init__(
@@ -117,11 +117,12 @@ class CatalogAccess:
         tasks: TaskGroup | None = None,
         *,
         is_leased: Callable[[], bool] = lambda: False,
+        guard: Callable[[], CommandGuard] | None = None,
     ) -> None:
         self.controller = controller
         self.catalog = catalog
         self.is_leased = is_leased
-        self.guard: CommandGuard | None = None  # It is set later, since it proposes commands too.
+        self._guard = guard
         self._refreshes = SharedRounds(tasks, "catalog refresh", self._refresh)
         self._batches = SharedRounds(
             tasks, "catalog commands", self._propose_all, items_max=_COMMANDS_PER_BATCH
@@ -250,8 +251,8 @@ class CatalogAccess:
         """Works like `command`, for one that does not depend on a current catalog."""
         while True:
             command = make()
-            if self.guard is not None:
-                await self.guard.before(command, deadline)
+            if self._guard is not None:
+                await self._guard().before(command, deadline)
             try:
                 if self._is_batched(command):
                     reply = await self._propose_in_turn(command, deadline)
@@ -260,8 +261,8 @@ class CatalogAccess:
             except ControllerUnavailable as error:
                 raise refused_of(error) from error
             if isinstance(reply, reply_type):
-                if self.guard is not None:
-                    await self.guard.after(command, deadline)
+                if self._guard is not None:
+                    await self._guard().after(command, deadline)
                 return reply
             assert isinstance(reply, c.CatalogRefused), f"{command} was answered by {reply}"
             if reply.reason != c.CatalogReason.STALE or deadline.left_s() <= 0:

@@ -1,7 +1,8 @@
 """Stores in a topic which denied resources have fed it, so that a deny outlives the route.
 
 A *denied source* is the resource of a deny entry: a topic pattern, `PATTERN::SUBSCRIPTION` or an
-`mqtt-topic:` filter. It names no principal, and has an effect only while an entry covers it.
+`mqtt-topic:` filter. It names no principal, and has an effect only while an entry covers it. The
+queues of MQTT also have `SOURCE via FILTER`, for an outbound mapping that was deleted.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from node.store.metadata.topics.commands import AddDeniedSources
 from node.store.metadata.topics.model import Topic
 
 SUBSCRIPTION_SEPARATOR = "::"
+MAPPING_SEPARATOR = " via "
 ANY_SOURCE = "*"  # It replaces too many sources, and every deny of `consume` covers it.
 DENIED_SOURCES_MAX = 1_000  # of one topic
 
@@ -27,7 +29,8 @@ _PAGES_END = b"e"
 def merged_sources(old: Iterable[str], new: Iterable[str]) -> tuple[str, ...]:
     sources = {*old, *new}
     if ANY_SOURCE in sources or len(sources) > DENIED_SOURCES_MAX:
-        return (ANY_SOURCE,)
+        mapped = sorted(one for one in sources if MAPPING_SEPARATOR in one)
+        return (ANY_SOURCE, *mapped[:DENIED_SOURCES_MAX])
     return tuple(sorted(sources))
 
 

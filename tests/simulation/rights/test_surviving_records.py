@@ -15,7 +15,7 @@ from tests.simulation.backup.harness import BackupScene
 from tests.simulation.destinations.test_destination_rights import with_users
 from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.mirrors.test_confinement import copy, may
-from tests.simulation.mqtt.test_rights import with_mqtt_users
+from tests.simulation.mqtt.test_rights import NOT_AUTHORIZED, topics, with_mqtt_users
 from tests.simulation.mqtt.test_routed_denies import bind, check, exchange, pull, queue, to_queue
 
 longer = pytest.mark.longer
@@ -99,6 +99,33 @@ async def test_a_redrive_closes_its_destination_as_far_as_its_source_is_denied(s
         await site.manage.admin.redrive(request, root())
         await asyncio.sleep(3)
     await check(site, closed=["all", "from-pay"], readable=["from-shop", "shop"])
+
+
+@pytest.mark.parametrize("deleted", ["mapping", pytest.param("queue", marks=longer)])
+@with_mqtt_users(nodes=1)
+async def test_sessions_withhold_the_messages_of_a_deleted_mapping(site, *, deleted):
+    await site.user("ann", "consume default/*", "deny consume pay")
+    await queue(site, "pay")
+    mapping = {"topic_filter": "pay", "topic": "pay", "direction": mqtt_pb2.MQTT_DIRECTION_OUT}
+    mqtt = site.manage.mqtt_admin
+    await mqtt.set_mqtt_mapping(mqtt_pb2.SetMqttMappingRequest(mapping=mapping), root())
+    for user, topic_filter in ("ann", "#"), ("root", "$share/g/#"):
+        client = await site.resume(user, user)
+        await client.subscribe(topic_filter)
+        await client.disconnect()
+    request = routing_pb2.PublishRequest(records=[{"subject": "pay"}])
+    await site.manage.routing.publish(request, root())
+    await asyncio.sleep(2)
+    await (await site.connect("root", "device")).publish("open")
+    if deleted == "mapping":
+        await mqtt.delete_mqtt_mapping(mqtt_pb2.DeleteMqttMappingRequest(mapping=mapping), root())
+    else:
+        await delete_queue(site, "pay")
+    ann = await site.resume("ann", "ann")
+    assert await topics(ann) == ["open"]
+    assert await ann.subscribe("$share/g/#") == NOT_AUTHORIZED
+    await check(site, closed=["mqtt-session-root"])
+    assert await topics(await site.resume("root", "root")) == ["pay", "open"]
 
 
 @with_users(nodes=1)
