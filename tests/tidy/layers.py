@@ -37,7 +37,7 @@ _CONTROLLER_MACHINE = _each(
 )
 _CATALOG_MACHINE = _each(
     "node.store.metadata",
-    "catalog former_queues holding_queues restore routing security "
+    "catalog denied_sources former_queues holding_queues restore routing security "
     "objects.apply objects.commands objects.model "
     "copies events.model events.names events.tables kinds mirrors policies.scope renaming sweeps "
     "refusals shared topics.apply topics.commands topics.growth topics.model topics.tables",
