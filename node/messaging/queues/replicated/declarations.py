@@ -14,6 +14,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.delivery.subscriptions.service import AdminSubscriptions
 from node.log.topics import AdminTopics
+from node.messaging.queues.replicated.adoption import check_adoption
 from node.messaging.queues.replicated.directory import SUBSCRIPTION, NamedQueue, QueueDirectory
 from node.messaging.queues.spec import QueueChange, QueueSpec
 from node.store.metadata.holding_queues import HOLDING_ATTRIBUTE
@@ -29,7 +30,7 @@ from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings as settings
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, namespace_of
 from node.store.metadata.topics.names import SEPARATOR
-from node.store.metadata.topics.queue_settings import NotForStreams, other_setting
+from node.store.metadata.topics.queue_settings import NotForStreams
 from node.store.metadata.topics.recorded_arguments import before_stored_declarations, with_recorded
 from node.store.metadata.topics.topic_settings import feature_level_of, settings_of, violations
 from node.v1.objects_pb2 import QueueDefinition
@@ -266,8 +267,8 @@ class QueueDeclarations:
             topic_name, subscription = spec.spare_topic, _SPARE_SUBSCRIPTION
             topic = self._catalog.topic_by_name(topic_name)
         row = self._catalog.subscription_by_name(topic.number, subscription) if topic else None
-        if topic is not None and spec.is_stream:
-            _refuse_other_retention(name, topic, spec.topic_config)
+        if topic is not None and (row is None or spec.is_stream):
+            check_adoption(self._catalog, name, topic, spec)
         elif row is not None and row.kind is not SubscriptionKind.QUEUE:
             text = f"subscription {subscription} of {topic_name} is a stream, not a queue"
             raise RequestRefused("ALREADY_EXISTS", text)
@@ -337,17 +338,6 @@ class QueueDeclarations:
             topic=alter_topic,
             subscription=self._subscriptions.alter_command(queue.subscription_id, alteration),
         )
-
-
-def _refuse_other_retention(name: str, topic: Topic, asked: pb.TopicConfig) -> None:
-    """A stream queue leaves an existing topic as it is, so it cannot ask for another limit."""
-    current = settings_of(topic)
-    for field, wanted, present in (
-        ("retention_ms", asked.retention_ms, current.retention_ms),
-        ("length_bytes_max", asked.retention_bytes, current.retention_bytes),
-    ):
-        if wanted and wanted != present:
-            raise other_setting(name, field, f"'{wanted}'", f"'{present}'" if present else "none")
 
 
 def _new_subscription(
