@@ -22,6 +22,13 @@ export const TARGETS = {
 };
 /** @type {Record<string, string>} */
 export const MATCHINGS = { POLICY_MATCHING_NATIVE: "Native", POLICY_MATCHING_RABBITMQ: "RabbitMQ" };
+/** @type {Record<string, string>} */
+const SETTINGS_BY_KEY = {
+  "max-age": "retention_ms",
+  "max-length-bytes": "retention_bytes",
+  "consumer-timeout": "ack_timeout_ms",
+  "target-group-size": "replication_factor",
+};
 const NO_OVERFLOW = "QUEUE_OVERFLOW_UNSPECIFIED";
 const NO_PLACEMENT = "PLACEMENT_UNSPECIFIED";
 const RESOURCES_SHOWN = 10;
@@ -136,8 +143,25 @@ export function editPolicy(policy) {
     fields: FIELDS,
     initial,
     submit: "Save",
-    run: (values) => save({ ...policy, ...policyOf(values, initial) }, false),
+    run(values) {
+      const edited = policyOf(values, initial);
+      const ignored_keys_json = remainingKeys(policy, edited.settings);
+      return save({ ...policy, ...edited, ignored_keys_json }, false);
+    },
   });
+}
+
+/** Drops the value that a RabbitMQ client gave for a setting, once that setting is edited.
+ * @param {Api.Policy} policy
+ * @param {Values} settings */
+function remainingKeys(policy, settings) {
+  /** @type {Values} */
+  const before = policy.settings ?? {};
+  const kept = Object.entries(JSON.parse(policy.ignored_keys_json || "{}")).filter(([key]) => {
+    const name = SETTINGS_BY_KEY[key] ?? key.replaceAll("-", "_");
+    return before[name] === settings[name];
+  });
+  return kept.length ? JSON.stringify(Object.fromEntries(kept)) : "";
 }
 
 /** @param {Api.Policy} policy */

@@ -14,6 +14,9 @@ from node.messaging.queues.spec import QueueSpec
 from node.messaging.queues.streams.cursor import StreamCursor
 from node.messaging.queues.streams.options import StreamOptions
 from node.messaging.queues.streams.views import StreamViews
+from node.store.metadata.policies.matching import policies_of
+from node.store.metadata.policies.precedence import stream_timeout
+from node.store.metadata.policies.subjects import topic_subject
 from node.store.metadata.topics.queue_settings import NotForStreams
 from node.store.metadata.topics.stream_limits import altered_limits
 from node.store.metadata.topics.subscription_settings import LEASE_MS_MIN, bad_config
@@ -50,7 +53,8 @@ class StreamQueue(ReplicatedQueue):
         raise NotForStreams("taking single messages")
 
     def ack_timeout_ms(self) -> int:
-        timeout_ms = self._row.subscription_config.declared.ack_timeout_ms
+        own_ms = self._row.subscription_config.declared.ack_timeout_ms
+        timeout_ms = min(filter(None, (own_ms, self._policy_timeout_ms())), default=0)
         return max(timeout_ms, LEASE_MS_MIN) if timeout_ms else 0
 
     def settings(self) -> pb.QueueInfo:
@@ -70,6 +74,15 @@ class StreamQueue(ReplicatedQueue):
 
     async def purge(self, call: Call) -> int | None:
         raise NotForStreams("purging")
+
+    def _policy_timeout_ms(self) -> int:
+        catalog = self._services.router.catalog
+        policies = policies_of(catalog)
+        topic = catalog.topic_by_id(self.storage_id)
+        if topic is None or not policies.sets("ack_timeout_ms"):
+            return 0
+        settings = stream_timeout(policies.matching(topic_subject(catalog, topic)))
+        return int(settings["ack_timeout_ms"].value) if settings else 0
 
     def _settings_in_force(self) -> None:
         """It has no leases, dead letters or expiry."""
