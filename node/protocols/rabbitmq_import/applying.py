@@ -157,6 +157,7 @@ class TopologyImporter:
         item, namespace, config, policy = await self._policies.with_folded_queue(planned)
         current = existing.get((namespace, item.name))
         if current is not None:
+            config.selector = current.config.selector  # The file has no way to state it.
             try:
                 refuse_other_config(item.name, asked=config, current=current.config)
             except RequestRefused as error:

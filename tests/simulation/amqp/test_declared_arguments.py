@@ -165,7 +165,9 @@ async def test_an_export_keeps_limits_that_were_changed_after_the_declaration(
         await put(cluster, name, given)
         await client.admin.alter_topic(name, retention_ms=retention_ms, retention_bytes=5 << 20)
     raised = QueueConfig(message_ttl_ms=30 * DAY_MS)
-    await client.routing.declare_queue("jobs", message_ttl_ms=1_000, policy=raised)
+    await client.routing.declare_queue(
+        "jobs", message_ttl_ms=1_000, selector="n > 1", policy=raised
+    )
     await recreate_from_export(cluster)
     assert (await client.routing.get_queue("jobs")).policy == raised
     for name, days in (("month", 30), ("forever", 365_000)):
