@@ -17,7 +17,7 @@ from node.api.context import RequestContext
 from node.api.exchanges import topology_listing as forms
 from node.api.exchanges.publishing import ExchangePublisher
 from node.api.queues.calls import QueueApi
-from node.base.records.extra_keys import ExtraKeys, add_extra_keys
+from node.base.records.extra_keys import ExtraKeys, add_extra_keys, seal_keys
 from node.base.records.headers import remove_route
 from node.base.records.ingest import HEADERS_MAX
 from node.base.rpc.call import HOLD_S, Deadline
@@ -77,6 +77,10 @@ class RoutingApi:
         self.list_queues = queues.list_queues
         self.delete_queue = queues.delete_queue
         self.purge_queue = queues.purge_queue
+
+    def seal_keys(self, keys: Sequence[str]) -> bytes:
+        """Returns the value of `ExtraKeys.blind`."""
+        return seal_keys(self._admission.catalog.cluster_id, keys)
 
     async def bind(
         self, request: pb.BindRequest, context: RequestContext, *, owns_queue: bool = False

@@ -37,7 +37,8 @@ def dead_letter(
     origin.routing_key = record.subject
     if not (record.subject or origin.exchange):
         record.subject = queue  # It was sent to the queue itself, as if by the default exchange.
-    shown, blind = extra_keys_of(record)
+    extra_keys = extra_keys_of(record)
+    shown = extra_keys.shown if extra_keys else ()
     death = Death(
         queue=queue,
         reason=reason,
@@ -48,13 +49,12 @@ def dead_letter(
     history = add_death(record, death, origin)
     # A record from a dead-letter topic has such headers.
     remove_headers(record, lambda name: name.startswith(RESERVED_PREFIX))
-    extra_keys: tuple[str, ...] = ()
     if routing_key is None:
         remove_exchange(record)
-        extra_keys = (*shown, *blind)
     else:
         remove_route(record)
         record.subject = routing_key
+        extra_keys = None
     record.dedup_id = ""  # The next queue would take a returning message for a repeat.
     skipped = frozenset(cycle_queues(history))
     return RoutedLetter(record, skipped, reason == DEATH_REASON_EXPIRED, extra_keys)

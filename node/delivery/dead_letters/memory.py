@@ -22,7 +22,7 @@ from node.delivery.dead_letters.exchange_router import DeadLetterRouter
 from node.delivery.dead_letters.letters import BATCH_BYTES, BATCH_RECORDS, retry_after_s
 from node.delivery.dead_letters.routes import RoutedLetter, RoutePlan
 from node.delivery.dead_letters.targets import address_of
-from node.delivery.dead_letters.transit import Outcome, Transit
+from node.delivery.dead_letters.transit import Outcome, Transit, wait_reason
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.log.events.drops import unsent_letters
 from node.log.produce.overflow import records_in
@@ -34,6 +34,7 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import queues_pb2
+from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.queues_pb2 import DeathOrigin, DeathReason
 from quorumq.v1.records_pb2 import Record
 
@@ -64,6 +65,7 @@ class MemoryLetters:
         # By namespace and route, so that an unavailable destination delays no other route.
         self._pending = Coalescer(self.tasks, "dead letters", self._route_next)
         self._pending_bytes = 0
+        self.wait_reasons: dict[tuple[str, LetterRoute], str] = {}
         # Numbers start again with each process, which therefore is an origin of its own.
         self._process = f"memory of node {self.router.node_id} since {self.wall_ms()}"
         self._next_number = 1
@@ -116,6 +118,8 @@ class MemoryLetters:
         if isinstance(verdict, bool):
             return verdict
         leader, overflow = verdict
+        if self._ignores_limit(leader.queue.subscription_id, append.origin):
+            return True
         rules = leader.settings().rules
         assert rules is not None
         is_kept = (
@@ -130,6 +134,19 @@ class MemoryLetters:
             refused = records_in(append)[: overflow.refused]
             self.submit(*names, refused, queues_pb2.DEATH_REASON_MAXLEN, route)
         raise overflow.refusal()
+
+    def _ignores_limit(self, subscription_id: str, origin: DeadLetterOrigin | None) -> bool:
+        """As in RabbitMQ, a full quorum queue takes the dead letters that a refusal would drop."""
+        row = self.router.catalog.subscription_by_id(subscription_id) if origin else None
+        if row is None or self._will_repeat(origin):
+            return False
+        rules = settings_with_policies(self.router.catalog, row).rules
+        is_quorum = SubscriptionConfig.FromString(row.settings).declared.shows_delivery_count
+        return (
+            is_quorum
+            and rules is not None
+            and rules.overflow == queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH
+        )
 
     def _will_repeat(self, origin: DeadLetterOrigin | None) -> bool:
         """Returns whether a batch comes from a queue that offers it again after a refusal."""
@@ -163,8 +180,10 @@ class MemoryLetters:
                 self._pending_bytes -= ended.size
                 if ended.on_end is not None:
                     ended.on_end(bool(outcome.kept >> place & 1))
-            if not batch:
+            if outcome.obstacle is None:
+                self.wait_reasons.pop(key, None)
                 return
+            self.wait_reasons[key] = wait_reason(outcome.obstacle)
             if not failures:
                 logger.warning(
                     "dead letters for exchange %r wait: %s", route.exchange, outcome.obstacle

@@ -32,7 +32,7 @@ from node.delivery.dead_letters.reading import GivenUp, next_batch
 from node.delivery.dead_letters.routes import Destination, RoutedLetter, RoutePlan
 from node.delivery.dead_letters.storing import LetterStore, TargetPartition
 from node.delivery.dead_letters.targets import ACTIVEMQ_ROUTE
-from node.delivery.dead_letters.transit import DestinationKey, Outcome, Transit
+from node.delivery.dead_letters.transit import DestinationKey, Outcome, Transit, wait_reason
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
 from node.partition.offset_bits import run_bits
@@ -149,7 +149,7 @@ class _QueueMover:
                 await self._node.router.repair(self._leader.local, error)
                 self._end_pass("they are being repaired", error)
             except RequestRefused as refused:
-                self._end_pass(_wait_reason(refused), refused)
+                self._end_pass(wait_reason(refused), refused)
 
     async def _upgrade_machine(self) -> None:
         """A new partition lags behind the cluster's version, and a shared one until it is asked."""
@@ -208,7 +208,7 @@ class _QueueMover:
         ended = outcome.kept | outcome.dropped
         self._pass.next_number = oldest + (ended | outcome.waiting).bit_length()
         if outcome.obstacle is not None:
-            self._note_wait(_wait_reason(outcome.obstacle), outcome.obstacle)
+            self._note_wait(wait_reason(outcome.obstacle), outcome.obstacle)
             self._pass.waiting_letters += outcome.waiting.bit_count()
             version = self._leader.queue.context.machine_version
             if self._pass.waiting_letters >= WAITING_MAX or version < features.DEAD_LETTER_OUTCOMES:
@@ -339,15 +339,3 @@ class _QueueMover:
             other.is_hidden and restore_of(other) == restore_of(source)
             for other in self._catalog.topics_in(namespace)
         )
-
-
-def _wait_reason(refused: RequestRefused) -> str:
-    """Names no destination, because those who may describe the queue may have no right to it."""
-    match refused.reason:
-        case "OPERATION_CONFLICT":
-            return refused.error.message
-        case "TOPIC_NOT_FOUND":
-            return "the dead-letter topic does not exist"
-        case "QUOTA":
-            return "a destination is full"
-    return f"a destination is unavailable ({refused.reason})"

@@ -9,6 +9,7 @@ from typing import NamedTuple, Protocol
 from cluster import features
 from node.base.filters.records import predicate_steps
 from node.base.filters.subjects import matches_subject
+from node.base.records.extra_keys import ExtraKeys
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import RECORD_US
 from node.base.work.runners import PacedWork
@@ -78,7 +79,7 @@ class RoutedLetter(NamedTuple):
     record: Record
     skipped: frozenset[str]
     has_expired: bool
-    extra_keys: tuple[str, ...] = ()
+    extra_keys: ExtraKeys | None = None
 
 
 @dataclass(slots=True)
@@ -121,7 +122,8 @@ class RoutePlan:
         routes: dict[int, Sequence[ReceivingQueue]] = {}
         shares: dict[tuple[int, frozenset[str]], int] = {}
         for place, letter in self.letters.items():
-            keys = letter.record.subject, *letter.extra_keys
+            more = letter.extra_keys.opened(self.catalog.cluster_id) if letter.extra_keys else ()
+            keys = letter.record.subject, *more
             queues = await exchanges.route_letter(
                 self.namespace, self.exchange, keys, letter.record
             )

@@ -59,3 +59,15 @@ class Transit:
 
     def note_answered(self, key: DestinationKey, bits: int) -> None:
         self.answered[key] = self.answered.get(key, 0) | bits
+
+
+def wait_reason(refused: RequestRefused) -> str:
+    """Names no destination, because those who may describe the queue may have no right to it."""
+    match refused.reason:
+        case "OPERATION_CONFLICT":
+            return refused.error.message
+        case "TOPIC_NOT_FOUND":
+            return "the dead-letter topic does not exist"
+        case "QUOTA":
+            return "a destination is full"
+    return f"a destination is unavailable ({refused.reason})"

@@ -61,9 +61,17 @@ class PublishEnvelope(NamedTuple):
 
 
 def open_envelope(
-    method: bytes, properties: bytes, *, user: str, reply_address: Callable[[], str | None]
+    method: bytes,
+    properties: bytes,
+    *,
+    user: str,
+    reply_address: Callable[[], str | None],
+    seal_keys: Callable[[list[str]], bytes] | None = None,
 ) -> PublishEnvelope:
-    """Takes the payload of a basic.publish frame and the properties. Raises AmqpError."""
+    """Takes the payload of a basic.publish frame and the properties. Raises AmqpError.
+
+    Without `seal_keys`, the record does not keep the keys of BCC.
+    """
     exchange, routing_key, flags = _parse_method(method)
     try:
         values = split_properties(properties)
@@ -78,8 +86,10 @@ def open_envelope(
     routing_keys: tuple[str, ...] = (routing_key,)
     extra_keys = None
     if "CC" in table or "BCC" in table:
-        extra_keys = ExtraKeys(_listed_keys(table, "CC"), _listed_keys(table, "BCC"))
-        routing_keys += (*extra_keys.shown, *extra_keys.blind)
+        shown = _listed_keys(table, "CC")
+        blind = _listed_keys(table, "BCC")
+        extra_keys = ExtraKeys(shown, seal_keys(blind) if seal_keys else b"")
+        routing_keys += (*shown, *blind)
     if asks_for_direct_reply := values.get(BasicProperty.REPLY_TO) == _DIRECT_REPLY_TO:
         if (address := reply_address()) is None:
             raise precondition_failed("fast reply consumer does not exist")

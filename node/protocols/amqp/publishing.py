@@ -127,6 +127,7 @@ class ChannelPublishing:
             properties,
             user=channel.connection.user,
             reply_address=lambda: channel.consuming.reply_address,
+            seal_keys=self._api.routing.seal_keys,
         )
         is_small = len(properties) <= _REMEMBERED_PROPERTIES_BYTES_MAX
         if is_small and not envelope.asks_for_direct_reply:

@@ -103,6 +103,7 @@ async def test_at_least_once_waits_for_an_exchange_and_for_each_route(cluster):
     assert await failed.values() == [b"1", b"3", b"new", b"0", b"2"]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(("limit", "kept"), [("WAITING_MAX", 4), ("OVERTAKING_MAX", 2)])
 @with_api(nodes=1)
 async def test_letters_pass_waiting_ones_within_limits(cluster, *, monkeypatch, limit, kept):
@@ -144,6 +145,18 @@ async def test_a_refused_copy_is_otherwise_dropped_with_an_event(cluster, *, set
         assert [(one.operation, one.messages) for one in found] == [event]
 
 
+@pytest.mark.parametrize(
+    ("settings", "expected"), [({}, dict(kept=3)), (AT_LEAST_ONCE, dict(kept=1, waiting=2))]
+)
+@with_api(nodes=1)
+async def test_a_full_quorum_queue_refuses_only_letters_that_wait(cluster, *, settings, expected):
+    full = await declared(cluster, "full", length_max=1, shows_delivery_count=True, **REJECT)
+    source = await declared(cluster, **into("full"), **settings)
+    await reject_new(source, *numbers(3))
+    assert await outcomes(source, after_s=1) == expected
+    assert await full.publish(b"job") == ["QUOTA"]
+
+
 @with_api(nodes=1)
 async def test_a_letter_that_its_destination_filters_out_is_dropped(cluster):
     await create(cluster, "picky", queue={"subject_filter": "a"})
@@ -153,6 +166,7 @@ async def test_a_letter_that_its_destination_filters_out_is_dropped(cluster):
     assert await outcomes(source, after_s=1) == dict(kept=1, dropped=2)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(("settings", "passed_on"), [({}, [b"job"]), (AT_LEAST_ONCE, [])])
 @with_api(nodes=1)
 async def test_retries_do_not_multiply_what_a_full_queue_passes_on(cluster, *, settings, passed_on):

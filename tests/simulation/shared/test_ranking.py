@@ -96,3 +96,15 @@ async def test_health_names_the_queues_that_lack_their_dead_letter_target(cluste
         of_topic, of_exchange = await dead_letter_warnings(client)
         assert "topic default/failed of subscription q of default/jobs" in of_topic
         assert "exchange of subscription queue of default/mail" in of_exchange
+        await client.policies.set_policy(
+            "keep",
+            pattern="^fine$",
+            message_ttl_ms=1,
+            overflow="reject-publish",
+            dead_letter_strategy="at-least-once",
+            allow_data_loss=True,
+        )
+        await client.send("fine", b"job")
+        await asyncio.sleep(5)
+        *_, of_route = await dead_letter_warnings(client)
+        assert "default/fine wait: exchange 'amq.direct' has no queue" in of_route

@@ -96,6 +96,9 @@ class InMemoryQueueHost(Protocol):
     def has_dead_letter_room(self, queue: InMemoryQueue, route: LetterRoute) -> bool:
         """Returns whether `dead_letter` can take a message of any size."""
 
+    def dead_letter_wait_reason(self, queue: InMemoryQueue, route: LetterRoute) -> str:
+        """Returns why the latest attempt on this route has failed, or an empty text."""
+
     def dead_letter(
         self,
         queue: InMemoryQueue,
@@ -254,6 +257,8 @@ class InMemoryQueue:
 
     def balance(self) -> Balance:
         letters = len(self._dead_letters) + self._counts.letters_in_transit
+        route = self._letter_route() if letters else None
+        wait_reason = self._host.dead_letter_wait_reason(self, route) if route else ""
         return Balance(
             since_ms=self._counts.since_ms,
             received=self._counts.received,
@@ -262,6 +267,8 @@ class InMemoryQueue:
             in_flight=self.unsettled_count + letters,
             totals=self._counts.totals or {},
             filtered=self._counts.filtered,
+            waiting_letters=letters if wait_reason else 0,
+            wait_reason=wait_reason,
         )
 
     def _count_removed(self, cause: Cause, count: int, *, is_dead_letter: bool = False) -> None:

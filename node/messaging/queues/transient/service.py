@@ -241,6 +241,9 @@ class TransientQueues:
     def has_dead_letter_room(self, queue: InMemoryQueue, route: LetterRoute) -> bool:
         return self._dead_letters.has_room(namespace_of(queue.key), route)
 
+    def dead_letter_wait_reason(self, queue: InMemoryQueue, route: LetterRoute) -> str:
+        return self._dead_letters.wait_reasons.get((namespace_of(queue.key), route), "")
+
     def wall_ms(self) -> int:
         return self._cluster.time.now_ms()
 

@@ -47,6 +47,9 @@ class RecordingHost:
     def has_dead_letter_room(self, _queue, _route):
         return self.has_room
 
+    def dead_letter_wait_reason(self, _queue, _route):
+        return ""
+
     def dead_letter(self, _queue, record, reason, _route, on_end=None, _explanation=""):
         if on_end is not None:
             on_end(True)
