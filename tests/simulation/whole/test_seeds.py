@@ -52,6 +52,13 @@ def test_wide_and_single_messages_are_stored_once_and_in_order(seed):
     assert report.facts["fan-out: grouped copies"] > 0 or report.facts["rolling upgrade"]
 
 
+@pytest.mark.parametrize("seed", tiered(range(40), quick=0, longer=3))
+def test_the_messages_of_a_deployment_end_where_its_configuration_permits(seed):
+    report = run_seed(seed, "deployments")
+    assert report.failure() == ""
+    assert report.facts["deployment: messages judged"] > 0
+
+
 @pytest.mark.longer
 def test_a_seed_repeats_exactly():
     assert run_seed(1) == run_seed(1)

@@ -26,6 +26,7 @@ class QueueSettings:
     is_stream: bool = False
     is_filtered: bool = False
     is_single_active: bool = False
+    groups_by_key: bool = False
     expires_messages: bool = False
     limits_deliveries: bool = False
     capacity: float = inf
@@ -35,6 +36,9 @@ class QueueSettings:
     dead_letter_key: str | None = None
     is_at_least_once: bool = False
     retention_ms: float = inf
+
+    def groups(self, message):
+        return message.has_group or (self.groups_by_key and message.has_key)
 
     def excludes(self, message):
         return self.is_filtered and message.headers.get("colour") != "red"
@@ -67,9 +71,8 @@ class Configuration:
             return [route for branch in branches for route in branch]
         return [set().union(*chosen) for chosen in product(*branches)]
 
-    def dead_letter_routes(self, queue, key, headers):
+    def dead_letter_routes(self, settings, key, headers):
         """Returns the routing key of a dead letter, and its possible sets of queues."""
-        settings = self.queues[queue]
         if settings.dead_letter_exchange is None:
             return key, [set()]
         if settings.dead_letter_key is not None:
@@ -149,6 +152,7 @@ def _queue_settings(config, settings):
     return QueueSettings(
         is_filtered=bool(config.selector),
         is_single_active=config.single_active_consumer,
+        groups_by_key=config.message_groups,
         expires_messages=given.get("message_ttl_ms", inf) < _TTL_MS_MAX,
         limits_deliveries=given.get("delivery_limit", inf) < _DELIVERIES_MAX,
         capacity=0 if limits_bytes else given.get("length_max", inf),

@@ -18,6 +18,7 @@ class Paths:
     """The queues that a message may have reached, with its routing keys there."""
 
     def __init__(self, history, message, find_causes):
+        self._survivals = history.survivals
         self.life = Span(message.sending.began_at)
         self.first_routes = [
             route
@@ -42,9 +43,10 @@ class Paths:
     def _targets(self, history, message, queue, key):
         if queue in message.poisoned_in:
             yield DEFAULT_DEAD_LETTERS, key
-        for one in history.configurations_in(self.life):
-            if queue in one.queues:
-                new_key, routes = one.dead_letter_routes(queue, key, message.headers)
+        # A waiting dead letter can keep its exchange while the bindings change.
+        for settings in history.settings_in(queue, self.life):
+            for one in history.configurations_in(self.life):
+                new_key, routes = one.dead_letter_routes(settings, key, message.headers)
                 yield from ((target, new_key) for route in routes for target in route)
 
     def sources_of(self, queue):
@@ -54,12 +56,13 @@ class Paths:
         if queue in path:
             return inf
         earlier = (self.arrivals_max(one, (*path, queue)) for one in self.sources_of(queue))
-        return (queue in self.first_queues) + sum(earlier)
+        # A new queue can find the settled records of a topic that has outlived the old one.
+        return ((queue in self.first_queues) + sum(earlier)) * (1 + self._survivals[queue])
 
     def copies_max(self, queue):
         """A loop multiplies a message only if it branches."""
         has_branches = len({source for source, _ in self.links}) < len(self.links)
-        if has_branches:
+        if has_branches or any(self._survivals[one] for one in self.keys):
             return self.arrivals_max(queue)
         return min(self.arrivals_max(queue), len(self.first_queues))
 
@@ -111,7 +114,9 @@ class Fates:
 
     def _ends_well(self, message, queue, arrival, path):
         history = self._history
-        if queue in message.acknowledged_in or message in dict(history.content(queue)):
+        if queue in message.acknowledged_in | message.purged_in:
+            return True
+        if message in dict(history.content(queue)):
             return True
         if queue in message.poisoned_in and not message.is_persistent:
             return True
@@ -154,8 +159,9 @@ class Fates:
         return False
 
     def _dead_letter_routes(self, configuration, message, queue):
+        settings = configuration.queues[queue]
         for key in self._paths[message].keys.get(queue, ()):
-            yield from configuration.dead_letter_routes(queue, key, message.headers)[1]
+            yield from configuration.dead_letter_routes(settings, key, message.headers)[1]
 
     def _may_skip(self, message, queue, target, span):
         """Only a rejection sends a message back to a queue that it has left."""
@@ -207,11 +213,7 @@ class Fates:
             # In a loop, a dead letter's copy can arrive before the original has left.
             counts |= Counter(m for m, s in survey.records if s != RECORD_STATE_DEAD_LETTERING)
         for message, count in counts.items():
-            paths = self._paths[message]
-            # A new queue can find the settled records of a topic that has outlived the old one.
-            is_replayed = self._history.deleted & upstream(queue, paths.links) - {queue}
-            most = paths.arrivals_max if queue in self._history.deleted else paths.copies_max
-            if count > max(1, most(queue)) and not is_replayed:
+            if count > max(1, self._paths[message].copies_max(queue)):
                 yield "repeated copy", f"{message} is in {queue} {count} times"
 
     def dead_letter_bounds(self, queue):
@@ -222,8 +224,7 @@ class Fates:
         for message, paths in self._paths.items():
             targets = [target for source, target in paths.links if source == queue]
             if any(self._may_have_kept(message, one) for one in targets):
-                is_replayed = self._history.deleted & upstream(queue, paths.links) - {queue}
-                most += inf if is_replayed else paths.arrivals_max(queue)
+                most += paths.arrivals_max(queue)
             if message not in present and "refused" not in self._causes(message, queue, paths.life):
                 reached = message.seen_in - paths.first_queues - self._history.deleted
                 least += any(paths.sources_of(one) == [queue] for one in reached)

@@ -17,12 +17,14 @@ _PATIENCE_S = 30.0
 _RETENTION_S = 1.2  # Each topic has been trimmed after this time.
 _PREFETCH = 10
 _WORKERS = [name for name in CONSUMERS if name not in ("kafka", "redis")]
+_REJECTERS = [name for name, kind in CONSUMERS.items() if "reject" in kind.outcomes]
 _INTRUDERS = [name for name in CONSUMERS if name not in ANONYMOUS_ONLY]
 
 
 async def run(player, random):
     for queue, arguments in player.declared.items():
         await changes.check_arguments(player.site, queue, arguments)
+    await _reject_some(player, random)
     await asyncio.sleep(_RETENTION_S)
     await player.survey()
     await _try_every_queue(player, random)
@@ -39,6 +41,14 @@ def _work_queues(player):
     queues = player.history.configuration.queues
     own = [one for one in player.live_queues() if one != DEFAULT_DEAD_LETTERS]
     return [one for one in own if not queues[one].is_stream]
+
+
+async def _reject_some(player, random):
+    """Tries the dead-letter routes that the changes have left."""
+    for queue in _work_queues(player):
+        if count := len(await player.survey_queue(queue)):
+            outcomes = ("reject",) * random.randint(1, min(count, _PREFETCH))
+            await player.play(model.Take(random.choice(_REJECTERS), queue, outcomes))
 
 
 async def _try_every_queue(player, random):
@@ -70,16 +80,20 @@ async def _try_every_queue(player, random):
 
 async def _find_stranded(player, queue, protocol):
     """A new consumer must get all that waits, except the message groups of other consumers."""
+    settings = player.history.configuration.queues[queue]
+    name = f"worker of {queue}"
     previous = None
     while True:
         records = await player.survey_queue(queue)
-        waiting = [m for m, state in records if state == RECORD_STATE_WAITING and not m.has_group]
+        waiting = [one for one, state in records if state == RECORD_STATE_WAITING]
+        waiting = [one for one in waiting if not settings.groups(one)]
         if not waiting:
             return ""
         if records == previous:
+            if player.site.world.has_faults:  # The last of them may have ended the consumer.
+                await player.traffic.disconnect(name)
             return f"a consumer over {protocol} does not get {waiting} from {queue}"
         previous = records
-        name = f"worker of {queue}"
         if name not in player.traffic.consumers:
             await player.play(model.Subscribe(name, protocol, queue, _PREFETCH))
         for _ in waiting:

@@ -1,6 +1,6 @@
 """Records what the clients of a deployment did, and what its queues held between the changes."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
 from tests.simulation.whole.ledger import NEVER
@@ -28,9 +28,11 @@ class Message:
     is_persistent: bool = True
     expires: bool = False
     has_group: bool = False
+    has_key: bool = False
     is_rolled_back: bool = False
     seen_in: set = field(default_factory=set)
     acknowledged_in: set = field(default_factory=set)
+    purged_in: set = field(default_factory=set)
     rejected_in: set = field(default_factory=set)
     poisoned_in: set = field(default_factory=set)  # ActiveMQ's rules apply to these rejections.
 
@@ -60,6 +62,7 @@ class History:
         self.outages = defaultdict(list)
         self.consumed_since = {}
         self.deleted = set()
+        self.survivals = Counter()  # how often a topic has outlived its queue
         self.copies = {}  # the original of each restored queue
 
     @property

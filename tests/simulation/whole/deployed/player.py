@@ -4,7 +4,7 @@ import asyncio
 
 from node.cli.backup.errors import BackupFailed
 from quorumq.errors import NotFound, QuorumqError
-from quorumq.v1.admin_pb2 import RECORD_STATE_UNSPECIFIED
+from quorumq.v1.admin_pb2 import RECORD_STATE_LEASED, RECORD_STATE_UNSPECIFIED
 from tests.deployments import model
 from tests.simulation.whole.deployed import changes
 from tests.simulation.whole.deployed.configuration import read_configuration, retention_ms
@@ -74,6 +74,8 @@ class Player:
                 self._outages.end()
             case model.Restore():
                 await self._restore(step)
+            case model.Purge():
+                await self._purge(step)
             case model.DeleteQueue():
                 await self._delete(step)
             case _:
@@ -120,6 +122,14 @@ class Player:
         await self.traffic.collect_pushed(checks_rights=False)
         self.history.reconfigure(Span(began_at, now()), configuration)
 
+    async def _purge(self, step):
+        """A prefetched message that returns without having been consumed is purged then."""
+        await self._change(step)
+        if step.queue in self.history.configuration.queues:
+            for message, state in await self.survey_queue(step.queue):
+                if state == RECORD_STATE_LEASED:
+                    message.purged_in.add(step.queue)
+
     async def _delete(self, step):
         queue = step.queue
         if queue not in self.history.configuration.queues:
@@ -135,6 +145,7 @@ class Player:
         if queue == self._outages.queue:
             self._outages.end()
         if (after_ms := await self._retention_ms(queue)) is not None:
+            self.history.survivals[queue] += 1
             self.site.world.facts["deployment: topic outlives its queue"] += 1
             text = f"deleting {queue} has changed it from {before_ms} to {after_ms} ms"
             self.site.require(after_ms >= before_ms, "retention shortened", text)

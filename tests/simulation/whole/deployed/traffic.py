@@ -66,6 +66,7 @@ class Traffic:
             is_persistent=step.is_persistent,
             expires=step.properties.get("ttl_ms") == 0,
             has_group=step.protocol in ACTIVEMQ and "group_id" in step.properties,
+            has_key=step.protocol == "mqtt" or "group_id" in step.properties,
             is_rolled_back=step.transaction == "rollback",
         )
         return self._history.messages[body]

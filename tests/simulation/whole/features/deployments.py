@@ -6,7 +6,7 @@ from functools import partial
 from tests.deployments import vocabulary
 from tests.deployments.choices import Repertoire
 from tests.deployments.generator import generate
-from tests.deployments.model import substituted
+from tests.deployments.model import DeclareQueue, Take, substituted
 from tests.simulation.whole.deployed import changes, final_checks
 from tests.simulation.whole.deployed.configuration import PREFIX
 from tests.simulation.whole.deployed.consumers import CONSUMERS
@@ -49,6 +49,11 @@ class _Run:
         length = _FOCUSED_STEPS if world.focus else _STEPS
         drawn = generate(random.getrandbits(32), _REPERTOIRE, length)
         self._deployment = substituted(drawn, "@", PREFIX)
+        # The offsets of a Kafka group keep a topic when its queue is deleted.
+        self._analytics = []
+        if random.random() < 0.3:
+            queues = [one.queue for one in self._deployment.setup if isinstance(one, DeclareQueue)]
+            self._analytics = [Take("kafka", queue, ("ack",)) for queue in queues]
 
     async def set_up(self):
         world = self._world
@@ -56,7 +61,7 @@ class _Run:
         await self._player.set_up(self._deployment.setup)
 
     async def play(self):
-        for step in self._deployment.steps:
+        for step in (*self._analytics, *self._deployment.steps, *self._analytics):
             await self._player.play(step)
             await asyncio.sleep(self._random.choice([0.0, 0.0, 0.1]))
         # A standby may take over after the traffic.

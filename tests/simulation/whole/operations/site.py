@@ -4,6 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 
+from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.api.auth.options import AuthMode, SecurityOptions
 from quorumq.errors import (
     NotFound,
@@ -80,7 +81,13 @@ class Site:
     async def catch_up(self):
         """Waits until all running nodes know the catalog's latest change."""
         brokers = self.cluster.brokers
-        version = max(one.catalog.version for one in [(await self.node()).broker, *brokers()])
+
+        def has_controller():
+            groups = (one.cluster.host.groups.get(CONTROLLER_GROUP_ID) for one in brokers())
+            return any(one is not None and one.is_leader for one in groups)
+
+        await self.cluster.until(has_controller, "controller")
+        version = max(one.catalog.version for one in brokers())
         await self.cluster.until(
             lambda: all(one.catalog.version >= version for one in brokers()), "current catalogs"
         )
