@@ -215,9 +215,10 @@ test-activemq: CLUSTERS = 2
 test-activemq: setup ## Test OpenWire and STOMP with real clients and Spring (needs Java, Maven and Node.js)
 	$(MAKE) --no-print-directory -C tests/activemq programs
 	$(PYTEST_REAL_NODES) --ignore tests/activemq/parity tests/activemq
+	ACTIVEMQ_PARITY_SEEDS=0..4 $(PYTEST) tests/activemq/parity/test_deployments.py
 
 # ActiveMQ is installed from Maven Central.
-test-activemq-parity: setup ## Compare JMS and STOMP scenarios and random selectors with ActiveMQ (needs Java and Maven)
+test-activemq-parity: setup ## Compare JMS and STOMP scenarios, random selectors and deployments with ActiveMQ (needs Java and Maven)
 	$(MAKE) --no-print-directory -C tests/activemq programs
 	$(PY) -m pytest -q tests/activemq/parity
 

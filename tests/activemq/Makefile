@@ -3,6 +3,7 @@
 MAVEN := mvn --batch-mode --quiet
 # A build is over before the optimizing compiler pays off.
 export MAVEN_OPTS += -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
+JAVAC := javac -J-XX:TieredStopAtLevel=1 -encoding UTF-8 --release 17 -proc:none -Xlint:all,-path,-classfile -Werror
 BIN := node_modules/.bin
 INSTALLED := javascript/node_modules/.package-lock.json
 POMS := java/pom.xml ../../bench/compare/activemq/pom.xml
@@ -13,7 +14,7 @@ APIS := jakarta javax
 .PHONY: programs java-programs lint format clean
 .SECONDARY:
 
-programs: $(INSTALLED) java-programs
+programs: $(INSTALLED) java-programs build/deployments/classes/.compiled
 
 $(INSTALLED): javascript/package.json javascript/package-lock.json
 	cd javascript && npm ci --no-audit --no-fund --ignore-scripts
@@ -23,15 +24,19 @@ java-programs: $(APIS:%=build/%/classes/.compiled)
 
 build/%/jars/.copied: java/pom.xml
 	rm -rf $(@D)
-	$(MAVEN) --file $< $(if $(filter javax,$*),-Pjavax) dependency:copy-dependencies -DoutputDirectory=$(CURDIR)/$(@D)
+	$(MAVEN) --file $< $(addprefix -P,$(filter-out jakarta,$*)) dependency:copy-dependencies -DoutputDirectory=$(CURDIR)/$(@D)
 	touch $@
 
 build/%/classes/.compiled: build/%/jars/.copied $(SOURCES)
 	rm -rf $(@D) build/$*/src
 	mkdir build/$*/src
 	@for file in $(notdir $(SOURCES)); do sed 's/jakarta\.jms/$*.jms/' java/src/$$file > build/$*/src/$$file; done
-	javac -J-XX:TieredStopAtLevel=1 -encoding UTF-8 --release 17 -proc:none -Xlint:all,-path,-classfile -Werror \
-	  -cp 'build/$*/jars/*' -d $(@D) build/$*/src/*.java
+	$(JAVAC) -cp 'build/$*/jars/*' -d $(@D) build/$*/src/*.java
+	touch $@
+
+build/deployments/classes/.compiled: build/deployments/jars/.copied $(wildcard java/src/deployments/*.java)
+	rm -rf $(@D)
+	$(JAVAC) -cp 'build/deployments/jars/*' -d $(@D) java/src/deployments/*.java
 	touch $@
 
 lint: $(INSTALLED)

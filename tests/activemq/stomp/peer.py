@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import count
-from queue import Queue
+from queue import Empty, Queue
 
 import stomp
 from stomp.exception import NotConnectedException
@@ -61,6 +61,13 @@ class Peer(stomp.ConnectionListener):
 
     def take(self, number: int = 1) -> list:
         return [self._messages.get(timeout=PATIENCE_S) for _ in range(number)]
+
+    def poll(self, timeout_s: float) -> list:
+        """Returns the next message, or none."""
+        try:
+            return [self._messages.get(timeout=timeout_s)]
+        except Empty:
+            return []
 
     def bodies(self, number: int) -> list[str]:
         return [message.body for message in self.take(number)]

@@ -1,0 +1,94 @@
+"""Compares the messages of the two brokers, and lists their known differences with the reasons.
+
+None of these loses, strands or exposes a message that ActiveMQ keeps.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+
+from tests.activemq.parity.deployments import steps as s
+
+# Only the presence of these is compared, because they hold a time or a broker's own words.
+_VARIABLE = ("expires", "timestamp", "originalExpiration", "dlqDeliveryFailureCause")
+
+
+def is_refused(step: s.Subscribe) -> bool:
+    """Returns whether quorumq refuses a consumer that ActiveMQ may accept."""
+    options = step.options
+    if step.protocol == s.QPID and ("selector" in options or options.get("noLocal") == "true"):
+        return True  # ActiveMQ accepts these options of an AMQP 1.0 address, and ignores them.
+    # Both need a destination policy that quorumq does not have.
+    is_limited = bool(options.get("maximumPendingMessageLimit")) and not step.is_durable
+    return step.address.startswith("topic:") and (
+        is_limited or options.get("retroactive") == "true"
+    )
+
+
+def undercounted(reader: s.Subscribe, held: list[str], returned: set[str]) -> set[str]:
+    """Returns the messages of a departing consumer for which ActiveMQ may count too few deliveries.
+
+    It forgets redeliveries to the same consumer, and all deliveries to a durable one over STOMP.
+    """
+    return returned.union(held) if reader.is_durable and reader.protocol == s.STOMP else returned
+
+
+def looks_prefetched(reader: s.Subscribe) -> bool:
+    """In its individual mode, Qpid JMS does not report what its application has seen. ActiveMQ
+    counts a delivery for all that such a consumer leaves, and quorumq for none."""
+    return (reader.protocol, reader.mode) == (s.QPID, "individual")
+
+
+def differing_fields(theirs: dict, ours: dict, sent: s.Send, reader: str) -> dict[str, tuple]:
+    """Returns the values that differ for no known reason. `reader` is the receiving protocol."""
+    pairs = {name: (_value(theirs, name), _value(ours, name)) for name in {*theirs, *ours}}
+    return {
+        name: pair
+        for name, pair in pairs.items()
+        if pair[0] != pair[1] and not _is_known(name, *pair, sent, reader)
+    }
+
+
+def _value(message: dict, name: str):
+    value = message.get(name)
+    if name == "original-destination" and value:  # A composite has several spellings.
+        return re.sub(r",(/queue/|/topic/|\w+://)", ",", value)
+    return value not in (None, 0, "0") if name in _VARIABLE else value
+
+
+def _is_known(name: str, theirs, ours, sent: s.Send, reader: str) -> bool:
+    if name.startswith("JMS_AMQP_"):
+        return ours is None  # ActiveMQ keeps the sections of an AMQP message in such properties.
+    if name == "JMSXGroupID" and reader == s.STOMP:
+        return theirs is None  # ActiveMQ does not tell STOMP consumers the group.
+    if name == "reply-to" and reader == s.QPID:
+        # A topic's name keeps its prefix, for responders that read no annotations. Replies arrive.
+        return ours == f"topic://{theirs}"
+    if name == "destination" and reader == sent.protocol == s.QPID:
+        # AMQP forbids changing `to`, which ActiveMQ does for a copy or a dead letter.
+        return ours.partition("?")[0] == sent.address
+    if name == "JMSXGroupSeq" and reader == s.QPID:
+        return (theirs, ours) == (None, -1)  # ActiveMQ leaves out a negative number.
+    if name in ("dlqDeliveryFailureCause", "originalExpiration"):
+        # ActiveMQ omits them in some cases. AMQP forbids adding properties to its own messages.
+        return ours or reader == sent.protocol == s.QPID
+    return name == "original-destination" and _may_expire_in_topic(sent)
+
+
+def _may_expire_in_topic(sent: s.Send) -> bool:
+    """ActiveMQ dead-letters a message that has expired on its way to a topic, even without
+    subscribers, so it depends on timing whether there is a dead letter, and whose it is."""
+    return sent.ttl_ms == s.BRIEF_MS and "topic:" in sent.address
+
+
+def has_same_messages(address: str, theirs: list[str], ours: list[str], sent) -> bool:
+    """ActiveMQ.DLQ takes a message that several queues or subscribers have rejected for a
+    duplicate, and keeps it once. quorumq keeps the dead letter of each."""
+    if address != s.DEAD_LETTERS:
+        return theirs == ours
+    missing = Counter(theirs) - Counter(ours)
+    surplus = Counter(ours) - Counter(theirs)
+    copies = {body for body in theirs if sent[body].address not in s.QUEUES}
+    expired = {body for body, one in sent.items() if _may_expire_in_topic(one)}
+    return missing.keys() <= expired and surplus.keys() <= copies | expired
