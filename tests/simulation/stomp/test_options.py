@@ -72,3 +72,21 @@ async def test_other_names_of_a_messages_fields_take_effect(cluster):
     (dead,) = await client.take()
     assert (dead.body, dead["original-destination"]) == (b"expired", queue)
     assert await left_in(cluster, queue) == [b"urgent", b"plain", b"kept"]
+
+
+@with_stomp(nodes=1)
+async def test_a_subscription_is_refused_if_its_queue_has_other_settings(cluster):
+    client = await cluster.connect()
+    for number, settings in enumerate(
+        (
+            {"x-message-ttl": 0},
+            {"x-max-length": 5},
+            {"x-dead-letter-exchange": ""},
+            {"x-queue-type": "stream", "x-max-age": "1D"},
+        )
+    ):
+        for headers in (settings, settings, {}):
+            await client.subscribe(f"/queue/q{number}", **headers)
+        await client.subscribe("/queue/plain")
+        with pytest.raises(StompFailure, match="exists with another value"):
+            await client.subscribe("/queue/plain", **settings)

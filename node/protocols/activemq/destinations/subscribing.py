@@ -30,7 +30,7 @@ from node.protocols.activemq.destinations.browsing import (
     replicated_messages,
     temporary_messages,
 )
-from node.protocols.activemq.destinations.consumer_options import queue_selector
+from node.protocols.activemq.destinations.consumer_options import queue_selector, require_settings
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
 from node.protocols.activemq.destinations.feeds import Feed, FeedOrigin
@@ -111,7 +111,8 @@ class FeedAttacher:
             if member.is_topic:
                 await self._api.open_topic(member.name, context)
             else:
-                await self._api.open_queue(member.name, context, self._options.new_queue)
+                queue = await self._api.open_queue(member.name, context, self._options.new_queue)
+                require_settings(queue, self._options.new_queue)
 
     # --- what to read ----------------------------------------------------------------------------
 
