@@ -623,7 +623,9 @@ class Services:
     def _new_policy_api(self) -> PolicyApi:
         router, queues = self._router, self._queues
         spread, tiering = self._barrier.spread, self._admin.topics.tiering
-        service = PolicyService(router, self._objects, self._estimator, spread, tiering)
+        service = PolicyService(
+            router, self._objects, self._estimator, spread, tiering, self._wall_ms
+        )
         PolicySweeper(self._cluster, self._access, self._tasks)
         return PolicyApi(service, queues, self._admission)
 

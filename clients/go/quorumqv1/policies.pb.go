@@ -387,6 +387,7 @@ type Policy struct {
 	Mirrors         []string               `protobuf:"bytes,9,rep,name=mirrors,proto3" json:"mirrors,omitempty"`
 	PromotionsMs    []int64                `protobuf:"varint,10,rep,packed,name=promotions_ms,json=promotionsMs,proto3" json:"promotions_ms,omitempty"`
 	Matching        PolicyMatching         `protobuf:"varint,11,opt,name=matching,proto3,enum=quorumq.v1.PolicyMatching" json:"matching,omitempty"`
+	EarlierTtls     []*EarlierTtl          `protobuf:"bytes,12,rep,name=earlier_ttls,json=earlierTtls,proto3" json:"earlier_ttls,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -498,6 +499,73 @@ func (x *Policy) GetMatching() PolicyMatching {
 	return PolicyMatching_POLICY_MATCHING_UNSPECIFIED
 }
 
+func (x *Policy) GetEarlierTtls() []*EarlierTtl {
+	if x != nil {
+		return x.EarlierTtls
+	}
+	return nil
+}
+
+type EarlierTtl struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	UntilMs       int64                  `protobuf:"varint,1,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
+	MessageTtlMs  *int64                 `protobuf:"varint,2,opt,name=message_ttl_ms,json=messageTtlMs,proto3,oneof" json:"message_ttl_ms,omitempty"`
+	WasAbsent     bool                   `protobuf:"varint,3,opt,name=was_absent,json=wasAbsent,proto3" json:"was_absent,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EarlierTtl) Reset() {
+	*x = EarlierTtl{}
+	mi := &file_quorumq_v1_policies_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EarlierTtl) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EarlierTtl) ProtoMessage() {}
+
+func (x *EarlierTtl) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_policies_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EarlierTtl.ProtoReflect.Descriptor instead.
+func (*EarlierTtl) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *EarlierTtl) GetUntilMs() int64 {
+	if x != nil {
+		return x.UntilMs
+	}
+	return 0
+}
+
+func (x *EarlierTtl) GetMessageTtlMs() int64 {
+	if x != nil && x.MessageTtlMs != nil {
+		return *x.MessageTtlMs
+	}
+	return 0
+}
+
+func (x *EarlierTtl) GetWasAbsent() bool {
+	if x != nil {
+		return x.WasAbsent
+	}
+	return false
+}
+
 type ResourceImpact struct {
 	state                protoimpl.MessageState `protogen:"open.v1"`
 	Queue                string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -516,7 +584,7 @@ type ResourceImpact struct {
 
 func (x *ResourceImpact) Reset() {
 	*x = ResourceImpact{}
-	mi := &file_quorumq_v1_policies_proto_msgTypes[2]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -528,7 +596,7 @@ func (x *ResourceImpact) String() string {
 func (*ResourceImpact) ProtoMessage() {}
 
 func (x *ResourceImpact) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_policies_proto_msgTypes[2]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -541,7 +609,7 @@ func (x *ResourceImpact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResourceImpact.ProtoReflect.Descriptor instead.
 func (*ResourceImpact) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{2}
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ResourceImpact) GetQueue() string {
@@ -634,7 +702,7 @@ type PolicyImpact struct {
 
 func (x *PolicyImpact) Reset() {
 	*x = PolicyImpact{}
-	mi := &file_quorumq_v1_policies_proto_msgTypes[3]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -646,7 +714,7 @@ func (x *PolicyImpact) String() string {
 func (*PolicyImpact) ProtoMessage() {}
 
 func (x *PolicyImpact) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_policies_proto_msgTypes[3]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -659,7 +727,7 @@ func (x *PolicyImpact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyImpact.ProtoReflect.Descriptor instead.
 func (*PolicyImpact) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{3}
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *PolicyImpact) GetChangedQueues() uint32 {
@@ -757,7 +825,7 @@ type SetPolicyRequest struct {
 
 func (x *SetPolicyRequest) Reset() {
 	*x = SetPolicyRequest{}
-	mi := &file_quorumq_v1_policies_proto_msgTypes[4]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -769,7 +837,7 @@ func (x *SetPolicyRequest) String() string {
 func (*SetPolicyRequest) ProtoMessage() {}
 
 func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_policies_proto_msgTypes[4]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -782,7 +850,7 @@ func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{4}
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SetPolicyRequest) GetPolicy() *Policy {
@@ -817,7 +885,7 @@ type SetPolicyResponse struct {
 
 func (x *SetPolicyResponse) Reset() {
 	*x = SetPolicyResponse{}
-	mi := &file_quorumq_v1_policies_proto_msgTypes[5]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -829,7 +897,7 @@ func (x *SetPolicyResponse) String() string {
 func (*SetPolicyResponse) ProtoMessage() {}
 
 func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_policies_proto_msgTypes[5]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -842,7 +910,7 @@ func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyResponse.ProtoReflect.Descriptor instead.
 func (*SetPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{5}
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SetPolicyResponse) GetPolicy() *Policy {
@@ -879,7 +947,7 @@ type DeletePolicyRequest struct {
 
 func (x *DeletePolicyRequest) Reset() {
 	*x = DeletePolicyRequest{}
-	mi := &file_quorumq_v1_policies_proto_msgTypes[6]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -891,7 +959,7 @@ func (x *DeletePolicyRequest) String() string {
 func (*DeletePolicyRequest) ProtoMessage() {}
 
 func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_policies_proto_msgTypes[6]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -904,7 +972,7 @@ func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DeletePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{6}
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DeletePolicyRequest) GetNamespace() string {
@@ -952,7 +1020,7 @@ type DeletePolicyResponse struct {
 
 func (x *DeletePolicyResponse) Reset() {
 	*x = DeletePolicyResponse{}
-	mi := &file_quorumq_v1_policies_proto_msgTypes[7]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -964,7 +1032,7 @@ func (x *DeletePolicyResponse) String() string {
 func (*DeletePolicyResponse) ProtoMessage() {}
 
 func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_policies_proto_msgTypes[7]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -977,7 +1045,7 @@ func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{7}
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DeletePolicyResponse) GetExisted() bool {
@@ -1006,7 +1074,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_quorumq_v1_policies_proto_msgTypes[8]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1018,7 +1086,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_policies_proto_msgTypes[8]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1031,7 +1099,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{8}
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListPoliciesRequest) GetNamespace() string {
@@ -1072,7 +1140,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_quorumq_v1_policies_proto_msgTypes[9]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1084,7 +1152,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_policies_proto_msgTypes[9]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1097,7 +1165,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{9}
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -1130,7 +1198,7 @@ type GetEffectiveSettingsRequest struct {
 
 func (x *GetEffectiveSettingsRequest) Reset() {
 	*x = GetEffectiveSettingsRequest{}
-	mi := &file_quorumq_v1_policies_proto_msgTypes[10]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1142,7 +1210,7 @@ func (x *GetEffectiveSettingsRequest) String() string {
 func (*GetEffectiveSettingsRequest) ProtoMessage() {}
 
 func (x *GetEffectiveSettingsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_policies_proto_msgTypes[10]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1155,7 +1223,7 @@ func (x *GetEffectiveSettingsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetEffectiveSettingsRequest.ProtoReflect.Descriptor instead.
 func (*GetEffectiveSettingsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{10}
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetEffectiveSettingsRequest) GetNamespace() string {
@@ -1241,7 +1309,7 @@ type GetEffectiveSettingsResponse struct {
 
 func (x *GetEffectiveSettingsResponse) Reset() {
 	*x = GetEffectiveSettingsResponse{}
-	mi := &file_quorumq_v1_policies_proto_msgTypes[11]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1253,7 +1321,7 @@ func (x *GetEffectiveSettingsResponse) String() string {
 func (*GetEffectiveSettingsResponse) ProtoMessage() {}
 
 func (x *GetEffectiveSettingsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_policies_proto_msgTypes[11]
+	mi := &file_quorumq_v1_policies_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1266,7 +1334,7 @@ func (x *GetEffectiveSettingsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetEffectiveSettingsResponse.ProtoReflect.Descriptor instead.
 func (*GetEffectiveSettingsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{11}
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetEffectiveSettingsResponse) GetSettings() *PolicySettings {
@@ -1353,7 +1421,7 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"_placementB\x18\n" +
 	"\x16_local_retention_bytesB\x15\n" +
 	"\x13_local_retention_msB\x17\n" +
-	"\x15_dead_letter_strategy\"\x9e\x03\n" +
+	"\x15_dead_letter_strategy\"\xd9\x03\n" +
 	"\x06Policy\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -1367,7 +1435,15 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\amirrors\x18\t \x03(\tR\amirrors\x12#\n" +
 	"\rpromotions_ms\x18\n" +
 	" \x03(\x03R\fpromotionsMs\x126\n" +
-	"\bmatching\x18\v \x01(\x0e2\x1a.quorumq.v1.PolicyMatchingR\bmatching\"\xe0\x02\n" +
+	"\bmatching\x18\v \x01(\x0e2\x1a.quorumq.v1.PolicyMatchingR\bmatching\x129\n" +
+	"\fearlier_ttls\x18\f \x03(\v2\x16.quorumq.v1.EarlierTtlR\vearlierTtls\"\x84\x01\n" +
+	"\n" +
+	"EarlierTtl\x12\x19\n" +
+	"\buntil_ms\x18\x01 \x01(\x03R\auntilMs\x12)\n" +
+	"\x0emessage_ttl_ms\x18\x02 \x01(\x03H\x00R\fmessageTtlMs\x88\x01\x01\x12\x1d\n" +
+	"\n" +
+	"was_absent\x18\x03 \x01(\bR\twasAbsentB\x11\n" +
+	"\x0f_message_ttl_ms\"\xe0\x02\n" +
 	"\x0eResourceImpact\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\"\n" +
@@ -1482,57 +1558,59 @@ func file_quorumq_v1_policies_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_policies_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_quorumq_v1_policies_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_quorumq_v1_policies_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_quorumq_v1_policies_proto_goTypes = []any{
 	(PolicyTarget)(0),                    // 0: quorumq.v1.PolicyTarget
 	(PolicyMatching)(0),                  // 1: quorumq.v1.PolicyMatching
 	(SettingSource)(0),                   // 2: quorumq.v1.SettingSource
 	(*PolicySettings)(nil),               // 3: quorumq.v1.PolicySettings
 	(*Policy)(nil),                       // 4: quorumq.v1.Policy
-	(*ResourceImpact)(nil),               // 5: quorumq.v1.ResourceImpact
-	(*PolicyImpact)(nil),                 // 6: quorumq.v1.PolicyImpact
-	(*SetPolicyRequest)(nil),             // 7: quorumq.v1.SetPolicyRequest
-	(*SetPolicyResponse)(nil),            // 8: quorumq.v1.SetPolicyResponse
-	(*DeletePolicyRequest)(nil),          // 9: quorumq.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),         // 10: quorumq.v1.DeletePolicyResponse
-	(*ListPoliciesRequest)(nil),          // 11: quorumq.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),         // 12: quorumq.v1.ListPoliciesResponse
-	(*GetEffectiveSettingsRequest)(nil),  // 13: quorumq.v1.GetEffectiveSettingsRequest
-	(*GetEffectiveSettingsResponse)(nil), // 14: quorumq.v1.GetEffectiveSettingsResponse
-	nil,                                  // 15: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
-	(QueueOverflow)(0),                   // 16: quorumq.v1.QueueOverflow
-	(Placement)(0),                       // 17: quorumq.v1.Placement
-	(DeadLetterStrategy)(0),              // 18: quorumq.v1.DeadLetterStrategy
+	(*EarlierTtl)(nil),                   // 5: quorumq.v1.EarlierTtl
+	(*ResourceImpact)(nil),               // 6: quorumq.v1.ResourceImpact
+	(*PolicyImpact)(nil),                 // 7: quorumq.v1.PolicyImpact
+	(*SetPolicyRequest)(nil),             // 8: quorumq.v1.SetPolicyRequest
+	(*SetPolicyResponse)(nil),            // 9: quorumq.v1.SetPolicyResponse
+	(*DeletePolicyRequest)(nil),          // 10: quorumq.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),         // 11: quorumq.v1.DeletePolicyResponse
+	(*ListPoliciesRequest)(nil),          // 12: quorumq.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),         // 13: quorumq.v1.ListPoliciesResponse
+	(*GetEffectiveSettingsRequest)(nil),  // 14: quorumq.v1.GetEffectiveSettingsRequest
+	(*GetEffectiveSettingsResponse)(nil), // 15: quorumq.v1.GetEffectiveSettingsResponse
+	nil,                                  // 16: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
+	(QueueOverflow)(0),                   // 17: quorumq.v1.QueueOverflow
+	(Placement)(0),                       // 18: quorumq.v1.Placement
+	(DeadLetterStrategy)(0),              // 19: quorumq.v1.DeadLetterStrategy
 }
 var file_quorumq_v1_policies_proto_depIdxs = []int32{
-	16, // 0: quorumq.v1.PolicySettings.overflow:type_name -> quorumq.v1.QueueOverflow
-	17, // 1: quorumq.v1.PolicySettings.placement:type_name -> quorumq.v1.Placement
-	18, // 2: quorumq.v1.PolicySettings.dead_letter_strategy:type_name -> quorumq.v1.DeadLetterStrategy
+	17, // 0: quorumq.v1.PolicySettings.overflow:type_name -> quorumq.v1.QueueOverflow
+	18, // 1: quorumq.v1.PolicySettings.placement:type_name -> quorumq.v1.Placement
+	19, // 2: quorumq.v1.PolicySettings.dead_letter_strategy:type_name -> quorumq.v1.DeadLetterStrategy
 	0,  // 3: quorumq.v1.Policy.target:type_name -> quorumq.v1.PolicyTarget
 	3,  // 4: quorumq.v1.Policy.settings:type_name -> quorumq.v1.PolicySettings
 	1,  // 5: quorumq.v1.Policy.matching:type_name -> quorumq.v1.PolicyMatching
-	5,  // 6: quorumq.v1.PolicyImpact.resources:type_name -> quorumq.v1.ResourceImpact
-	4,  // 7: quorumq.v1.SetPolicyRequest.policy:type_name -> quorumq.v1.Policy
-	4,  // 8: quorumq.v1.SetPolicyResponse.policy:type_name -> quorumq.v1.Policy
-	6,  // 9: quorumq.v1.SetPolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	6,  // 10: quorumq.v1.DeletePolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	4,  // 11: quorumq.v1.ListPoliciesResponse.policies:type_name -> quorumq.v1.Policy
-	3,  // 12: quorumq.v1.GetEffectiveSettingsResponse.settings:type_name -> quorumq.v1.PolicySettings
-	15, // 13: quorumq.v1.GetEffectiveSettingsResponse.sources:type_name -> quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
-	2,  // 14: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
-	7,  // 15: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
-	9,  // 16: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
-	11, // 17: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
-	13, // 18: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
-	8,  // 19: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
-	10, // 20: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
-	12, // 21: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
-	14, // 22: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
-	19, // [19:23] is the sub-list for method output_type
-	15, // [15:19] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	5,  // 6: quorumq.v1.Policy.earlier_ttls:type_name -> quorumq.v1.EarlierTtl
+	6,  // 7: quorumq.v1.PolicyImpact.resources:type_name -> quorumq.v1.ResourceImpact
+	4,  // 8: quorumq.v1.SetPolicyRequest.policy:type_name -> quorumq.v1.Policy
+	4,  // 9: quorumq.v1.SetPolicyResponse.policy:type_name -> quorumq.v1.Policy
+	7,  // 10: quorumq.v1.SetPolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	7,  // 11: quorumq.v1.DeletePolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	4,  // 12: quorumq.v1.ListPoliciesResponse.policies:type_name -> quorumq.v1.Policy
+	3,  // 13: quorumq.v1.GetEffectiveSettingsResponse.settings:type_name -> quorumq.v1.PolicySettings
+	16, // 14: quorumq.v1.GetEffectiveSettingsResponse.sources:type_name -> quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
+	2,  // 15: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
+	8,  // 16: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
+	10, // 17: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
+	12, // 18: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
+	14, // 19: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
+	9,  // 20: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
+	11, // 21: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
+	13, // 22: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
+	15, // 23: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
+	20, // [20:24] is the sub-list for method output_type
+	16, // [16:20] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_policies_proto_init() }
@@ -1543,9 +1621,10 @@ func file_quorumq_v1_policies_proto_init() {
 	file_quorumq_v1_admin_proto_init()
 	file_quorumq_v1_queues_proto_init()
 	file_quorumq_v1_policies_proto_msgTypes[0].OneofWrappers = []any{}
-	file_quorumq_v1_policies_proto_msgTypes[5].OneofWrappers = []any{}
-	file_quorumq_v1_policies_proto_msgTypes[7].OneofWrappers = []any{}
-	file_quorumq_v1_policies_proto_msgTypes[10].OneofWrappers = []any{
+	file_quorumq_v1_policies_proto_msgTypes[2].OneofWrappers = []any{}
+	file_quorumq_v1_policies_proto_msgTypes[6].OneofWrappers = []any{}
+	file_quorumq_v1_policies_proto_msgTypes[8].OneofWrappers = []any{}
+	file_quorumq_v1_policies_proto_msgTypes[11].OneofWrappers = []any{
 		(*GetEffectiveSettingsRequest_Queue)(nil),
 		(*GetEffectiveSettingsRequest_Topic)(nil),
 		(*GetEffectiveSettingsRequest_Exchange)(nil),
@@ -1556,7 +1635,7 @@ func file_quorumq_v1_policies_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_policies_proto_rawDesc), len(file_quorumq_v1_policies_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   13,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -238,7 +238,7 @@ def _show(policy: pb.Policy, output: Output) -> None:
 
 def _row(policy: pb.Policy) -> dict[str, Any]:
     row = as_dict(policy)
-    for field in "mirrors", "promotions_ms":
+    for field in "mirrors", "promotions_ms", "earlier_ttls":
         row.pop(field, None)
     if scope := _scope(policy):
         row["scope"] = scope

@@ -28,13 +28,14 @@ from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.messaging.queues.service import NamedQueues
 from node.store.metadata.listing import Scan
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.policies.earlier_ttls import spares_backlog
 from node.store.metadata.policies.exemptions import (
     exclusive_warnings,
     queue_warnings,
     topic_warnings,
     type_warnings,
 )
-from node.store.metadata.policies.matching import MATCHED_PER_TURN, PolicySet
+from node.store.metadata.policies.matching import MATCHED_PER_TURN, PolicySet, Subject
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, RETENTION_FIELDS, Settings
 from node.store.metadata.policies.queues import (
     dead_letters_expired,
@@ -94,6 +95,13 @@ class Estimate:
         if asked.limits.ByteSize() or asked.drops_dead_letters or asked.counts_deadlines:
             self.resources.append(resource)
             self.questions += (_Question(resource, group_id, asked) for group_id in topic.group_ids)
+
+    def spare_backlog(self, subject: Subject | None, asked: PartitionImpactRequest) -> None:
+        """Removes a TTL from the request if it applies only to later messages."""
+        if self.before is None or self.is_passive or subject is None:
+            return
+        if spares_backlog(self.before, self.after, subject):
+            asked.limits.ClearField("message_ttl_ms")
 
     def endanger(self, resource: pb.ResourceImpact, warning: str) -> None:
         """Notes why the resource's dead letters may be lost, unless the warning is empty."""
@@ -273,6 +281,7 @@ class ImpactEstimator:
         estimate.warn_of_skipped(strategy_warnings(after))
         resource = self.resource_of(topic, row)
         if asked := self.subscription_change(estimate, resource, topic, row, (before, after)):
+            estimate.spare_backlog(subject, asked)
             asked.counts_deadlines = estimate.before is None
             resource.expires = asked.limits.HasField("idle_expiry_ms")
             estimate.ask(resource, topic, asked)
@@ -325,6 +334,7 @@ class ImpactEstimator:
             resource = pb.ResourceImpact(queue=info.name)
             asked = estimate.queue_change(resource, namespace, source, old, new)
             if asked and asked.limits.ByteSize():
+                estimate.spare_backlog(subject, asked)
                 resource.MergeFrom(losses.exclusive_losses(info, asked))
                 estimate.resources.append(resource)
 

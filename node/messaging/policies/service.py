@@ -21,6 +21,7 @@ from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND, StoredObject
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.checks import NAMESPACE_POLICIES_MAX, POLICIES_MAX, check_policy
+from node.store.metadata.policies.earlier_ttls import record_earlier_ttls
 from node.store.metadata.policies.matching import PolicySet, policies_of, stored_policy
 from node.store.metadata.policies.scope import clear_scope
 from node.store.metadata.topics.names import escape
@@ -39,6 +40,7 @@ class PolicyService:
     estimator: ImpactEstimator
     spread: Callable[[], Awaitable[object]]
     tiering: TieringChecks
+    wall_ms: Callable[[], int]
 
     def __post_init__(self) -> None:
         self._catalog = self.router.catalog
@@ -57,6 +59,7 @@ class PolicyService:
         policy.matching = await self._storable_matching(policy)
         row = self._row_of(policy)
         former = stored_policy(row.kind, row.name, row.value) if row else None
+        record_earlier_ttls(policy, former, self.wall_ms())
         old = former.settings if former else None
         await self.tiering.check_limits(old, policy.settings, "policy.settings")
         self._refuse_if_full(policy)

@@ -54,6 +54,8 @@ class PolicyImporter:
         for planned in self._plan.policies:
             await self._pace.spend(_MATCH_US)
             current = existing.get(_identity(planned.policy))
+            if current is not None:
+                current.ClearField("earlier_ttls")
             if current == planned.policy:
                 self._report.count("policy", "unchanged")
             elif not await self._store_or_fold(planned, current):

@@ -72,8 +72,8 @@ def _time_waits(subject: Subject, settings: QueueSettings) -> Iterator[pb.TraceW
     expires_at_ms = record.expires_at_ms or (record.ttl_ms and stored_ms + record.ttl_ms)
     if settings.rules is not None and subject.row_id:
         expires_at_ms = history.expires_at_ms  # This includes the queue's TTL.
-    elif settings.rules is not None and settings.rules.message_ttl_ms is not None:
-        by_queue_ms = stored_ms + settings.rules.message_ttl_ms
+    elif settings.rules is not None and (ttl_ms := settings.rules.ttl_ms_of(stored_ms)) is not None:
+        by_queue_ms = stored_ms + ttl_ms
         expires_at_ms = min(expires_at_ms or by_queue_ms, by_queue_ms)
     if 0 < expires_at_ms <= subject.now_ms:
         text = "Its time to live has passed, so it will be dropped or dead-lettered."

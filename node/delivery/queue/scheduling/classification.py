@@ -466,7 +466,7 @@ class Classifier:
         appended_ms = stored.append_time_ms
         if (rules := self._settings.rules) is None:
             return wall_times_ms(appended_ms, columns.expires_at_ms, columns.ttl_ms, places)
-        times = declared_expiries_ms(appended_ms, columns, places, rules.message_ttl_ms)
+        times = declared_expiries_ms(appended_ms, columns, places, rules.ttl_ms_of(appended_ms))
         for n in range(min(self._promised, len(times))):
             times[n] = times[n] and max(times[n], now_ms + _HANDOVER_MS)
         self._promised -= len(times)

@@ -121,8 +121,8 @@ def waits_until_ms(
         for one in records
         if one.ttl_ms or one.expires_at_ms
     ]
-    if rules is not None and rules.message_ttl_ms is not None:
-        times.append(appended_ms + rules.message_ttl_ms)
+    if rules is not None and (ttl_ms := rules.ttl_ms_of(appended_ms)) is not None:
+        times.append(appended_ms + ttl_ms)
     return min(times, default=math.inf)
 
 

@@ -55,6 +55,7 @@ class TtlReview:
     def __init__(self, queue: Queue, reader: BatchReader, settings: QueueSettings) -> None:
         self._queue = queue
         self._reader = reader
+        self._rules = settings.rules
         self._ttl_ms = settings.message_ttl_ms
         self._is_by_policy = "message_ttl_ms" in settings.by_policy
         # By row id: the bits of the records that are left to review, and how to review them.
@@ -81,6 +82,7 @@ class TtlReview:
             self._may_find_expired = True
             self._changed_at_offset = self._reader.store.machine.next_offset
         self._ttl_ms = settings.message_ttl_ms
+        self._rules = settings.rules
         self._is_by_policy = is_by_policy
 
     def track(self, row_id: int, row: Waiting, now_ms: int) -> None:
@@ -192,7 +194,8 @@ class TtlReview:
         else:  # No record has a delay or TTL of its own, so the first one stands for all.
             places, columns, records = [0], Columns(), [bits]
         self._reader.budget.spend(RECORD_US * len(places))
-        times = declared_expiries_ms(stored.append_time_ms, columns, places, self._ttl_ms)
+        ttl_ms = None if self._rules is None else self._rules.ttl_ms_of(stored.append_time_ms)
+        times = declared_expiries_ms(stored.append_time_ms, columns, places, ttl_ms)
         return zip(times, records, strict=True)
 
 

@@ -220,17 +220,24 @@ class InMemoryQueue:
         self._reserved = Reservation(0, 0, 0)
         self._timers = _Timers(asyncio.get_running_loop(), DelayedMessages(self._put_due))
 
-    def configure(self, config: pb.QueueConfig, retry_delays_ms: tuple[int, int]) -> None:
+    def configure(
+        self,
+        config: pb.QueueConfig,
+        retry_delays_ms: tuple[int, int],
+        *,
+        keeps_expiries: bool = False,
+    ) -> None:
         """Takes the settings that policies give to the queue.
 
-        Messages do not keep their time of arrival, so a lower TTL counts from now for them.
+        Messages do not keep their time of arrival, so a lower TTL counts from now for them,
+        unless the change `keeps_expiries`.
         """
         is_same = config == self.config and retry_delays_ms == self._limits.retry_delays_ms
         if self.is_closed or is_same:
             return
         now = self._timers.loop.time()
         limits = _limits_of(config, retry_delays_ms)
-        if limits.ttl_ms != self._limits.ttl_ms:
+        if limits.ttl_ms != self._limits.ttl_ms and not keeps_expiries:
             self._ready.limit_expiry(now + limits.ttl_ms / 1000)
         has_new_expiry = config.idle_expiry_ms != self.config.idle_expiry_ms
         self.config = config

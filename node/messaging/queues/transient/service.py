@@ -87,7 +87,9 @@ class _PolicyUpdates:
         matched = policies_of(self._catalog).matching(
             queue.target.subject(self._catalog, queue.declared)
         )
-        queue.configure(*exclusive_config(queue.declared, matched))
+        timed = [one for one in matched if one and one.settings.HasField("message_ttl_ms")]
+        keeps_expiries = bool(timed) and all(one.earlier_ttls for one in timed)
+        queue.configure(*exclusive_config(queue.declared, matched), keeps_expiries=keeps_expiries)
 
     def _catalog_changed(self) -> None:
         if self._held and self._applied_changes != self._catalog.policy_changes:

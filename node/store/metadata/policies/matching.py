@@ -69,6 +69,10 @@ class _Rule(NamedTuple):
     policy: pb.Policy
     since: int  # the generation from which all sets have had it
 
+    def matches(self, subject: Subject) -> bool:
+        is_named = subject.kind in self.kinds and self.pattern.occurs_in(subject.name)
+        return is_named and reaches(self.policy, subject.provenance)
+
 
 class PolicySet:
     """Holds the policies of one version of the catalog, or those that a change would leave.
@@ -88,6 +92,7 @@ class PolicySet:
         self._fields = {
             field.name for one in self.policies for field, _ in one.settings.ListFields()
         }
+        self.ttl_changes_ms = {p.until_ms for one in self.policies for p in one.earlier_ttls}
         known = earlier._since if earlier else {}
         for one in self.policies:
             kinds = matched_kinds(one)
@@ -130,6 +135,20 @@ class PolicySet:
             self._matched[subject] = self._generation, known
         return known
 
+    def all_matching(self, subject: Subject, *, is_operator: bool) -> list[pb.Policy]:
+        """Returns the matching policies by priority, up to one whose TTL has no earlier periods."""
+        first = self.matching(subject)[is_operator]
+        if first is None:
+            return []
+        ranked = self._ranked[subject.namespace, is_operator]
+        found = []
+        for rule in ranked[bisect_left(ranked, (_rank(first),)) :]:
+            if rule.matches(subject):
+                found.append(rule.policy)
+                if not rule.policy.earlier_ttls:
+                    break
+        return found
+
     def skipping(self, subject: Subject | None) -> list[pb.Policy]:
         """Returns the policies that name a queue, but were written for other types of queues."""
         if subject is None:
@@ -157,11 +176,7 @@ class PolicySet:
         if former is not None:
             start = (_rank(former),)
             rules = chain(added[: bisect_left(added, start)], ranked[bisect_left(ranked, start) :])
-        for rule in rules:
-            is_named = subject.kind in rule.kinds and rule.pattern.occurs_in(subject.name)
-            if is_named and reaches(rule.policy, subject.provenance):
-                return rule.policy
-        return None
+        return next((rule.policy for rule in rules if rule.matches(subject)), None)
 
 
 def matched_kinds(policy: pb.Policy) -> tuple[ResourceKind, ...]:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from node.store.metadata.drained_queues import is_drained
 from node.store.metadata.mirrors.tables import MirrorTables
+from node.store.metadata.policies.earlier_ttls import ttl_periods
 from node.store.metadata.policies.exemptions import (
     exemptions_version,
     queue_exemptions,
@@ -86,9 +87,15 @@ def _settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSet
     if (current := catalog.subscription(row.number)) is None:
         return queue_settings(row.settings)
     settings, topic = queue_settings(current.settings), catalog.topic(row.topic)
-    if topic and (matched := policies.matching(queue_subject(catalog, current))) != UNMATCHED:
+    subject = queue_subject(catalog, current)
+    if topic and subject and (matched := policies.matching(subject)) != UNMATCHED:
+        own_ms = settings.message_ttl_ms
         found = subscription_values(catalog, current, matched)
         settings = _with_values(settings, found, max(topic.partitions, topic.pending_partitions))
+        if settings.rules is not None and "message_ttl_ms" in settings.by_policy:
+            present_ms = found["message_ttl_ms"].value
+            periods = ttl_periods(policies, subject, own_ms=own_ms, present_ms=present_ms)
+            settings = replace(settings, rules=replace(settings.rules, earlier_ttls=periods))
     catalog.policy_results[row.subscription_id] = _Derived(settings, version)
     return settings
 

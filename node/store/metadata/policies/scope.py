@@ -46,3 +46,4 @@ def reaches(policy: Policy, resource: Provenance) -> bool:
 def clear_scope(policy: Policy) -> None:
     policy.ClearField("mirrors")
     policy.ClearField("promotions_ms")
+    policy.ClearField("earlier_ttls")

@@ -74,6 +74,14 @@ DECLARED_FIELDS = ("declared", "policy")  # Only DeclareQueue sets these.
 
 
 @dataclass(frozen=True, slots=True)
+class TtlPeriod:
+    """Holds the TTL of the messages that were appended up to a time. None means no limit."""
+
+    until_ms: int
+    ttl_ms: int | None
+
+
+@dataclass(frozen=True, slots=True)
 class QueueRules:
     """Holds the limits that a declaration or a policy gives to a queue. None means no limit."""
 
@@ -87,6 +95,13 @@ class QueueRules:
     dead_letter_exchange: str | None = None
     dead_letter_routing_key: str | None = None
     dead_letter_strategy: int = 0
+    earlier_ttls: tuple[TtlPeriod, ...] = ()  # oldest first
+
+    def ttl_ms_of(self, appended_ms: int) -> int | None:
+        for period in self.earlier_ttls:
+            if appended_ms <= period.until_ms:
+                return period.ttl_ms
+        return self.message_ttl_ms
 
     @property
     def is_at_least_once(self) -> bool:
