@@ -8,6 +8,13 @@ from tests.simulation.amqp10.client import Amqp10Client, Ended
 from tests.simulation.amqp10.management import Management
 
 _NODE_FIELDS = ("leader", "replicas")
+_PHRASES = (
+    "no queue '",
+    "in vhost '",
+    "inequivalent arg",
+    "cannot obtain exclusive access to locked queue",
+    "the exclusive property value does not match that of the original declaration",
+)
 
 
 class SocketClient(Amqp10Client, asyncio.Protocol):
@@ -73,6 +80,10 @@ class Probe:
         if isinstance(answer, list):
             return status, sorted((sorted(one["arguments"].items()), sorted(one)) for one in answer)
         return status
+
+    async def phrases(self, method, path, body=None):
+        status, explanation = await self.management.call(method, path, body)
+        return status, [one for one in _PHRASES if one in explanation]
 
     async def unbind(self, query):
         bindings = await self.management.ok("GET", f"/bindings?{query}")

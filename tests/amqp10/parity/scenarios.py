@@ -4,7 +4,7 @@ import random
 from urllib.parse import quote, unquote
 
 from node.protocols.amqp10 import performatives as p
-from node.protocols.amqp10.codec import Int, Symbol
+from node.protocols.amqp10.codec import Described, Int, Symbol
 from tests.simulation.amqp10.management import DIRECT_REPLIES
 
 QUEUES = ("q", "r%2F%20%C3%A9", "dead")
@@ -13,6 +13,7 @@ QUORUM = {"x-queue-type": "quorum"}
 TO_DEAD = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
 NOTE = {"x-opt-why": "late"}
 DISCARDED = p.Modified(delivery_failed=True, undeliverable_here=True, message_annotations=NOTE)
+NO_MATCH = Described(Symbol("amqp:sql-filter"), "n = 1")
 Q = "/queues/q"
 
 
@@ -102,9 +103,62 @@ SCENARIOS = {
         declare("q", QUORUM),
         ("send", Q),
         *(
-            ("receive", Q, [outcome], ["delivery_count", "first_acquirer"])
+            ("receive", Q, [outcome], ["delivery_count", "first_acquirer", "x-delivery-count"])
             for outcome in (p.RELEASED, p.Modified(), p.DELIVERY_FAILED, p.ACCEPTED)
         ),
+    ],
+    "releases up to the delivery limit": [
+        declare("q", QUORUM | TO_DEAD | {"x-delivery-limit": 1}),
+        declare("dead"),
+        ("send", Q),
+        *[("receive", Q, [p.RELEASED], ["x-delivery-count"])] * 3,
+        *[("receive", "/queues/dead", [p.RELEASED], ["x-delivery-count", "delivery_count"])] * 2,
+    ],
+    "what a headers exchange matches": [
+        declare("q"),
+        bind("amq.headers", "q", "", {"x-match": "any-with-x", "subject": "a", "x-zone": "a"}),
+        bind("amq.headers", "q", "", {"x-match": "any", "x-area": "a", "message-id": "a"}),
+        *(
+            ("send", "/exchanges/amq.headers", b"", parts)
+            for parts in (
+                {"subject": "a", "message_id": "a"},
+                {"application": {"subject": "a"}},
+                {"annotations": {"x-zone": "a"}},
+                {"annotations": {"x-zone": Symbol("a")}},
+                {"annotations": {"x-area": "a"}},
+            )
+        ),
+    ],
+    "what it matches in a dead letter": [
+        declare("q", QUORUM | {"x-dead-letter-exchange": "amq.headers"}),
+        declare("dead"),
+        bind(
+            "amq.headers",
+            "dead",
+            "",
+            {"x-match": "all-with-x", "x-last-death-queue": "q", "x-why": "a", "subject": "a"},
+        ),
+        ("send", Q, b"", {"subject": "a"}),
+        ("send", Q, b"", {"application": {"subject": "a"}}),
+        (
+            "receive",
+            Q,
+            [p.Modified(undeliverable_here=True, message_annotations={"x-why": "a"})] * 2,
+        ),
+        ("receive", "/queues/dead", [p.ACCEPTED] * 2, ["bare", "x-why"]),
+    ],
+    "fields without an effect on a queue": [
+        declare("q"),
+        ("send", Q, b"", {"absolute_expiry_time": 1}),
+        ("receive", p.Source(address=Q, filter={"sql-filter": NO_MATCH})),
+    ],
+    "phrases that clients look for": [
+        ("phrases", *bind("amq.topic", "q")[1:]),
+        ("phrases", *bind("missing", "q")[1:]),
+        declare("q"),
+        ("phrases", *bind("missing", "q")[1:]),
+        ("phrases", *declare("q", exclusive=True)[1:]),
+        ("phrases", *declare("q", {"x-max-length": 1})[1:]),
     ],
     "annotated dead letters": [
         declare("q", QUORUM | TO_DEAD),
