@@ -105,7 +105,9 @@ class ReplicatedSources:
         which this method then returns another source."""
         settings = self.settings_of(queue.subscription_id)
         is_single_active = settings is not None and settings.single_active_consumer
-        priority = 0 if is_single_active else max(0, min(priority, PRIORITY_MAX))
+        priority = max(0, min(priority, PRIORITY_MAX))
+        if settings is not None and not settings.ranks_consumers:
+            priority = 0
         selector = options.selector if options else ""
         kind = _Kind(queue.subscription_id, priority, selector, SessionRole.SHARED)
         find = partial(self._find, queue, count_ready)

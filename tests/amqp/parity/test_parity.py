@@ -13,8 +13,9 @@ import pytest_asyncio
 
 from tests.amqp.parity.comparison import BrokerPair, broker_pair
 from tests.amqp.parity.differences import DIFFERENCES
+from tests.amqp.parity.probe import call
 from tests.amqp.parity.rabbitmq import rabbitmq
-from tests.amqp.parity.scenarios import SCENARIOS
+from tests.amqp.parity.scenarios import SCENARIOS, consume, declare, publish
 from tests.amqp.parity.sequences import StepSource
 from tests.amqp.parity.stream_scenarios import STREAM_SCENARIOS
 from tests.tidy.source import ROOT
@@ -57,6 +58,21 @@ def test_a_scenario_has_the_same_results(brokers, scenario) -> None:
 def test_a_stream_scenario_has_the_same_results(brokers, scenario) -> None:
     for method in STREAM_SCENARIOS[scenario]:
         brokers.require([method])
+
+
+@pytest.mark.parametrize("queue_type", ["classic", "quorum"])
+def test_a_priority_chooses_the_same_active_consumer(brokers, queue_type) -> None:
+    def counts(ready):
+        """RabbitMQ counts only the active consumer of a quorum queue."""
+        difference = {"queues": ({"@q0": (ready, 1)}, {"@q0": (ready, 2)})}
+        return difference if queue_type == "quorum" else None
+
+    brokers.require([declare(single_active_consumer=True, queue_type=queue_type)])
+    brokers.require([consume(2)])
+    brokers.require([publish("first")])
+    brokers.require([consume(3, arguments={"x-priority": 5})], counts(ready=0))
+    brokers.require([publish("second")], counts(ready=1))
+    brokers.require([call(2, "Basic.Ack", delivery_tag=1)], counts(ready=0))
 
 
 @pytest.mark.parametrize("statement", DIFFERENCES)

@@ -190,6 +190,27 @@ async def test_a_channel_prefetch_is_shared_without_starving_a_queue(cluster):
 
 
 @with_amqp
+async def test_a_higher_priority_becomes_active_once_all_deliveries_are_settled(cluster):
+    channels = [await cluster.channel(node_id) for node_id in (1, 1, 2)]
+    arguments = {"x-single-active-consumer": True, "x-queue-type": "quorum"}
+    await fill(channels[0], "q", 6, arguments=arguments)
+    low, middle, high = channels
+    for channel in channels:
+        await qos(channel, 2)
+    await low.consume("q")
+    assert numbers(await received(low)) == [0, 1]
+    await middle.consume("q", arguments={"x-priority": 1})
+    await high.consume("q", arguments={"x-priority": 5})
+    low.ack(1)
+    assert [await received(one) for one in channels] == [[], [], []]
+    low.ack(2)
+    assert numbers(await received(high)) == [2, 3]
+    await high.close()
+    assert numbers(await received(middle)) == [2, 3]
+    assert not low.pending()
+
+
+@with_amqp
 async def test_a_single_active_consumer_hands_over_in_order(cluster):
     channels = [await cluster.channel(node_id) for node_id in (1, 1, 2)]
     await fill(channels[0], "q", 4, arguments={"x-single-active-consumer": True})

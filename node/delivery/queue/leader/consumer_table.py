@@ -44,6 +44,7 @@ class ConsumerTable:
         self.shared: dict[AttachedConsumer, None] = {}  # those of protocol adapters
         self.active_session_id = ""
         self._takeover_id = ""
+        self._outranked_id = ""  # the single active session, while it hands over
         self._is_new = True
         self._queue = queue
         self._by_id: dict[str, AttachedConsumer] = {}
@@ -168,15 +169,25 @@ class ConsumerTable:
         session_id = self.presence.exclusive_session_id
         if not session_id and (self.presence.has_takeovers or self._takeover_id):
             session_id = self._takeover_id = self._takeover_session_id()
+        outranked_id = ""
         if single_active and not session_id:
             session_id = self._single_active_session_id()
+            successor_id = self._outranking_session_id(session_id)
+            if successor_id and self._holds_records(session_id):
+                outranked_id = session_id
+            elif successor_id:
+                session_id = successor_id
         self._is_new = False
-        if session_id != self.active_session_id:
+        if session_id != self.active_session_id or outranked_id != self._outranked_id:
             self.active_session_id = session_id
+            self._outranked_id = outranked_id
             for other, consumer in self._by_id.items():
-                consumer.set_standby(session_id not in ("", other))
+                consumer.set_standby(self.is_standby(other))
                 self._credit_changed(consumer)
         return session_id
+
+    def is_standby(self, session_id: str) -> bool:
+        return self.active_session_id not in ("", session_id) or session_id == self._outranked_id
 
     def is_owner(self, number: int) -> bool:
         """Returns whether a session keeps its message groups while it holds no record of them."""
@@ -188,7 +199,10 @@ class ConsumerTable:
 
     @property
     def is_handing_over(self) -> bool:
-        """Whether the consumer that had taken over has left, and all its records are back."""
+        """Whether the consumer that had taken over has left, or the single active one is
+        outranked, and all its records are back."""
+        if self._outranked_id:
+            return not self._holds_records(self._outranked_id)
         number = self._queue.session_numbers.get(self._takeover_id) if self._takeover_id else None
         return number is not None and not (
             self.presence.is_consumer(number) or self._queue.held_by[number]
@@ -219,6 +233,24 @@ class ConsumerTable:
             holding = [one for one in candidates if queue.held_by[one]] if self._is_new else []
             number = min(holding or candidates, default=0)
         return queue.sessions[number].session_id if number else ""
+
+    def _outranking_session_id(self, session_id: str) -> str:
+        """Returns the adapters' session with the highest priority above this one's, or ""."""
+        active = self._by_id.get(session_id)
+        if active is None:
+            return ""
+        best = active
+        for one in self.shared:
+            is_consumer = one.number and self.presence.is_consumer(one.number)
+            if is_consumer and one.session.priority > best.session.priority:
+                best = one
+        return "" if best is active else best.session.session_id
+
+    def _holds_records(self, session_id: str) -> bool:
+        consumer = self._by_id.get(session_id)
+        if consumer is not None and consumer.proposed_records:
+            return True
+        return bool(self._queue.held_by.get(self._queue.session_numbers.get(session_id, 0)))
 
     def renew_credit(
         self, index: int, acks: Sequence[tuple[AttachedConsumer, Sequence[int]]]

@@ -259,7 +259,7 @@ class QueueSessions(LeaderPart):
         self.closings.timeouts.record_heartbeat(number)
         held = self._reserves.bind(consumer, number, partial(self._lease_bytes, consumer))
         self._consumers.opening.pop(consumer, None)
-        is_standby = self._consumers.active_session_id not in ("", consumer.session.session_id)
+        is_standby = self._consumers.is_standby(consumer.session.session_id)
         held_bytes = self._held_bytes(consumer, number, held)
         consumer.opened(number, held, held_bytes, is_standby=is_standby)
         self._scheduler.targeting.bind(consumer)

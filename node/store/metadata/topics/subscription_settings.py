@@ -167,6 +167,12 @@ class QueueSettings:
     by_policy: frozenset[str] = frozenset()  # the fields of PolicySettings that a policy decides
 
     @property
+    def ranks_consumers(self) -> bool:
+        """Whether the priorities of adapters' consumers apply. As in RabbitMQ, they choose a single
+        active consumer only in a quorum queue, which is the kind with two message priorities."""
+        return not self.single_active_consumer or self.high_priority_from > 0
+
+    @property
     def message_ttl_ms(self) -> int | None:
         return None if self.rules is None else self.rules.message_ttl_ms
 
