@@ -1,5 +1,7 @@
 """Checks that the headers of ActiveMQ and RabbitMQ that affect delivery are honoured or refused."""
 
+import asyncio
+
 import pytest
 
 from tests.simulation.stomp.client import StompFailure
@@ -62,10 +64,10 @@ async def test_no_local_leaves_a_connections_own_messages_in_their_queue(cluster
 async def test_other_names_of_a_messages_fields_take_effect(cluster):
     client = await cluster.connect()
     queue = "/queue/Consumer.A.VirtualTopic.t"
-    await client.publish(queue, b"plain", expiration="12/31")
+    await client.publish(queue, b"plain")
     await client.publish(queue, b"urgent", priority=0, JMSPriority=9)
-    await client.publish(queue, b"kept", expiration=100, JMSExpiration=0)
-    await client.publish(queue, b"expired", expiration=100, JMSDeliveryMode="PERSISTENT")
+    await client.publish(queue, b"kept", expires=1, JMSExpiration=0)
+    await client.publish(queue, b"expired", JMSExpiration=1, JMSDeliveryMode="PERSISTENT")
     with pytest.raises(StompFailure, match="JMSDeliveryMode"):
         await client.publish(queue, b"refused", JMSDeliveryMode="often")
     await client.subscribe("/queue/ActiveMQ.DLQ")
@@ -90,3 +92,13 @@ async def test_a_subscription_is_refused_if_its_queue_has_other_settings(cluster
         await client.subscribe("/queue/plain")
         with pytest.raises(StompFailure, match="exists with another value"):
             await client.subscribe("/queue/plain", **settings)
+
+
+@with_stomp(nodes=1)
+async def test_expiration_is_a_time_to_live_only_in_a_queue_of_rabbitmq(cluster):
+    client = await cluster.connect()
+    await client.publish("/queue/rabbit", b"text", expiration="12/27", **{"x-max-length": 9})
+    await client.publish("/queue/rabbit,/queue/jms", b"number", expiration=1227)
+    await asyncio.sleep(2)
+    assert await left_in(cluster, "/queue/rabbit") == [b"text"]
+    assert await left_in(cluster, "/queue/jms") == [b"number"]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -237,10 +238,11 @@ def _encoded(
     is_later = is_scheduled(message)
     for place in places:
         copy = copies[place]
+        sent = message
+        if message.rabbitmq_expires_at_ms and copy.is_rabbitmq_queue:
+            sent = replace(message, expires_at_ms=message.rabbitmq_expires_at_ms)
         record = (
-            scheduled_copy(message, copy, place)
-            if is_later
-            else record_of(message, copy.destination)
+            scheduled_copy(sent, copy, place) if is_later else record_of(sent, copy.destination)
         )
         if isinstance(record, CreateScheduleRequest):
             schedules.append(record)

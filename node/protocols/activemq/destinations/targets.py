@@ -37,6 +37,7 @@ class Copy(NamedTuple):
     target: SendTarget
     queue: str
     holding: SendTarget | None = None
+    is_rabbitmq_queue: bool = False  # It was declared with RabbitMQ's arguments, even with none.
 
 
 async def require_visible(
@@ -154,7 +155,13 @@ class SendTargets:
             return target and Copy(member, target, "", self._api.holding_target(namespace, target))
         queue = self._queue_name(namespace, member)
         target = self._api.queue_target(namespace, queue)
-        return None if target is None else Copy(member, target, queue)
+        if target is None:
+            return None
+        named = self._api.directory.queue(namespace, queue)
+        if named is None:
+            return Copy(member, target, queue, is_rabbitmq_queue=not member.is_temporary)
+        has_arguments = named.subscription_config.declared.HasField("arguments_json")
+        return Copy(member, target, queue, is_rabbitmq_queue=has_arguments)
 
     def _queue_name(self, namespace: str, member: Destination) -> str:
         if member.is_temporary:

@@ -80,7 +80,8 @@ def message_of(frame: Frame, names: DestinationNames, message_id: str, now_ms: i
         priority=min(max(frame.number("priority", DEFAULT_PRIORITY, bits=32), 0), _PRIORITY_MAX),
         is_persistent=headers.get("persistent") == "true",
         timestamp_ms=frame.number("timestamp", now_ms),
-        expires_at_ms=_expiry_ms(frame, now_ms),
+        expires_at_ms=max(frame.number("expires", 0), 0),
+        rabbitmq_expires_at_ms=_rabbitmq_expiry_ms(headers, now_ms),
         group_id=headers.get("JMSXGroupID"),
         group_sequence=frame.number("JMSXGroupSeq", 0, bits=32),
         new_queue=_new_queue(frame),
@@ -101,12 +102,9 @@ def _without_jms_names(frame: Frame) -> Frame:
     return replace(frame, headers=headers)
 
 
-def _expiry_ms(frame: Frame, now_ms: int) -> int:
-    """`expiration` is RabbitMQ's time to live. Unless it is a number, it is only a property."""
-    if "expires" in frame.headers:
-        return max(frame.number("expires", 0), 0)
-    ttl = frame.headers.get("expiration")
-    return now_ms + int(ttl) if ttl and _TTL.fullmatch(ttl) else 0
+def _rabbitmq_expiry_ms(headers: dict[str, str], now_ms: int) -> int:
+    ttl = headers.get("expiration")
+    return now_ms + int(ttl) if ttl and "expires" not in headers and _TTL.fullmatch(ttl) else 0
 
 
 def _new_queue(frame: Frame) -> QueueConfig | None:
