@@ -1,6 +1,7 @@
 """Tests when dead letters wait or are dropped, and what their accounts and events say."""
 
 import asyncio
+from random import Random
 
 import pytest
 
@@ -216,3 +217,33 @@ async def test_letters_outlast_their_policy_their_leader_and_many_attempts(clust
     hold(failed, 0)
     assert await outcomes(source) == dict(dropped=1, kept=3)
     assert await failed.values() == numbers(3)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(4))
+@with_api
+async def test_letters_that_pass_each_other_arrive_once_despite_restarts(cluster, *, seed):
+    random = Random(seed)
+    if seed % 2:
+        await set_policy(cluster, placement=admin.PLACEMENT_DEDICATED)
+    small = await declared(cluster, "small", length_max=4, **REJECT)
+    large = await declared(cluster, "large")
+    await bind(cluster, "amq.direct", "small", "large", key="a")
+    await bind(cluster, "amq.direct", "large", key="b")
+    source = await declared(cluster, dead_letter_exchange="amq.direct", **AT_LEAST_ONCE)
+    records = with_keys(random.choices("abc", k=45))
+    for first in range(0, len(records), 15):
+        await reject_new(source, *records[first : first + 15])
+        await asyncio.sleep(random.uniform(0, 0.02))
+        leader = source.leader_node
+        await leader.stop()
+        leader.start()
+        await asyncio.sleep(5)
+    await bind(cluster, "amq.direct", "large", key="c")
+    arrived = []
+    while some := await small.values():
+        arrived += some
+        await asyncio.sleep(RETRY_S)
+    assert await outcomes(source, after_s=0) == dict(kept=len(records))
+    assert arrived == [one.value for one in records if one.subject == "a"]
+    assert sorted(await large.values(), key=int) == numbers(len(records))
