@@ -46,6 +46,8 @@ Random(0).shuffle(_RARE_PAIRS)
 # The periods have no common factor, with each other or with the choice of the event loop.
 _PAIR_EVERY = 5
 _OPERATOR_EVERY = 3
+_DEPLOYMENT_PERIOD = 7
+_DEPLOYMENTS_PER_PERIOD = 3
 
 
 def required_features(seed):
@@ -56,6 +58,8 @@ def required_features(seed):
         required.update(_RARE_PAIRS[turn % len(_RARE_PAIRS)], _COMPANIONS)
     if seed % _OPERATOR_EVERY == 0:
         required.add("operator")
+    if seed % _DEPLOYMENT_PERIOD < _DEPLOYMENTS_PER_PERIOD:
+        required.add("deployments")
     return required
 
 

@@ -10,7 +10,8 @@ from tests.deployments import model
 from tests.integration import backups
 from tests.simulation.amqp.client import ClosedByServer
 from tests.simulation.amqp10.management import Management
-from tests.simulation.sqs.harness import Sqs
+from tests.simulation.sqs.harness import CallError, Sqs
+from tests.simulation.stomp.client import StompFailure
 from tests.simulation.whole.deployed.configuration import PREFIX, SELECTOR
 from tests.simulation.whole.deployed.connections import BadRequest, Connections, manage
 from tests.simulation.whole.operations.site import Refused
@@ -28,6 +29,10 @@ async def apply(site, step):
         await _apply(site, step)
     except (AlreadyExists, FailedPrecondition, InvalidRequest, NotFound) as error:
         raise BadRequest(error) from error
+    except (StompFailure, CallError) as error:
+        if "the existing topic" in str(error):  # It has outlived a queue of another type.
+            raise BadRequest(error) from error
+        raise
 
 
 async def _apply(site, step):
