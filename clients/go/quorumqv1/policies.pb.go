@@ -510,7 +510,10 @@ type EarlierTtl struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	UntilMs       int64                  `protobuf:"varint,1,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
 	MessageTtlMs  *int64                 `protobuf:"varint,2,opt,name=message_ttl_ms,json=messageTtlMs,proto3,oneof" json:"message_ttl_ms,omitempty"`
-	WasAbsent     bool                   `protobuf:"varint,3,opt,name=was_absent,json=wasAbsent,proto3" json:"was_absent,omitempty"`
+	Name          string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
+	Pattern       string                 `protobuf:"bytes,4,opt,name=pattern,proto3" json:"pattern,omitempty"`
+	Priority      int32                  `protobuf:"varint,5,opt,name=priority,proto3" json:"priority,omitempty"`
+	ResourceKinds []string               `protobuf:"bytes,6,rep,name=resource_kinds,json=resourceKinds,proto3" json:"resource_kinds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -559,11 +562,32 @@ func (x *EarlierTtl) GetMessageTtlMs() int64 {
 	return 0
 }
 
-func (x *EarlierTtl) GetWasAbsent() bool {
+func (x *EarlierTtl) GetName() string {
 	if x != nil {
-		return x.WasAbsent
+		return x.Name
 	}
-	return false
+	return ""
+}
+
+func (x *EarlierTtl) GetPattern() string {
+	if x != nil {
+		return x.Pattern
+	}
+	return ""
+}
+
+func (x *EarlierTtl) GetPriority() int32 {
+	if x != nil {
+		return x.Priority
+	}
+	return 0
+}
+
+func (x *EarlierTtl) GetResourceKinds() []string {
+	if x != nil {
+		return x.ResourceKinds
+	}
+	return nil
 }
 
 type ResourceImpact struct {
@@ -1436,13 +1460,15 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\rpromotions_ms\x18\n" +
 	" \x03(\x03R\fpromotionsMs\x126\n" +
 	"\bmatching\x18\v \x01(\x0e2\x1a.quorumq.v1.PolicyMatchingR\bmatching\x129\n" +
-	"\fearlier_ttls\x18\f \x03(\v2\x16.quorumq.v1.EarlierTtlR\vearlierTtls\"\x84\x01\n" +
+	"\fearlier_ttls\x18\f \x03(\v2\x16.quorumq.v1.EarlierTtlR\vearlierTtls\"\xd6\x01\n" +
 	"\n" +
 	"EarlierTtl\x12\x19\n" +
 	"\buntil_ms\x18\x01 \x01(\x03R\auntilMs\x12)\n" +
-	"\x0emessage_ttl_ms\x18\x02 \x01(\x03H\x00R\fmessageTtlMs\x88\x01\x01\x12\x1d\n" +
-	"\n" +
-	"was_absent\x18\x03 \x01(\bR\twasAbsentB\x11\n" +
+	"\x0emessage_ttl_ms\x18\x02 \x01(\x03H\x00R\fmessageTtlMs\x88\x01\x01\x12\x12\n" +
+	"\x04name\x18\x03 \x01(\tR\x04name\x12\x18\n" +
+	"\apattern\x18\x04 \x01(\tR\apattern\x12\x1a\n" +
+	"\bpriority\x18\x05 \x01(\x05R\bpriority\x12%\n" +
+	"\x0eresource_kinds\x18\x06 \x03(\tR\rresourceKindsB\x11\n" +
 	"\x0f_message_ttl_ms\"\xe0\x02\n" +
 	"\x0eResourceImpact\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +

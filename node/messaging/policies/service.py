@@ -16,12 +16,18 @@ from node.base.rpc.errors import RequestRefused
 from node.log.placement.tiering import TieringChecks
 from node.messaging.policies.advice import policy_warnings
 from node.messaging.policies.impact import ImpactEstimator, refuse_data_loss
+from node.messaging.policies.successors import ttl_successors
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND, StoredObject
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.checks import NAMESPACE_POLICIES_MAX, POLICIES_MAX, check_policy
-from node.store.metadata.policies.earlier_ttls import record_earlier_ttls
+from node.store.metadata.policies.earlier_ttls import (
+    changes_reach,
+    inherit,
+    keeps_history,
+    record_earlier_ttls,
+)
 from node.store.metadata.policies.matching import PolicySet, policies_of, stored_policy
 from node.store.metadata.policies.scope import clear_scope
 from node.store.metadata.topics.names import escape
@@ -57,18 +63,19 @@ class PolicyService:
         await self.router.ensure_cluster_version(features.POLICIES)
         await self.objects.refresh(deadline)
         policy.matching = await self._storable_matching(policy)
-        row = self._row_of(policy)
-        former = stored_policy(row.kind, row.name, row.value) if row else None
+        former = self._stored(policy)
         record_earlier_ttls(policy, former, self.wall_ms())
         old = former.settings if former else None
         await self.tiering.check_limits(old, policy.settings, "policy.settings")
         self._refuse_if_full(policy)
+        successors = await self._successors(former, policy, deadline)
         response = pb.SetPolicyResponse(
             policy=policy,
-            existed=row is not None,
-            impact=await self._checked_impact(request, policy, [policy], deadline),
+            existed=self._row_of(policy) is not None,
+            impact=await self._checked_impact(request, policy, [policy, *successors], deadline),
         )
         if not request.validate_only:
+            await self._pass_on_history(policy, successors, deadline)
             await self.objects.write(partial(self._put, policy), deadline)
             await self.spread()
         return response
@@ -84,8 +91,10 @@ class PolicyService:
             raise RequestRefused("NO_LEADER", "the controller does not answer")
         if self._row_of(named) is None:
             return pb.DeletePolicyResponse()
-        impact = await self._checked_impact(request, named, [], deadline)
+        successors = await self._successors(self._stored(named), None, deadline)
+        impact = await self._checked_impact(request, named, successors, deadline)
         if not request.validate_only:
+            await self._pass_on_history(named, successors, deadline)
             await self.objects.delete(partial(self._row_of, named), deadline)
             await self.spread()
         return pb.DeletePolicyResponse(existed=True, impact=impact)
@@ -110,17 +119,51 @@ class PolicyService:
         if request.allow_data_loss and not request.validate_only:
             return None
         before = policies_of(self._catalog)
-        kept = (one for one in before.policies if identity_of(one) != identity_of(replaced))
-        after = PolicySet([*kept, *added], before)
+        after = _changed(before, replaced, added)
         # Half of the time is left for the change itself.
         impact = await self.estimator.estimate(
             replaced.namespace, before, after, Deadline(deadline.left_s() / 2)
         )
         if not request.validate_only:
             refuse_data_loss(impact, "this change")
-        for policy in added:
-            impact.warnings.extend(policy_warnings(policy, self._catalog.active_machine_count()))
+        if isinstance(request, pb.SetPolicyRequest):
+            impact.warnings.extend(policy_warnings(replaced, self._catalog.active_machine_count()))
         return impact
+
+    async def _successors(
+        self, former: pb.Policy | None, policy: pb.Policy | None, deadline: Deadline
+    ) -> list[pb.Policy]:
+        """Returns the TTL policies that inherit the queues of `former`, with their new history."""
+        if former is None or not changes_reach(former, policy):
+            return []
+        after = _changed(policies_of(self._catalog), former, [policy] if policy else [])
+        found = await ttl_successors(self._catalog, former, after, Deadline(deadline.left_s() / 4))
+        return list(filter(None, (self._inheriting(one, former) for one in found)))
+
+    async def _pass_on_history(
+        self, former: pb.Policy, successors: list[pb.Policy], deadline: Deadline
+    ) -> None:
+        """Precedes the change of `former`, so that a failure in between expires nothing."""
+
+        def put(successor: pb.Policy, request_id: int) -> PutObject | None:
+            changed = self._inheriting(successor, former)
+            return None if changed is None else self._put(changed, request_id)
+
+        for successor in successors:
+            await self.objects.write(partial(put, successor), deadline)
+
+    def _inheriting(self, successor: pb.Policy, former: pb.Policy) -> pb.Policy | None:
+        """Reads both policies again, since another request may have changed them."""
+        changed = self._stored(successor)
+        ending = self._stored(former)
+        if changed is None or ending is None or not keeps_history(changed):
+            return None
+        inherit(changed, ending, self.wall_ms())
+        return changed
+
+    def _stored(self, policy: pb.Policy) -> pb.Policy | None:
+        row = self._row_of(policy)
+        return stored_policy(row.kind, row.name, row.value) if row else None
 
     def _row_of(self, policy: pb.Policy) -> StoredObject | None:
         return self._catalog.object_by_name(*identity_of(policy))
@@ -143,6 +186,12 @@ class PolicyService:
             if count >= limit[1] and self._row_of(policy) is None:
                 text = f"{holder} has {limit[1]} policies, the maximum"
                 raise RequestRefused("QUOTA", text, limit=limit)
+
+
+def _changed(before: PolicySet, removed: pb.Policy, added: list[pb.Policy]) -> PolicySet:
+    replaced = {identity_of(one) for one in (removed, *added)}
+    kept = (one for one in before.policies if identity_of(one) not in replaced)
+    return PolicySet([*kept, *added], before)
 
 
 def identity_of(policy: pb.Policy) -> tuple[str, str]:

@@ -47,12 +47,41 @@ async def test_each_message_keeps_the_ttl_of_its_arrival(cluster, client, *, pla
     assert [one.record.value for one in await client.pull("jobs", "queue", 9)] == [b"unlimited"]
 
 
+@pytest.mark.parametrize("change", ["delete", "narrow", "demote", "promote"])
+@with_client(nodes=1)
+async def test_a_policy_that_takes_over_a_queue_spares_only_that_backlog(
+    cluster, client, *, change
+):
+    async def set_exemption(pattern, priority):
+        await client.policies.set_policy(
+            "exempt", pattern, matching="rabbitmq", priority=priority, length_max=9
+        )
+
+    await set_ttl(client, 2_000, priority=1)
+    await set_exemption("jobs", priority=2)
+    for name in ("jobs", "other"):
+        await client.routing.declare_queue(name)
+        await client.routing.publish("", b"earlier", routing_key=name)
+    if change == "narrow":
+        await set_exemption("nothing", priority=2)
+    elif change == "demote":
+        await set_exemption("jobs", priority=0)
+    elif change == "promote":
+        await set_ttl(client, 2_000, priority=3)
+    await client.policies.delete_policy("exempt")
+    await asyncio.sleep(0.1)
+    await send(client, b"later")
+    assert await ready_after(client, 5) == 1
+    assert [one.record.value for one in await client.pull("jobs", "queue", 9)] == [b"earlier"]
+    assert (await client.routing.get_queue("other")).ready_messages == 0
+
+
 @pytest.mark.longer
 @with_backups
 async def test_a_message_outlasts_many_changes_and_a_restore(scene):
     await scene.client.routing.declare_queue("jobs")
     await send(scene.client, b"unlimited")
-    for ttl_ms in range(20, 0, -1):
+    for ttl_ms in range(40, 0, -1):
         await set_ttl(scene.client, ttl_ms)
     await scene.create()
     async with scene.restored() as client:

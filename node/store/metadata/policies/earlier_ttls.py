@@ -1,7 +1,8 @@
-"""Keeps the new or lowered TTL of a RabbitMQ policy from the messages that were stored before it.
+"""Keeps the TTL of a RabbitMQ policy from the messages that a queue stored before it applied there.
 
-RabbitMQ fixes a message's expiry when it arrives. Here a leader may compute it much later, so each
-such policy records until when it had which longer TTL, and the append time selects among them.
+RabbitMQ fixes a message's expiry when it arrives. Here a leader may compute it much later, so such
+a policy records the earlier versions of itself, and of the policies whose queues it has inherited.
+Undoing these changes yields the TTL of any append time.
 """
 
 from __future__ import annotations
@@ -9,27 +10,55 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import inf
 
-from node.store.metadata.policies.matching import PolicySet, Subject
+from node.store.metadata.policies.matching import PolicySet, Subject, matched_kinds
+from node.store.metadata.policies.patterns import compile_pattern
 from node.store.metadata.topics.subscription_settings import TtlPeriod
 from quorumq.v1 import policies_pb2 as pb
 
-_PERIODS_MAX = 16
+_VERSIONS_MAX = 32
+
+# TTLs by the time until which each applied. The present one has an infinite time.
+_History = dict[float, float]
+
+
+def keeps_history(policy: pb.Policy) -> bool:
+    return policy.matching == pb.POLICY_MATCHING_RABBITMQ and _ttl_ms(policy.settings) < inf
+
+
+def changes_reach(former: pb.Policy, policy: pb.Policy | None) -> bool:
+    """Returns whether a replacement, or a deletion, can give queues another policy."""
+    if policy is None or matched_kinds(policy) != matched_kinds(former):
+        return True
+    return policy.pattern != former.pattern or policy.priority != former.priority
 
 
 def record_earlier_ttls(policy: pb.Policy, former: pb.Policy | None, now_ms: int) -> None:
     """Fills in `earlier_ttls` of a policy that replaces `former`."""
-    if policy.matching != pb.POLICY_MATCHING_RABBITMQ or _ttl_ms(policy.settings) == inf:
+    if not keeps_history(policy):
         return
-    periods = policy.earlier_ttls
     if former is None:
-        periods.add(until_ms=now_ms, was_absent=True)
-        return
-    periods.extend(former.earlier_ttls)
-    if _ttl_ms(policy.settings) < _ttl_ms(former.settings):
-        periods.add(until_ms=now_ms, message_ttl_ms=_finite(_ttl_ms(former.settings)))
-    if len(periods) > _PERIODS_MAX:  # The two oldest become one, with the longer TTL.
-        periods[0].until_ms = periods[1].until_ms
-        del periods[0 if _ttl_ms(periods[0]) < _ttl_ms(periods[1]) else 1]
+        policy.earlier_ttls.add(until_ms=now_ms, name=policy.name)
+    elif changes_reach(former, policy) or _ttl_ms(policy.settings) < _ttl_ms(former.settings):
+        inherit(policy, former, now_ms)
+    else:
+        policy.earlier_ttls.extend(former.earlier_ttls)
+
+
+def inherit(policy: pb.Policy, former: pb.Policy, now_ms: int) -> None:
+    """Adds a policy that ends now, with its own history, to the history of another."""
+    ended = pb.EarlierTtl(
+        until_ms=now_ms,
+        name=former.name,
+        pattern=former.pattern,
+        priority=former.priority,
+        resource_kinds=[kind.name for kind in matched_kinds(former)],
+        message_ttl_ms=_finite(_ttl_ms(former.settings)),
+    )
+    versions = _oldest_first([*policy.earlier_ttls, *former.earlier_ttls, ended])
+    if forgotten := versions[:-_VERSIONS_MAX]:
+        versions = [pb.EarlierTtl(until_ms=forgotten[-1].until_ms), *versions[-_VERSIONS_MAX:]]
+    policy.ClearField("earlier_ttls")
+    policy.earlier_ttls.extend(versions)
 
 
 def ttl_periods(
@@ -38,13 +67,11 @@ def ttl_periods(
     """Returns the TTLs of a queue's older messages, oldest first. None is below the present one."""
     if not any(one.earlier_ttls for one in policies.matching(subject) if one):
         return ()
-    ranked = [policies.all_matching(subject, is_operator=one) for one in (False, True)]
-    ends = {period.until_ms for some in ranked for one in some for period in one.earlier_ttls}
+    histories = _histories(policies, subject)
     periods = []
-    for until_ms in sorted(ends):
-        by_policies = (_ttl_at_ms(some, until_ms) for some in ranked)
-        ttl_ms = min(inf if own_ms is None else own_ms, *by_policies)
-        periods.append(TtlPeriod(until_ms, _finite(max(ttl_ms, present_ms))))
+    for until_ms in sorted({end for history in histories for end in history} - {inf}):
+        ttl_ms = min(inf if own_ms is None else own_ms, _ttl_at_ms(histories, until_ms))
+        periods.append(TtlPeriod(int(until_ms), _finite(max(ttl_ms, present_ms))))
     return tuple(periods)
 
 
@@ -55,23 +82,57 @@ def spares_backlog(before: PolicySet, after: PolicySet, subject: Subject) -> boo
     added = [p.until_ms for one in matched for p in one.earlier_ttls if p.until_ms not in known]
     if not added:
         return False
-    for is_operator in (False, True):
-        old = before.all_matching(subject, is_operator=is_operator)
-        new = after.all_matching(subject, is_operator=is_operator)
-        if _ttl_at_ms(new, min(added)) < _ttl_at_ms(old, inf):
-            return False
-    return True
+    former_ms = _ttl_at_ms(_histories(before, subject), inf)
+    return _ttl_at_ms(_histories(after, subject), min(added)) >= former_ms
 
 
-def _ttl_at_ms(ranked: Iterable[pb.Policy], at_ms: float) -> float:
-    """Returns the TTL that the first of these policies to exist at that time had then."""
-    for policy in ranked:
-        period = next((one for one in policy.earlier_ttls if at_ms <= one.until_ms), None)
-        if period is None:
-            return _ttl_ms(policy.settings)
-        if not period.was_absent:
-            return _ttl_ms(period)
-    return inf
+def _histories(policies: PolicySet, subject: Subject) -> list[_History]:
+    """Returns the history of a queue's policies, and that of its operator policies."""
+    return [
+        _history(policies.all_matching(subject, is_operator=is_operator), subject)
+        for is_operator in (False, True)
+    ]
+
+
+def _history(ranked: list[pb.Policy], subject: Subject) -> _History:
+    """Undoes the changes that a queue's matching policies have recorded, newest first."""
+    if not ranked:
+        return {inf: inf}
+    history = {inf: _ttl_ms(ranked[0].settings)}
+    if not ranked[0].earlier_ttls:
+        return history
+    matching = {one.name: (-one.priority, one.name, _ttl_ms(one.settings)) for one in ranked}
+    for version in reversed(_oldest_first(old for one in ranked for old in one.earlier_ttls)):
+        history[version.until_ms] = inf
+        if not version.name:
+            break
+        matching.pop(version.name, None)
+        if _matches(version, subject):
+            matching[version.name] = -version.priority, version.name, _ttl_ms(version)
+        if matching:
+            _, _, history[version.until_ms] = min(matching.values())
+    return history
+
+
+def _matches(version: pb.EarlierTtl, subject: Subject) -> bool:
+    if subject.kind.name not in version.resource_kinds:
+        return False
+    try:
+        return compile_pattern(version.pattern).occurs_in(subject.name)
+    except ValueError:  # Only a restore can store an unchecked pattern.
+        return False
+
+
+def _oldest_first(versions: Iterable[pb.EarlierTtl]) -> list[pb.EarlierTtl]:
+    distinct: dict[tuple[int, str], pb.EarlierTtl] = {}
+    for version in versions:
+        distinct.setdefault((version.until_ms, version.name), version)
+    return [distinct[key] for key in sorted(distinct)]
+
+
+def _ttl_at_ms(histories: list[_History], at_ms: float) -> float:
+    """Returns the lowest TTL that the histories have for an append time."""
+    return min(history[min(end for end in history if end >= at_ms)] for history in histories)
 
 
 def _ttl_ms(holder: pb.PolicySettings | pb.EarlierTtl) -> float:

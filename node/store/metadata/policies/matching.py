@@ -136,18 +136,9 @@ class PolicySet:
         return known
 
     def all_matching(self, subject: Subject, *, is_operator: bool) -> list[pb.Policy]:
-        """Returns the matching policies by priority, up to one whose TTL has no earlier periods."""
-        first = self.matching(subject)[is_operator]
-        if first is None:
-            return []
-        ranked = self._ranked[subject.namespace, is_operator]
-        found = []
-        for rule in ranked[bisect_left(ranked, (_rank(first),)) :]:
-            if rule.matches(subject):
-                found.append(rule.policy)
-                if not rule.policy.earlier_ttls:
-                    break
-        return found
+        """Returns the matching policies by priority."""
+        ranked = self._ranked.get((subject.namespace, is_operator), ())
+        return [rule.policy for rule in ranked if rule.matches(subject)]
 
     def skipping(self, subject: Subject | None) -> list[pb.Policy]:
         """Returns the policies that name a queue, but were written for other types of queues."""
