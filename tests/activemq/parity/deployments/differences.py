@@ -12,12 +12,16 @@ from tests.activemq.parity.deployments import steps as s
 
 # Only the presence of these is compared, because they hold a time or a broker's own words.
 _VARIABLE = ("expires", "timestamp", "originalExpiration", "dlqDeliveryFailureCause")
+_OVERRIDES = ("JMSPriority", "JMSDeliveryMode")
 
 
 def is_refused(step: s.Subscribe) -> bool:
     """Returns whether quorumq refuses a consumer that ActiveMQ may accept."""
     options = step.options
-    if step.protocol == s.QPID and ("selector" in options or options.get("noLocal") == "true"):
+    of_link = {"selector": step.selector, "noLocal": str(step.is_no_local).lower()}
+    if step.protocol == s.QPID and any(
+        options.get(name, one) != one for name, one in of_link.items()
+    ):
         return True  # ActiveMQ accepts these options of an AMQP 1.0 address, and ignores them.
     # Both need a destination policy that quorumq does not have.
     is_limited = bool(options.get("maximumPendingMessageLimit")) and not step.is_durable
@@ -26,12 +30,20 @@ def is_refused(step: s.Subscribe) -> bool:
     )
 
 
-def undercounted(reader: s.Subscribe, held: list[str], returned: set[str]) -> set[str]:
-    """Returns the messages of a departing consumer for which ActiveMQ may count too few deliveries.
+def knows_what_was_seen(reader: s.Subscribe, sends: list[s.Send]) -> bool:
+    """ActiveMQ's client reports the last message that its application has seen. The broker takes
+    all older ones for seen too, which is right only if they have arrived in order."""
+    sequences = {
+        (one.address, one.jms_priority, one.is_persistent, *map(one.properties.get, _OVERRIDES))
+        for one in sends
+    }
+    return reader.protocol == s.OPENWIRE and len(sequences) == 1
 
-    It forgets redeliveries to the same consumer, and all deliveries to a durable one over STOMP.
-    """
-    return returned.union(held) if reader.is_durable and reader.protocol == s.STOMP else returned
+
+def undercounts_held(reader: s.Subscribe, sends: list[s.Send]) -> bool:
+    """Returns whether ActiveMQ may fail to count deliveries that a consumer leaves unsettled."""
+    is_misjudged = reader.protocol == s.OPENWIRE and not knows_what_was_seen(reader, sends)
+    return is_misjudged or reader.is_durable
 
 
 def looks_prefetched(reader: s.Subscribe) -> bool:

@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
+from itertools import cycle
 from uuid import uuid4
 
 from tests.activemq.parity.deployments import differences
@@ -67,11 +68,14 @@ class Player:
             yield s.Receive(name)
             yield s.Disconnect(name)
         reached = {one for sent in self._sent.values() for one in s.reached_by(sent.address)}
-        readers = [s.Subscribe("@-last", queue) for queue in s.QUEUES if queue in reached]
+        protocols = cycle((s.QPID, s.OPENWIRE))
+        readers = [
+            s.Subscribe("@-last", one, next(protocols)) for one in s.QUEUES if one in reached
+        ]
         for reader in (*readers, *self._durables.values()):
             yield replace(reader, mode="client")
             yield s.Receive(reader.consumer)
-            yield s.Settle(reader.consumer)
+            yield s.Settle(reader.consumer, then_browses=True)
             yield s.Disconnect(reader.consumer)
         yield s.Browse(s.DEAD_LETTERS)
 
@@ -202,7 +206,9 @@ class Player:
             self._receive(s.Receive(step.consumer), 10 * _POLL_S)
         self._note_prefetched(consumer)
         held = consumer.clients[0].held()
-        self._undercounted |= differences.undercounted(consumer.step, held, consumer.returned)
+        self._undercounted |= consumer.returned  # ActiveMQ forgets those redeliveries now.
+        if differences.undercounts_held(consumer.step, self._sends_to(consumer.step)):
+            self._undercounted.update(held)
         if differences.looks_prefetched(consumer.step):
             self._maybe_prefetched.update(held)
         if step.cancels_first:
@@ -239,14 +245,15 @@ class Player:
 
     # --- comparing
 
+    def _sends_to(self, reader: s.Subscribe) -> list[s.Send]:
+        sources = s.named_by(reader.address)
+        return [one for one in self._sent.values() if s.reached_by(one.address) & sources]
+
     def _note_prefetched(self, consumer: _Consumer) -> None:
-        if consumer.step.protocol == s.OPENWIRE:  # It reports what its application has seen.
-            return
-        sources = s.named_by(consumer.step.address)
-        reachable = {
-            body for body, one in self._sent.items() if s.reached_by(one.address) & sources
-        }
-        self._maybe_prefetched |= reachable.difference(consumer.clients[0].held())
+        sends = self._sends_to(consumer.step)
+        if not differences.knows_what_was_seen(consumer.step, sends):
+            bodies = {body for one in sends for body in one.bodies}
+            self._maybe_prefetched |= bodies.difference(consumer.clients[0].held())
 
     def _compare_fields(self, theirs, ours, reader: str, *, is_browsed: bool = False) -> None:
         for message in theirs:
