@@ -30,7 +30,8 @@ async def apply(site, step):
     except (AlreadyExists, FailedPrecondition, InvalidRequest, NotFound) as error:
         raise BadRequest(error) from error
     except (StompFailure, CallError) as error:
-        if "the existing topic" in str(error):  # It has outlived a queue of another type.
+        # A topic may have outlived a queue of another type.
+        if "the existing topic" in str(error) or "QueueNameExists" in str(error):
             raise BadRequest(error) from error
         raise
 
