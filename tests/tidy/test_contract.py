@@ -75,8 +75,8 @@ def test_every_proto_has_a_go_package_that_can_be_imported() -> None:
 
 def test_every_ms_is_int64_and_nothing_else_is_signed() -> None:
     for path in sorted(PROTO.glob("*.proto")):
-        # RabbitMQ's policies may have negative priorities.
-        signed = ["int32 priority = 5;"] if path.name == "policies.proto" else []
+        # RabbitMQ's policies may have negative priorities, and so may their earlier versions.
+        signed = ["int32 priority = 5;"] * 2 if path.name == "policies.proto" else []
         assert wrong_numbers(path.read_text()) == signed, path.name
 
 
