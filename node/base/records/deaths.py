@@ -68,6 +68,8 @@ def death_summary(history: DeathHistory) -> dict[str, str]:
         fields[f"x-{which}-death-exchange"] = death.exchange
         fields[f"x-{which}-death-queue"] = death.queue
         fields[f"x-{which}-death-reason"] = DEATH_REASONS.get(death.reason, "")
+    if history.HasField("origin"):  # A repeated death keeps the exchange of its first time.
+        fields["x-last-death-exchange"] = history.origin.exchange
     return fields
 
 

@@ -244,7 +244,7 @@ class GroupAppender:
         append.stamp = local.store.stamp()
         if local.group.is_flooded or not self._node.has_room(local, append):
             return None
-        if local.store.granters and append.origin is None:
+        if local.store.granters:
             append.grants = local.store.grants(append)
         return InstanceCommand(local.topic, append, codec.encode_append(append))
 

@@ -188,6 +188,8 @@ class LeasePlanner(LeaderPart):
         returning: Sequence[int] = ()
         if requeues and self._scheduler.groups.are_seen:
             returning = (*batch.returned[::5], *batch.extended[::2], *turn.expired)
+        if self._scheduler.requeue_grace.records:
+            self._scheduler.requeue_grace.expire(now.wall_time_ms)
         with self._new_pulls(settings):
             plan = self._scheduler.schedule(
                 selector,
@@ -201,6 +203,8 @@ class LeasePlanner(LeaderPart):
                 is_reclaiming=any(one.row_id for one in batch.reclaimed),
             )
         plan.leased_rows.update((one.row_id, None) for one in batch.reclaimed if one.row_id)
+        if batch.returned:
+            self._spare_requeued(batch, settings, now)
         if plan.damage is not None:
             self._on_damage(plan.damage)
         if plan.miss is None:
@@ -220,6 +224,11 @@ class LeasePlanner(LeaderPart):
         turn.sorted, turn.dropped, turn.evicted = tuple(plan.sorted), plan.dropped, plan.evicted
         turn.dropped_reason = EXPIRED if plan.dropped and settings.gives_up_expired else ""
         turn.evicted_reason = _eviction_reason(settings) if plan.evicted else ""
+
+    def _spare_requeued(self, batch: SettlementBatch, settings: QueueSettings, now: Stamp) -> None:
+        drops_head = settings.rules is not None and settings.rules.drops_head
+        if drops_head and settings.high_priority_from and self._consumers.presence.has_consumers:
+            self._scheduler.requeue_grace.add(sum(batch.returned[2::5]), now.wall_time_ms)
 
     def _fetch_wanted(self) -> None:
         if (miss := self._scheduler.wanted) is not None:

@@ -271,6 +271,8 @@ class QueueLeader:
         times = []
         if (due_at_ms := self.scheduler.backlog.next_at_ms) is not None:
             times.append(due_at_ms - now.wall_time_ms)
+        if self.scheduler.requeue_grace.records:
+            times.append(self.scheduler.requeue_grace.ends_at_ms - now.wall_time_ms)
         if (end_ms := self.lease_expiry.next_ms) is not None:
             times.append(end_ms - now.log_time_ms)
         return min(times, default=None)

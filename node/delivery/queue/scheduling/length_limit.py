@@ -30,6 +30,7 @@ from node.store.metadata.topics.subscription_settings import QueueRules, QueueSe
 from node.store.replica.store import PartitionStore
 
 _SEARCHES_MAX = 4  # Producers, transactions and dead letters offer their appends separately.
+_REQUEUE_GRACE_MS = 1_000
 _CONDITIONAL = FEATURES["delay"] | FEATURES["ttl"]
 
 
@@ -50,6 +51,31 @@ class _Search(NamedTuple):
     settings: QueueSettings
     steps: Iterator[int]
     places: list[int]
+
+
+class RequeueGrace:
+    """Postpones eviction until requeued records are leased again, for a limited time.
+
+    A full quorum queue in RabbitMQ redelivers such a record instead of dropping it. Here the credit
+    that a requeue frees reaches the leader only after the record is ready again.
+    """
+
+    def __init__(self) -> None:
+        self.records = 0
+        self.ends_at_ms = 0
+
+    def add(self, records: int, now_ms: int) -> None:
+        """Further requeues do not prolong the time, or a busy queue would never evict."""
+        if not self.records:
+            self.ends_at_ms = now_ms + _REQUEUE_GRACE_MS
+        self.records += records
+
+    def note_leased(self, records: int) -> None:
+        self.records = max(0, self.records - records)
+
+    def expire(self, now_ms: int) -> None:
+        if not 0 < self.ends_at_ms - now_ms <= _REQUEUE_GRACE_MS:  # The clock can also step back.
+            self.records = 0
 
 
 class LengthLimit:

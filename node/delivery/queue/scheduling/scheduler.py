@@ -42,7 +42,7 @@ from node.delivery.queue.scheduling.lease_builder import (
     PendingAppends,
     ProposedAppend,
 )
-from node.delivery.queue.scheduling.length_limit import LengthLimit
+from node.delivery.queue.scheduling.length_limit import LengthLimit, RequeueGrace
 from node.delivery.queue.scheduling.reserve import Reserve
 from node.delivery.queue.scheduling.terms import NO_TERMS, LeaseTerms, priority_range, terms_of
 from node.delivery.queue.targeting.group_keys import GroupKeys
@@ -133,6 +133,7 @@ class LeaseScheduler:
         self._length = LengthLimit(queue, reader)
         # In a queue with rules: unleased records for which a consumer had credit when they arrived.
         self._promised = 0
+        self.requeue_grace = RequeueGrace()
         self._queue = queue
         self._reader = reader
         self._store = reader.store
@@ -348,12 +349,12 @@ class LeaseScheduler:
         self, consumers: ConsumerSelector, append: Append, settings: QueueSettings, *, index: int
     ) -> list[int]:
         """Returns the leases to attach to an Append that is about to be proposed at `index`, and
-        adds their terms to it."""
+        adds their terms to it. Dead letters get none, but the present credit is noted for them."""
         self.groups.settings = settings
         grants: list[int] = []
         lowest, highest = priority_range(append.features, append.columns, settings)
         self.recalls.offered(highest)
-        if examines_records(settings) or self.targeting.needs_turns:
+        if append.origin or examines_records(settings) or self.targeting.needs_turns:
             self._appends.is_caught_up = False
         else:
             terms = self._terms_of(append, highest, settings) if lowest == highest else None
@@ -551,13 +552,18 @@ class LeaseScheduler:
             plan.is_partial = True
             return False
         # Credit that came after the records, such as a pull's, must not save them from eviction.
-        reserved = max(0, leases.capacity - self._promised)
+        capacity = leases.capacity
+        grace = self.requeue_grace
+        reserved = max(0, capacity - self._promised - grace.records)
         leases.capacity -= reserved
         self._lease_ready(leases)
         leases.capacity += reserved
+        if grace.records:
+            grace.note_leased(capacity - leases.capacity)
         if leases.is_full:
             return False
-        self._evict(self._length, settings, leases.taken)
+        if not grace.records:
+            self._evict(self._length, settings, leases.taken)
         return True
 
     def _enforce_without_store(
