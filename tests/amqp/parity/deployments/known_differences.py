@@ -8,10 +8,10 @@ quotes the manual.
 from dataclasses import replace
 
 from tests.amqp.parity.deployments.player import AMQP, AMQP10, NATIVE, Fetch
+from tests.amqp.parity.deployments.situation import REQUEUES
 from tests.deployments import model as m
 
 _BODY_BYTES = 4
-_REQUEUES = ("release", "fail", "rollback")
 _AVOIDED = []
 _TOLERATED = []
 QUOTATIONS = []
@@ -117,11 +117,41 @@ def _get_with_a_single_active_consumer(step, now):
         yield step
 
 
-@_avoids(m.Settle, "A requeued message keeps its place")
-def _requeue_without_a_delivery_limit(step, now):
-    """RabbitMQ moves it to the back of a quorum queue whose limit is switched off."""
-    is_unlimited = now.setting(now.consumers[step.consumer].queue, "delivery-limit") == -1
-    yield replace(step, outcome="ack") if is_unlimited and step.outcome in _REQUEUES else step
+@_avoids(m.DeclareQueue | m.SetPolicy, "Classic and quorum queues accept the same flags and arguments")
+def _reject_publish_dlx_in_a_quorum_queue(step, now):
+    """RabbitMQ drops the head instead."""
+    if isinstance(step, m.DeclareQueue):
+        if (step.type, step.arguments.get("x-overflow")) == ("quorum", "reject-publish-dlx"):
+            step = replace(step, arguments=step.arguments | {"x-overflow": "drop-head"})
+    elif step.definition.get("overflow") == "reject-publish-dlx":
+        step = replace(step, apply_to="classic_queues")
+    yield step
+
+
+@_avoids(m.Publish, "A quorum queue interleaves its two priorities at other points")
+def _high_priority_in_a_quorum_queue(step, now):
+    """RabbitMQ also lets no message overtake a requeued one."""
+    if step.properties.get("priority", 0) > 4 and "quorum" in now.values_ever("queue-type"):
+        step = replace(step, properties=step.properties | {"priority": 4})
+    yield step
+
+
+@_avoids(m.Settle | m.Disconnect, "A requeued message keeps its place")
+def _requeue_in_a_quorum_queue(step, now):
+    """RabbitMQ puts it behind those requeued before, or last if there is no delivery limit."""
+    queue = now.consumers[step.consumer].queue
+    held = now.held[step.consumer]
+    if now.type_of(queue) != "quorum":
+        yield step
+    elif isinstance(step, m.Disconnect):
+        if not now.requeue_keeps_order(queue, held):
+            yield m.Pause(step.consumer)
+            yield from [m.Settle(step.consumer, "ack")] * len(held)
+        yield step
+    else:
+        has_limit = now.setting(queue, "delivery-limit") != -1
+        is_same = step.outcome not in REQUEUES or (has_limit and now.requeue_keeps_order(queue, held[:1]))
+        yield step if is_same else replace(step, outcome="ack")
 
 
 def _delivery(difference, now):
@@ -175,3 +205,8 @@ def _headers_of_a_native_record(difference, now):
     publication = now.publication_of(message["body"])
     name = difference.path[-1]
     return publication.protocol == NATIVE and name in publication.headers and name.startswith("x-")
+
+
+@_tolerates(("x-opt-deaths",), "An `expiration` of 1 counts as 0")
+def _former_ttl_of_0(difference, now):
+    return (difference.path[-1], difference.rabbitmq, difference.quorumq) == ("ttl", 0, 1)

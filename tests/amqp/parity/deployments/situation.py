@@ -1,11 +1,13 @@
 """What a virtual host of RabbitMQ contains at one point of a deployment."""
 
-from collections import Counter
+from collections import defaultdict
 from typing import Any, NamedTuple
 
 from tests.amqp.parity.deployments.management_client import Refused
 from tests.amqp.parity.deployments.player import AMQP, Fetch, ReadBack
 from tests.deployments import model as m
+
+REQUEUES = ("release", "fail", "rollback")
 
 
 class Observation(NamedTuple):
@@ -21,18 +23,25 @@ class Situation:
         self.queues = {}  # their first declarations
         self.counts = {}
         self.consumers = {}  # the steps that started them
-        self.held = Counter()  # by consumer
+        self.held = defaultdict(list)  # the bodies, by consumer
         self.bindings = []  # including removed ones
         self.unreadable = set()  # for the restricted user
         self.history = []
         self._policy_definitions = {}
+        self._delivered = defaultdict(list)  # the bodies that may return, by queue and in its order
 
     def follow(self, observation):
         self.history.append(observation)
         step, answer, self.counts, messages = observation
-        self.held.update({consumer: len(new) for consumer, new in messages.items()})
-        if isinstance(answer, Refused):
-            return
+        if not isinstance(answer, Refused):
+            self._apply(step, answer)
+        for consumer, new in messages.items():
+            bodies = [one["body"] for one in new]
+            self.held[consumer] += bodies
+            delivered = self._delivered[self.consumers[consumer].queue]
+            delivered += [body for body in bodies if body not in delivered]
+
+    def _apply(self, step, answer):
         match step:
             case m.DeclareQueue():
                 self.queues.setdefault(step.queue, step)
@@ -47,13 +56,27 @@ class Situation:
             case m.Subscribe() | Fetch():
                 self.consumers[step.consumer] = step
             case m.Settle():
-                if (step.outcome, self.consumers[step.consumer].protocol) != ("rollback", AMQP):
-                    self.held[step.consumer] -= 1
+                self._settle(step)
             case m.Disconnect():
-                del self.consumers[step.consumer], self.held[step.consumer]
+                del self.consumers[step.consumer]
+                self.held.pop(step.consumer, None)
             case ReadBack():
                 for name, queue in answer.get("queues", {}).items():
                     self._policy_definitions[name] = queue.get("effective_policy_definition", {})
+
+    def _settle(self, step):
+        consumer = self.consumers[step.consumer]
+        if (step.outcome, consumer.protocol) == ("rollback", AMQP):
+            return
+        body = self.held[step.consumer].pop(0)
+        if step.outcome not in REQUEUES and body in self._delivered[consumer.queue]:
+            self._delivered[consumer.queue].remove(body)
+
+    def requeue_keeps_order(self, queue, bodies):
+        """Returns whether these messages are in order, and newer than the requeued ones."""
+        held = {body for one in self.consumers_of(queue) for body in self.held[one.consumer]}
+        returned = [one for one in self._delivered[queue] if one in bodies or one not in held]
+        return not bodies or returned[-len(bodies) :] == bodies
 
     def type_of(self, queue):
         return self.queues[queue].type if queue in self.queues else None

@@ -1,0 +1,42 @@
+"""Deployments on which the brokers once differed, reduced to the steps that showed it."""
+
+from tests.amqp.parity.deployments.player import AMQP
+from tests.deployments.model import Bind, DeclareQueue, Publish, SetPolicy, Settle, Subscribe, Take
+
+_TO_Q1 = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "q1"}
+
+
+def _queue(name, queue_type, arguments):
+    return DeclareQueue(name, queue_type, AMQP, {"x-queue-type": queue_type, **arguments})
+
+
+CASES = {
+    "a full quorum queue redelivers a requeued message": [
+        _queue("q0", "quorum", {"x-max-length": 1}),
+        Subscribe("c", AMQP, "q0"),
+        Publish(AMQP, "q0", ("m000", "m001")),
+        Settle("c", "fail"),
+    ],
+    "a queue without room passes a dead letter to its consumer": [
+        _queue("q0", "classic", {"x-message-ttl": 0, **_TO_Q1}),
+        _queue("q1", "quorum", {"x-max-length": 0}),
+        Subscribe("c", AMQP, "q1"),
+        Publish(AMQP, "q0", ("m000",)),
+    ],
+    "a quorum queue that rejects publishers takes dead letters": [
+        _queue("q0", "classic", {"x-message-ttl": 0, **_TO_Q1}),
+        _queue("q1", "quorum", {"x-max-length": 1, "x-overflow": "reject-publish"}),
+        Publish(AMQP, "q0", ("m000", "m001", "m002")),
+    ],
+    "a repeated death names its own exchange": [
+        _queue("q0", "classic", {"x-dead-letter-exchange": "amq.fanout"}),
+        Bind("amq.fanout", "queue", "q0"),
+        Publish(AMQP, "q0", ("m000",)),
+        *[Take(AMQP, "q0", ("reject",))] * 2,
+    ],
+    "the TTL of a new policy spares waiting messages": [
+        _queue("q0", "classic", {}),
+        Publish(AMQP, "q0", ("m000",)),
+        SetPolicy("policy", "^q", {"message-ttl": 0}),
+    ],
+}
