@@ -227,7 +227,7 @@ class LeasePlanner(LeaderPart):
 
     def _spare_requeued(self, batch: SettlementBatch, settings: QueueSettings, now: Stamp) -> None:
         drops_head = settings.rules is not None and settings.rules.drops_head
-        if drops_head and settings.high_priority_from and self._consumers.presence.has_consumers:
+        if drops_head and settings.is_quorum and self._consumers.presence.has_consumers:
             self._scheduler.requeue_grace.add(sum(batch.returned[2::5]), now.wall_time_ms)
 
     def _fetch_wanted(self) -> None:

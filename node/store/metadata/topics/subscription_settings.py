@@ -162,6 +162,7 @@ class QueueSettings:
     idle_expiry_ms: int = 0  # of the subscription, whose use is polled
     rules: QueueRules | None = None
     is_declared: bool = False  # DeclareQueue created it, so it has rules and a strict order.
+    is_quorum: bool = False  # It was declared as RabbitMQ's quorum queue.
     ack_timeout_ms: int = 0
     high_priority_from: int = 0  # If it is set, the queue has two priorities.
     by_policy: frozenset[str] = frozenset()  # the fields of PolicySettings that a policy decides
@@ -208,7 +209,14 @@ class QueueSettings:
         return backoff_ms(failed_attempts, self.retry_delay_ms, self.retry_delay_ms_max)
 
 
-_DERIVED_FIELDS = ("rules", "is_declared", "ack_timeout_ms", "high_priority_from", "by_policy")
+_DERIVED_FIELDS = (
+    "rules",
+    "is_declared",
+    "is_quorum",
+    "ack_timeout_ms",
+    "high_priority_from",
+    "by_policy",
+)
 _QUEUE_FIELDS = tuple(f.name for f in fields(QueueSettings) if f.name not in _DERIVED_FIELDS)
 _FIELDS = {
     pb.SUBSCRIPTION_KIND_STREAM: ("revoke_timeout_ms", "idle_expiry_ms"),
@@ -367,6 +375,7 @@ def queue_settings(settings: bytes) -> QueueSettings:
     declared = effective_config(config)
     if not declared.priority_max:
         values["high_priority_from"] = declared.high_priority_from
+    values["is_quorum"] = config.declared.shows_delivery_count
     parsed = QueueSettings(**values, rules=rules_of(declared), is_declared=True)
     return with_ack_timeout(parsed, declared.ack_timeout_ms)
 
