@@ -188,12 +188,13 @@ test-kafka-parity: setup ## Compare responses with those of Apache Kafka (needs 
 	$(PY) -m pytest -q tests/kafka/parity
 
 test-amqp: CLUSTERS = 2
-test-amqp: setup ## Test AMQP 0-9-1 with real clients and Celery (needs Java, Maven, Node.js and a package index)
+test-amqp: setup ## Test AMQP 0-9-1 with real clients and Celery (needs Java, Maven, Node.js, micromamba and a package index)
 	$(MAKE) --no-print-directory -C tests/amqp programs
 	$(PYTEST_REAL_NODES) --ignore tests/amqp/parity tests/amqp
+	$(PYTEST) tests/amqp/parity/deployments
 
 # RabbitMQ is installed from conda-forge into .cache/programs.
-test-amqp-parity: setup ## Compare random method sequences with RabbitMQ (needs micromamba)
+test-amqp-parity: setup ## Compare random method sequences and deployments with RabbitMQ (needs micromamba)
 	$(PY) -m pytest -q tests/amqp/parity
 
 test-amqp10: setup ## Test AMQP 1.0 with real clients (needs Go, Java, Maven, Node.js, a C compiler and a package index)

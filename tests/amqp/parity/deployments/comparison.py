@@ -8,7 +8,7 @@ from tests.amqp.parity.comparison import PATIENCE_S
 from tests.amqp.parity.deployments import known_differences
 from tests.amqp.parity.deployments.management_client import Refused
 from tests.amqp.parity.deployments.player import Player, ReadBack
-from tests.amqp.parity.deployments.script import script
+from tests.amqp.parity.deployments.script import FINAL_CONSUMER, script
 from tests.amqp.parity.deployments.situation import Observation, Situation
 from tests.deployments import model as m
 
@@ -40,24 +40,43 @@ def replay(observations, new_host, patience_s=PATIENCE_S):
     now = Situation([one.step for one in observations])
     differences = []
     with closing(Player(new_host())) as player:
-        for number, theirs in enumerate(observations):
-            if isinstance(theirs.step, m.DeclareQueue) and isinstance(theirs.answer, Refused):
+        for number, recorded in enumerate(observations):
+            if known_differences.is_laxer_declaration(recorded):
                 continue
-            ours = theirs._replace(answer=player.play(theirs.step))
-            if _can_move_messages(theirs.step, now):
-                ours = _observe(player, ours.answer, theirs, patience_s)
-            now.follow(theirs)
-            has_diverged = _places(theirs) != _places(ours)
-            view = _places if has_diverged else _details
-            found = [
-                Difference(number, theirs.step, *one) for one in _compare(view(theirs), view(ours))
-            ]
-            differences += [
-                one for one in found if has_diverged or not known_differences.is_known(one, now)
-            ]
-            if has_diverged:
-                break
+            step = recorded.step
+            can_move_messages = _can_move_messages(step, now)
+            now.follow(recorded)
+            theirs = now.history[-1] = _without_open_order(recorded, now)
+            ours = theirs._replace(answer=player.play(step))
+            if can_move_messages:
+                ours = _observe(player, ours.answer, now, patience_s)
+            if misplaced := list(_compare(_places(theirs), _places(ours))):
+                return differences + [Difference(number, step, *one) for one in misplaced]
+            for found in _compare(_details(theirs), _details(ours)):
+                difference = Difference(number, step, *found)
+                if not known_differences.is_known(difference, now):
+                    differences.append(difference)
     return differences
+
+
+def _without_open_order(observation, now):
+    """Sorts the final contents of a queue whose order is open, and omits parts of them."""
+    messages = {}
+    for consumer, new in observation.messages.items():
+        if consumer not in now.consumers or now.consumers[consumer].queue not in now.unordered:
+            messages[consumer] = new
+        elif consumer.startswith(FINAL_CONSUMER):
+            messages[consumer] = sorted(new, key=_identity)
+            for message in new:
+                message.get("headers", message.get("annotations")).pop("x-stream-offset", None)
+    return observation._replace(messages=messages)
+
+
+def _identity(message):
+    """Copies of one message differ in the queues that they have left."""
+    fields = message.get("headers", message.get("annotations"))
+    deaths = fields.get("x-death", fields.get("x-opt-deaths", ()))
+    return message["body"], [(one["queue"], one["reason"], one["count"]) for one in deaths]
 
 
 def _can_move_messages(step, now):
@@ -72,18 +91,19 @@ def _can_move_messages(step, now):
     return True
 
 
-def _observe(player, answer, expected, patience_s):
+def _observe(player, answer, now, patience_s):
     """Waits until the messages are where RabbitMQ has them.
 
     The counts include dead letters on their way, so they do not agree before those have arrived.
     """
+    expected = now.history[-1]
     messages = {}
     started = time.monotonic()
     while True:
         counts = player.host.counts()
         for consumer, new in player.new_messages().items():
             messages.setdefault(consumer, []).extend(new)
-        observed = Observation(expected.step, answer, counts, messages)
+        observed = _without_open_order(Observation(expected.step, answer, counts, messages), now)
         waited_s = time.monotonic() - started
         if _places(observed) == _places(expected) or waited_s > patience_s:
             return observed

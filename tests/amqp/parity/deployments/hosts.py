@@ -1,5 +1,6 @@
 """A virtual host on each broker, with the operations for which they share no protocol."""
 
+import asyncio
 import json
 import socket
 from contextlib import asynccontextmanager
@@ -132,7 +133,17 @@ async def rabbitmq_hosts(folder):
         f" -counts_port {counts_port} -run file eval {Path(__file__).with_name('counts.erl')}"
     )
     async with rabbitmq(folder, ports, settings=_RABBITMQ_SETTINGS, erlang_flags=flags) as address:
+        await _until_listening(counts_port)
         yield lambda: RabbitmqHost(address, ports[-1], counts_port)
+
+
+async def _until_listening(port):
+    async with asyncio.timeout(TIMEOUT_S):
+        while True:
+            with socket.socket() as probe:
+                if not probe.connect_ex(("127.0.0.1", port)):
+                    return
+            await asyncio.sleep(0.1)
 
 
 @asynccontextmanager

@@ -7,6 +7,7 @@ quotes the manual.
 
 from dataclasses import replace
 
+from tests.amqp.parity.deployments.management_client import Refused
 from tests.amqp.parity.deployments.player import AMQP, AMQP10, NATIVE, Fetch
 from tests.amqp.parity.deployments.situation import REQUEUES
 from tests.deployments import model as m
@@ -32,6 +33,11 @@ def is_known(difference, now):
         fields.intersection(difference.path) and applies(difference, now)
         for fields, applies in _TOLERATED
     )
+
+
+def is_laxer_declaration(observation):
+    """quorumq accepts most arguments of another type of queue, so it is not sent those."""
+    return isinstance(observation.step, m.DeclareQueue) and isinstance(observation.answer, Refused)
 
 
 def _avoids(step_class, quotation):
@@ -117,7 +123,9 @@ def _get_with_a_single_active_consumer(step, now):
         yield step
 
 
-@_avoids(m.DeclareQueue | m.SetPolicy, "Classic and quorum queues accept the same flags and arguments")
+@_avoids(
+    m.DeclareQueue | m.SetPolicy, "Classic and quorum queues accept the same flags and arguments"
+)
 def _reject_publish_dlx_in_a_quorum_queue(step, now):
     """RabbitMQ drops the head instead."""
     if isinstance(step, m.DeclareQueue):
@@ -150,7 +158,9 @@ def _requeue_in_a_quorum_queue(step, now):
         yield step
     else:
         has_limit = now.setting(queue, "delivery-limit") != -1
-        is_same = step.outcome not in REQUEUES or (has_limit and now.requeue_keeps_order(queue, held[:1]))
+        is_same = step.outcome not in REQUEUES or (
+            has_limit and now.requeue_keeps_order(queue, held[:1])
+        )
         yield step if is_same else replace(step, outcome="ack")
 
 
@@ -174,11 +184,11 @@ def _deliveries_from_the_former_queue(difference, now):
     return _is_dead_letter(difference, now)
 
 
-@_tolerates(("ttl",), "A dead letter has no `ttl`")
+@_tolerates(("ttl", "expiration"), "never shows its former TTL as a property")
 def _ttl_of_a_dead_letter(difference, now):
-    """RabbitMQ shows the former `expiration` to AMQP 1.0 consumers, but does not apply it."""
+    """RabbitMQ shows it in AMQP 1.0 and in streams, but does not apply it."""
     return (
-        difference.path[3:] == ("ttl",)
+        len(difference.path) == 4
         and difference.quorumq is None
         and _is_dead_letter(difference, now)
     )
@@ -210,3 +220,11 @@ def _headers_of_a_native_record(difference, now):
 @_tolerates(("x-opt-deaths",), "An `expiration` of 1 counts as 0")
 def _former_ttl_of_0(difference, now):
     return (difference.path[-1], difference.rabbitmq, difference.quorumq) == ("ttl", 0, 1)
+
+
+@_tolerates(("delivery_mode",), "A message that is not `durable` has no `delivery-mode`")
+def _transient_message_in_a_stream(difference, now):
+    """RabbitMQ's streams state the default, unlike its other queues."""
+    consumer, message = _delivery(difference, now)
+    way = (now.publication_of(message["body"]).protocol, now.type_of(consumer.queue))
+    return way == (AMQP10, "stream") and (difference.rabbitmq, difference.quorumq) == (1, None)

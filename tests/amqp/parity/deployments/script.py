@@ -4,7 +4,7 @@ The generators are lazy: each step is played, and the situation updated, before 
 """
 
 from dataclasses import replace
-from itertools import cycle
+from itertools import cycle, takewhile
 
 from tests.amqp.parity.deployments.player import AMQP, AMQP10, NATIVE, Fetch, ReadBack, Refill
 from tests.deployments import model as m
@@ -17,20 +17,31 @@ REPERTOIRE = Repertoire(
     placements=("", "", "", "dedicated"),
     without={m.LoseMajority, m.Restore, "browsers"},
 )
+FINAL_CONSUMER = "rest of"
 _EVERYTHING = ReadBack(("queues", "exchanges", "bindings", "policies", "operator-policies"))
 _FROM_THE_START = {"x-stream-offset": "first"}
 
 
 def script(now):
+    """Stops early once the order in a queue is open, because later steps would depend on it."""
     for step in now.deployment:
-        yield from _parts(step, now)
+        yield from takewhile(lambda _: not now.unordered, _parts(step, now))
+        if now.unordered:
+            break
         if isinstance(step, m.DeclareQueue | m.SetPolicy | m.DeletePolicy | m.Reimport):
             yield ReadBack(("queues",))
     yield _EVERYTHING
+    only_counted = {queue for queue in now.unordered if _has_lost_its_head(queue, now)}
     yield from map(m.Disconnect, list(now.consumers))
-    for queue, protocol in zip(sorted(now.queues), cycle((AMQP, AMQP10))):
+    for queue, protocol in zip(sorted(now.queues.keys() - only_counted), cycle((AMQP, AMQP10))):
         if ready := now.counts[queue].ready:
-            yield _fetch(Fetch(f"rest of {queue}", protocol, queue, ready), now)
+            yield _fetch(Fetch(f"{FINAL_CONSUMER} {queue}", protocol, queue, ready), now)
+
+
+def _has_lost_its_head(queue, now):
+    """Returns whether a consumer or a length limit may have taken the queue's first messages."""
+    limits = {now.setting(queue, key) for key in ("max-length", "max-length-bytes")}
+    return now.consumers_of(queue) or any(limit < 1000 for limit in limits - {None})
 
 
 def _parts(step, now):

@@ -27,12 +27,18 @@ class Situation:
         self.bindings = []  # including removed ones
         self.unreadable = set()  # for the restricted user
         self.history = []
+        # These queues have received several messages in one step, in any order.
+        self.unordered = set()
         self._policy_definitions = {}
         self._delivered = defaultdict(list)  # the bodies that may return, by queue and in its order
 
     def follow(self, observation):
         self.history.append(observation)
-        step, answer, self.counts, messages = observation
+        step, answer, counts, messages = observation
+        for queue in counts.keys() & self.counts.keys():
+            if sum(counts[queue]) > sum(self.counts[queue]) + 1:
+                self.unordered.add(queue)
+        self.counts = counts
         if not isinstance(answer, Refused):
             self._apply(step, answer)
         for consumer, new in messages.items():

@@ -1,6 +1,6 @@
 """Requires generated deployments to end on quorumq as they do on RabbitMQ.
 
-DEPLOYMENT_SEEDS=1000..1200 runs these seeds instead of the first few. With DEPLOYMENT_SHRINK=1, a
+AMQP_PARITY_SEEDS=1000..1200 runs these seeds instead of the first few. With SHRINK=1, a
 failing one is reduced to steps for `cases.py`, which takes minutes.
 """
 
@@ -15,14 +15,11 @@ from tests.amqp.parity.deployments.comparison import record, replay
 from tests.amqp.parity.deployments.hosts import quorumq_hosts, rabbitmq_hosts
 from tests.amqp.parity.deployments.known_differences import QUOTATIONS
 from tests.amqp.parity.deployments.script import REPERTOIRE
+from tests.amqp.parity.test_parity import SEEDS
 from tests.deployments.generator import generate
 from tests.deployments.shrinker import shrink
 from tests.tidy.source import ROOT
-from tests.tiers import tiered
 
-SEEDS = tiered(range(50), quick=4)
-if "DEPLOYMENT_SEEDS" in os.environ:
-    SEEDS = range(*map(int, os.environ["DEPLOYMENT_SEEDS"].split("..")))
 _CONCURRENT_DEPLOYMENTS = 8
 _SHRINKING_PATIENCE_S = 3
 # The first test may have to download RabbitMQ.
@@ -41,17 +38,17 @@ async def compare(tmp_path_factory):
 def comparisons(request, compare):
     """Starts all selected seeds ahead of their tests, because a deployment mostly waits."""
     tests = [one for one in request.session.items if "comparisons" in one.fixturenames]
-    seeds = [test.callspec.params["number"] for test in tests]
+    seeds = [test.callspec.params["seed"] for test in tests]
     pool = ThreadPoolExecutor(_CONCURRENT_DEPLOYMENTS)
     yield {seed: pool.submit(compare, generate(seed, REPERTOIRE)) for seed in seeds}
     pool.shutdown(cancel_futures=True)
 
 
-@pytest.mark.parametrize("number", SEEDS)
-def test_a_generated_deployment_ends_the_same(compare, comparisons, number):
-    differences = comparisons[number].result()
-    steps = generate(number, REPERTOIRE)
-    if differences and os.environ.get("DEPLOYMENT_SHRINK"):
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_generated_deployment_ends_the_same(compare, comparisons, seed):
+    differences = comparisons[seed].result()
+    steps = generate(seed, REPERTOIRE)
+    if differences and os.environ.get("SHRINK"):
         steps = shrink(steps, lambda fewer: compare(fewer, patience_s=_SHRINKING_PATIENCE_S))
         differences = compare(steps) or differences
     print(*steps, sep=",\n")
