@@ -11,6 +11,7 @@ import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.base.encryption.keys import Key
+from node.protocols.http.exchange import Exchange
 from node.store.storage.engine_sealed import SealedEngine
 from node.store.storage.page_tree import hide_names
 from tests.simulation.amqp10.harness import Amqp10Cluster
@@ -142,9 +143,10 @@ async def _without_thread(function, /, *args, **named):
 
 @contextmanager
 def repeatable_process(seed):
-    """Removes threads and unseeded tokens, which backups and message ids use."""
+    """Removes threads and unseeded tokens, which backups, HTTP and message ids use."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(secrets, "token_bytes", Random(seed).randbytes)
         patch.setattr(asyncio, "to_thread", _without_thread)
+        patch.setattr(Exchange, "convert", lambda _self, _size, work: _without_thread(work))
         patch.setattr(os, "fsync", lambda _descriptor: None)  # The backup store never crashes.
         yield patch
