@@ -183,7 +183,7 @@ class StompClient:
     def subscribe(self, step: s.Subscribe) -> None:
         headers = {f"activemq.{name}": value for name, value in step.options.items()}
         if step.selector:
-            headers["selector"] = step.selector
+            headers["selector"] = _stomp_selector(step.selector)
         if step.is_durable:
             headers["activemq.subscriptionName"] = _SUBSCRIPTION
         if step.is_no_local:
@@ -215,7 +215,7 @@ class StompClient:
         return [frame.body for frame in self._held]
 
     def browse(self, address: str, selector: str) -> list[dict]:
-        headers = {"selector": selector} if selector else {}
+        headers = {"selector": _stomp_selector(selector)} if selector else {}
         self._peer.subscribe(_stomp_address(address), browser="true", headers=headers)
         found = []
         while (frame := self._peer.take()[0]).headers.get("browser") != "end":
@@ -238,6 +238,12 @@ class StompClient:
 
 def _stomp_address(address: str) -> str:
     return address.replace("queue://", "/queue/").replace("topic://", "/topic/")
+
+
+def _stomp_selector(text: str) -> str:
+    """Only STOMP's selectors convert strings to numbers. ActiveMQ caches them by their text, so an
+    equal selector of a JMS client, even in another deployment, would begin to convert too."""
+    return f"({text})"
 
 
 def _described(frame) -> dict:

@@ -238,6 +238,8 @@ class Player:
             self._on_both(clients, "close")
 
     def _delete(self, step: s.Delete) -> None:
+        if any(one.address != step.address for one in self._readers_of({step.address})):
+            return  # ActiveMQ deletes a queue under a consumer with a wildcard. quorumq refuses.
         # Whether an expired message reaches ActiveMQ.DLQ first is a matter of timing.
         expiring = (one for one in self._sent.values() if one.ttl_ms == s.BRIEF_MS)
         if not any(step.address in s.reached_by(one.address) for one in expiring):
