@@ -90,7 +90,7 @@ DIFFERENCES = {
         ],
         {"1 Basic.Deliver": (None, [_REDELIVERY])},
     ),
-    "finds nothing while another node has the active consumer": KnownDifference(
+    "finds nothing while it has an active consumer": KnownDifference(
         [
             declare(single_active_consumer=True),
             call(3, "Basic.Qos", prefetch_count=1),

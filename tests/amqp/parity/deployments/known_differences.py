@@ -9,10 +9,11 @@ from dataclasses import replace
 
 from tests.amqp.parity.deployments.management_client import Refused
 from tests.amqp.parity.deployments.player import AMQP, AMQP10, NATIVE, Fetch
-from tests.amqp.parity.deployments.situation import REQUEUES
+from tests.amqp.parity.deployments.situation import LENGTH_LIMITS, REQUEUES
 from tests.deployments import model as m
 
 _BODY_BYTES = 4
+_REJECTING = {"reject-publish", "reject-publish-dlx"}
 _AVOIDED = []
 _TOLERATED = []
 QUOTATIONS = []
@@ -104,7 +105,7 @@ def _is_exactly_full(queue, now):
 def _partial_transaction(step, now):
     """Both brokers fail the commit, but RabbitMQ keeps the copies for other queues."""
     modes = {now.setting(queue, "overflow") for queue in now.possible_targets(step)}
-    yield replace(step, transaction="") if modes - {None, "drop-head"} else step
+    yield replace(step, transaction="") if modes & _REJECTING else step
 
 
 @_avoids(
@@ -162,6 +163,47 @@ def _requeue_in_a_quorum_queue(step, now):
             has_limit and now.requeue_keeps_order(queue, held[:1])
         )
         yield step if is_same else replace(step, outcome="ack")
+
+
+@_avoids(m.SetPolicy, "A policy's length limit and overflow mode take effect together")
+def _limit_before_the_overflow_mode(step, now):
+    """RabbitMQ's classic queue first drops its head to fit the new limit."""
+    rest = {key: value for key, value in step.definition.items() if key not in LENGTH_LIMITS}
+    has_messages = any(count.ready for count in now.counts.values())
+    if has_messages and rest != step.definition and rest.get("overflow") in _REJECTING:
+        yield replace(step, definition=rest)
+    yield step
+
+
+@_avoids(
+    m.Publish | m.Subscribe, "With a limit of 0, a queue still accepts what a consumer has room for"
+)
+def _consumer_of_a_queue_without_room(step, now):
+    """RabbitMQ's classic queue refuses every message."""
+    if isinstance(step, m.Subscribe):
+        queues = [step.queue]
+    else:
+        queues = filter(now.consumers_of, now.possible_targets(step))
+    rejecting = [queue for queue in queues if now.setting(queue, "overflow") in _REJECTING]
+    if not any(now.setting(queue, key) == 0 for queue in rejecting for key in LENGTH_LIMITS):
+        yield step
+
+
+@_avoids(Fetch, "finds nothing while it has an active consumer")
+def _get_beside_the_active_consumer(step, now):
+    """The messages stay for that consumer."""
+    is_reserved = now.setting(step.queue, "single-active-consumer") and now.consumers_of(step.queue)
+    if not (is_reserved and step.protocol == AMQP):
+        yield step
+
+
+@_avoids(m.Publish | m.Settle | m.Disconnect, "Messages expire anywhere in a replicated queue")
+def _dead_letter_that_expires_behind_the_head(step, now):
+    """The messages at the head are those from before a policy's TTL."""
+    for queue, count in now.counts.items():
+        if count.ready and now.setting(queue, "message-ttl") == 0 and now.may_have_a_route(queue):
+            yield m.Purge(queue)
+    yield step
 
 
 def _delivery(difference, now):
@@ -228,3 +270,11 @@ def _transient_message_in_a_stream(difference, now):
     consumer, message = _delivery(difference, now)
     way = (now.publication_of(message["body"]).protocol, now.type_of(consumer.queue))
     return way == (AMQP10, "stream") and (difference.rabbitmq, difference.quorumq) == (1, None)
+
+
+@_tolerates(("answer",), "A missing queue can get 404 even if consuming it is denied")
+def _denied_and_missing(difference, now):
+    step = difference.step
+    is_missing = isinstance(step, m.Subscribe | Fetch) and step.queue not in now.queues
+    is_not_found = difference.quorumq in ("Refused(404)", "Refused('amqp:not-found')")
+    return is_missing and is_not_found and step.is_restricted and step.queue in now.unreadable

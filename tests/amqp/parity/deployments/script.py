@@ -7,6 +7,7 @@ from dataclasses import replace
 from itertools import cycle, takewhile
 
 from tests.amqp.parity.deployments.player import AMQP, AMQP10, NATIVE, Fetch, ReadBack, Refill
+from tests.amqp.parity.deployments.situation import LENGTH_LIMITS
 from tests.deployments import model as m
 from tests.deployments.choices import Repertoire
 
@@ -40,7 +41,7 @@ def script(now):
 
 def _has_lost_its_head(queue, now):
     """Returns whether a consumer or a length limit may have taken the queue's first messages."""
-    limits = {now.setting(queue, key) for key in ("max-length", "max-length-bytes")}
+    limits = {now.setting(queue, key) for key in LENGTH_LIMITS}
     return now.consumers_of(queue) or any(limit < 1000 for limit in limits - {None})
 
 

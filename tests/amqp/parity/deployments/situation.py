@@ -7,6 +7,7 @@ from tests.amqp.parity.deployments.management_client import Refused
 from tests.amqp.parity.deployments.player import AMQP, Fetch, ReadBack
 from tests.deployments import model as m
 
+LENGTH_LIMITS = ("max-length", "max-length-bytes")
 REQUEUES = ("release", "fail", "rollback")
 
 
