@@ -147,7 +147,7 @@ async def test_a_refused_copy_is_otherwise_dropped_with_an_event(cluster, *, set
 
 
 @pytest.mark.parametrize(
-    ("settings", "expected"), [({}, dict(kept=3)), (AT_LEAST_ONCE, dict(kept=1, waiting=2))]
+    ("settings", "expected"), [({}, dict(kept=3)), (AT_LEAST_ONCE, dict(kept=2, waiting=1))]
 )
 @with_api(nodes=1)
 async def test_a_full_quorum_queue_refuses_only_letters_that_wait(cluster, *, settings, expected):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 from zlib import crc32
 
@@ -28,6 +29,7 @@ from node.partition.queues.queue import Queue
 from node.partition.queues.turn import Eviction
 from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings
 from node.store.replica.store import PartitionStore
+from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH
 
 _SEARCHES_MAX = 4  # Producers, transactions and dead letters offer their appends separately.
 _REQUEUE_GRACE_MS = 1_000
@@ -196,6 +198,8 @@ class LengthLimit:
             waiting = max(0, waiting) + self._queue.dead_letter_records
         is_filtered = settings.subject_filter or settings.filter or settings.selector
         is_plain = not (append.features & _CONDITIONAL or is_filtered)
+        if append.origin and settings.is_quorum and rules.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH:
+            rules = _with_room_for_one(rules, sizes[0])
         overflow = self._overflow(sizes, rules, waiting)
         if overflow is not None and append.dedup_ids:
             return Overflow(1, 0)  # Nothing is refused yet: the sender offers each run by itself.
@@ -270,6 +274,16 @@ class LengthLimit:
         if fitting == len(sizes):
             return None
         return Overflow(fitting, 0 if fitting else refused)
+
+
+def _with_room_for_one(rules: QueueRules, body_bytes: int) -> QueueRules:
+    """As in RabbitMQ, a quorum queue refuses dead letters only when it exceeds its limit. In a
+    retry loop, a dead letter would otherwise wait for the room that it takes itself."""
+    if rules.length_max is not None:
+        rules = replace(rules, length_max=rules.length_max + 1)
+    if rules.length_bytes_max is not None:
+        rules = replace(rules, length_bytes_max=rules.length_bytes_max + body_bytes)
+    return rules
 
 
 def _find_ready(append: Append, settings: QueueSettings, places: list[int]) -> Iterator[int]:

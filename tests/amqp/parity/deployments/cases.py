@@ -3,6 +3,7 @@
 from tests.amqp.parity.deployments.player import AMQP
 from tests.deployments.model import Bind, DeclareQueue, Publish, SetPolicy, Settle, Subscribe, Take
 
+_AT_LEAST_ONCE = {"x-dead-letter-strategy": "at-least-once", "x-overflow": "reject-publish"}
 _TO_Q1 = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "q1"}
 
 
@@ -27,6 +28,11 @@ CASES = {
         _queue("q0", "classic", {"x-message-ttl": 0, **_TO_Q1}),
         _queue("q1", "quorum", {"x-max-length": 1, "x-overflow": "reject-publish"}),
         Publish(AMQP, "q0", ("m000", "m001", "m002")),
+    ],
+    "a full queue takes its own at-least-once dead letter": [
+        _queue("q1", "quorum", {"x-max-length": 1, **_AT_LEAST_ONCE, **_TO_Q1}),
+        Publish(AMQP, "q1", ("m000",)),
+        Take(AMQP, "q1", ("reject",)),
     ],
     "a repeated death names its own exchange": [
         _queue("q0", "classic", {"x-dead-letter-exchange": "amq.fanout"}),

@@ -278,3 +278,17 @@ def _denied_and_missing(difference, now):
     is_missing = isinstance(step, m.Subscribe | Fetch) and step.queue not in now.queues
     is_not_found = difference.quorumq in ("Refused(404)", "Refused('amqp:not-found')")
     return is_missing and is_not_found and step.is_restricted and step.queue in now.unreadable
+
+
+@_tolerates(
+    ("reason", "x-first-death-reason", "x-last-death-reason"),
+    "If both its TTL and the length limit are 0, either can be its reason",
+)
+def _two_reasons_at_once(difference, now):
+    _, message = _delivery(difference, now)
+    own_ttl_ms = now.publication_of(message["body"]).properties.get("ttl_ms")
+    return (
+        {difference.rabbitmq, difference.quorumq} == {"maxlen", "expired"}
+        and 0 in {own_ttl_ms, *now.values_ever("message-ttl")}
+        and any(0 in now.values_ever(key) for key in LENGTH_LIMITS)
+    )
