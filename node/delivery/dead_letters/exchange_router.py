@@ -127,15 +127,19 @@ def _queues_to_publish_to(plan: RoutePlan, transit: Transit) -> dict[int, list[R
 
 
 def _outcome(plan: RoutePlan, transit: Transit) -> Outcome:
+    """Also notes the routes of the letters that wait."""
     waiting = 0
     obstacle = None
     for key, destination in plan.destinations.items():
         if bits := transit.unanswered(key, destination.bits):
             waiting |= bits
+            transit.routes[key] = transit.routes.get(key, 0) | bits
             obstacle = obstacle or transit.obstacles.get(key)
     if plan.is_at_least_once and (unroutable := plan.bits & ~plan.routed & ~transit.kept):
         waiting |= unroutable
-        obstacle = obstacle or _no_route(plan)
+        transit.unroutable |= unroutable
+        transit.no_route = _no_route(plan)
+        obstacle = obstacle or transit.no_route
     if waiting and plan.machine_version < features.DEAD_LETTER_OUTCOMES:
         waiting = plan.bits  # Such a machine settles letters only in the order of their numbers.
     ended = plan.bits & ~waiting

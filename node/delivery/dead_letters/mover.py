@@ -5,7 +5,8 @@ a batch, resolves its destinations, stores it in each of them, and settles it. A
 remembers the numbers of each source, so any leader can continue and a repeat is not stored.
 
 Each *pass* begins with the oldest letter. It goes on past routed letters that must wait, and takes
-up new ones until the next pass is due.
+up new ones until the next pass is due. A later pass offers each destination a single letter first,
+and reads the others only if that one is stored or the catalog has changed.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from node.base.counters import NodeCounters
 from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.work.budget import BYTES_PER_US
 from node.delivery.dead_letters.conversion import due_message, routed_letter, topic_records
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter
 from node.delivery.dead_letters.letters import numbered_by, retry_after_s
@@ -36,7 +38,7 @@ from node.delivery.dead_letters.transit import DestinationKey, Outcome, Transit,
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
 from node.partition.offset_bits import run_bits
-from node.partition.queues.rows import DeadLetters
+from node.partition.queues.rows import DeadLetters, numbered_offsets
 from node.partition.queues.turn import DEFAULT_TARGET_PREFIX, LetterRoute
 from node.store.metadata.copies import is_inert
 from node.store.metadata.holding_queues import held_for
@@ -56,6 +58,7 @@ WAITING_MAX = 1_000
 # It also ends this far behind the oldest letter, because destinations keep a bit for each number.
 OVERTAKING_MAX = 100_000
 
+_RETRIED_GROWTH = 8
 _DEATH_US = 25  # to add a death to a record
 _DEATHS_PER_STEP = 50
 _ASK_S = 10.0
@@ -91,6 +94,7 @@ class DeadLetterMover:
 class _Pass:
     next_number: int = 0
     waiting_letters: int = 0
+    retried_max: int = 1  # letters in the next batch of those that have waited
     wait_reason: str = ""
     has_ended: bool = False
 
@@ -110,10 +114,14 @@ class _QueueMover:
     async def run(self) -> None:
         progress = self._leader.dead_letters
         failures = 0
+        catalog_version = 0
         while self._letters and not self._leader.has_ended:
             oldest = self._letters.first_number
             self._pass = _Pass()
             self._transit.obstacles.clear()
+            if catalog_version != self._catalog.version:
+                catalog_version = self._catalog.version
+                self._transit.forget_routes()
             await self._move_present()
             progress.note_wait(self._pass.wait_reason)
             if self._letters.first_number > oldest:
@@ -171,10 +179,14 @@ class _QueueMover:
 
     async def _move_batch(self) -> None:
         """Moves the next letters that have the same target. Raises RequestRefused."""
+        oldest = self._letters.first_number
+        self._transit.forget_below(oldest)
+        blocked, movable = self._transit.split_waiting()
+        if blocked and self._skip(oldest, blocked):
+            return
         if (row := next(self._rows(), None)) is None:
             self._pass.next_number = self._letters.next_number
             return
-        oldest = self._letters.first_number
         first = max(row.first_number, self._pass.next_number)
         route = self._route_of(row)
         topic_name = self._leader.settings().dead_letter_topic if route is None else ""
@@ -187,12 +199,31 @@ class _QueueMover:
             outcome = self._discard(rows, range(first, first + DEAD_LETTERS_MAX))
         else:
             source = self._active_source()
-            batch = next_batch(self._leader.local, rows, range(first, oldest + OVERTAKING_MAX))
+            count_max = None
+            if movable >> (first - oldest) & 1:
+                count_max = self._pass.retried_max
+                self._pass.retried_max = min(count_max * _RETRIED_GROWTH, WAITING_MAX)
+            numbers = range(first, oldest + OVERTAKING_MAX)
+            batch = next_batch(self._leader.local, rows, numbers, count_max)
             if not batch:
                 self._pass.has_ended = True
                 return
             outcome = await self._send(source, batch, route or topic_name)
+            if outcome.waiting:  # No write paces the reading of these letters.
+                read_bytes = sum(len(one.data) for one in batch)
+                await self._node.exchanges.copies.spend(read_bytes // BYTES_PER_US)
         await self._record(oldest, outcome)
+
+    def _skip(self, oldest: int, blocked: int) -> bool:
+        """Passes the next letters if they are among the `blocked`. Returns whether any was."""
+        numbers = (number for row in self._rows() for number, _ in numbered_offsets(row))
+        places = (number - oldest for number in numbers if number >= self._pass.next_number)
+        skipped = sum(1 << place for place in takewhile(lambda at: blocked >> at & 1, places))
+        if skipped:
+            is_unroutable = skipped & self._transit.unroutable
+            obstacle = self._transit.no_route if is_unroutable else None
+            self._advance(oldest, Outcome(waiting=skipped, obstacle=obstacle))
+        return bool(skipped)
 
     def _rows(self) -> Iterator[DeadLetters]:
         return (row for row in self._letters.values() if row.end_number > self._pass.next_number)
@@ -205,16 +236,21 @@ class _QueueMover:
         return route
 
     async def _record(self, oldest: int, outcome: Outcome) -> None:
-        ended = outcome.kept | outcome.dropped
-        self._pass.next_number = oldest + (ended | outcome.waiting).bit_length()
+        self._advance(oldest, outcome)
+        if ended := outcome.kept | outcome.dropped:
+            await self._leader.dead_letters.record_moved(oldest, ended, outcome.dropped)
+
+    def _advance(self, oldest: int, outcome: Outcome) -> None:
+        """Moves the pass beyond the letters of an outcome."""
+        passed = outcome.kept | outcome.dropped | outcome.waiting
+        self._pass.next_number = oldest + passed.bit_length()
         if outcome.obstacle is not None:
             self._note_wait(wait_reason(outcome.obstacle), outcome.obstacle)
+        if outcome.waiting:
             self._pass.waiting_letters += outcome.waiting.bit_count()
             version = self._leader.queue.context.machine_version
             if self._pass.waiting_letters >= WAITING_MAX or version < features.DEAD_LETTER_OUTCOMES:
                 self._pass.has_ended = True
-        if ended:
-            await self._leader.dead_letters.record_moved(oldest, ended, outcome.dropped)
 
     def _discard(self, rows: Iterable[DeadLetters], numbers: range) -> Outcome:
         end = max(
@@ -234,7 +270,6 @@ class _QueueMover:
             leader.queue.subscription_id,
             self._letters.first_number,
         )
-        self._transit.forget_below(origin.number)
         if (served := held_for(self._catalog, source.name)) is not None:
             return await self._to_served_topic(served, origin, batch)
         if isinstance(target, str):

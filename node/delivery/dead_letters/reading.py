@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 from node.base.records.batches import records_of
@@ -27,13 +28,15 @@ class GivenUp(NamedTuple):
     data: bytes
 
 
-def next_batch(local: LocalReplica, rows: Iterable[DeadLetters], numbers: range) -> list[GivenUp]:
+def next_batch(
+    local: LocalReplica, rows: Iterable[DeadLetters], numbers: range, count_max: int | None
+) -> list[GivenUp]:
     """Returns the first letters that have one of these numbers. Raises CorruptRow, CorruptEntry,
     and NotCached if the first is offloaded."""
     found: list[GivenUp] = []
     size = 0
     added_bytes = 0
-    for given_up in until_miss(_stored_records(local, rows, numbers)):
+    for given_up in islice(until_miss(_stored_records(local, rows, numbers)), count_max):
         size += len(given_up.data)
         added_bytes += len(given_up.row.headers)
         is_too_large = size > BATCH_BYTES or added_bytes > _ADDED_BYTES_MAX

@@ -37,18 +37,41 @@ class Transit:
     `answered` has the letters that a destination has stored or refused for good, and `kept` those
     that any has stored. A destination in `obstacles` gets no later letters, which would overtake
     those that wait. It is not replicated: a partition also recognizes a repeat by its number.
+
+    `routes` and `unroutable` tell where the waiting letters go, so that a retry need not read those
+    that cannot move. They hold only while the catalog is unchanged.
     """
 
     first_number: int = 0
     kept: int = 0
     answered: dict[DestinationKey, int] = field(default_factory=dict)
     obstacles: dict[DestinationKey, RequestRefused] = field(default_factory=dict)
+    routes: dict[DestinationKey, int] = field(default_factory=dict)
+    unroutable: int = 0
+    no_route: RequestRefused | None = None  # the obstacle of the unroutable letters
 
     def forget_below(self, number: int) -> None:
         gone = number - self.first_number
         self.first_number = number
         self.kept >>= gone
-        self.answered = {key: rest for key, bits in self.answered.items() if (rest := bits >> gone)}
+        self.unroutable >>= gone
+        self.answered = _shifted(self.answered, gone)
+        self.routes = _shifted(self.routes, gone)
+
+    def forget_routes(self) -> None:
+        self.routes = {}
+        self.unroutable = 0
+
+    def split_waiting(self) -> tuple[int, int]:
+        """Returns the letters with a known route that cannot move now, and those that may."""
+        blocked = self.unroutable
+        movable = 0
+        for key, bits in self.routes.items():
+            if key in self.obstacles:
+                blocked |= self.unanswered(key, bits)
+            else:
+                movable |= self.unanswered(key, bits)
+        return blocked & ~movable, movable
 
     def unanswered(self, key: DestinationKey, bits: int) -> int:
         return bits & ~self.answered.get(key, 0)
@@ -59,6 +82,10 @@ class Transit:
 
     def note_answered(self, key: DestinationKey, bits: int) -> None:
         self.answered[key] = self.answered.get(key, 0) | bits
+
+
+def _shifted(letters: dict[DestinationKey, int], places: int) -> dict[DestinationKey, int]:
+    return {key: rest for key, bits in letters.items() if (rest := bits >> places)}
 
 
 def wait_reason(refused: RequestRefused) -> str:

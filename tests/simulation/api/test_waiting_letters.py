@@ -104,6 +104,27 @@ async def test_at_least_once_waits_for_an_exchange_and_for_each_route(cluster):
     assert await failed.values() == [b"1", b"3", b"new", b"0", b"2"]
 
 
+@with_api(nodes=1)
+async def test_a_retry_reads_only_one_letter_for_a_full_queue(cluster, *, monkeypatch):
+    small = await declared(cluster, "small", length_max=1, **REJECT)
+    await bind(cluster, "amq.direct", "small", key="a")
+    source = await declared(cluster, dead_letter_exchange="amq.direct", **AT_LEAST_ONCE)
+    await reject_new(source, *with_keys("ab" * 10))
+    assert await outcomes(source, after_s=3 * RETRY_S) == dict(kept=1, waiting=19)
+    read = set()
+
+    def next_batch(*arguments):
+        batch = reading.next_batch(*arguments)
+        read.update(one.offset for one in batch)
+        return batch
+
+    monkeypatch.setattr(mover, "next_batch", next_batch)
+    assert await outcomes(source) == dict(kept=1, waiting=19)
+    assert read == {2}
+    assert await small.values() == [b"0"]
+    assert await outcomes(source) == dict(kept=2, waiting=18)
+
+
 @pytest.mark.longer
 @pytest.mark.parametrize(("limit", "kept"), [("WAITING_MAX", 4), ("OVERTAKING_MAX", 2)])
 @with_api(nodes=1)
