@@ -103,6 +103,18 @@ class Estimate:
         if spares_backlog(self.before, self.after, subject):
             asked.limits.ClearField("message_ttl_ms")
 
+    def note_lost_exchange(self, subject: Subject, resource: pb.ResourceImpact) -> None:
+        """Asks for a confirmation if an old policy keeps its dead-letter exchange, but its new rule
+        for queue types takes that from the queue."""
+        former = self.before.matching(subject).policy if self.before else None
+        if former is None or former.matching:
+            return
+        for policy in self.changed.skipping(subject):
+            if policy.name == former.name and policy.settings.HasField("dead_letter_exchange"):
+                self.impact.may_delete_data = True
+                self.warnings["queues that the policy skips lose its dead-letter exchange"] = None
+                resource.settings.append("dead_letter_exchange")
+
     def endanger(self, resource: pb.ResourceImpact, warning: str) -> None:
         """Notes why the resource's dead letters may be lost, unless the warning is empty."""
         if warning:
@@ -280,6 +292,8 @@ class ImpactEstimator:
         after = subscription_values(self._catalog, row, matched)
         estimate.warn_of_skipped(strategy_warnings(after))
         resource = self.resource_of(topic, row)
+        if "dead_letter_exchange" in before and "dead_letter_exchange" not in after:
+            estimate.note_lost_exchange(subject, resource)
         if asked := self.subscription_change(estimate, resource, topic, row, (before, after)):
             estimate.spare_backlog(subject, asked)
             asked.counts_deadlines = estimate.before is None

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from cluster import features
 from node.protocols.amqp import methods as m
 from node.protocols.rabbitmq_import.definitions import Definition
 from node.protocols.rabbitmq_import.policy_json import policy_item, policy_of
@@ -116,3 +117,19 @@ def test_a_strategy_that_an_earlier_release_ignored_takes_effect(strategy):
     policy = stored_policy("policy", "default/rules", old.SerializeToString())
     assert policy.settings.HasField("dead_letter_strategy") == (strategy == "at-least-once")
     assert policy_item(policy)["definition"] == {"dead-letter-strategy": strategy}
+
+
+@with_each_type
+async def test_a_new_rule_asks_before_it_takes_a_dead_letter_exchange(
+    cluster, channel, *, monkeypatch
+):
+    definition = {"dead-letter-exchange": "amq.fanout", "delivery-limit": 5}
+    with monkeypatch.context() as patch:
+        patch.setattr(features, "POLICY_QUEUE_TYPES", features.MACHINE_VERSION + 1)
+        await put(cluster, definition)
+    assert await matched(cluster) == ["classic", "quorum"]
+    policy = parsed({"pattern": "", "definition": definition})
+    request = pb.SetPolicyRequest(policy=policy, validate_only=True)
+    impact = (await api_of(cluster).policies.set_policy(request, ANYONE)).impact
+    assert impact.may_delete_data
+    assert [one.queue for one in impact.resources] == ["classic"]
