@@ -80,3 +80,16 @@ async def test_an_import_leaves_out_a_policy_that_deletes_unless_it_is_confirmed
     confirmed = await quorumq(cluster, *command, "--yes", "-o", "json", given=given)
     assert confirmed.json["policies"]["created"] == 1
     assert "policy short in full deletes 1 message" in confirmed.err
+
+
+async def test_the_queue_commands_show_an_ineffective_strategy_and_waiting_letters(cluster):
+    async def run(line, given=b""):
+        return await quorumq(cluster, *shlex.split(line), "--namespace", "waiting", given=given)
+
+    settings = "--message-ttl 1ms --dead-letter-exchange gone --dead-letter-strategy at-least-once"
+    assert "reject-publish" in (await run(f"queue create half {settings}")).err
+    assert not (await run(f"queue create whole {settings} --overflow reject-publish")).err
+    await run("exchange publish '' --routing-key whole", b"1\n")
+    async with asyncio.timeout(30):
+        while "waiting dead letters" not in (await run("queue list")).out.lower():
+            pass

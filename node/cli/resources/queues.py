@@ -45,6 +45,7 @@ _TRANSACTION_COLUMNS = (
     ("held back", "withheld_messages"),
     ("by transaction", "blocking_transaction_id"),
 )
+_DEAD_LETTER_COLUMNS = (("waiting dead letters", "waiting_dead_letters"),)
 _NOT_LISTED = (
     "shows_delivery_count",
     "arguments_json",
@@ -194,6 +195,14 @@ def create(name: str, policy: tuple[str, ...], no_policy: bool, **given: Any) ->
     )
     _show(declared.queue, EffectiveSettings())
     warn_if_placed_otherwise(place["placement"], declared.queue.shared)
+    if config.dead_letter_strategy:
+        settings = run(
+            lambda client: client.policies.get_effective_settings(
+                queue=name, namespace=place["namespace"]
+            )
+        )
+        for warning in settings.warnings:
+            failures.warn(warning)
 
 
 @command.command("list")
@@ -224,8 +233,9 @@ def list_queues(contains: str, limit: int, order: ListOrder | None, **scope: Any
             if "exclusive_node_id" in row:
                 settings["exclusive_node_id"] = row["exclusive_node_id"]
             row["settings"] = settings or None
+            row["waiting_dead_letters"] = row.get("account", {}).get("waiting_dead_letters")
     is_withheld = any(queue.withheld_messages for queue in found)
-    optional = _POLICY_COLUMNS + READ_ONLY_COLUMNS
+    optional = _DEAD_LETTER_COLUMNS + _POLICY_COLUMNS + READ_ONLY_COLUMNS
     used = tuple(one for one in optional if any(row.get(one[1]) for row in rows))
     figures.show(rows, _COLUMNS + used + _TRANSACTION_COLUMNS * is_withheld, order)
 

@@ -64,6 +64,7 @@ function activityStatus(it) {
   if (it.is_unknown) return badge("neutral", "Not reported");
   if (it.is_partial) return badge("neutral", "Partly reported");
   if (it.is_read_only) return badge("neutral", "Copy");
+  if (it.dead_letter_wait_reason) return badge("warning", "Dead letters wait");
   if (it.failing_records) return badge("warning", `${count(it.failing_records)} failing`);
   if (it.consumers || it.name === MQTT_MAPPING) return badge("good", "Active");
   if (isMqttSession(it)) return badge("neutral", "Offline");

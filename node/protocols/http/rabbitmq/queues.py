@@ -95,7 +95,8 @@ async def purge_queue(call: ManagementCall) -> JsonReply:
 def totals_of(infos: Sequence[pb.QueueInfo]) -> JsonObject:
     ready = sum(info.ready_messages for info in infos)
     held = sum(info.unacknowledged_messages for info in infos)
-    return dict(zip(TOTALS, (ready + held, ready, held), strict=True))
+    dead_letters = sum(info.account.waiting_dead_letters for info in infos)
+    return dict(zip(TOTALS, (ready + held + dead_letters, ready, held), strict=True))
 
 
 async def _counted_queue(call: ManagementCall, name: str) -> pb.QueueInfo:
