@@ -61,7 +61,9 @@ async def test_returns_precede_confirms_and_a_full_queue_refuses_only_its_own_me
     for key, mandatory in (("jobs", True), ("none", False), ("full", True), ("none", True)):
         channel.publish(key, key.encode(), mandatory=mandatory)
     assert await confirmed(channel, 5) == [True, True, True, False, True]
-    returned = channel.events[1]
+    returned = channel.pending(m.BasicReturn)[0]
+    earlier = channel.events[: channel.events.index(returned)]
+    assert max(confirm.delivery_tag for confirm in earlier) < 5
     assert returned.method == m.BasicReturn(
         reply_code=312, reply_text="NO_ROUTE", routing_key="none"
     )

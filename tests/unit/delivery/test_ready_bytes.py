@@ -9,7 +9,7 @@ from tests.unit.delivery.scheduler_harness import ScheduledQueue
 
 
 async def total_of(ready, queue):
-    while not ready.sync_from_state(queue.scheduler.backlog):  # noqa: ASYNC110
+    while not ready.sync_from_state(queue.scheduler.backlog, with_letters=False):  # noqa: ASYNC110
         await asyncio.sleep(0)  # This refills the budget.
     return ready.total
 
