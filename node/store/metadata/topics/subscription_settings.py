@@ -170,8 +170,8 @@ class QueueSettings:
     @property
     def ranks_consumers(self) -> bool:
         """Whether the priorities of adapters' consumers apply. As in RabbitMQ, they choose a single
-        active consumer only in a quorum queue, which is the kind with two message priorities."""
-        return not self.single_active_consumer or self.high_priority_from > 0
+        active consumer only in a quorum queue."""
+        return not self.single_active_consumer or self.is_quorum
 
     @property
     def message_ttl_ms(self) -> int | None:
