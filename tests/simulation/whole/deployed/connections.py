@@ -93,6 +93,8 @@ async def manage(site, verb, path, document=None):
         request.socket.close()
         await request.closed.wait()
         await server.close(grace_s=0.0)
+    if not request.response:
+        raise ConnectionError("the node closed the connection without a response")
     head, _, body = request.response.partition(b"\r\n\r\n")
     status = int(head.split()[1])
     if status >= 400:
