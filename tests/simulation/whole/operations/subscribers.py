@@ -31,7 +31,8 @@ class Subscriber:
         self.causes = set()
         self.cancelled = set()
         self.excused_until = -NEVER
-        self._running_removals = 0
+        self._begun_removals = 0
+        self._ended_removals = 0
 
     def __repr__(self):
         return f"{type(self).__name__} of {self.source}"
@@ -45,17 +46,17 @@ class Subscriber:
         return self.topic, "queue"
 
     def begin_removal(self):
-        self._running_removals += 1
+        self._begun_removals += 1
         self.excused_until = NEVER
 
     def end_removal(self):
-        self._running_removals -= 1
+        self._ended_removals += 1
 
     async def visit(self):
         """Subscribes again, in case that the queue has gone, and acknowledges what arrives."""
-        was_undisturbed = not self._running_removals
+        ended_before = self._ended_removals
         await self._consume()
-        if was_undisturbed and not self._running_removals:
+        if self._begun_removals == ended_before:
             self.excused_until = min(self.excused_until, now())
 
     def _receive(self, value, asked_at):
