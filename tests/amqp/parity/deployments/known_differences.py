@@ -206,6 +206,28 @@ def _dead_letter_that_expires_behind_the_head(step, now):
     yield step
 
 
+@_avoids(m.Disconnect, "Messages expire anywhere in a replicated queue")
+def _requeued_messages_that_expire_behind_the_head(step, now):
+    """They count towards RabbitMQ's length limit, which drops an older message without a TTL."""
+    queue = now.consumers[step.consumer].queue
+    held = now.held[step.consumer]
+    own_ttl = now.queues[queue].arguments.get("x-message-ttl") if queue in now.queues else None
+    is_limited = any(now.setting(queue, key) for key in LENGTH_LIMITS)
+    expires_by_policy = own_ttl != 0 and now.setting(queue, "message-ttl") == 0
+    if len(held) > 1 and is_limited and expires_by_policy and now.type_of(queue) != "quorum":
+        yield m.Pause(step.consumer)
+        yield from [m.Settle(step.consumer, "ack")] * len(held)
+    yield step
+
+
+@_avoids(m.Publish, "`x-max-priority` of 0 means no priorities")
+def _priority_above_a_maximum_of_zero(step, now):
+    """RabbitMQ takes that maximum for 1."""
+    if step.properties.get("priority") and 0 in now.values_ever("max-priority"):
+        step = replace(step, properties=step.properties | {"priority": 0})
+    yield step
+
+
 def _delivery(difference, now):
     """Returns the consumer and RabbitMQ's message in which a difference lies."""
     _, consumer, index, *_ = difference.path
