@@ -335,11 +335,21 @@ class Accounting:
         (queue,) = message.route.queues
         self.facts["refused by a full queue"] += 1
         ready = self._ready_max(queue, message.sent_at, message.refused_at, message)
+        ready += self._delayed_in_transactions(queue, message.sent_at, message.refused_at)
         if ready + len(message.batch) <= (queue.length_max or NEVER):
             text = f"{message} was refused by {queue.name} with at most {ready} ready"
             self.violations.append(("refused below the length limit", text))
         if not self._ledger.redrives and (seen := self._ledger.of(message, queue)):
             self.violations.append(("refused but stored", f"{seen[0]}"))
+
+    def _delayed_in_transactions(self, queue, first, last):
+        """A record takes room while its transaction is open, even if it is not due."""
+        return sum(
+            queue in one.route.queues and one.sent_at <= last < one.due_at(queue)
+            for transaction in self._ledger.transactions
+            if min(transaction.committed_at, transaction.aborted_at) >= first
+            for one in transaction.outputs
+        )
 
     def _check_totals(self):
         """Checks that the counters suffice for the records that only their causes explain."""

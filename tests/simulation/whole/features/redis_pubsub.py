@@ -49,6 +49,7 @@ async def _round(world, random, channel, subscribe, publish):
         # The other nodes then learn that the listener's node has no subscribers.
         await first.call(publish, f"{channel}:unheard", "")
         await listener.call(subscribe, channel)
+        is_joining = world.facts["nodes joining"]
         async with TaskGroup("publishers") as tasks:
             for name, client in enumerate((first, second)):
                 tasks.start(send(name, client), name=str(name))
@@ -66,6 +67,9 @@ async def _round(world, random, channel, subscribe, publish):
         missing = [key for key, count in counts.items() if count and key not in received]
         _require(world, not missing, "counted but not delivered", missing)
     if not world.has_faults:
+        _require(world, counts.keys() == set(received), "not delivered", received)
+    # PUBLISH does not wait for the count of a new member that it has not heard from yet.
+    if not (world.has_faults or is_joining):
         _require(world, set(counts.values()) == {1}, "not counted", counts)
 
 
