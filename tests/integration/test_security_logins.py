@@ -120,7 +120,7 @@ async def test_a_password_serves_until_its_user_changes_it(secure_cluster, root,
     logs = "".join(node.log_path.read_text() for node in secure_cluster.nodes.values())
     audited = [json.loads(line)["audit"] for line in logs.splitlines() if '"audit"' in line]
     assert {"name": "ada", "password": "***"} in [
-        entry["request"] for entry in audited if entry["operation"] == "AlterUser"
+        entry.get("request") for entry in audited if entry["operation"] == "AlterUser"
     ]
 
 
