@@ -92,7 +92,9 @@ def due_message(given_up: GivenUp) -> RoutedLetter:
 def topic_records(topic: str, partition: int, queue: str, batch: list[GivenUp]) -> list[bytes]:
     """Returns as many records as one command holds, as the dead-letter topic stores them."""
     found: list[bytes] = []
-    size, last_row, common = 0, None, b""
+    size = 0
+    last_row = None
+    common = b""
     for row, number, offset, data in batch:
         if number != batch[0].number + len(found):
             break  # The command needs consecutive numbers.
