@@ -27,7 +27,9 @@ class BackupApi:
     ) -> None:
         self._arrivals = arrivals
         reading = exporter.shared
-        query, audited, rule = admission.query, admission.change, ADMIN_CLUSTER
+        query = admission.query
+        audited = admission.change
+        rule = ADMIN_CLUSTER
         self.export_catalog = audited("ExportCatalog", exporter.export_catalog, EXPORT_CATALOG)
         self.capture_partition = audited("CapturePartition", exporter.capture_partition, EXPORT_ALL)
         self.export_state = query("ExportState", exporter.export_state, EXPORT_ALL)

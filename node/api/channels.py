@@ -104,7 +104,8 @@ class ChannelApi:
     def subscribe(self, subscription: LiveSubscription, rights: ChannelRights) -> None:
         """Follows `check_subscribing`, and takes effect everywhere when `announced` returns. It
         raises RequestRefused if other connections have used up the memory in between."""
-        user, size = rights.context.principal.name, _memory_of(subscription)
+        user = rights.context.principal.name
+        size = _memory_of(subscription)
         if not self._subscribed.fits(user, size):
             raise _too_many_subscriptions()
         subscription.options = user

@@ -115,7 +115,8 @@ class ScheduleApi:
         chosen, token = page(
             sorted(visible, key=_place), _place, size=request.page_size, token=request.page_token
         )
-        response, size = pb.ListSchedulesResponse(next_page_token=token), 0
+        response = pb.ListSchedulesResponse(next_page_token=token)
+        size = 0
         catalog = self._admission.catalog
         for schedule in chosen:
             info = _info(schedule)
@@ -171,7 +172,8 @@ def _place(schedule: Schedule) -> str:
 
 
 def _info(schedule: Schedule) -> pb.ScheduleInfo:
-    stored, progress = schedule.stored, schedule.stored.progress
+    stored = schedule.stored
+    progress = schedule.stored.progress
     return pb.ScheduleInfo(
         namespace=namespace_of(schedule.row.name),
         schedule_id=stored.schedule_id,

@@ -39,7 +39,8 @@ def cgroup_directories(proc: Path, controller: str) -> Iterator[Path]:
             paths["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
     for line in mounts:
         place, _, source = line.partition(" - ")
-        kind, options = source.split()[0], source.split()[-1].split(",")
+        kind = source.split()[0]
+        options = source.split()[-1].split(",")
         if kind not in paths or (kind == "cgroup" and controller not in options):
             continue
         root, mount_point = place.split()[3:5]

@@ -408,7 +408,8 @@ async def watch_loop(counters: NodeCounters) -> None:
     """
     loop = asyncio.get_running_loop()
     with _core_waits() as waited_s:
-        before_s, interval_s = waited_s(), _IDLE_PROBE_S
+        before_s = waited_s()
+        interval_s = _IDLE_PROBE_S
         period_at, cpu_s = loop.time(), time.thread_time()
         while True:
             due = loop.time() + interval_s
@@ -417,7 +418,8 @@ async def watch_loop(counters: NodeCounters) -> None:
                 is_busy = time.thread_time() - cpu_s > _BUSY_SHARE * period_s
                 interval_s = _LOOP_PROBE_S if is_busy else _IDLE_PROBE_S
                 period_at, cpu_s = loop.time(), time.thread_time()
-            gap_s, now_s = max(0.0, loop.time() - due), waited_s()
+            gap_s = max(0.0, loop.time() - due)
+            now_s = waited_s()
             counters.loop_gap_seconds.observe(gap_s)
             if gap_s > _WARNING_GAP_S:
                 text = "this node stood still for %.1f s: it lacked a processor, memory or its disk"

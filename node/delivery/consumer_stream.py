@@ -29,8 +29,10 @@ from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.errors_pb2 import Error
 
 HEARTBEAT_INTERVAL_MS_MAX = 15_000
-WINDOW_RECORDS_MAX, WINDOW_BYTES = 100_000, 64 << 20
-SESSION_TIMEOUT_MS_MIN, SESSION_TIMEOUT_MS_MAX = 5_000, 3_600_000
+WINDOW_RECORDS_MAX = 100_000
+WINDOW_BYTES = 64 << 20
+SESSION_TIMEOUT_MS_MIN = 5_000
+SESSION_TIMEOUT_MS_MAX = 3_600_000
 _OUT_BYTES_MAX = 2 << 20  # of the deliveries that are buffered or being written
 _UNCONTESTED_BYTES_MAX = 16 << 10  # the same while the node is short of memory
 _OUT_MESSAGES_MAX = 1_000  # other buffered messages
@@ -78,9 +80,11 @@ class ConsumerStream:
         )
         self._failing: dict[int, bool] = {}  # partitions with an error; True for a warning
         self._out: deque[tuple[wire.ConsumeResponse, int]] = deque()  # with the bytes of its batch
-        self._out_bytes = self._out_messages = 0
+        self._out_bytes = 0
+        self._out_messages = 0
         self._refused: RequestRefused | None = None
-        self._ignores_errors = self._has_ended = False
+        self._ignores_errors = False
+        self._has_ended = False
         self._woken = asyncio.Event()
         self._written = asyncio.Event()
         self._is_silent = True
@@ -316,7 +320,8 @@ class ConsumerSession(ABC):
                 window = request.set_window
                 flow.set_window(checked_window(window.window_records), window.window_bytes)
             case "pause" | "resume" as command:
-                named, known = getattr(request, command).partitions, range(self._topic.partitions)
+                named = getattr(request, command).partitions
+                known = range(self._topic.partitions)
                 if not named:
                     self._is_all_paused = command == "pause"
                 flow.pause([one for one in named or known if one in known], command == "pause")

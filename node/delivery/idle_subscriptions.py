@@ -87,7 +87,9 @@ class _TopicClocks:
         self.rows, self.clocks = rows, [known.get(row.number) or _Clock(row) for row in rows]
         for clock, row in zip(self.clocks, rows, strict=True):
             if (period_ms := period_of(row)) != clock.period_ms or clock.row != row:
-                clock.row, clock.period_ms, clock.poll_at_ms = row, period_ms, 0
+                clock.row = row
+                clock.period_ms = period_ms
+                clock.poll_at_ms = 0
         self.schedule()
 
     def schedule(self) -> None:
@@ -118,13 +120,15 @@ class IdleSubscriptions:
     async def _watch(self) -> None:
         """Keeps a clock for each expiring subscription that is led here, and starts the due
         polls."""
-        catalog, seen_changes = self._catalog, tuple[object, ...]()
+        catalog = self._catalog
+        seen_changes = tuple[object, ...]()
         expiring: dict[int, list[Subscription]] = {}  # by topic number
         led: dict[int, _TopicClocks] = {}
         async for elapsed_ms in every(_TICK_S):
             self._now_ms += elapsed_ms
             if (changes := self._changes()) != seen_changes:
-                seen_changes, expiring = changes, {}
+                seen_changes = changes
+                expiring = {}
                 self._changed.update((one.group_id, None) for one in self.router.led())
                 subscriptions = list(catalog.subscriptions(with_hidden=True))
                 async for row in PacedItems(subscriptions, MATCHED_PER_TURN):
@@ -153,7 +157,8 @@ class IdleSubscriptions:
                 self._changed[group_id] = None
 
     def _follow_instance(self, group_id: int) -> None:
-        clocks, rows = self._instances.get(group_id), []
+        clocks = self._instances.get(group_id)
+        rows = []
         if group_id not in self._changed or (clocks and clocks.is_polling):
             return
         del self._changed[group_id]
@@ -212,7 +217,8 @@ class IdleSubscriptions:
             except RequestRefused as refused:
                 logger.debug("the use of the subscriptions of %s is open: %s", topic.name, refused)
                 for clock in due[at:]:
-                    clock.poll_at_ms, clock.spared_until_ms = self._now_ms + _RETRY_MS, None
+                    clock.poll_at_ms = self._now_ms + _RETRY_MS
+                    clock.spared_until_ms = None
                 break
         clocks.schedule()
         clocks.is_polling = False
@@ -225,7 +231,8 @@ class IdleSubscriptions:
             raise RequestRefused("NO_LEADER", "another node leads partition 0")
         wall_ms = local.store.stamp().wall_time_ms
         has_jumped = local.store.confirmed_ms() < wall_ms
-        marks, expired = [], {}
+        marks = []
+        expired = {}
         for clock, digest in zip(clocks, digests, strict=True):
             mark = self._observe(clock, digest, wall_ms)
             if self._schedule(clock, wall_ms) and not (has_jumped and clock.is_inherited):
@@ -239,14 +246,17 @@ class IdleSubscriptions:
 
     def _observe(self, clock: _Clock, digest: bytes, wall_ms: int) -> IdleMark:
         """Applies the result of a poll. Returns the mark that the catalog should have."""
-        number, last = clock.row.number, clock.mark
+        number = clock.row.number
+        last = clock.mark
         stored = self._catalog.idle_mark(number)
         if last is None and stored and stored.digest == digest and stored.since_ms <= wall_ms:
-            clock.mark, clock.is_inherited = stored, True
+            clock.mark = stored
+            clock.is_inherited = True
             clock.idle_from_ms = self._now_ms - (wall_ms - stored.since_ms)
         elif last is None or last.digest != digest or digest == IN_USE:
             clock.mark = IdleMark(subscription=number, digest=digest, since_ms=wall_ms)
-            clock.idle_from_ms, clock.is_inherited = self._now_ms, False
+            clock.idle_from_ms = self._now_ms
+            clock.is_inherited = False
             if last is not None:  # A busy subscription must not cause a write at every poll.
                 return IdleMark(subscription=number)
         assert clock.mark is not None
@@ -254,7 +264,8 @@ class IdleSubscriptions:
 
     def _schedule(self, clock: _Clock, wall_ms: int) -> bool:
         """Sets the time of the next poll. Returns whether the subscription has expired."""
-        now_ms, period_ms = self._now_ms, self._period_ms(clock.row)
+        now_ms = self._now_ms
+        period_ms = self._period_ms(clock.row)
         if not period_ms:  # Its policy was deleted during the poll.
             return False
         if clock.spared_until_ms is None:

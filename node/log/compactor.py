@@ -53,7 +53,8 @@ class KeyCompactor:
 
     async def run(self) -> None:
         async for _ in every(self.interval_ms / 1000):
-            is_compacted, seen = cache(self._is_compacted), self._queues_seen
+            is_compacted = cache(self._is_compacted)
+            seen = self._queues_seen
             led = [local for local in self.replicas.led() if is_compacted(local.topic)]
             self._queues_seen = {n: seen[n] for one in led if (n := one.group_id) in seen}
             for number, local in enumerate(led, 1):
@@ -76,10 +77,12 @@ class KeyCompactor:
     async def _compact_if_due(self, local: LocalReplica) -> None:
         if (settings := self._settings_in_force(local)) is None:
             return
-        store, machine = local.store, local.store.machine
+        store = local.store
+        machine = local.store.machine
         if machine.local_offset > machine.first_offset:
             return  # Objects are never rewritten, so it waits until retention has removed them.
-        progress, now_ms = machine.compaction, store.confirmed_ms()
+        progress = machine.compaction
+        now_ms = store.confirmed_ms()
         old_end = machine.stable_offset
         if settings.compaction_lag_ms:
             old_end = min(
@@ -102,7 +105,8 @@ class KeyCompactor:
 
     def _settings_in_force(self, local: LocalReplica) -> TopicSettings | None:
         """Returns None unless this node may compact the partition now."""
-        settings, machine = settings_of_number(self.catalog, local.topic), local.store.machine
+        settings = settings_of_number(self.catalog, local.topic)
+        machine = local.store.machine
         if settings is None or not settings.compaction or not local.group.is_leader:
             return None
         if machine.machine_version < features.COMPACTION or not local.store.leader_term:
@@ -146,7 +150,8 @@ def _is_worthwhile(store: PartitionStore, settings: TopicSettings, end: int, now
         machine.count_records(offset) + store.stored_bytes(offset) // 1024
         for offset in (0, scanned, max(scanned, end))
     )
-    old, new = total - unscanned, unscanned - beyond
+    old = total - unscanned
+    new = unscanned - beyond
     limits = settings.kafka_limits
     pause_ms = old if limits is None else min(old, limits.compaction_lag_ms)
     return new >= old or now_ms - machine.compaction.ended_at_ms >= pause_ms

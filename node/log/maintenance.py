@@ -174,7 +174,8 @@ class LeaderMaintenance:
         is_done = found.empty_drop_scans >= _DROP_SCANS and not found.has_proposed
         quiet_ms = store.time_to_expiry_ms() if is_done and is_trimmed else 0
         found.aged_at_ms = _aged_at_ms(local, settings) if quiet_ms and may_trim else inf
-        found.quiet_state, found.has_proposed = self._state(local), False
+        found.quiet_state = self._state(local)
+        found.has_proposed = False
         found.quiet_until = asyncio.get_running_loop().time() + quiet_ms / 1000
 
     def upgrade_instance(self, group_id: int) -> None:
@@ -193,7 +194,8 @@ class LeaderMaintenance:
     def time_to_work_ms(self, local: LocalReplica) -> float:
         """Proposes what is due in an instance, and returns for how long it may then be unloaded.
         Idle producers need no wake-up, since they expire at the next load. Raises CorruptRow."""
-        machine, replicas = local.store.machine, self.replicas
+        machine = local.store.machine
+        replicas = self.replicas
         if machine.transactions.open or local.group_id in replicas.attention.supervised:
             return 0
         if not replicas.is_catalog_current:
@@ -223,7 +225,8 @@ class LeaderMaintenance:
         return found.quiet_state == self._state(local)
 
     def _state(self, local: LocalReplica) -> tuple[int, ...]:
-        catalog, store = self.catalog, local.store
+        catalog = self.catalog
+        store = local.store
         changes = catalog.edits if local.group is local.raft else catalog.alterations
         is_current = self.replicas.is_catalog_current
         return store.leader_term, store.machine.applied_index, changes, is_current
@@ -231,12 +234,14 @@ class LeaderMaintenance:
     def _drop(self, local: LocalReplica) -> None:
         """Drops the state of deleted subscriptions, unless nothing has been deleted or added
         since the last full scan."""
-        store, found = local.store, self._findings[local.group_id]
+        store = local.store
+        found = self._findings[local.group_id]
         sizes = store.machine.positions.count, store.machine.origins.count
         deletions = self.catalog.deleted_subscription_count
         inputs = store.leader_term, deletions, len(store.machine.queues), *sizes
         if inputs != found.drop_inputs:
-            found.drop_inputs, found.empty_drop_scans = inputs, 0
+            found.drop_inputs = inputs
+            found.empty_drop_scans = 0
         if found.empty_drop_scans < _DROP_SCANS:
             command = store.due_drop(self._is_deleted)
             scans = 1 if any(sizes) else _DROP_SCANS  # Every call covers all queues.
@@ -263,7 +268,8 @@ class LeaderMaintenance:
     def _consumed_by(self, local: LocalReplica) -> Sequence[str]:
         """Returns the subscriptions, including any that began before this node learned of them.
         A stream that still needs the first record stands for all, because none can be trimmed."""
-        machine, found = local.store.machine, self._findings[local.group_id]
+        machine = local.store.machine
+        found = self._findings[local.group_id]
         slowest = found.slowest_stream
         is_known = slowest and not self._is_deleted(slowest)
         if is_known and machine.done_below(slowest) <= machine.first_offset:

@@ -55,7 +55,9 @@ class PartitionViews:
         self, local: LocalReplica, request: pb.DescribeTopicRequest
     ) -> pb.PartitionDescription:
         await local.group.read_index()
-        group, store, machine = local.raft, local.store, local.store.machine
+        group = local.raft
+        store = local.store
+        machine = local.store.machine
         oldest_id_ms = machine.dedup.oldest_log_time_ms
         has_remote = machine.local_offset > machine.first_offset
         return pb.PartitionDescription(
@@ -109,10 +111,12 @@ class PartitionViews:
         self, local: LocalReplica, request: pb.GetRecordRequest
     ) -> pb.GetRecordResponse:
         """Raises RequestRefused RECORD_NOT_FOUND, OFFSET_OUT_OF_RANGE, CorruptEntry, CorruptRow."""
-        offset, machine = request.offset, local.store.machine
+        offset = request.offset
+        machine = local.store.machine
         if offset >= machine.stable_offset:  # what is applied may be read without asking anybody
             await local.group.read_index()
-        earliest, latest = machine.first_offset, machine.visible_end
+        earliest = machine.first_offset
+        latest = machine.visible_end
         if offset >= latest:
             raise out_of_range(local.partition, offset, earliest=earliest, latest=latest)
         refusal = partial(RequestRefused, earliest_offset=earliest, latest_offset=latest)
@@ -128,7 +132,8 @@ class PartitionViews:
                 group = self._router.catalog.host_group(local.group.group_id)
                 cause = _removal(machine, was_recovered=bool(group and group.recovered_at_ms))
             raise refusal("RECORD_NOT_FOUND", f"record {offset} was {cause}")
-        row, place = found[0].row, offset - found[0].row.base_offset
+        row = found[0].row
+        place = offset - found[0].row.base_offset
         single = cut(found[0].batch, first=place, last=place)
         return pb.GetRecordResponse(
             partition=local.partition,
@@ -143,7 +148,8 @@ class PartitionViews:
         self, local: LocalReplica, request: pb.DeleteRecordsRequest
     ) -> pb.DeleteRecordsResponse:
         """`before` holds only the offset for this partition."""
-        store, end = local.store, request.before[0].offset
+        store = local.store
+        end = request.before[0].offset
         await local.group.read_index()  # A new leader may not have applied all records yet.
         await self._router.ensure_machine_version(local, accounts_version(self._router.catalog))
         if not await await_transactions(store, lambda: store.machine.stable_offset < end):
@@ -162,8 +168,10 @@ class PartitionViews:
     ) -> pb.ListProducersResponse:
         """Returns a page of the producers whose id is above `page_token`."""
         await local.group.read_index()
-        producers, now_ms = local.store.machine.producers, local.store.stamp().log_time_ms
-        after, ids = int(request.page_token), list[int]()
+        producers = local.store.machine.producers
+        now_ms = local.store.stamp().log_time_ms
+        after = int(request.page_token)
+        ids = list[int]()
         for bucket in range(producers.bucket_count):
             ids += [i for i in producers.idle_in(bucket, _EVER_MS) if i > after]
             if bucket % _BUCKETS_AT_ONCE == 0:
@@ -177,7 +185,8 @@ class PartitionViews:
         if len(ids) > len(chosen):
             response.next_page_token = str(chosen[-1])
         for producer_id in chosen:
-            known, transaction = producers.get(producer_id), oldest.get(producer_id)
+            known = producers.get(producer_id)
+            transaction = oldest.get(producer_id)
             if known is None and transaction is None:
                 continue  # expired meanwhile
             info = response.producers.add(

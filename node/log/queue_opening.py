@@ -39,7 +39,8 @@ def due_opening(catalog: TopicCatalog, local: LocalReplica) -> OpenQueue | None:
         is_first = start == "earliest" and not machine.queues.changes
         if is_first or (start not in ("offset", "time_ms") and _is_marked(catalog, row)):
             position = machine.first_offset if start == "earliest" else machine.stable_offset
-            stamp, version = local.store.stamp(), accounts_version(catalog)
+            stamp = local.store.stamp()
+            version = accounts_version(catalog)
             return OpenQueue(stamp, row.subscription_id, position, machine_version=version)
     return None
 

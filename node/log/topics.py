@@ -87,13 +87,15 @@ class AdminTopics:
             return amend(self.create_command(name, config, prefers_shared=prefers_shared))
 
         deadline = Deadline.of(call)
-        name, config = full_name(request.name), request.config
+        name = full_name(request.name)
+        config = request.config
         refuse_unknown_fields(config, "config")
         _refuse_violations(violations(config, feature_level_max=self._feature_level))
         await self.access.current(deadline)
         await self._ensure_version(config)
         catalog = self.access.catalog
-        topic, created_id = catalog.topic_by_name(name), ""
+        topic = catalog.topic_by_name(name)
+        created_id = ""
         if topic is None:
             await self.tiering.check_limits(None, config, "config")
             if request.validate_only:
@@ -195,7 +197,8 @@ class AdminTopics:
     async def alter_topic(self, request: pb.AlterTopicRequest, call: Call) -> pb.AlterTopicResponse:
         deadline = Deadline.of(call)
         refuse_unknown_fields(request.config, "config")
-        name, topic_id = _managed_name(request.name), _topic_id(request)
+        name = _managed_name(request.name)
+        topic_id = _topic_id(request)
         await self.access.current(deadline)
         await self._ensure_version(request.config)
         topic, command, partitions = self._alteration(name, topic_id, request)
@@ -268,7 +271,8 @@ class AdminTopics:
         TOPIC_REPLACED, BAD_CONFIG, BAD_REQUEST, NOT_ENOUGH_NODES."""
         topic = self.access.replicated_topic_here(name, topic_id)
         old = pb.TopicConfig.FromString(topic.settings)
-        old.partitions, old.replication_factor = topic.partitions, topic.replication_factor
+        old.partitions = topic.partitions
+        old.replication_factor = topic.replication_factor
         new = merged(old, request.config, request.update_mask)
         if not new.HasField("feature_level"):
             new.feature_level = self._feature_level
@@ -319,7 +323,8 @@ class AdminTopics:
         """A repeat succeeds if it has a `topic_id`. Of the topic of the shared groups, it deletes
         only what was in the lost partitions."""
         deadline = Deadline.of(call)
-        name, topic_id = _managed_name(request.name), _topic_id(request)
+        name = _managed_name(request.name)
+        topic_id = _topic_id(request)
         await self.access.current(deadline)
         catalog = self.access.catalog
         is_gone = catalog.topic_by_name(name) is None
@@ -364,7 +369,8 @@ def _refuse_other_settings(topic: Topic, config: pb.TopicConfig, by_policy: int)
     A replication factor or feature level that is not given may be any: the default depends on the
     nodes that there were. Any number of partitions that the topic has had is accepted, so that
     programs which create their topics at startup keep working."""
-    asked, there = with_defaults(config), with_defaults(topic_config(topic))
+    asked = with_defaults(config)
+    there = with_defaults(topic_config(topic))
     if any(len(growth.boundary_offsets) == asked.partitions for growth in topic.growths):
         asked.partitions = there.partitions
     for name in ("replication_factor", "feature_level"):

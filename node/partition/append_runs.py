@@ -13,7 +13,8 @@ from node.partition.commands import Append, Appended, CommandRefused, ProducerSe
 
 def run_places(dedup_ids: Sequence[bytes]) -> Iterator[range]:
     """Yields the places of each run in the batch."""
-    first, count = 0, len(dedup_ids)
+    first = 0
+    count = len(dedup_ids)
     for end in range(1, count + 1):
         if end == count or dedup_ids[first] or dedup_ids[end]:
             yield range(first, end)

@@ -95,7 +95,8 @@ def redrive(machine: Partition, command: c.Redrive | c.EndRedrive) -> c.Reply:
     bits ^= redrives.departed.unsettled(base_offset, bits)
     if bits and machine.machine_version >= features.LEASE_OPTIONS:
         cause = Cause.PURGE if isinstance(command, c.Redrive) else Cause.REDRIVE
-        offsets, departed = offsets_of(base_offset, bits), list(ranges_of(base_offset, bits))
+        offsets = offsets_of(base_offset, bits)
+        departed = list(ranges_of(base_offset, bits))
         removals.note_deletion(machine, cause, departed)
         for queue in machine.queues:
             with removals.removing(machine, queue, cause, departed):

@@ -25,7 +25,8 @@ _HAS_EXPIRY = 1 << 30  # in the partition: a log time follows, after any bits
 _EXPIRY = struct.Struct("<Q")
 MEMORY_ORIGIN_MS = 3_600_000  # A node repeats letters from memory for a few minutes at most.
 # These take the place of a topic id in the rows that describe this partition itself.
-_BEFORE_UPGRADE, _BEFORE_RESTORE = "before routed letters", "before the restore"
+_BEFORE_UPGRADE = "before routed letters"
+_BEFORE_RESTORE = "before the restore"
 
 _Key = tuple[str, int, str]  # topic id, partition, subscription id
 
@@ -157,7 +158,8 @@ def _key(origin: DeadLetterOrigin) -> _Key:
 def _encode(rows: dict[_Key, StoredNumbers]) -> bytes:
     parts = [VERSION_BYTE]
     for key, (last, bits, expires_at_ms) in sorted(rows.items()):
-        topic_id, subscription_id = key[0].encode(), key[2].encode()
+        topic_id = key[0].encode()
+        subscription_id = key[2].encode()
         partition = key[1] | (_HAS_BITS if bits else 0) | (_HAS_EXPIRY if expires_at_ms else 0)
         parts.append(_ROW.pack(len(topic_id), len(subscription_id), partition, last))
         parts += (topic_id, subscription_id)

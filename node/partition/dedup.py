@@ -87,7 +87,8 @@ class DedupWindow:
         number = self._numbers.get(dedup_id)
         if number is None:
             return None
-        block, at = self._blocks[number // _BLOCK_IDS], number % _BLOCK_IDS
+        block = self._blocks[number // _BLOCK_IDS]
+        at = number % _BLOCK_IDS
         if _has_expired(block.log_times_ms[at], settings, log_time_ms):
             return None
         return c.Appended(block.offsets[at], 1, block.append_times_ms[at], duplicate=True)
@@ -165,13 +166,15 @@ class DedupWindow:
             block_number, at = divmod(self.next, _BLOCK_IDS)
             if not at:
                 self._blocks[block_number] = _Block()
-            block, count = self._blocks[block_number], min(_BLOCK_IDS - at, len(ids) - done)
+            block = self._blocks[block_number]
+            count = min(_BLOCK_IDS - at, len(ids) - done)
             block.ids += ids[done : done + count]
             block.offsets.extend(range(offset + done, offset + done + count))
             block.append_times_ms += array("Q", (append_time_ms,)) * count
             block.log_times_ms += array("q", (log_time_ms,)) * count
             self._dirty[block_number] = None
-            self.next, done = self.next + count, done + count
+            self.next = self.next + count
+            done = done + count
 
     def is_whole(self) -> bool:
         """Returns whether the restored blocks match the restored bounds."""
@@ -250,7 +253,8 @@ def _encode(block: _Block) -> bytes:
 
 
 def _decode(name: bytes, data: bytes) -> _Block:
-    reader, block = SegmentReader(name, data), _Block()
+    reader = SegmentReader(name, data)
+    block = _Block()
     (count,) = reader.numbers(_COUNT)
     for column in (block.offsets, block.append_times_ms, block.log_times_ms):
         column.extend(reader.numbers(struct.Struct(f"<{count}{column.typecode}")))

@@ -36,7 +36,8 @@ class GroupRowTable(BucketTable[_Place, bytes]):
         if not change.epoch:
             # The time exceeds the controller's terms, which were the epochs of earlier versions,
             # and the epochs that a recovered or replaced partition has forgotten.
-            self.epoch, self._sequence = max(self.epoch + 1, wall_time_ms), 0
+            self.epoch = max(self.epoch + 1, wall_time_ms)
+            self._sequence = 0
         elif change.epoch == self.epoch and change.sequence > self._sequence:
             self._sequence = change.sequence
             for row in change.rows:
@@ -59,7 +60,8 @@ class GroupRowTable(BucketTable[_Place, bytes]):
     def restore(self, name: bytes, data: bytes) -> None:
         if name == _HEAD:
             head = state.SegmentReader(name, data).message(pb.GroupRows)
-            self.epoch, self._sequence = head.epoch, head.sequence
+            self.epoch = head.epoch
+            self._sequence = head.sequence
             return
         super().restore(name, data)
         for (key, number), value in self._rows(int(name.removeprefix(_ROWS), 16)).items():

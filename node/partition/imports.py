@@ -76,8 +76,10 @@ class StateImport:
         return unpack_segments(packed)
 
     def complete(self) -> None:
-        self.is_complete = self._completion_changed = True
-        self._parts, self._unchanged_parts = [], 0
+        self.is_complete = True
+        self._completion_changed = True
+        self._parts = []
+        self._unchanged_parts = 0
 
     def mark_all_changed(self) -> None:
         self._unchanged_parts = 0

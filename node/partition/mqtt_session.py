@@ -97,7 +97,8 @@ class MqttSessionTable(SingleSegmentTable):
     def apply(self, data: bytes, queues: Queues, end: int, now: Stamp) -> Noted | CommandRefused:
         """Applies a MqttSessionChange. `end` is the partition's stable offset."""
         now_ms = now.log_time_ms
-        change, state = pb.MqttSessionChange.FromString(data), self.state
+        change = pb.MqttSessionChange.FromString(data)
+        state = self.state
         match change.WhichOneof("kind"):
             case "open":
                 if (queue := queues.get(change.open.subscription_id)) is None:
@@ -150,7 +151,8 @@ class MqttSessionTable(SingleSegmentTable):
         state.epoch = epoch
         state.sequence = 0
         state.node_id = opening.node_id
-        state.user, state.expiry_s = opening.user, opening.expiry_s
+        state.user = opening.user
+        state.expiry_s = opening.expiry_s
         state.subscription_id = queue.subscription_id
         state.owner = state.owner or opening.owner
         _release_withdrawn(state, queue)
@@ -337,7 +339,8 @@ def _take(queue: Queue, offsets: tuple[int, ...]) -> list[int]:
 
 def _runs(offsets: Iterable[int]) -> Iterator[tuple[int, int]]:
     """Yields the first and the end offset of each run of the sorted offsets."""
-    first = end = 0
+    first = 0
+    end = 0
     for offset in offsets:
         if offset > end:
             if first < end:

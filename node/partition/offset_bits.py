@@ -65,7 +65,8 @@ def offsets_of(base: int, bits: int) -> Sequence[int]:
     """Returns the offsets in ascending order."""
     if not bits:
         return ()
-    gap, count = first_bit(bits), bits.bit_count()
+    gap = first_bit(bits)
+    count = bits.bit_count()
     span = range(base + gap, base + bits.bit_length())
     if count == len(span):
         return span

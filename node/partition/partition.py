@@ -197,7 +197,8 @@ class Partition:
 
     def stored_bits(self, base: int, count: int) -> int:
         """Returns which of `count` offsets from `base` on have a record."""
-        first, end = max(base, self.first_offset), min(base + count, self.next_offset)
+        first = max(base, self.first_offset)
+        end = min(base + count, self.next_offset)
         if first >= end:
             return 0
         bits = run_bits(first - base, end - first) & ~self.compacted.bits(base, count)
@@ -275,7 +276,8 @@ class Partition:
         cls, applied_index: int, stored: Iterable[tuple[bytes, bytes]]
     ) -> Iterator[Self | None]:
         """Does the same in steps. It yields None after each, and at last the machine."""
-        machine, segments = cls(), []
+        machine = cls()
+        segments = []
         machine.applied_index = applied_index
         for segment in stored:
             segments.append(segment)

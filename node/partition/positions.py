@@ -196,7 +196,8 @@ class Positions(BucketTable[str, Position]):
         self, transaction: int, commit: PositionCommit, *, first_offset: int, log_time_ms: int
     ) -> None:
         """Stages a position that `check_staging` has accepted."""
-        subscription_id, mark = commit.subscription_id, commit.mark
+        subscription_id = commit.subscription_id
+        mark = commit.mark
         known = self.get(subscription_id)
         if known is None:  # The entry is made now, so that the commit cannot fail.
             known = Position(first_offset, 0, log_time_ms, "", mark and GroupMark(0, 0, -1))
@@ -251,7 +252,8 @@ class Positions(BucketTable[str, Position]):
     ) -> PartitionAssigned | CommandRefused:
         """Applies AssignPartition. The current owner keeps its generation if it claims the
         partition again, because no other session has had it meanwhile."""
-        subscription_id, session_id = command.subscription_id, command.session_id
+        subscription_id = command.subscription_id
+        session_id = command.session_id
         known = self.get(subscription_id) or Position(first_offset, 0, log_time_ms, "")
         owner = self.owners.get(subscription_id)
         stream = owner.stream if owner is not None else 0
@@ -265,7 +267,8 @@ class Positions(BucketTable[str, Position]):
             if session_id and self.is_staged(subscription_id):
                 text = "an open transaction may still change the position"
                 return CommandRefused(Reason.STALE_GENERATION, text)
-            known, stream = known._replace(generation=known.generation + 1), 0
+            known = known._replace(generation=known.generation + 1)
+            stream = 0
             if refused := self._put(subscription_id, known, count_max):
                 return refused
         if session_id:
@@ -305,7 +308,8 @@ class Positions(BucketTable[str, Position]):
             rows = self._change(subscription_bucket(subscription_id))
             known = rows[subscription_id]
             rows[subscription_id] = known._replace(generation=known.generation + count)
-        self.owners, self._owners_changed = {}, True
+        self.owners = {}
+        self._owners_changed = True
 
     def ids(self) -> list[str]:
         """Returns the ids of all subscriptions that have a position."""
@@ -357,7 +361,8 @@ def _encode(bucket: dict[str, Position]) -> bytes:
     parts = [VERSION_BYTE]
     for subscription_id in sorted(bucket):
         known = bucket[subscription_id]
-        name, metadata = subscription_id.encode(), known.metadata.encode()
+        name = subscription_id.encode()
+        metadata = known.metadata.encode()
         form, mark = _pack_mark(known.mark)
         flagged = len(metadata) | _MARK_FLAGS[form]
         parts.append(
@@ -372,7 +377,8 @@ def _decode(name: bytes, data: bytes) -> dict[str, Position]:
     bucket: dict[str, Position] = {}
     for id_bytes, flagged, position, generation, log_time_ms in reader.rows(_HEAD):
         flags = flagged & _MARK_FLAGS[-1]
-        subscription_id, metadata = reader.text(id_bytes), reader.text(flagged - flags)
+        subscription_id = reader.text(id_bytes)
+        metadata = reader.text(flagged - flags)
         mark = _read_mark(reader, flags.bit_count())
         bucket[subscription_id] = Position(position, generation, log_time_ms, metadata, mark)
     return bucket
@@ -382,7 +388,8 @@ def _encode_owners(owners: dict[str, Owner]) -> bytes:
     parts = [VERSION_BYTE]
     for subscription_id in sorted(owners):
         owner = owners[subscription_id]
-        name, session = subscription_id.encode(), owner.session_id.encode()
+        name = subscription_id.encode()
+        session = owner.session_id.encode()
         parts.append(_OWNER.pack(len(name), len(session), owner.timeout_ms, owner.stream))
         parts += (name, session)
     return b"".join(parts)
@@ -392,7 +399,8 @@ def _decode_owners(name: bytes, data: bytes) -> dict[str, Owner]:
     reader = SegmentReader(name, data)
     owners: dict[str, Owner] = {}
     for id_bytes, session_bytes, timeout_ms, stream in reader.rows(_OWNER):
-        subscription_id, session_id = reader.text(id_bytes), reader.text(session_bytes)
+        subscription_id = reader.text(id_bytes)
+        session_id = reader.text(session_bytes)
         owners[subscription_id] = Owner(session_id, timeout_ms, stream)
     return owners
 
@@ -405,7 +413,8 @@ class StagedPositions:
         self.count = 0
         self._by_subscription: dict[str, dict[int, PositionCommit]] = {}
         self._by_transaction: dict[int, dict[str, PositionCommit]] = {}
-        self._has_changed = self._is_stored = False
+        self._has_changed = False
+        self._is_stored = False
 
     def __contains__(self, subscription_id: str) -> bool:
         return subscription_id in self._by_subscription
@@ -451,13 +460,15 @@ class StagedPositions:
         for transaction, id_bytes, text_bytes, position, generation, form in reader.rows(
             _STAGED_HEAD
         ):
-            subscription_id, metadata = reader.text(id_bytes), reader.text(text_bytes)
+            subscription_id = reader.text(id_bytes)
+            metadata = reader.text(text_bytes)
             mark = _read_mark(reader, form)
             checked = None if generation < 0 else generation
             self.put(
                 transaction, PositionCommit(subscription_id, position, checked, metadata, mark)
             )
-        self._has_changed, self._is_stored = False, True
+        self._has_changed = False
+        self._is_stored = True
 
 
 def _pack_mark(mark: GroupMark | None) -> tuple[int, bytes]:
@@ -476,7 +487,8 @@ def _read_mark(reader: SegmentReader, form: int) -> GroupMark | None:
 def _encode_staged(rows: list[tuple[int, PositionCommit]]) -> bytes:
     parts = [VERSION_BYTE]
     for transaction, commit in rows:
-        name, metadata = commit.subscription_id.encode(), commit.metadata.encode()
+        name = commit.subscription_id.encode()
+        metadata = commit.metadata.encode()
         mark = commit.mark
         generation = -1 if commit.generation is None or mark else commit.generation
         sizes = len(name), len(metadata)

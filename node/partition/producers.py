@@ -198,9 +198,11 @@ class Producers(BucketTable[int, KnownProducer]):
             return _quota_exceeded()
         if known is None and sequence.rules is SequenceRules.RESUMING:
             return None
-        window, expected = b"", 0
+        window = b""
+        expected = 0
         if known is not None and sequence.epoch == known.epoch:
-            window, expected = known.window, known.next_sequence % _SEQUENCE_WRAP
+            window = known.window
+            expected = known.next_sequence % _SEQUENCE_WRAP
         if sequence.base_sequence == expected:
             return None
         for base_sequence, count, base_offset, append_time_ms in _BATCH.iter_unpack(window):
@@ -255,7 +257,8 @@ def _answer_repeat(
 ) -> Appended | CommandRefused:
     """Answers a batch below `next_sequence`, with the original reply if the window has that
     batch."""
-    window, base_sequence = known.window, sequence.base_sequence
+    window = known.window
+    base_sequence = sequence.base_sequence
     for at in range(len(window) - _BATCH.size, -1, -_BATCH.size):
         known_sequence, count, base_offset, append_time_ms = _BATCH.unpack_from(window, at)
         if known_sequence > base_sequence:
@@ -298,7 +301,8 @@ def _decode(name: bytes, data: bytes) -> dict[int, KnownProducer]:
     reader = SegmentReader(name, data)
     bucket: dict[int, KnownProducer] = {}
     for producer_id, epoch, next_sequence, end, time_ms, batches, size in reader.rows(_HEAD):
-        window, state = reader.take((batches & ~_EVICTABLE) * _BATCH.size), reader.take(size)
+        window = reader.take((batches & ~_EVICTABLE) * _BATCH.size)
+        state = reader.take(size)
         bucket[producer_id] = KnownProducer(
             epoch, next_sequence, end - 1, time_ms, window, state, bool(batches & _EVICTABLE)
         )

@@ -26,7 +26,8 @@ class RemoteBoundary(SingleSegmentTable):
         self.last_index = 0
 
     def move(self, end_offset: int, last_index: int) -> None:
-        self.end_offset, self.last_index = end_offset, last_index
+        self.end_offset = end_offset
+        self.last_index = last_index
         self._has_changed = True
 
     def _encode(self) -> bytes:

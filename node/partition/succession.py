@@ -38,7 +38,8 @@ def take_ids(
     _rename_positions(machine, subscription_ids)
     machine.accounts.rename(subscription_ids)
     machine.mqtt.succeed(subscription_ids, machine.stable_offset, machine.log_time_ms)
-    old, machine.producers = machine.producers.items(), Producers()
+    old = machine.producers.items()
+    machine.producers = Producers()
     for old_id, known in old:
         if old_id in producer_ids:
             machine.producers.put(producer_ids[old_id], known)
@@ -58,7 +59,8 @@ def _rename_queues(machine: Partition, ids: Mapping[str, str]) -> None:
 
 
 def _rename_positions(machine: Partition, ids: Mapping[str, str]) -> None:
-    old, machine.positions = machine.positions.items(), Positions()
+    old = machine.positions.items()
+    machine.positions = Positions()
     for old_id, known in old:
         if old_id in ids:
             # The epochs of the old cluster's group coordinators mean nothing in the new one.

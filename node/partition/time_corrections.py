@@ -51,7 +51,8 @@ class TimeCorrections(SingleSegmentTable):
 
     def append_time_ms(self, offset: int, stored_ms: int) -> int:
         """Returns the corrected append time of a record."""
-        at, boundaries_ms = bisect_right(self._end_offsets, offset), self._boundaries_ms
+        at = bisect_right(self._end_offsets, offset)
+        boundaries_ms = self._boundaries_ms
         if at:
             stored_ms = max(stored_ms, boundaries_ms[at - 1])
         return min(stored_ms, boundaries_ms[at]) if at < len(boundaries_ms) else stored_ms
@@ -71,7 +72,8 @@ class TimeCorrections(SingleSegmentTable):
         self._replace([*self._corrections[trimmed:], added])
 
     def revoke_refuted(self, now: Stamp) -> None:
-        corrections, floor_ms = [], 0
+        corrections = []
+        floor_ms = 0
         for one in self._corrections:
             if one.is_refuted(now):
                 floor_ms = max(floor_ms, min(one.boundary_ms + one.step_ms, now.wall_time_ms))
@@ -80,7 +82,8 @@ class TimeCorrections(SingleSegmentTable):
         self._replace(corrections)
 
     def _replace(self, corrections: list[_Correction]) -> None:
-        self._corrections, self._has_changed = corrections, True
+        self._corrections = corrections
+        self._has_changed = True
         self._end_offsets = [one.end_offset for one in corrections]
         newest_first = (one.boundary_ms for one in reversed(corrections))
         self._boundaries_ms = list(accumulate(newest_first, min))[::-1]

@@ -23,7 +23,8 @@ from node.partition.transactions import OpenTransaction, Transactions
 def stage_inputs(
     machine: Partition, index: int, command: c.StageInputs
 ) -> c.Noted | c.CommandRefused:
-    ref, transactions = command.transaction, machine.transactions
+    ref = command.transaction
+    transactions = machine.transactions
     if (refused := transactions.check(ref)) is not None:
         return c.Noted() if command.commits and transactions.outcome(ref) else refused
     known = transactions.get(ref)
@@ -73,7 +74,8 @@ def abort_transactions(machine: Partition) -> None:
     is gone, and their producer ids may belong to others in the new cluster."""
     for interrupted in list(machine.transactions.open.values()):
         end_transaction(machine, interrupted.ref, False)
-    removals, machine.transactions = machine.transactions.removals, Transactions()
+    removals = machine.transactions.removals
+    machine.transactions = Transactions()
     machine.transactions.removals = removals
 
 

@@ -29,7 +29,8 @@ from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader, Unk
 # This is longer than any transaction, so forgetting an idle producer refuses no current one.
 ENDED_MEMORY_MS = 2 * 3_600_000
 
-_OPEN_SEGMENT, _ENDED_SEGMENT = b"transactions/open", b"transactions/ended"
+_OPEN_SEGMENT = b"transactions/open"
+_ENDED_SEGMENT = b"transactions/ended"
 # Producer id, number, start; index; log and wall time; records; lengths of name, runs and batches.
 _OPEN = struct.Struct("<QQQQQQQHII")
 _RUN = struct.Struct("<QQQ")  # first offset, next offset, stored bytes
@@ -100,7 +101,8 @@ class Transactions:
         self._rows = 0  # of all open transactions
         self._ended: OrderedDict[int, _Ended] = OrderedDict()  # by producer id, oldest first
         self._forgotten_ms = -1  # the latest start of a transaction that was dropped from those
-        self._is_open_changed = self._is_ended_changed = False
+        self._is_open_changed = False
+        self._is_ended_changed = False
 
     def blocking(self) -> OpenTransaction | None:
         """Returns the transaction whose first record is at the stable offset."""
@@ -191,7 +193,8 @@ class Transactions:
         if not runs:
             self.writing[known.ref.producer_id, known.ref.number] = known
         elif (last := _RUN.unpack_from(runs, len(runs) - _RUN.size))[1] == first:
-            first, stored_bytes = last[0], last[2] + stored_bytes
+            first = last[0]
+            stored_bytes = last[2] + stored_bytes
             del runs[-_RUN.size :]
         runs += _RUN.pack(first, end, stored_bytes)
         if number is not None:
@@ -266,7 +269,8 @@ class Transactions:
         if self._is_ended_changed:
             head = _ENDED_HEAD.pack(self._forgotten_ms + 1, self.removals)
             frozen.append((_ENDED_SEGMENT, partial(_encode_ended, head, list(self._ended.items()))))
-        self._is_open_changed = self._is_ended_changed = False
+        self._is_open_changed = False
+        self._is_ended_changed = False
         return frozen
 
     def restore(self, name: bytes, data: bytes) -> None:
@@ -287,7 +291,8 @@ class Transactions:
 def _encode_open(transactions: list[OpenTransaction]) -> bytes:
     parts = [VERSION_BYTE]
     for one in transactions:
-        ref, name = one.ref, one.ref.name.encode()
+        ref = one.ref
+        name = one.ref.name.encode()
         numbers = ref.producer_id, ref.number, ref.started_ms, one.index
         lengths = len(name), len(one.runs), len(one.batches)
         parts.append(_OPEN.pack(*numbers, one.opened_log_ms, one.opened_ms, one.records, *lengths))

@@ -20,7 +20,8 @@ from node.partition.partition import Partition
 def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.Outcome:
     """Removes the command's holes and then the records below its first offset, and counts what each
     subscription loses. It keeps pending dead letters, even those given up after the proposal."""
-    records, former_first = machine.count_records(), machine.first_offset
+    records = machine.count_records()
+    former_first = machine.first_offset
     end = max([command.first_offset, *(hole.next_offset for hole in command.holes)])
     deletion = Deletion(machine, end, machine.queues)
     cause = cause or _cause_of(machine, command)
@@ -75,7 +76,8 @@ def _cause_of(machine: Partition, command: c.Trim) -> Cause:
 
 def _add_hole(machine: Partition, hole: Hole) -> bool:
     """A hole takes over the compacted records within it, so that none is counted twice."""
-    first, end = hole.first_offset, hole.next_offset
+    first = hole.first_offset
+    end = hole.next_offset
     if machine.compacted:
         if machine.holes.within(first, end) or not machine.holes.has_room_for(first, end):
             return False

@@ -152,7 +152,8 @@ class Broker:
         self.tiering.start()
 
     def _start_compaction(self) -> None:
-        catalog, interval_ms = self.catalog, self._options.retention_interval_ms
+        catalog = self.catalog
+        interval_ms = self._options.retention_interval_ms
         compactor = KeyCompactor(
             self.replicas, catalog, damaged=self._repair, interval_ms=interval_ms
         )

@@ -33,7 +33,8 @@ _ANONYMOUS_MAPPING = re.compile(
 def dense_ranges(smaps: str) -> Iterator[tuple[int, int]]:
     """Yields the address and size of the whole huge pages in each well-filled anonymous mapping."""
     for start, end, resident_kb in _ANONYMOUS_MAPPING.findall(smaps):
-        low, high = int(start, 16), int(end, 16)
+        low = int(start, 16)
+        high = int(end, 16)
         if int(resident_kb) * 1024 >= _RESIDENT_SHARE_MIN * (high - low):
             low += -low % HUGE_PAGE_BYTES
             high -= high % HUGE_PAGE_BYTES

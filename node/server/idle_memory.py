@@ -37,11 +37,13 @@ async def release_when_idle(empty_caches: Callable[[], None]) -> None:
     before_s = time.process_time()
     is_trim_due = False
     async for _ in every(_INTERVAL_S):
-        used_s, before_s = time.process_time() - before_s, time.process_time()
+        used_s = time.process_time() - before_s
+        before_s = time.process_time()
         if used_s > _IDLE_CPU_SHARE * _INTERVAL_S:
             burst_s += used_s
         elif burst_s >= _BURST_CPU_S:
-            burst_s, is_trim_due = 0.0, True
+            burst_s = 0.0
+            is_trim_due = True
             release(empty_caches)
         elif is_trim_due:  # The memtable has been flushed meanwhile.
             is_trim_due = False

@@ -652,5 +652,6 @@ def remote_store_of(config: NodeConfig) -> RemoteStore | None:
     """Returns None without the setting `remote_store`. It sends no request."""
     if not (location := config.remote_store):
         return None
-    endpoint, ca_file = config.remote_store_endpoint or None, config.remote_store_ca_file
+    endpoint = config.remote_store_endpoint or None
+    ca_file = config.remote_store_ca_file
     return ThreadedStore(location, partial(open_remote_store, location, endpoint, ca_file))

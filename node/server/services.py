@@ -240,7 +240,9 @@ class Services:
         }
 
     def _build_mirrors(self) -> None:
-        cluster, router, options = self._cluster, self._router, self._options
+        cluster = self._cluster
+        router = self._router
+        options = self._options
         find_queue = self._consuming.dispatchers.queue_leader
         self._estimator = ImpactEstimator(router, self._queues, find_queue)
         self._arrivals = ArrivalEstimator(router.catalog, self._estimator)
@@ -286,7 +288,9 @@ class Services:
         await self.api.destinations.open_dead_letter_queue(RequestContext(namespace=namespace))
 
     def _build_consuming(self, channels: NodeChannels) -> None:
-        router, counters, wall_ms = self._router, self._counters, self._wall_ms
+        router = self._router
+        counters = self._counters
+        wall_ms = self._wall_ms
         self._channels = SharedChannels(channels)
         self._offsets = Offsets(router)
         self._reading = ReadService(
@@ -318,7 +322,9 @@ class Services:
         )
 
     def _build_producing(self, channels: NodeChannels, pace: Pace) -> None:
-        router, engine, options = self._router, self._cluster.platform.engine, self._options
+        router = self._router
+        engine = self._cluster.platform.engine
+        options = self._options
         self._links = Links(channels=channels, tasks=self._tasks)
         sending = SendContext(
             router=router,
@@ -349,7 +355,8 @@ class Services:
         )
 
     def _build_admin(self) -> None:
-        node_id, endpoints = self._cluster.node_id, self._options.protocol_endpoints
+        node_id = self._cluster.node_id
+        endpoints = self._options.protocol_endpoints
         self._tasks.start(advertise(self._objects, node_id, endpoints), name="endpoints")
         tiering = TieringChecks(self._router, self._offsets, has_store=self._has_remote_store)
         self._admin = AdminService(
@@ -372,8 +379,12 @@ class Services:
 
     def _build_messaging(self, spill_files: SpillFiles) -> None:
         """Builds named queues, exchanges and transactions."""
-        cluster, router, counters, tasks = self._cluster, self._router, self._counters, self._tasks
-        admin, dispatchers = self._admin, self._consuming.dispatchers
+        cluster = self._cluster
+        router = self._router
+        counters = self._counters
+        tasks = self._tasks
+        admin = self._admin
+        dispatchers = self._consuming.dispatchers
         barrier = self._barrier
         self._transient = transient = TransientQueues(
             cluster,
@@ -488,8 +499,11 @@ class Services:
         self._mqtt_outbound = OutboundMappings(context, self.mqtt.tasks)
 
     def _build_access_control(self) -> None:
-        cluster, access, options = self._cluster, self._access, self._options.security
-        node_id, encryption = cluster.me.parent_id or cluster.node_id, self._disk.encryption
+        cluster = self._cluster
+        access = self._access
+        options = self._options.security
+        node_id = cluster.me.parent_id or cluster.node_id
+        encryption = self._disk.encryption
         keyring = (lambda: encryption.keyring) if encryption else None
         self._audit = AuditLog(options.audit_file, node_id, keyring)
         authenticator = Authenticator(access, options, wall_ms=self._wall_ms, tasks=self._tasks)
@@ -519,8 +533,11 @@ class Services:
         self._tasks.start(self._usage.run(), name="namespace usage")
 
     def _new_api(self) -> BrokerApi:
-        cluster, router, access = self._cluster, self._router, self._access
-        admission, usage = self._admission, self._usage
+        cluster = self._cluster
+        router = self._router
+        access = self._access
+        admission = self._admission
+        usage = self._usage
         exporter = BackupExporter(cluster, router, access, self._transactions, self._tasks)
         importer = BackupImporter(cluster, router, access, self._disk)
         fetching = FetchService(router, self._offsets, self._reading)
@@ -606,11 +623,14 @@ class Services:
         )
 
     def _new_group_apis(self) -> tuple[GroupApi, ShareGroupApi, GroupConfigApi]:
-        cluster, router, access = self._cluster, self._router, self._access
+        cluster = self._cluster
+        router = self._router
+        access = self._access
         coordinator = GroupCoordinator(
             cluster, router, access, self._objects, self._tasks, self._admin.topics.create_command
         )
-        admission, subscriptions = self._admission, self._admin.subscriptions
+        admission = self._admission
+        subscriptions = self._admin.subscriptions
         admit_target = partial(admit_share_target, admission)
         queues = ShareQueues(access, subscriptions, self._wall_ms, admit_target)
         offsets = ShareOffsets(queues, subscriptions, coordinator.commits)
@@ -622,7 +642,8 @@ class Services:
         )
 
     def _new_channel_api(self) -> ChannelApi:
-        live, work = self._live, self._routing.work
+        live = self._live
+        work = self._routing.work
         return ChannelApi(
             live, SubscriptionCounts(self._cluster, live, work), self._admission, work
         )
@@ -639,8 +660,10 @@ class Services:
         )
 
     def _new_schedule_api(self) -> ScheduleApi:
-        router, transactions = self._router, self._transactions
-        counters, wall_ms = self._counters, self._wall_ms
+        router = self._router
+        transactions = self._transactions
+        counters = self._counters
+        wall_ms = self._wall_ms
         admit = partial(admit_occurrences, self._admission, self._usage)
         service = ScheduleService(router, self._objects, transactions, self._random, wall_ms)
         rounds = RoundRunner(service, self._access, transactions, admit, wall_ms, counters)
@@ -649,8 +672,10 @@ class Services:
         return ScheduleApi(service, self._admission, self._usage)
 
     def _new_policy_api(self) -> PolicyApi:
-        router, queues = self._router, self._queues
-        spread, tiering = self._barrier.spread, self._admin.topics.tiering
+        router = self._router
+        queues = self._queues
+        spread = self._barrier.spread
+        tiering = self._admin.topics.tiering
         service = PolicyService(
             router, self._objects, self._estimator, spread, tiering, self._wall_ms
         )
@@ -658,7 +683,8 @@ class Services:
         return PolicyApi(service, queues, self._admission)
 
     def _new_mqtt_admin_api(self) -> MqttAdminApi:
-        router, admin = self._router, self._admin
+        router = self._router
+        admin = self._admin
         sessions = SessionAdmin(router.catalog, self._queues, self.mqtt.sessions, self._wall_ms)
         mappings = MappingService(
             router, self._objects, admin.topics, admin.subscriptions, self._barrier
@@ -672,7 +698,9 @@ class Services:
         )
 
     def _new_connection_api(self) -> ConnectionApi:
-        cluster, router, consumers = self._cluster, self._router, self._admin.consumers
+        cluster = self._cluster
+        router = self._router
+        consumers = self._admin.consumers
         local = LocalConnections(
             router,
             self.connections,

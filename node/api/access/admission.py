@@ -189,7 +189,8 @@ class Admission:
             return self.query(operation, observed, rule, *more)
 
         async def audited(ticket: Ticket, request: Q) -> R:
-            context, outcome = ticket.context, "OUTCOME_UNKNOWN"
+            context = ticket.context
+            outcome = "OUTCOME_UNKNOWN"
             caller = operation, context.principal, context.client_host(), request
             # This entry remains if the node dies after the change has committed.
             self._audit.change(*caller, "STARTED")

@@ -87,7 +87,8 @@ class ChannelRights:
         return ""
 
     def _permission(self, action: Action, name: str, is_glob: bool) -> Permission:
-        group = queue = ""
+        group = ""
+        queue = ""
         if action is Action.CONSUME and self._prefix == MQTT_PREFIX:
             queue = self.share_key(name)
             group, name = split_shared(name)

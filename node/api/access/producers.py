@@ -63,7 +63,8 @@ class ProducerOwnership:
 
     def identity_rule(self, request: wire.ProduceRequest, context: RequestContext) -> tuple[()]:
         """Denies a batch whose producer id and epoch were not issued to the caller."""
-        producer_id, epoch = request.producer.producer_id, request.producer.epoch
+        producer_id = request.producer.producer_id
+        epoch = request.producer.epoch
         if not producer_id:
             return ()
         named = self._catalog.producer_by_id(producer_id)

@@ -14,7 +14,8 @@ from node.delivery.dead_letters.targets import TargetFinder
 from node.store.metadata.security.model import is_user_principal
 from node.store.metadata.topics.model import Topic
 
-_RULE_US, _PERMISSION_US = 5, 30
+_RULE_US = 5
+_PERMISSION_US = 30
 # `create` concerns the name, and no record that has it.
 _ON_RECORDS = (Action.CONSUME, Action.PRODUCE, Action.DESCRIBE, Action.DELETE, Action.ALTER)
 

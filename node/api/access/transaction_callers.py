@@ -42,7 +42,8 @@ def session_caller(session: str, context: RequestContext) -> Caller:
 def namespace_rule(request: OpenTransactionalProducerRequest, context: RequestContext) -> tuple[()]:
     """Keeps a principal from claiming the ids of a namespace in which it has no rights."""
     caller = named_caller(request.namespace, request.transactional_id, context)
-    namespace, authorizer = caller.key.partition("/")[0], context.authorizer
+    namespace = caller.key.partition("/")[0]
+    authorizer = context.authorizer
     if caller.overrides_owner or authorizer is None:
         return ()
     if not authorizer.is_user_of(context.principal, namespace):

@@ -72,8 +72,10 @@ class AdminApi:
         self._add_monitoring_calls(service, admission)
 
     def _add_topic_calls(self, service: AdminService, admission: Admission) -> None:
-        query, change = admission.query, admission.change
-        topics, partitions = service.topics, service.partitions
+        query = admission.query
+        change = admission.change
+        topics = service.topics
+        partitions = service.partitions
         self.create_topic = change("CreateTopic", topics.create_topic, CREATE_TOPIC)
         self.alter_topic = change(
             "AlterTopic", topics.alter_topic, AccessRule(None, "name"), _alter_topic_rule
@@ -102,8 +104,10 @@ class AdminApi:
         self.list_producers = query("ListProducers", partitions.list_producers, _DESCRIBE_TOPIC)
 
     def _add_subscription_calls(self, service: AdminService, admission: Admission) -> None:
-        query, change = admission.query, admission.change
-        subscriptions, consumers = service.subscriptions, service.consumers
+        query = admission.query
+        change = admission.change
+        subscriptions = service.subscriptions
+        consumers = service.consumers
         records = service.records
         self.create_subscription = change(
             "CreateSubscription",
@@ -158,7 +162,8 @@ class AdminApi:
             redact(response, context)
             return response
 
-        query, download = admission.query, admission.download
+        query = admission.query
+        download = admission.download
         self.trace_record = download("TraceRecord", trace_record, AccessRule(None), trace_rule)
         self.list_events = query("ListEvents", admission.events.list_events, AUTHENTICATED)
         groups = service.groups
@@ -180,7 +185,9 @@ class AdminApi:
         )
 
     def _add_cluster_calls(self, service: AdminService, admission: Admission) -> None:
-        query, change, operations = admission.query, admission.change, service.operations
+        query = admission.query
+        change = admission.change
+        operations = service.operations
         self.get_cluster = query("GetCluster", service.cluster.get_cluster, DESCRIBE_CLUSTER)
         self.add_node = change("AddNode", operations.add_node, ADMIN_CLUSTER)
         self.drain_node = change("DrainNode", operations.drain_node, ADMIN_CLUSTER)

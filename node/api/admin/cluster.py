@@ -192,7 +192,8 @@ class AdminCluster:
             transfers=await self.transfers.own_report(),
             encryption=pb.EncryptionInfo(**asdict(encryption.status())) if encryption else None,
         )
-        calls, node_id = self.cluster.calls, self.cluster.node_id
+        calls = self.cluster.calls
+        node_id = self.cluster.node_id
         report.MergeFrom(await calls.ask_member(node_id, REPORT, Empty(), _NODE_TIMEOUT_S))
         return report
 
@@ -202,7 +203,8 @@ class AdminCluster:
         catalog = self.access.catalog
         alive = {m.node_id: self.cluster.is_alive(m.node_id) for m in catalog.members()}
         leaders = Counter[int]()
-        leaderless, under_replicated = 0, sum(reported.values())
+        leaderless = 0
+        under_replicated = sum(reported.values())
         async for group in PacedItems(catalog.groups(), _GROUPS_PER_TURN):
             topic = catalog.topic(group.owner)
             if topic is None:

@@ -64,7 +64,8 @@ async def merge_samples(
         for share in sample.topics:
             shares.setdefault(share.number, []).append(share)
         await asyncio.sleep(0)
-    merged, pace = ClusterSample(), WorkPace()
+    merged = ClusterSample()
+    pace = WorkPace()
     dead_letters = _DeadLetterTargets(router.catalog)
     topics = await surveyed_topics(router.catalog) if only is None else only
     others = sorted(shares.keys() - {topic.number for topic in topics})
@@ -97,7 +98,8 @@ async def merge_samples(
     merged.subscriptions.sort(key=_subscription_rank)
     merged.totals = await totals_of(merged.topics, merged.subscriptions)
     if only is None and not is_surveyed(router.catalog):
-        catalog, totals = router.catalog, merged.totals
+        catalog = router.catalog
+        totals = merged.totals
         topic_count = catalog.topic_count + catalog.shared.counters.topics
         merged.omitted = max(0, topic_count - totals.topics)
         totals.partitions += merged.omitted
@@ -242,7 +244,8 @@ class _DeadLetterTargets:
     async def add_source(self, row: Subscription, figures: pb.SubscriptionStatistics) -> None:
         if row.kind is not SubscriptionKind.QUEUE:
             return
-        settings, targets = settings_with_policies(self._catalog, row), self._finder.targets_of(row)
+        settings = settings_with_policies(self._catalog, row)
+        targets = self._finder.targets_of(row)
         if settings.rules is None or settings.rules.dead_letter_exchange is None:
             self._named.update(targets)
             return

@@ -41,9 +41,11 @@ class AdminConsumerGroups:
     async def list_groups(
         self, request: pb.ListConsumerGroupsRequest, call: Call
     ) -> pb.ListConsumerGroupsResponse:
-        size, after = paging.page_size(request.page_size), paging.after_of(request.page_token)
+        size = paging.page_size(request.page_size)
+        after = paging.after_of(request.page_token)
         await self.access.fresh(Deadline(FRESH_S))
-        keys, wanted = stored_keys(self.access.catalog), request.name_contains.lower()
+        keys = stored_keys(self.access.catalog)
+        wanted = request.name_contains.lower()
         response = pb.ListConsumerGroupsResponse()
         async for key in PacedItems(keys[bisect_right(keys, after or "") :], _GROUPS_PER_TURN):
             # Most names follow from their keys, which saves decoding the records that differ.

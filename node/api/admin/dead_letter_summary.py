@@ -120,9 +120,11 @@ async def _scan(
     within = Deadline(STEP_S)
     if (topic := catalog.topic(local.topic)) is None:
         raise topic_deleted()
-    pending, recognizer = PendingLetters(catalog, local), LetterRecognizer(catalog, topic, local)
+    pending = PendingLetters(catalog, local)
+    recognizer = LetterRecognizer(catalog, topic, local)
     position = first = store.machine.live_offset(pending.next_candidate(request.position))
-    records = size = 0
+    records = 0
+    size = 0
     fetcher = Fetcher()
     while found := await fetcher.read(store.read, position, bytes_max=0):
         row = found[0].row
@@ -133,7 +135,8 @@ async def _scan(
         wanted = set(offsets_of(begin, pending.among(begin, position - begin)))
         for offset in offsets_of(begin, store.machine.stored_bits(begin, position - begin)):
             body = bodies[offset - row.base_offset]
-            records, size = records + 1, size + len(body)
+            records = records + 1
+            size = size + len(body)
             if offset in wanted:
                 letter = None
                 if may_be_letter(body):

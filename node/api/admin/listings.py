@@ -34,7 +34,8 @@ class AdminListings:
                 "BAD_NAME", f"{namespace!r} is not a namespace: 1 to 200 characters of A-Za-z0-9._-"
             )
         await self._access.fresh(Deadline.of(call))
-        catalog, text = self._catalog, request.name_contains.lower()
+        catalog = self._catalog
+        text = request.name_contains.lower()
         prefix = request.name_prefix
         if not is_short_name(prefix):  # Only the escaped names of other protocols can match.
             prefix = escaped_prefix(prefix)

@@ -137,7 +137,8 @@ class AdminOperations:
         as dead only after a long silence, and if no partition loses its majority.
         """
         deadline = Deadline.of(call)
-        node_id, force = request.node_id, request.force
+        node_id = request.node_id
+        force = request.force
         check_within("node_id", node_id, 1, NODE_ID_MAX)
         await self.access.current(deadline)
         member = self.access.catalog.member(node_id)
@@ -308,7 +309,8 @@ class AdminOperations:
     async def list_operations(
         self, request: pb.ListOperationsRequest, call: Call
     ) -> pb.ListOperationsResponse:
-        size, after = page_size(request.page_size), after_of(request.page_token)
+        size = page_size(request.page_size)
+        after = after_of(request.page_token)
         if after is not None and not after.isdecimal():
             text = f"{request.page_token!r} is no page token of ListOperations"
             raise bad_request("page_token", text)

@@ -38,7 +38,8 @@ class AdminPlacement:
 
     async def reassign_replicas(self, request: own.ReassignReplicasRequest, call: Call) -> Empty:
         """Starts the moves. They are not operations, of which only 100 can run at a time."""
-        deadline, factor = Deadline.of(call), request.replication_factor
+        deadline = Deadline.of(call)
+        factor = request.replication_factor
         if request.validate_only:
             self.completed(request.assignments, factor)
             return Empty()
@@ -60,7 +61,8 @@ class AdminPlacement:
             await dedicate(self.access, topic, deadline)
 
         async def move(pair: tuple[own.ReplicaAssignment, tuple[int, ...]]) -> None:
-            partition, node_ids = pair[0].partition, pair[1]
+            partition = pair[0].partition
+            node_ids = pair[1]
 
             def make() -> c.SetDesiredReplicas:
                 self._check(partition, node_ids, topic)  # A node may have been drained meanwhile.

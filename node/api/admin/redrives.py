@@ -194,7 +194,8 @@ async def sources_of(
         names = [topic.name async for topic in topics if is_source(topic)]
         if sum(map(_stored_bytes, names)) <= SOURCES_BYTES_MAX:
             return names
-    found, room = dict[str, None](), SOURCES_BYTES_MAX
+    found = dict[str, None]()
+    room = SOURCES_BYTES_MAX
     request = pb.SummarizeDeadLettersRequest(dead_letter_topic=dead_letter_topic)
     within = Deadline(min(_SEARCH_S, Deadline.of(call).left_s() / 4))
     while True:

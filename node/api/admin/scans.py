@@ -66,7 +66,8 @@ async def scan_page(
     if first >= len(partitions) or position > OFFSET_MAX:
         raise bad_request("page_token", "does not belong to this request")
     request.position = position
-    answers, within = [], Deadline(min(_PAGE_S, deadline.left_s() / 2))
+    answers = []
+    within = Deadline(min(_PAGE_S, deadline.left_s() / 2))
     is_search = request.WhichOneof("wanted") is not None
     for index in range(first, len(partitions)):
         group_id = topic.group_ids[partitions[index]]

@@ -73,7 +73,8 @@ class SecurityApi:
     def __init__(self, service: SecurityAdmin, admission: Admission) -> None:
         self._service = service
         self._admission = admission
-        query, change = admission.query, admission.change
+        query = admission.query
+        change = admission.change
         self.who_am_i = query("WhoAmI", self._who_am_i, AUTHENTICATED)
         self.create_user = change("CreateUser", service.create_user, _create_user_rule)
         self.alter_user = change("AlterUser", service.alter_user, _alter_user_rule)

@@ -46,9 +46,11 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-ITEMS, ITEMS_MAX = 100, 1_000
+ITEMS = 100
+ITEMS_MAX = 1_000
 NODE_TIMEOUT_S = 0.5
-SAMPLE_S_MIN, SAMPLE_S_MAX = 1.0, 30.0
+SAMPLE_S_MIN = 1.0
+SAMPLE_S_MAX = 30.0
 SAMPLE_S_PER_COST = 0.000_8  # A unit of cost takes about 25 µs, so sampling uses 3 % of a core.
 
 _SAMPLE_TIMEOUT_S = 5.0
@@ -114,10 +116,13 @@ class AdminStatistics:
         answered = [one.node_id for one in answers if isinstance(one, pb.NodeStatistics)]
         cached = await self.sample(answered, deadline)
         sample = cached.sample
-        topics, subscriptions, totals = sample.topics, sample.subscriptions, sample.totals
+        topics = sample.topics
+        subscriptions = sample.subscriptions
+        totals = sample.totals
         if names and not is_surveyed(self.router.catalog):
             more = await self._sample_omitted(names, sample, answered, call)
-            topics, subscriptions = topics + more.topics, subscriptions + more.subscriptions
+            topics = topics + more.topics
+            subscriptions = subscriptions + more.subscriptions
         if names or not (call.may_list(None) and call.may_list(ALL_TOPICS, ALL_SUBSCRIPTIONS)):
             # The empty subscription name requires a right on the topic itself.
             topics = await _kept(
@@ -282,7 +287,8 @@ class AdminStatistics:
 
     async def sample(self, node_ids: Sequence[int], deadline: Deadline) -> TimedSample:
         """Returns a valid sample, or the previous one if its renewal takes long."""
-        now, previous = asyncio.get_running_loop().time(), self._cached
+        now = asyncio.get_running_loop().time()
+        previous = self._cached
         if previous is not None and previous.is_valid(now, self._shape(node_ids)):
             return previous
         renewal = self._start_renewal(node_ids)

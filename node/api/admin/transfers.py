@@ -67,7 +67,8 @@ class AdminTransfers:
     def _apply_limit(self) -> None:
         """The workers of a node have equal parts of its limit. There is none during an upgrade: an
         older leader reports no appends, so a limit below their rate would never let it finish."""
-        catalog, cluster = self._catalog, self._cluster
+        catalog = self._catalog
+        cluster = self._cluster
         limit = self._stored_limit()
         if limit is None:
             limit = cluster.host.options.transfer_bytes_per_s
@@ -111,7 +112,8 @@ class AdminTransfers:
             if operation.kind == OperationKind.ADD_NODE
         )
         share = max(0, added - len(catalog.unsettled_groups())) / max(1, catalog.partition_count)
-        count = size = 0.0
+        count = 0.0
+        size = 0.0
         async for group in PacedItems(self._cluster.groups(), _GROUPS_AT_ONCE):
             row = catalog.group(group.group_id) if group.is_leader else None
             if row is not None and (topic := catalog.topic(row.owner)) is not None:

@@ -22,7 +22,8 @@ def node_info(catalog: Catalog, workers: Sequence[pb.NodeInfo]) -> pb.NodeInfo:
     node = pb.NodeInfo()
     node.CopyFrom(workers[0])
     best = min(workers, key=lambda w: (w.state == pb.NODE_STATE_DEAD, bool(w.connection_trouble)))
-    node.state, node.connection_trouble = best.state, best.connection_trouble
+    node.state = best.state
+    node.connection_trouble = best.connection_trouble
     node.clock_skew_ms = best.clock_skew_ms
     node.silent_ms = min(one.silent_ms for one in workers)
     node.replica_count = sum(one.replica_count for one in workers)

@@ -25,8 +25,10 @@ from node.base.rpc.errors import RequestRefused
 logger = logging.getLogger("audit")
 logger.setLevel(logging.INFO)  # Audit entries do not depend on `log_level`.
 
-DENIALS_PER_S, DENIALS_BURST = 100, 1_000
-_TEXT_LENGTH_MAX, _ITEMS_MAX = 1_000, 100
+DENIALS_PER_S = 100
+DENIALS_BURST = 1_000
+_TEXT_LENGTH_MAX = 1_000
+_ITEMS_MAX = 100
 # The address of a mirror's source is refused if it has a login, but only after it is audited.
 _LOGIN_IN_ADDRESS = re.compile(r"[@?]")
 

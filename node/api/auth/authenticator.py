@@ -47,7 +47,8 @@ class _SharedRefresh:
     def __init__(self, access: CatalogAccess) -> None:
         self._access = access
         self._lock = asyncio.Lock()
-        self._last_begun = self._last_finished = 0
+        self._last_begun = 0
+        self._last_finished = 0
         self._is_fresh = False
 
     async def run(self) -> bool:
@@ -279,7 +280,8 @@ class Authenticator:
         if isinstance(presented, ScramProof):
             return None  # It may be a guess, so it must pass the limit on failures.
         if isinstance(presented, ClientCertificate):
-            name, expires_at_ms = presented.common_name, presented.expires_at_ms
+            name = presented.common_name
+            expires_at_ms = presented.expires_at_ms
             return self._user(name, AuthMethod.CERTIFICATE, expires_at_ms=expires_at_ms)
         if isinstance(presented, SignedRequest):
             key = self._catalog.tokens.get(presented.key_id)
@@ -326,9 +328,11 @@ class Authenticator:
         if known is not None and not self.why_invalid(known):
             return known  # It was verified on another connection.
         if user is not None and user.imported_hash:
-            check, stored = imported_hashes.matches, user.imported_hash
+            check = imported_hashes.matches
+            stored = user.imported_hash
         else:
-            check, stored = scram.matches, (user.scram_sha256 or user.scram_sha512) if user else ""
+            check = scram.matches
+            stored = (user.scram_sha256 or user.scram_sha512) if user else ""
         matches = await asyncio.to_thread(check, credentials.password, stored)
         if user is None or not matches:
             raise _rejected("the user name or password is wrong")

@@ -73,7 +73,8 @@ class Authorizer:
         """Returns whether a deny entry applies, for what needs no allowing entry."""
         denies = self._denies_of(principal)
         if (channel := permission.channel) is not None:
-            action, user = permission.action, principal.name
+            action = permission.action
+            user = principal.name
             if any(rules.refuses_channel(action, channel, user) for rules in denies):
                 return True
         elif any(rules.refuses(permission) for rules in denies):
@@ -183,7 +184,8 @@ class Authorizer:
         A pattern such as `amq.gen-*` cannot tell one team's queues from another's, so it covers
         only the principal's own.
         """
-        namespace, is_owner = namespace_of(queue), server_named.is_owner(principal, queue)
+        namespace = namespace_of(queue)
+        is_owner = server_named.is_owner(principal, queue)
         is_implied = permission.is_for_sending or (is_owner and permission.action in _OWNER_ACTIONS)
         patterns = ("", ALL_TOPICS, f"{namespace}/*", queue)
         if is_implied and self.is_user_of(principal, namespace):

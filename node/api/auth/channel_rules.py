@@ -23,7 +23,8 @@ from node.store.metadata.topics.model import (
 
 CHANNEL_BYTES_MAX = 1_024
 
-_USER, _CLIENT_ID = "${user}", "${client_id}"
+_USER = "${user}"
+_CLIENT_ID = "${client_id}"
 _VARIABLE = re.compile(r"\$\{(?:user|client_id)\}")
 # Such a value would change the levels of a filter, or reach the topics that wildcards spare.
 _UNFIT_VALUE = re.compile(r"\A\Z|\A\$|[/+#]")

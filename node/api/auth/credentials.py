@@ -71,7 +71,8 @@ Credentials = Password | BearerToken | SignedRequest | ScramProof
 def parse_authorization(header: str) -> Credentials:
     """Parses the value of an `authorization` header. Raises RequestRefused."""
     scheme, _, value = header.strip().partition(" ")
-    scheme, value = scheme.lower(), value.strip()
+    scheme = scheme.lower()
+    value = value.strip()
     if len(header) > AUTHORIZATION_BYTES_MAX:
         problem = f"has more than {AUTHORIZATION_BYTES_MAX} bytes"
     elif scheme == "bearer" and value:

@@ -59,7 +59,8 @@ class DenyRules:
         self._harmless: set[tuple[str, str]] = set()  # These exchanges lead to nothing denied.
 
     def refuses(self, permission: Permission) -> bool:
-        action, topic = permission.action, permission.topic
+        action = permission.action
+        topic = permission.topic
         refusing = _REFUSING[action]
         if permission.effects:
             if any(map(self.refuses, permission.effects)):

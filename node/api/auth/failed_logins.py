@@ -11,8 +11,10 @@ from dataclasses import dataclass, field
 from cluster.api import TokenBucket
 from node.base.rpc.errors import RequestRefused, throttled
 
-USER_FAILURES_BURST, USER_FAILURES_PER_S = 10, 1
-HOST_FAILURES_BURST, HOST_FAILURES_PER_S = 50, 5
+USER_FAILURES_BURST = 10
+USER_FAILURES_PER_S = 1
+HOST_FAILURES_BURST = 50
+HOST_FAILURES_PER_S = 5
 TURN_WAIT_S_MAX = 5.0
 _BUCKETS_MAX = 20_000
 _USER_LENGTH_MAX = 200
@@ -66,7 +68,8 @@ class FailedLogins:
         A client that fails in a loop then cannot take every attempt that the limit allows.
         A refusal that takes the last one becomes FailedAtLimit.
         """
-        loop, key = asyncio.get_running_loop(), _keys(host, user)[0]
+        loop = asyncio.get_running_loop()
+        key = _keys(host, user)[0]
         give_up_at = loop.time() + TURN_WAIT_S_MAX
         line = self._lines.setdefault(key, _WaitingLine())
         line.length += 1

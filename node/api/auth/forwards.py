@@ -42,11 +42,14 @@ from node.store.metadata.topics.names import DEAD_LETTER_QUEUE, NAME_BYTES_MAX, 
 from node.v1.transient_pb2 import TransientQueueDefinition
 
 _TURN_US = 10_000
-_MATCH_US, _VISIT_US, _LISTING_US = 10, 60, 500
+_MATCH_US = 10
+_VISIT_US = 60
+_LISTING_US = 500
 _NAMES_PER_LISTING = 256
 _POLICY_FIELDS = (*DEAD_LETTER_FIELDS, "alternate_exchange")
 # The other scans are named by their patterns.
-_ENTRIES, _IN_MEMORY = "entries", "in memory"
+_ENTRIES = "entries"
+_IN_MEMORY = "in memory"
 
 
 class Place(NamedTuple):
@@ -247,7 +250,8 @@ class ForwardIndex:
             self._start(_IN_MEMORY, self._scan_memory(), is_first=is_first)
 
     def _follow_policies(self) -> None:
-        old, new = self._policies, policies_of(self._catalog)
+        old = self._policies
+        new = policies_of(self._catalog)
         self._policies = new
         if old is new or not (old.sets(*_POLICY_FIELDS) or new.sets(*_POLICY_FIELDS)):
             return
@@ -270,7 +274,8 @@ class ForwardIndex:
             yield _MATCH_US
 
     def _scan_memory(self) -> Steps[None]:
-        catalog, seen = self._catalog, set[Place]()
+        catalog = self._catalog
+        seen = set[Place]()
         for mapping in self._mappings.all():
             if mapping.row.kind != MQTT_INBOUND_KIND:
                 continue
@@ -405,7 +410,8 @@ class ForwardIndex:
 
     def _dead_letters(self, source: Place, row: Subscription) -> list[Forward]:
         settings = settings_with_policies(self._catalog, row)
-        targets, key = [], None
+        targets = []
+        key = None
         if settings.dead_letter_topic:
             with ignoring("BAD_NAME"):  # Only a restore can store an unchecked name.
                 targets.append(topic_place(full_name(settings.dead_letter_topic)))

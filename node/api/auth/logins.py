@@ -92,7 +92,8 @@ class LoginStore:
         match = _SECRET.fullmatch(secret)
         if match is None:
             return pb.LoginResponse()
-        node_id, request = int(match[1]), pb.LoginRequest(digest=_digest(secret), end=end)
+        node_id = int(match[1])
+        request = pb.LoginRequest(digest=_digest(secret), end=end)
         if node_id == self._cluster.node_id:
             return await self._answer(request)
         if node_id not in self._cluster.peers:

@@ -74,7 +74,8 @@ class NamespaceUsage:
                 self._shares[node_id] = shares
 
     async def _measure(self) -> NamespaceShares:
-        shares, pace = NamespaceShares(), WorkPace()
+        shares = NamespaceShares()
+        pace = WorkPace()
         await log_instance_sizes(self._router, pace)
         for quota in self._catalog.storage_quotas():
             pool = self._catalog.shared_groups()
@@ -86,7 +87,8 @@ class NamespaceUsage:
         return shares
 
     def _share_of(self, group_id: int, namespace: str) -> int:
-        local, group = self._router.local(group_id), self._catalog.host_group(group_id)
+        local = self._router.local(group_id)
+        group = self._catalog.host_group(group_id)
         if local is None or group is None:
             return 0
         try:

@@ -124,7 +124,8 @@ class OidcVerifier:
 
     def _principal(self, claims: dict[str, Any], key_id: str) -> Principal:
         options = self._options
-        subject, groups = claims.get(options.subject_claim), claims.get(options.groups_claim, [])
+        subject = claims.get(options.subject_claim)
+        groups = claims.get(options.groups_claim, [])
         if not isinstance(subject, str) or not 1 <= len(subject) <= 255:
             raise ValueError(f"its claim {options.subject_claim} is not 1 to 255 characters")
         subject.encode()  # JSON can carry lone surrogates, which no later step could encode.
@@ -181,7 +182,8 @@ def _discover(options: OidcOptions) -> str:
 
 
 def _document(url: str, options: OidcOptions) -> object:
-    give_up_at, attempts = time.monotonic() + _TIMEOUT_S, 0
+    give_up_at = time.monotonic() + _TIMEOUT_S
+    attempts = 0
     while True:
         try:
             return json.loads(_get(url, options))

@@ -41,7 +41,8 @@ class PrincipalQuotas:
 
     async def prepare_entry(self, principal: Principal, connection_id: str) -> None:
         """Claims a slot from the other workers if `enter`, which must follow at once, needs one."""
-        name, limit = principal.name, self._limit(principal, "connections_max")
+        name = principal.name
+        limit = self._limit(principal, "connections_max")
         is_new = connection_id not in self._calls.get(name, ())
         lacks_slot = is_new and not self.spare_slots[name] and self.connection_count(name) < limit
         if lacks_slot and self.claim_slot is not None:

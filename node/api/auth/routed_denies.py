@@ -142,7 +142,8 @@ class RoutedDenies:
     def _upstream(self, rules: DenyRules, first: list[_Step]) -> Iterator[tuple[_Step, set[str]]]:
         """Searches breadth-first back along the routes. Yields each step with the denied sources
         that enter there, and gives up with ANY_SOURCE after FORWARDING_BINDINGS_MAX steps."""
-        catalog, forwards = self._catalog, forwards_of(self._catalog)
+        catalog = self._catalog
+        forwards = forwards_of(self._catalog)
         # Mirrored routes feed nothing but copies.
         is_copy = is_standing_by(catalog, catalog.topic_by_name(first[0].place.resource))
         pending: list[Iterable[_Step]] = [first]
@@ -150,7 +151,8 @@ class RoutedDenies:
         seen_keys: set[object] = set()
         count = -len(first)
         for step in chain.from_iterable(pending):  # The list grows.
-            place, route = step.place, step.route
+            place = step.place
+            route = step.route
             binding = route if isinstance(route, StoredBinding) else None
             inbound = () if step.is_outbound else self._inbound(rules, place)
             is_new = (place, step.is_outbound) not in seen
@@ -205,7 +207,8 @@ class RoutedDenies:
 
     def _sources(self, step: _Step) -> Iterator[_Step]:
         """Yields what feeds a place through bindings and outbound mappings, or as its original."""
-        catalog, place = self._catalog, step.place
+        catalog = self._catalog
+        place = step.place
         topic = None if place.is_exchange else catalog.topic_by_name(place.resource)
         for binding in self._bindings_to(place, topic):
             yield _Step(Place(binding.namespace, binding.source, True), binding, step.is_outbound)
@@ -213,7 +216,8 @@ class RoutedDenies:
             return
         for name in former_names(topic.name, topic.former_names):
             yield _Step(topic_place(name), None, step.is_outbound)
-        forwards, outbound = forwards_of(catalog), self._mappings.outbound()
+        forwards = forwards_of(catalog)
+        outbound = self._mappings.outbound()
         for row in catalog.objects_of_topic(topic.topic_id):
             is_alias = row.kind == QUEUE_KIND and row.name != topic.name
             if is_alias and forwards.leading_to(alias := topic_place(row.name)):

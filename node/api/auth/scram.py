@@ -13,7 +13,8 @@ from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-SHA_256, SHA_512 = "SCRAM-SHA-256", "SCRAM-SHA-512"
+SHA_256 = "SCRAM-SHA-256"
+SHA_512 = "SCRAM-SHA-512"
 # SCRAM clients repeat this work on every connection, and Kafka allows no more than this.
 ITERATIONS = 16_384
 _SALT_BYTES = 16
@@ -39,7 +40,8 @@ def make_verifier(
 
 
 def verifier_of(password: SaltedPassword, mechanism: str) -> str:
-    digest, salted = DIGESTS[mechanism], password.value
+    digest = DIGESTS[mechanism]
+    salted = password.value
     stored_key = hashlib.new(digest, hmac.digest(salted, b"Client Key", digest)).digest()
     server_key = hmac.digest(salted, b"Server Key", digest)
     encoded = [b64encode(part).decode() for part in (password.salt, stored_key, server_key)]

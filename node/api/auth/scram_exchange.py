@@ -62,7 +62,8 @@ class ScramExchange:
             proof = b64decode(found[4])
         except ValueError:
             raise _malformed("final") from None
-        digest, transcript = DIGESTS[self.mechanism], self._transcript + b"," + found[1]
+        digest = DIGESTS[self.mechanism]
+        transcript = self._transcript + b"," + found[1]
         for verifier in (self._verifier, *self._former):
             stored_key, server_key = map(b64decode, verifier.split("$")[2].split(":"))
             if _proves(proof, stored_key, transcript, digest):

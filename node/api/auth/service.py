@@ -31,7 +31,8 @@ from node.store.metadata.security.model import (
 )
 from quorumq.v1 import security_pb2 as pb
 
-PASSWORD_BYTES_MIN, PASSWORD_BYTES_MAX = 8, 1_024
+PASSWORD_BYTES_MIN = 8
+PASSWORD_BYTES_MAX = 1_024
 DESCRIPTION_BYTES_MAX = 200
 TOKEN_TTL_MS_MAX = 100 * 365 * 86_400_000
 
@@ -63,7 +64,10 @@ class SecurityAdmin:
 
     async def alter_user(self, request: pb.AlterUserRequest, call: Call) -> pb.AlterUserResponse:
         messages.check_user_name(request.name)
-        sha256 = sha512 = imported_hash = import_id = ""
+        sha256 = ""
+        sha512 = ""
+        imported_hash = ""
+        import_id = ""
         if request.password:
             earlier = await self._earlier_verifiers(request.name, call)
             sha256, sha512 = await _verifiers(request.password, earlier)
@@ -191,7 +195,8 @@ class SecurityAdmin:
     async def grant_access(
         self, request: pb.GrantAccessRequest, call: Call
     ) -> pb.GrantAccessResponse:
-        deadline, rules = Deadline.of(call), messages.acl_rules(request.entries)
+        deadline = Deadline.of(call)
+        rules = messages.acl_rules(request.entries)
         await self.access.current(deadline)
         added = sum(rule not in self._catalog.acls for rule in rules)
         await self._change_catalog(s.AddAcls(rules=rules), deadline, _version_of(rules))
@@ -200,7 +205,8 @@ class SecurityAdmin:
     async def revoke_access(
         self, request: pb.RevokeAccessRequest, call: Call
     ) -> pb.RevokeAccessResponse:
-        deadline, rules = Deadline.of(call), messages.acl_rules(request.entries)
+        deadline = Deadline.of(call)
+        rules = messages.acl_rules(request.entries)
         await self.access.current(deadline)
         removed = sum(rule in self._catalog.acls for rule in rules)
         await self._change_catalog(s.RemoveAcls(rules=rules), deadline, _version_of(rules))
@@ -224,7 +230,8 @@ class SecurityAdmin:
         limits_sessions = request.quota.HasField("mqtt_sessions_max")
         version = features.SESSION_USERS if limits_sessions else features.SECURITY
         await self._change_catalog(command, Deadline.of(call), version)
-        principal, namespace = command.quota.principal, command.quota.namespace
+        principal = command.quota.principal
+        namespace = command.quota.namespace
         unlimited = StoredQuota(principal=principal, namespace=namespace)
         quota = self._catalog.quotas.get((principal, namespace), unlimited)
         return pb.SetQuotaResponse(quota=messages.quota_message(quota))

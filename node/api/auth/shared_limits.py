@@ -56,7 +56,8 @@ class SharedLimits:
 
     async def follow_workers(self) -> NoReturn:
         """Turns sharing on while the catalog lists other workers of this node."""
-        catalog, own_id = self._cluster.catalog, self._cluster.node_id
+        catalog = self._cluster.catalog
+        own_id = self._cluster.node_id
         while True:
             workers = catalog.workers_of(catalog.machine_of(own_id))
             self._siblings = [one.node_id for one in workers if one.node_id != own_id]
@@ -69,7 +70,8 @@ class SharedLimits:
 
     async def _ask_siblings(self, method: PeerMethod[Q, R], request: Q) -> list[R]:
         """Returns the answers of the other workers that answer in time."""
-        calls, alive = self._cluster.calls, list(filter(self._cluster.is_alive, self._siblings))
+        calls = self._cluster.calls
+        alive = list(filter(self._cluster.is_alive, self._siblings))
         answers = await ask_each(alive, lambda one: calls.try_ask(one, method, request, _TIMEOUT_S))
         return [answer for answer in answers if answer is not None]
 
@@ -131,7 +133,8 @@ class SharedLimits:
                 self._claiming.discard(principal)
 
     def _held(self, principal: str) -> int:
-        used, spare = self._quotas.connection_count(principal), self._quotas.spare_slots[principal]
+        used = self._quotas.connection_count(principal)
+        spare = self._quotas.spare_slots[principal]
         return used + spare + (principal in self._claiming)
 
     async def _count_slots(self, request: pb.ConnectionSlotsRequest) -> pb.ConnectionSlots:

@@ -61,8 +61,10 @@ class RootToken:
             elif len(secret) < ROOT_TOKEN_LENGTH_MIN:
                 problem = f"has fewer than {ROOT_TOKEN_LENGTH_MIN} characters"
             else:
-                self.digest, self._problem = digest_of(secret), ""
+                self.digest = digest_of(secret)
+                self._problem = ""
                 return
         if problem != self._problem:
             logger.warning("root cannot log in: auth_root_token_file %s %s", self._path, problem)
-        self.digest, self._problem = b"", problem
+        self.digest = b""
+        self._problem = problem

@@ -188,7 +188,8 @@ class DestinationApi:
 
     def visible_names(self, pattern: str, context: RequestContext, *, of_topics: bool) -> list[str]:
         """Returns the matching topics or queues on which the caller has any right."""
-        directory, namespace = self.directory, context.namespace
+        directory = self.directory
+        namespace = context.namespace
         if of_topics:
             found = (
                 (name, _seeing(one.name)) for name, one in directory.topics(namespace, pattern)
@@ -294,7 +295,8 @@ class DestinationApi:
 
         It does nothing if the cluster is too old or too full, or if the name is taken.
         """
-        topic, key = self._catalog.topic_by_name(target.resource), holding_key(target.resource)
+        topic = self._catalog.topic_by_name(target.resource)
+        key = holding_key(target.resource)
         if topic is None or self._catalog.counters.machine_version < features.DELAYED_TOPICS:
             return
         declarations = self._queues.declarations
@@ -351,7 +353,8 @@ class DestinationApi:
     async def open_subscriber(self, subscriber: Subscriber, context: RequestContext) -> NamedQueue:
         """Returns the subscriber's queue, and adds missing members. An existing queue is kept."""
         if (queue := await self.find_queue(subscriber.name, context)) is None:
-            start, topic = StartPosition(), ""
+            start = StartPosition()
+            topic = ""
             for name in subscriber.topics:
                 if not is_pattern(name):
                     topic = (await self.open_topic(name, context)).name
@@ -443,7 +446,8 @@ class DestinationApi:
         Without `takes_messages` it only reserves the name, and does not wait for other nodes.
         """
         with AS_REFUSALS, await self._admission.admit("DeclareExclusiveQueue", context):
-            authorizer, key = context.authorizer, context.queue_key(name)
+            authorizer = context.authorizer
+            key = context.queue_key(name)
             if authorizer and not authorizer.is_user_of(context.principal, context.namespace):
                 who = context.principal.name
                 raise denied(f"{who} has no right in the namespace {context.namespace}")
@@ -523,7 +527,8 @@ class DestinationApi:
         """Returns the queue of this name, even if another caller has chosen its settings."""
         if name != DEAD_LETTER_QUEUE:
             await self.open_dead_letter_queue(context)
-        key, declarations = context.queue_key(name), self._queues.declarations
+        key = context.queue_key(name)
+        declarations = self._queues.declarations
         for _ in range(_ATTEMPTS_MAX):
             queue = await declarations.declare(key, name, with_chosen_name(key, spec), context)
             if queue := queue or await declarations.find(key, context, fresh=True):

@@ -31,7 +31,8 @@ from node.store.metadata.topics.names import escape, unescape
 from node.store.metadata.topics.topic_settings import settings_of
 
 # If a queue and a topic have the same name, the later one is stored in a topic with its suffix.
-QUEUE_SUFFIX, TOPIC_SUFFIX = "__queue", "__topic"
+QUEUE_SUFFIX = "__queue"
+TOPIC_SUFFIX = "__topic"
 # A subscriber's queue shares its topic, so messages for it alone go to a queue with this suffix.
 DIRECT_SUFFIX = "__direct"
 ATTRIBUTE = "activemq"
@@ -276,7 +277,8 @@ class DestinationDirectory:
     def _is_crowded(self, namespace: str, start: str) -> bool:
         """Returns whether too many shared topics begin like this. That is checked again only after
         a tenth of the allowed number may have been deleted."""
-        shared, most = self._catalog.shared, survey.SURVEYED_MAX
+        shared = self._catalog.shared
+        most = survey.SURVEYED_MAX
         if (count := shared.count_in(namespace)) <= most:
             return False
         if abs(count - self._crowded.get((namespace, start), -most)) < most // 10:
@@ -315,7 +317,8 @@ class DestinationDirectory:
 
 def _matching(names: list[str], pattern: str) -> Iterator[str]:
     """Scans only the sorted names that begin like the pattern."""
-    start, wanted = _start_of(pattern), pattern.split(".")
+    start = _start_of(pattern)
+    wanted = pattern.split(".")
     for place in range(bisect_left(names, start), len(names)):
         if not names[place].startswith(start):
             return

@@ -47,10 +47,12 @@ class TemporaryTopic:
 
     def __init__(self, queues: NamedQueues, live: LiveFanOut, storage_id: str) -> None:
         self._subscriptions: dict[ExclusiveQueue, LiveSubscription] = {}
-        self._queues, self._live = queues, live
+        self._queues = queues
+        self._live = live
         # In a space of its own, its costly selectors delay no other topic.
         self._space = Space(SpaceKind.TEMPORARY_TOPIC, storage_id)
-        self._is_delivering = self._is_waiting = False
+        self._is_delivering = False
+        self._is_waiting = False
 
     def subscribe(self, owner: QueueOwner, selector: Selector | None) -> ExclusiveQueue:
         """Returns the subscriber's mailbox, which ends with its consumer."""
@@ -68,15 +70,18 @@ class TemporaryTopic:
         return 0 if self._is_delivering else 1
 
     def deliver(self, message: SourcedMessage) -> None:
-        record, self._is_delivering = message.record, True
-        data, values = record.SerializeToString(), selector_lookup(record)
+        record = message.record
+        self._is_delivering = True
+        data = record.SerializeToString()
+        values = selector_lookup(record)
         self._live.deliver(LiveMessage(self._space, "", data, values), self._delivered)
         self._is_waiting = self._is_delivering
 
     def _delivered(self, _count: int) -> None:
         if self._is_waiting:
             asyncio.get_running_loop().call_soon(self.wake)
-        self._is_delivering = self._is_waiting = False
+        self._is_delivering = False
+        self._is_waiting = False
 
     def cancelled(self, why: RequestRefused) -> None:
         for mailbox in list(self._subscriptions):

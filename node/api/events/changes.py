@@ -165,7 +165,8 @@ class ChangeEvents:
         return _Before(event, target)
 
     async def _after(self, before: _Before, response: object) -> StoredEvent | None:
-        event, target = before.event, before.target
+        event = before.event
+        target = before.target
         current = target.current() if target else None
         match _EFFECTS[event.operation]:
             case _Effect.DELETES if isinstance(response, queues_pb2.DeleteQueueResponse):

@@ -163,7 +163,8 @@ def _is_loss(event: StoredEvent) -> bool:
 
 
 def _may_see(event: StoredEvent, context: RequestContext) -> bool:
-    resource, authorizer = event.resource, context.authorizer
+    resource = event.resource
+    authorizer = context.authorizer
     if authorizer is None:
         return True
     for name in resource.former_names:
@@ -202,7 +203,8 @@ def _may_see_key(resource: EventResource, key: str, context: RequestContext) -> 
 
 
 def _shown(event: StoredEvent, context: RequestContext) -> pb.Event:
-    resource, caller = event.resource, event.caller
+    resource = event.resource
+    caller = event.caller
     shows_host = caller.principal == context.principal.name or context.may_list(None)
     return pb.Event(
         number=event.number,

@@ -63,7 +63,8 @@ class RoutingApi:
         self._topology = core.topology
         self._admission = admission
         self._new_publisher = partial(ExchangePublisher, core, admission, usage, disk)
-        query, change = admission.query, admission.change
+        query = admission.query
+        change = admission.change
         self.declare_exchange = change("DeclareExchange", self._declare, _declare_rule)
         self.get_exchange = query("GetExchange", self._get, partial(_named_rule, Action.DESCRIBE))
         self.list_exchanges = query("ListExchanges", self._list_exchanges, AUTHENTICATED)
@@ -153,7 +154,8 @@ class RoutingApi:
     async def _declare(
         self, request: pb.DeclareExchangeRequest, context: RequestContext
     ) -> pb.DeclareExchangeResponse:
-        wanted, catalog = forms.stored_exchange(request, context), self._core.catalog
+        wanted = forms.stored_exchange(request, context)
+        catalog = self._core.catalog
         await self._review_exchange(wanted.namespace, wanted.name, context)
         may_change = context.has(exchange_right(Action.ADMIN, wanted.namespace, wanted.name))
         if not may_change and catalog.exchange(wanted.namespace, wanted.name):
@@ -257,7 +259,8 @@ async def _routed(publisher: ExchangePublisher, request: pb.PublishRequest) -> l
         forms.checked_text("additional_routing_keys", k) for k in request.additional_routing_keys
     ]
     messages: list[RoutedMessage] = []
-    copies = headers = 0
+    copies = 0
+    headers = 0
     for record in request.records:
         if (headers := headers + len(record.headers)) > _HEADERS_PER_TURN:
             headers = 0

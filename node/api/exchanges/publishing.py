@@ -198,7 +198,8 @@ class ExchangePublisher(OrderedPublisher):
         if (refused := self._storage_refusal()) is not None:
             failures = [refused if message.route.topic_ids else None for message in messages]
         if (authorizer := self._context.authorizer) is not None:
-            size, has_denies = 0, authorizer.has_denies(self._context.principal)
+            size = 0
+            has_denies = authorizer.has_denies(self._context.principal)
             for place, (route, data, _) in enumerate(messages):
                 failures[place] = failures[place] or self._reply_denial(data)
                 if has_denies:
@@ -214,7 +215,8 @@ class ExchangePublisher(OrderedPublisher):
             self._held_bytes += held
             done = partial(self._release_and_answer, held, done)
         # A caller without a deadline may never retry, so it is blocked instead of refused.
-        waits, until = self._context.deadline is None, self._deadline().at
+        waits = self._context.deadline is None
+        until = self._deadline().at
         self._core.copies.send(
             self._sequence, messages, failures, until, done, waits_for_disk=waits, user=self._user
         )
@@ -342,7 +344,8 @@ class ExchangePublisher(OrderedPublisher):
 
     def _route_denial(self, route: Route) -> RequestRefused | None:
         """Refuses the whole message if one of its copies is denied, without saying which."""
-        context, checked = self._context, (route, self._core.catalog.edits)
+        context = self._context
+        checked = (route, self._core.catalog.edits)
         if checked != self._undenied and any(map(context.is_denied, route_effects(route))):
             text = "is denied 'produce' on a queue or an exchange that the message would reach"
             refused = denied(f"{context.principal.name} {text}")

@@ -116,7 +116,8 @@ def _stored_binding(namespace: str, binding: pb.Binding) -> StoredBinding:
 async def with_arguments(
     request: pb.BindRequest | pb.UnbindRequest, context: RequestContext
 ) -> list[StoredBinding]:
-    rows, count = [], 0
+    rows = []
+    count = 0
     for row, binding in zip(stored_bindings(request, context), request.bindings, strict=True):
         rows.append(replace(row, arguments=stored_arguments(binding.arguments)))
         if (count := count + len(binding.arguments)) > _ARGUMENTS_PER_TURN:
@@ -170,11 +171,13 @@ def exchange_page(
 def binding_page(
     core: RoutingCore, request: pb.ListBindingsRequest, context: RequestContext
 ) -> pb.ListBindingsResponse:
-    size, after = paging.page_size(request.page_size), paging.after_of(request.page_token) or "0"
+    size = paging.page_size(request.page_size)
+    after = paging.after_of(request.page_token) or "0"
     if not (after.isascii() and after.isdigit()):
         raise bad_request("page_token", "is not a token of this list")
     rest = _selected(core.catalog, request, context, after=int(after))
-    response, last = pb.ListBindingsResponse(), 0
+    response = pb.ListBindingsResponse()
+    last = 0
     for row in islice(rest, _EXAMINED_MAX):
         last = row.number
         if _may_see_binding(core, row, context):
@@ -189,7 +192,8 @@ def binding_page(
 def _selected(
     catalog: RoutingTables, request: pb.ListBindingsRequest, context: RequestContext, *, after: int
 ) -> Iterator[StoredBinding]:
-    namespace, rows = context.resolve_namespace(request.namespace), catalog.bindings
+    namespace = context.resolve_namespace(request.namespace)
+    rows = catalog.bindings
     if request.source and not request.all_namespaces:
         rows = catalog.bindings_from(namespace, request.source)
     elif request.queue and not request.all_namespaces:

@@ -24,7 +24,9 @@ class MirrorApi:
     def __init__(self, service: MirrorService, admission: Admission) -> None:
         self._service = service
         self._admission = admission
-        query, change, feed = admission.query, admission.change, service.catalog_feed
+        query = admission.query
+        change = admission.change
+        feed = service.catalog_feed
         self.create_mirror = change("CreateMirror", service.create, IMPORT_ALL)
         self.get_mirror = query("GetMirror", service.get, _STATUS)
         self.list_mirrors = query("ListMirrors", service.list, _STATUS)

@@ -31,7 +31,8 @@ from node.v1.groups_pb2 import STORED_GROUP_TYPE_SHARE, GroupRecord
 from quorumq.v1.messaging_pb2 import StartPosition
 
 _EARLIEST = StartPosition(earliest={}).SerializeToString()
-_ROW_US, _CHECK_US = 100, 10
+_ROW_US = 100
+_CHECK_US = 10
 _NOT_UPGRADED = "all nodes of this cluster must be upgraded first"
 
 Place = tuple[str, str]  # a topic's id at the source, and a group's key
@@ -91,7 +92,8 @@ class GroupSink:
 
     async def put_configs(self, configs: Mapping[str, GroupConfigs], kept: Collection[str]) -> None:
         """Deletes the copied configs of other groups, unless those are `kept`."""
-        rows, values = [], {}
+        rows = []
+        values = {}
         for row in list(self._catalog.objects_of(GROUP_CONFIG_KIND)):
             if (key := key_of(row)) not in configs and key not in kept and self._is_copied(row):
                 rows.append(MirroredRow(key=mirrored_row(row).key))
@@ -117,7 +119,8 @@ class GroupSink:
         sent = set()
         topics = defaultdict[str, set[str]](set)
         for topic_id, key in sorted(places):
-            old, topic = known.get((topic_id, key)), self._run.copy_of(topic_id)
+            old = known.get((topic_id, key))
+            topic = self._run.copy_of(topic_id)
             if topic is None or key not in groups:
                 wanted.add(old.source_id if old else "")
                 continue
@@ -171,7 +174,8 @@ class GroupSink:
         if has_members(known) or is_listed:
             return []
         record = GroupRecord(name=group.name, owner=known.owner, generation=known.generation)
-        record.cluster_id, record.protocol_type = self._catalog.cluster_id, CONSUMER_PROTOCOL_TYPE
+        record.cluster_id = self._catalog.cluster_id
+        record.protocol_type = CONSUMER_PROTOCOL_TYPE
         if group.is_shared:
             record.type, record.protocol_type = GroupType.SHARE.value, GroupType.SHARE.name.lower()
         record.topics.extend(sorted(topics.union(known.topics)))

@@ -205,7 +205,8 @@ class PartitionSink:
     def append(self, copied: CopiedBatch) -> Steps[Command]:
         """Dates the batch by its records, as Kafka's retention does, but never in the future.
         Raises RequestRefused."""
-        base_offset, span = copied.base_offset, copied.next_offset - copied.base_offset
+        base_offset = copied.base_offset
+        span = copied.next_offset - copied.base_offset
         if not copied.offsets:
             return c.Append(OWN_STAMP, b"", span, expected_next_offset=base_offset, kept=0)
         try:

@@ -80,7 +80,8 @@ class QueueSink:
         self._leader = api.mirrors.drained_queues
         self._run = run
         self._name = name
-        self._session, self._numbers = secrets.token_hex(8), count()
+        self._session = secrets.token_hex(8)
+        self._numbers = count()
         # No leader reports the bytes of a backlog. This bounds them while nobody else has appended.
         self._backlog_bytes: int | None = None
         self._next_offset = 0
@@ -118,7 +119,8 @@ class QueueSink:
         bytes_max = self._rules(queue).length_bytes_max
         if bytes_max is not None and len(records[0].value) > bytes_max:
             raise UnstorableMessage(f"it exceeds the queue's limit of {bytes_max} bytes")
-        fitting, batch_room = 0, min(_BATCH_BYTES_MAX, queue.topic_config.batch_bytes_max)
+        fitting = 0
+        batch_room = min(_BATCH_BYTES_MAX, queue.topic_config.batch_bytes_max)
         for record in records[:room]:
             batch_room -= record.ByteSize()
             body_room -= len(record.value)
@@ -227,7 +229,8 @@ class QueueSink:
 
         The leader's refusal would come too late for a queue that drops or dead-letters the excess.
         """
-        rules, unlimited = self._rules(queue), float("inf")
+        rules = self._rules(queue)
+        unlimited = float("inf")
         if not rules.has_length_limit:
             return None, unlimited
         backlog = await self._backlog(queue)
@@ -246,14 +249,16 @@ class QueueSink:
             topic=queue.topic, name=queue.subscription, refresh=True
         )
         response = await self._api.admin.describe_subscription(request, own_context(self._run))
-        backlog = next_offset = 0
+        backlog = 0
+        next_offset = 0
         for partition in response.partitions:
             if partition.HasField("error"):
                 raise RequestRefused.from_error(partition.error)
             backlog += partition.backlog_records
             next_offset += partition.next_offset
         if not backlog or next_offset != self._next_offset:
-            self._backlog_bytes, self._next_offset = None if backlog else 0, next_offset
+            self._backlog_bytes = None if backlog else 0
+            self._next_offset = next_offset
         return backlog
 
 

@@ -89,7 +89,8 @@ class StreamSink:
         await self._store(())
 
     def _row_keys(self, kind: bytes) -> Iterator[str]:
-        mirror, after = self._run.row.number, b""
+        mirror = self._run.row.number
+        after = b""
         while pages := self._catalog.mirror_pages(mirror, kind, _PAGES_AT_ONCE, after):
             after = pages[-1][0]
             yield from (name.decode() for name, _ in pages)
@@ -100,7 +101,8 @@ class StreamSink:
         The catalog treats another creation time as another topic. The time is therefore derived, so
         that a deposed driver and its successor choose the same one.
         """
-        catalog, full = self._catalog, f"{self.namespace}/{name}"
+        catalog = self._catalog
+        full = f"{self.namespace}/{name}"
         wish = admin.TopicConfig(replication_factor=self._run.config.replication_factor or None)
         subject = named_subject(full, ResourceKind.TOPIC)
         is_shared = is_placed_shared(catalog, wish, subject, by_default=True)
@@ -146,7 +148,8 @@ class StreamSink:
         return True
 
     async def copy(self, topic: Topic, request: pb.CopyStreamRequest) -> pb.CopiedStream:
-        request.mirror, request.revision = self._run.row.number, self._run.row.revision
+        request.mirror = self._run.row.number
+        request.revision = self._run.row.revision
         return await self._run.context.ask(topic.group_ids[0], self._operation, request)
 
     async def _store(self, rows: Sequence[MirroredRow]) -> None:

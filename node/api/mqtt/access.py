@@ -142,7 +142,8 @@ class MqttAccess:
 
     def _storage_refusal(self, message: MqttMessage) -> RequestRefused | None:
         """A full namespace still takes what it will not store, and what frees space."""
-        namespace, router = self.namespace, self.router
+        namespace = self.namespace
+        router = self.router
         try:
             self.usage.check(f"{namespace}/")
         except RequestRefused as refused:

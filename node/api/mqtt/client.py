@@ -102,7 +102,10 @@ class MqttClient:
         self._is_counted = False
 
     async def open(self, request: ConnectRequest) -> None:
-        parts, access, will, lose = self._parts, self._access, request.will, self._receiver.lose
+        parts = self._parts
+        access = self._access
+        will = request.will
+        lose = self._receiver.lose
         principal = access.context.principal
         self._claim = await parts.owners.claim(
             access.namespace,
@@ -131,7 +134,9 @@ class MqttClient:
         self._counts.persistent_clients += self._session is not None
 
     async def _open_session(self, clean_start: bool) -> None:
-        parts, access, deliveries = self._parts, self._access, self._deliveries
+        parts = self._parts
+        access = self._access
+        deliveries = self._deliveries
         self._session = session = await parts.sessions.open(
             access.namespace,
             self.client_id,
@@ -150,7 +155,8 @@ class MqttClient:
             session.start()
 
     def _new_subscriptions(self) -> Subscriptions:
-        session, lose = self._session, self._receiver.lose
+        session = self._session
+        lose = self._receiver.lose
         unclean_epoch = 0 if session is None else session.unclean_epoch
         fence = ChangeFence(partial(_check_held, self._claim), unclean_epoch)
         return Subscriptions(self._parts, self._access, self._deliveries, session, fence, lose)

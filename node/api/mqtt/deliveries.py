@@ -24,10 +24,12 @@ from node.messaging.mqtt.sessions.in_flight import SPARE_IDS
 IN_FLIGHT_MAX = 1_024  # A client that allows more unacknowledged deliveries still gets so many.
 # These bound the live messages that wait for one connection, and for all those of a node. Retained
 # messages count toward the second.
-WAITING_BYTES_MAX, NODE_WAITING_BYTES_MAX = 32 << 20, 128 << 20
+WAITING_BYTES_MAX = 32 << 20
+NODE_WAITING_BYTES_MAX = 128 << 20
 # Below this, a connection is not affected by the node's bound, and is offered stored messages.
 _SMALL_BYTES = 64 << 10
-_MESSAGE_OVERHEAD_BYTES, _PROPERTY_OVERHEAD_BYTES = 300, 150
+_MESSAGE_OVERHEAD_BYTES = 300
+_PROPERTY_OVERHEAD_BYTES = 150
 _REVOKED_PER_TURN = 256
 OWN_IDS = range(32_768, SPARE_IDS.start)  # A persistent session has the others.
 
@@ -145,7 +147,8 @@ class DeliveryQueue:
         """Returns False if too much is waiting. Only a message of QoS 0 is dropped silently."""
         if self._is_closed:
             return False
-        parts, held = self._parts, self._live.size_bytes
+        parts = self._parts
+        held = self._live.size_bytes
         if self._is_too_much(held) or held >= WAITING_BYTES_MAX:
             parts.counters.live_dropped_messages += 1
             parts.system.counts.dropped_messages += 1
@@ -299,7 +302,8 @@ class DeliveryQueue:
 
     def close(self) -> None:
         """Drops what is waiting, and returns the messages of shares to the other members."""
-        self._is_closed, self.on_room = True, None
+        self._is_closed = True
+        self.on_room = None
         self.defer_live = None
         if self._pause is not None:
             self._pause.cancel()

@@ -23,7 +23,8 @@ from node.messaging.mqtt.retained.service import PAGE_S, RetainedMessagePage
 from node.messaging.mqtt.routing.subscriptions import MqttSubscription
 from node.messaging.mqtt.sessions.session import PersistentSession
 
-_FIRST_POLL_S, _LONGEST_POLL_S = 0.002, 1.0
+_FIRST_POLL_S = 0.002
+_LONGEST_POLL_S = 1.0
 _PATIENT_POLLS = 5  # A client that reads has its page by then, or at least a part of it.
 _PORTION_US = 4_000
 _CORRECTIONS_MAX = 3  # A topic that changes this often is soon corrected by its next message.
@@ -84,7 +85,8 @@ class RetainedFeed:
         except Exception as failure:
             self.lose(refused_of(failure))
         finally:
-            self._task, self.deliveries.retained.is_reading = None, False
+            self._task = None
+            self.deliveries.retained.is_reading = False
             self.deliveries.wake()
 
     def _next_selection(self) -> _Selection:
@@ -96,7 +98,8 @@ class RetainedFeed:
         return self._wanted.get(subscription.filter) is subscription
 
     async def _send(self, wanted: _Selection) -> None:
-        after = stored_until = ""
+        after = ""
+        stored_until = ""
         while True:
             page, next_after, _ = await self._read(wanted, after)
             if not any(map(self._is_wanted, wanted.by_filter.values())):
@@ -179,9 +182,11 @@ def _copy(message: MqttMessage, wanted: MqttSubscription) -> MqttMessage:
 
 def _portions(messages: list[MqttMessage]) -> Iterator[list[MqttMessage]]:
     """Splits a page whose messages have so many properties that one call would take long."""
-    first = spent_us = 0
+    first = 0
+    spent_us = 0
     for end, message in enumerate(messages, start=1):
         spent_us += message.conversion_us
         if spent_us >= _PORTION_US or end == len(messages):
             yield messages[first:end]
-            first, spent_us = end, 0
+            first = end
+            spent_us = 0

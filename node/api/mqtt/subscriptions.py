@@ -134,12 +134,14 @@ class Subscriptions:
         refusals, admitted = await self._admit(wanted)
         accepted = [place for place, refused in enumerate(refusals) if refused is None]
         if self.session is not None and accepted:
-            some, context = [wanted[place] for place in accepted], self.access.context
+            some = [wanted[place] for place in accepted]
+            context = self.access.context
             queue = self.session.queue
             outcomes = await self.parts.subscriptions.add(queue, some, self.fence, context)
             for place, refused in zip(accepted, outcomes, strict=True):
                 refusals[place] = refused
-        unread, pace = [], WorkPace()
+        unread = []
+        pace = WorkPace()
         for request, one, refused in zip(requests, wanted, refusals, strict=True):
             is_new = one.filter not in self.by_filter
             if refused is None:
@@ -220,7 +222,8 @@ class Subscriptions:
 
     async def _join(self, options: MqttSubscription) -> None:
         if options.filter not in self._shares:
-            share, access = _Share(self, options), self.access
+            share = _Share(self, options)
+            access = self.access
             share.member = await self.parts.shares.join(
                 access.namespace, options.filter, share, access.context
             )
@@ -277,9 +280,11 @@ class Subscriptions:
         # A connection that ended uncleanly may have added one since the session was resumed.
         may_exist = self.fence.unclean_epoch or any(one in self.by_filter for one in filters)
         if self.session is not None and may_exist:
-            queue, context = self.session.queue, self.access.context
+            queue = self.session.queue
+            context = self.access.context
             await self.parts.subscriptions.remove(queue, filters, self.fence, context)
-        existed, pace = [], WorkPace()
+        existed = []
+        pace = WorkPace()
         for one in filters:
             await pace.spend(_LEVEL_US * _levels(one))
             existed.append(self.by_filter.pop(one, None) is not None)
@@ -292,7 +297,8 @@ class Subscriptions:
         return existed
 
     def deliver_live(self, message: LiveMessage, matches: Sequence[LiveSubscription]) -> int:
-        found, access = live_message(message), self.access
+        found = live_message(message)
+        access = self.access
         is_own = found.origin == access.client_id
         wanted = [one.options for one in matches if not (is_own and one.options.no_local)]
         if not wanted or not access.may_receive(found.topic):
@@ -349,7 +355,8 @@ def _copy(message: MqttMessage, wanted: Sequence[MqttSubscription]) -> MqttMessa
     retain = False
     identifiers = []
     for one in wanted:
-        qos, retain = max(qos, one.qos), retain or one.retain_as_published
+        qos = max(qos, one.qos)
+        retain = retain or one.retain_as_published
         if one.identifier:
             identifiers.append(one.identifier)
     if qos >= message.qos and not (message.retain or identifiers or message.subscription_ids):

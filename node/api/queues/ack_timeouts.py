@@ -111,7 +111,8 @@ class AckTimeouts:
             self._is_needed.set()
 
     async def _run(self) -> None:
-        now_ms, policy_changes = 0, self._catalog.policy_changes
+        now_ms = 0
+        policy_changes = self._catalog.policy_changes
         while await self._is_needed.wait():
             async for elapsed_ms in every(_CHECK_S):
                 now_ms += elapsed_ms

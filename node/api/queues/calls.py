@@ -51,7 +51,8 @@ class QueueApi(NamedQueueApi):
         await self._service.declarations.refresh(context)
         listing = QueueListing(self._service, self._admission.catalog, request, context)
         if request.order:
-            chosen, token = await listing.ranked(self._ranking), ""
+            chosen = await listing.ranked(self._ranking)
+            token = ""
         else:
             chosen, token = await listing.page()
         infos = await self._service.describe_all(chosen, context, with_counts=request.with_counts)
@@ -87,7 +88,8 @@ class QueueApi(NamedQueueApi):
         the name `after`. It sorts them by name."""
         with AS_REFUSALS, await self._admission.admit("ListQueues", context):
             await self._declarations.refresh(context)
-            prefixes, found = key_prefixes(context.namespace, prefix), []
+            prefixes = key_prefixes(context.namespace, prefix)
+            found = []
             start = context.queue_key(after) if after else ""
             async for key in scan_queue_keys(self._admission.catalog, prefixes, start):
                 queue = self._directory.get(key)
@@ -187,7 +189,8 @@ class QueueApi(NamedQueueApi):
 
     async def delete(self, name: str, context: RequestContext) -> bool:
         """Deletes a queue with what was created for it, and returns False if there was none."""
-        request, audited = DeleteQueueRequest(name=name), AuditedQueue(name=context.queue_key(name))
+        request = DeleteQueueRequest(name=name)
+        audited = AuditedQueue(name=context.queue_key(name))
         needs = partial(self._rule(Action.ADMIN), request, context)
         run = partial(self._delete, None, request, context)
         response = await self._admission.run_change("DeleteQueue", context, audited, needs, run)

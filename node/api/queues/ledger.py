@@ -88,12 +88,14 @@ async def enlist(
         for one in taken:
             is_enlisted = is_ack or (disposition is Disposition.REJECT and source_rejects(one[1]))
             groups.setdefault((one[1][0].source, disposition, reason, is_enlisted), []).append(one)
-    acks, afterwards = [], []
+    acks = []
+    afterwards = []
     for (source, disposition, reason, is_enlisted), taken in groups.items():
         for first in range(0, len(taken), SETTLED_PER_TURN):
             if first:
                 await asyncio.sleep(0)
-            part, request = taken[first : first + SETTLED_PER_TURN], None
+            part = taken[first : first + SETTLED_PER_TURN]
+            request = None
             if is_enlisted:
                 receipts = [receipt_of(delivery) for _, delivery in part]
                 request = stack.enter_context(source.enlist(receipts, disposition))

@@ -51,7 +51,8 @@ class QueueListing:
 
     async def page(self) -> tuple[list[QueueHandle], str]:
         """Returns the queues that the caller may describe, and the token of the next page."""
-        after, shared = after_of(self._request.page_token) or "", self._catalog.shared
+        after = after_of(self._request.page_token) or ""
+        shared = self._catalog.shared
         scope = self._namespace
         count = shared.counters.topics if scope is None else shared.count_in(scope)
         if self._names or (not after and count <= survey.SURVEYED_MAX):
@@ -85,7 +86,8 @@ class QueueListing:
         return (found + exclusive)[: page_size(self._request.page_size)]
 
     async def _by_name(self, after: str) -> tuple[list[QueueHandle], str]:
-        size, places = page_size(size_by_name(self._request)), dict[str, str]()
+        size = page_size(size_by_name(self._request))
+        places = dict[str, str]()
         keys = (
             PacedItems(self._named_keys(), ROWS_PER_TURN)
             if self._names
@@ -94,7 +96,8 @@ class QueueListing:
         async for key in keys:
             places[self._place(key)] = key
         places.update((self._place(key), key) for key in self._exclusive_keys())
-        later, chosen = sorted(place for place in places if place > after), list[QueueHandle]()
+        later = sorted(place for place in places if place > after)
+        chosen = list[QueueHandle]()
         async for place in PacedItems(later, ROWS_PER_TURN):
             if self._is_wanted(key := places[place]) and (queue := self._visible(key)):
                 if len(chosen) == size:
@@ -121,7 +124,8 @@ class QueueListing:
         return page.result()
 
     def _named_keys(self) -> Iterator[str]:
-        catalog, namespaces = self._catalog, {self._namespace}
+        catalog = self._catalog
+        namespaces = {self._namespace}
         if self._namespace is None:
             namespaces = {namespace_of(topic.name) for topic in catalog.topics()}
             namespaces.update(catalog.shared.namespaces())
@@ -149,6 +153,7 @@ class QueueListing:
         return not self._text or self._text in searched_name(key) or self._text in name.lower()
 
     def _visible(self, key: str) -> QueueHandle | None:
-        queue, context = self._queues.known(key), self._context
+        queue = self._queues.known(key)
+        context = self._context
         is_visible = queue and context.has(queue_right(Action.DESCRIBE, key, queue, context))
         return queue if is_visible else None

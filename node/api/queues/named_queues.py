@@ -243,7 +243,8 @@ class NamedQueueApi:
         self, request: _Named, action: Action, context: RequestContext, owner: QueueOwner | None
     ) -> QueueHandle | None:
         """Raises QueueLocked for another connection's queue, unless the request may inspect it."""
-        key, service = context.queue_key(request.name, request.namespace), self._service
+        key = context.queue_key(request.name, request.namespace)
+        service = self._service
         inspects = request.force if isinstance(request, pb.PurgeQueueRequest) else owner is None
         queue = await (
             service.inspect(key, context) if inspects else service.find(key, owner, context)
@@ -295,7 +296,8 @@ class MemberQueues:
         row = self._rows.get(queue.key)
         if row is None or (subscriber := subscriber_of(row)) is None or not subscriber.has_members:
             return []
-        namespace, keys = namespace_of(queue.key), set[str]()
+        namespace = namespace_of(queue.key)
+        keys = set[str]()
         for pattern in subscriber.topics:
             for topic in self._directory.topics_of(namespace, subscriber, pattern):
                 with suppress(RequestRefused):  # The member's name may be too long.

@@ -97,12 +97,14 @@ class EntryWriter:
         self.limits = settings_of(topic).limits
         self.takes_runs = not self.limits.requires_keys
         self._service = service
-        self._catalog, self._quotas = admission.catalog, admission.quotas
+        self._catalog = admission.catalog
+        self._quotas = admission.quotas
         self._context = context
         self._may_trim = may_trim
         self._may_choose_ids = may_trim or key_of_stream(topic) is not None
         self.record_bytes_max = min(self.limits.record_bytes_max, self.limits.batch_bytes_max)
-        self._catalog_version, self._edits = admission.catalog.version, admission.catalog.edits
+        self._catalog_version = admission.catalog.version
+        self._edits = admission.catalog.edits
         self._now = asyncio.get_running_loop().time
         self._valid_until = self._now() + REVIEW_EVERY_S
 
@@ -379,7 +381,8 @@ class StreamEntriesApi:
         rules: Sequence[AccessRule],
         creates: bool = False,
     ) -> tuple[Topic, int]:
-        request, deadline = wire.ProduceRequest(topic=name), Deadline.of(ticket.context)
+        request = wire.ProduceRequest(topic=name)
+        deadline = Deadline.of(ticket.context)
         await self._admission.authorize(ticket, request, *rules)
         if creates and ticket.context.has(Permission(Action.CREATE, name)):
             topic = require_topic(self._router.catalog, name, None)
@@ -401,7 +404,8 @@ class StreamEntriesApi:
             ref: TransactionRef, number: int, deadline: Deadline, commits: bool
         ) -> None:
             request.transaction = codec.encode_transaction(ref)
-            request.batch_number, request.commits = number, commits
+            request.batch_number = number
+            request.commits = commits
             added.extend(added_of(await self._service.change(writer.group_id, request, deadline)))
 
         partition = writer.topic.group_ids.index(writer.group_id)

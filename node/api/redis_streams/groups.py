@@ -70,7 +70,8 @@ T = TypeVar("T")
 MISSING = ("TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND")
 
 _Step = own.GroupStep
-_BACKOFF_S_MIN, _BACKOFF_S_MAX = 0.001, 0.1
+_BACKOFF_S_MIN = 0.001
+_BACKOFF_S_MAX = 0.1
 _STREAMS_PER_TURN = 100
 _CLAIMS = (_Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
 _SETTLING = (_Step.KIND_ACK, _Step.KIND_ACK_DELETE, _Step.KIND_NACK)
@@ -283,7 +284,8 @@ class StreamGroupApi:
                     one.refused = refused
                     return
             await self._await_quota(ticket)
-            since_ms, began = self._wall_ms(), asyncio.get_running_loop().time()
+            since_ms = self._wall_ms()
+            began = asyncio.get_running_loop().time()
             size = 0
             for one in reads:
                 if size >= REPLY_BYTES_MAX or not await self._read(one, ticket):
@@ -301,7 +303,8 @@ class StreamGroupApi:
     def _note_waiting(self, one: StreamRead, context: RequestContext, until: ExitStack) -> None:
         """Keeps a blocked reader among the connected consumers, however long it waits."""
         assert one.group is not None, "a read that was not tried"
-        topic, client = full_name(context.qualify(one.ref.topic)), context.client
+        topic = full_name(context.qualify(one.ref.topic))
+        client = context.client
         until.enter_context(client.poll(topic, one.ref.name))
         until.enter_context(self._service.consumers.waiting(one.group, one.step.consumer, client))
 
@@ -375,13 +378,15 @@ class StreamGroupApi:
 
     async def _authorize(self, ticket: Ticket, ref: GroupRef, action: Action) -> None:
         if ticket.context.authorizer is not None:
-            topic, name = ticket.context.qualify(ref.topic), ref.name or None
+            topic = ticket.context.qualify(ref.topic)
+            name = ref.name or None
             need = Permission(action, topic, name, not name and action is Action.DESCRIBE)
             await self._admission.authorize(ticket, None, lambda _request, _context: (need,))
 
     async def _await_quota(self, ticket: Ticket) -> None:
         if ticket.context.authorizer is not None:
-            quotas, principal = self._admission.quotas, ticket.context.principal
+            quotas = self._admission.quotas
+            principal = ticket.context.principal
             quotas.check(principal, Traffic.CONSUME, wait_s_max=HOLD_S)
             if wait_s := quotas.wait_s(principal, Traffic.CONSUME):
                 await ticket.sleep(wait_s)

@@ -51,7 +51,8 @@ class DefinitionsApi:
         self._admission = admission
         self._placement = service.placement
         self.require_remote_store = service.topics.tiering.require_store
-        change, definitions = admission.change, service.definitions
+        change = admission.change
+        definitions = service.definitions
         self.define_topic = change(
             "CreateTopic", definitions.define_topic, CREATE_TOPIC, _assignment_rule
         )
@@ -87,7 +88,8 @@ class DefinitionsApi:
 
     async def local_storage(self, context: RequestContext) -> LocalStorage:
         await self._require("DescribeLogDirs", context, DESCRIBE_CLUSTER)
-        found, pace = {}, WorkPace()
+        found = {}
+        pace = WorkPace()
         with AS_REFUSALS:
             for topic in await surveyed_topics(self._admission.catalog):
                 if context.may_list(topic.name):

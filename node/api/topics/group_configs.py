@@ -80,7 +80,8 @@ class GroupConfigApi:
         validate_only: bool,
     ) -> None:
         """`names` are the configs that `edit` sets or removes."""
-        key, deadline = escape(name), Deadline.of(context)
+        key = escape(name)
+        deadline = Deadline.of(context)
         with await self._admission.admit("AlterGroupConfigs", context):
             await self._changes.refresh(deadline)
             self._require("AlterGroupConfigs", Action.ALTER_CONFIGS, name, context)
@@ -121,7 +122,8 @@ class GroupConfigApi:
 
     def allows(self, action: Action, name: str, context: RequestContext) -> bool:
         """`action` is DESCRIBE_CONFIGS or ALTER_CONFIGS."""
-        key, authorizer = escape(name), context.authorizer
+        key = escape(name)
+        authorizer = context.authorizer
         if context.is_denied_group(action, key):
             return False
         if authorizer is None or authorizer.allows_group(context.principal, action, key):

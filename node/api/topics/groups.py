@@ -241,7 +241,8 @@ class GroupApi(GroupCalls):
                 "OffsetCommit", context, Action.CONSUME, group, offsets
             )
             allowed = {key: offset for key, offset in offsets.items() if key not in failures}
-            commits, principal = self._coordinator.commits, context.principal.name
+            commits = self._coordinator.commits
+            principal = context.principal.name
             run = partial(commits.commit, term, group, claim, allowed, principal, enlist)
             had_members = group.machine.protocol_type and not group.machine.members
             if had_members and claim.generation < 0 and enlist is None:
@@ -313,7 +314,8 @@ class GroupApi(GroupCalls):
     async def list_groups(self, context: RequestContext) -> Sequence[GroupDescription]:
         """Returns the visible groups that this node coordinates, without their members."""
         with await self._admission.admit("ListGroups", context):
-            own, found = await self._coordinator.own_groups(), []
+            own = await self._coordinator.own_groups()
+            found = []
             async for term, key in PacedItems(own, _GROUPS_PER_TURN):
                 await term.load(key)
                 with suppress(GroupRefused), term.open(key) as group:

@@ -34,7 +34,8 @@ from node.store.metadata.topics.topic_settings import settings_of
 from node.v1 import wire_pb2 as wire
 
 # A token has 63 bits: a MAC, and then the producer id.
-_ID_BITS, _MAC_BITS = 36, 27
+_ID_BITS = 36
+_MAC_BITS = 27
 
 
 class AppendTarget(NamedTuple):
@@ -150,7 +151,8 @@ class LogWritingApi:
         return ()
 
     def _is_owned(self, token: int, context: RequestContext) -> bool:
-        catalog, producer_id = self.admission.catalog, token % (1 << _ID_BITS)
+        catalog = self.admission.catalog
+        producer_id = token % (1 << _ID_BITS)
         if catalog.producer_by_id(producer_id) is not None:
             return False  # Even a guessed MAC must not fence a named producer.
         issuer = _issuer(catalog, producer_id)

@@ -31,7 +31,8 @@ class ShareGroupApi(GroupCalls):
     ) -> Mapping[PartitionName, ShareOffset | Failure]:
         """Returns all partitions of the topics that have offsets, and those that are denied. None
         stands for all topics that the caller may describe."""
-        operation, action = "DescribeShareGroupOffsets", Action.DESCRIBE
+        operation = "DescribeShareGroupOffsets"
+        action = Action.DESCRIBE
         async with self._open(operation, name, context, action) as (_, group):
             denied = self._denied_partitions(operation, context, action, group, partitions or ())
             asked = group.topics if partitions is None else {topic for topic, _ in partitions}
@@ -42,7 +43,8 @@ class ShareGroupApi(GroupCalls):
     async def alter_offsets(
         self, name: str, starts: Mapping[PartitionName, int], context: RequestContext
     ) -> Failures:
-        operation, principal = "AlterShareGroupOffsets", context.principal.name
+        operation = "AlterShareGroupOffsets"
+        principal = context.principal.name
         async with self._open(operation, name, context) as (term, group):
             denied = self._denied_partitions(operation, context, Action.CONSUME, group, starts)
             # A reset reaches all records, and `consume` on a queue covers only what that delivers.
@@ -59,7 +61,8 @@ class ShareGroupApi(GroupCalls):
         self, name: str, topics: Sequence[str], context: RequestContext
     ) -> dict[str, Failure]:
         """Deletes the group's queues on the topics, and returns the topics that failed."""
-        operation, removal = "DeleteShareGroupOffsets", self._coordinator.removal
+        operation = "DeleteShareGroupOffsets"
+        removal = self._coordinator.removal
         async with self._open(operation, name, context, None) as (term, group):
             action = self._require_offset_deletion(operation, context, group)
             named = [(topic, 0) for topic in topics]  # Any partition stands for its topic.

@@ -130,12 +130,15 @@ class ShareConsumer:
         settings = settings_with_policies(self._catalog, row)
         lease_ms = settings.lease_ms or self.settings.share_record_lock_duration_ms
         lease_ms = min(lease_ms, settings.ack_timeout_ms or lease_ms)
-        found, missing = Sources(), None
+        found = Sources()
+        missing = None
         for partition in partitions:
             if not 0 <= partition < topic.partitions:
                 found[partition] = missing = missing or no_partition(topic, highest)
             elif source := self._sources.get((row.subscription_id, partition)):
-                found[partition], source.topic, source.lease_ms = source, topic, lease_ms
+                found[partition] = source
+                source.topic = topic
+                source.lease_ms = lease_ms
             else:
                 found[partition] = FetchSource(topic, row.subscription_id, partition, lease_ms)
         return found
@@ -177,7 +180,8 @@ class ShareConsumer:
             for name in {source.topic.name: None for source in sources}:
                 ticket.depends_on(Permission(Action.CONSUME, name, self._key))
                 polled = context.client.poll(name, self._key)
-                polled.group, polled.member_id = self._group, self._member_id
+                polled.group = self._group
+                polled.member_id = self._member_id
             await ticket.guard(serve)
 
     def _keep(self, fetched: Sequence[FetchSource]) -> None:
@@ -186,5 +190,7 @@ class ShareConsumer:
         kept = {(source.subscription_id, source.partition): source for source in fetched}
         for key, source in self._sources.items():
             if key not in kept and source.held:
-                kept[key], source.is_taken_over, source.probe_at = source, False, 0
+                kept[key] = source
+                source.is_taken_over = False
+                source.probe_at = 0
         self._sources = kept

@@ -9,7 +9,8 @@ from node.api.auth.permissions import ANONYMOUS, Principal
 from node.api.exchanges.publishing import RoutedMessage
 from node.base.shares import UserShares
 
-TRANSACTION_BYTES_MAX, TRANSACTION_MESSAGES_MAX = 32 << 20, 100_000
+TRANSACTION_BYTES_MAX = 32 << 20
+TRANSACTION_MESSAGES_MAX = 100_000
 SERVER_TRANSACTION_BYTES_MAX = 128 << 20  # for one user
 # There, each message counts this much more for the objects that track it.
 OVERHEAD_BYTES = 512
@@ -44,7 +45,8 @@ class TransactionBuffer:
 
     def add(self, messages: Sequence[RoutedMessage], other_bytes: int) -> None:
         """Also charges `other_bytes`, which the adapter holds itself. Raises BufferFull."""
-        size, count = other_bytes, len(self.messages) + len(messages)
+        size = other_bytes
+        count = len(self.messages) + len(messages)
         for message in messages:
             size += len(message.data) + OVERHEAD_BYTES
         data_bytes = self._held_bytes + size - count * OVERHEAD_BYTES

@@ -110,7 +110,8 @@ class TransactionApi:
                 for publish in request.publishes:
                     messages += await self._routing.route(publish, context)
             with auditing_denial(self._admission, ticket):
-                steps, deadline = self._service.steps, Deadline.of(context)
+                steps = self._service.steps
+                deadline = Deadline.of(context)
                 run = partial(steps.transact, caller, request, messages, deadline)
                 user = context.restricted_user
                 response = await (self._charged(user, request, messages, run) if user else run())
@@ -176,11 +177,15 @@ class TransactionApi:
         if self._idle_sessions and not own_session:
             session, number = self._idle_sessions.pop()
         else:
-            session, number = own_session or self._new_session(), 0
-        step.session, step.number = session, number + 1
+            session = own_session or self._new_session()
+            number = 0
+        step.session = session
+        step.number = number + 1
         deadline = Deadline(PATIENCE_S) if context.deadline is None else Deadline.of(context)
-        caller, is_in_doubt = session_caller(step.session, context), False
-        transact, user = self._service.steps.transact, context.restricted_user
+        caller = session_caller(step.session, context)
+        is_in_doubt = False
+        transact = self._service.steps.transact
+        user = context.restricted_user
         run = partial(
             transact, caller, step, messages, deadline, drops_refused=True, planned=planned
         )
@@ -221,7 +226,8 @@ class TransactionApi:
         return f"{self._service.random.randrange(0, 1 << 128):032x}"
 
     async def _authorize(self, ticket: Ticket, step: pb.TransactRequest) -> None:
-        context, admission = ticket.context, self._admission
+        context = ticket.context
+        admission = self._admission
         if step.records or step.publishes:
             admission.quotas.check(context.principal, Traffic.PRODUCE)
         for number, records in enumerate(step.records):

@@ -95,8 +95,10 @@ class FencedTransactionApi:
         `must_exist`, it only verifies that. The calls that write check the rights on topics."""
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
             caller = await self._authorize(ticket, transactional_id)
-            command, deadline = self._command(caller, producer), Deadline.of(context)
-            command.join.only_verifies, command.join.never_begins = must_exist, not may_begin
+            command = self._command(caller, producer)
+            deadline = Deadline.of(context)
+            command.join.only_verifies = must_exist
+            command.join.never_begins = not may_begin
             for name, partition in partitions:
                 topic = await self._router.topic(context.qualify(name), None, deadline)
                 topic = await self._router.with_partition(topic, partition, deadline)
@@ -119,7 +121,8 @@ class FencedTransactionApi:
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
             caller = await self._authorize(ticket, transactional_id)
             command = self._command(caller, producer)
-            command.decide.commit, command.decide.raises_epoch = commit, raises_epoch
+            command.decide.commit = commit
+            command.decide.raises_epoch = raises_epoch
             command.decide.number = number
             return _producer(await self._coordinators.ask(command, Deadline.of(context)))
 

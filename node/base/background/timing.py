@@ -14,7 +14,9 @@ E = TypeVar("E", bound=Exception)
 
 # These are the pauses between attempts. The quick one is for work that a client waits for, and the
 # slow one for failures that usually last.
-QUICK_RETRY_S, RETRY_S, SLOW_RETRY_S = 0.05, 0.1, 1.0
+QUICK_RETRY_S = 0.05
+RETRY_S = 0.1
+SLOW_RETRY_S = 1.0
 
 
 class _Ticks(AsyncIterator[int]):

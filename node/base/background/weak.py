@@ -17,7 +17,8 @@ P = ParamSpec("P")
 def weakly(method: Callable[P, None]) -> Callable[P, None]:
     """Returns a function that calls the bound method for as long as its object exists."""
     assert isinstance(method, MethodType)
-    owner, function = weakref.ref(method.__self__), method.__func__
+    owner = weakref.ref(method.__self__)
+    function = method.__func__
 
     def call(*args: P.args, **kwargs: P.kwargs) -> None:
         if (alive := owner()) is not None:

@@ -129,7 +129,8 @@ def _check_peers(config: Settings) -> None:
 
 
 def _check_sizes(config: Settings) -> None:
-    low, high = config.connection_inflight_bytes_max, config.inflight_bytes_max
+    low = config.connection_inflight_bytes_max
+    high = config.inflight_bytes_max
     if low > high:
         text = f"{low} is above inflight_bytes_max, {high}"
         raise ConfigError("connection_inflight_bytes_max", text)
@@ -175,7 +176,8 @@ def _check_auth(config: Settings) -> None:
 
 
 def _check_remote_store(config: Settings) -> None:
-    location, endpoint = config.remote_store, config.remote_store_endpoint
+    location = config.remote_store
+    endpoint = config.remote_store_endpoint
     if re.match(r"s3://[^/]", location):
         if endpoint and not re.match(r"https?://[^/\s]", endpoint):
             raise ConfigError("remote_store_endpoint", f"{endpoint!r} is not an HTTP or HTTPS URL")

@@ -19,7 +19,8 @@ def create_key_file(file: Path) -> Key:
 
 def rotate_key_file(file: Path) -> Key:
     """Atomically puts a new key before the others. Raises OSError."""
-    key, target = Key.generate(), file.resolve()
+    key = Key.generate()
+    target = file.resolve()
     temporary = target.with_name(f"{target.name}.{key.id}.new")
     try:
         _write(temporary, _entry(key) + decoded(target.read_bytes()).encode())

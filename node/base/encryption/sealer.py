@@ -21,7 +21,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from node.base.encryption.keys import Key
 
-_MARKER_BYTES, _SALT_BYTES = 8, 12
+_MARKER_BYTES = 8
+_SALT_BYTES = 12
 _PREFIX_BYTES = _MARKER_BYTES + _SALT_BYTES
 _HEADER_BYTES = _PREFIX_BYTES + 4
 _NONCE_AT = _HEADER_BYTES - 12

@@ -30,7 +30,9 @@ from quorumq.v1 import records_pb2 as pb
 
 FILTER_BYTES_MAX = 1_000
 _NESTING_MAX = 20
-_SHORT_BYTES_MAX, _SEARCH_BYTES, _SEARCHED_BYTES_PER_US = 256, 256 << 10, 200
+_SHORT_BYTES_MAX = 256
+_SEARCH_BYTES = 256 << 10
+_SEARCHED_BYTES_PER_US = 200
 _UNCHARGED_US_MAX = 10
 
 # Texts are bytes, and None is null: a record without key, a header without value.
@@ -183,7 +185,8 @@ class _Fields:
             self.cost_us += 1
         if not header.HasField("value"):
             return None
-        value, number = header.value, _NUMBERS.get(header.type)
+        value = header.value
+        number = _NUMBERS.get(header.type)
         if number is None:
             return value
         return number.unpack(value)[0] if len(value) == number.size else _ABSENT
@@ -344,7 +347,8 @@ class _Parser:
         if len(negations) % 2 == 0:
             return  # CEL's parser drops pairs of them
         last = self._tokens[self._at - 1]
-        begin, end = self._tokens[first].position - 1, last.position - 1 + len(last.text)
+        begin = self._tokens[first].position - 1
+        end = last.position - 1 + len(last.text)
         self.negated_comparisons.append(
             _NegatedComparison(
                 start=negations[0].position - 1,

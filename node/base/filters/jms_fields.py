@@ -54,11 +54,14 @@ _PROPERTY_HEADERS_MAX = ingest.HEADERS_MAX - 100
 _CACHED_DETAILS_BYTES_MAX = 512
 # A value with more halves of surrogate pairs is binary. Where a text is needed, this much of a
 # binary value is shown.
-HALVES_MAX, ESCAPED_BYTES_MAX = 8, 8_192
-_HALF, _HALF_START = re.compile(rb"\xed[\xa0-\xbf]"), 0xED
+HALVES_MAX = 8
+ESCAPED_BYTES_MAX = 8_192
+_HALF = re.compile(rb"\xed[\xa0-\xbf]")
+_HALF_START = 0xED
 # No adapter writes more fields: a type and a value for each of 10,000 properties, and a few others.
 _DETAILS_FIELDS_MAX = 20_100
-_DETAILS_BYTES_PER_US, _DETAILS_US_MAX = 16, 30_000
+_DETAILS_BYTES_PER_US = 16
+_DETAILS_US_MAX = 30_000
 
 # Maps each JMS header to its record header. The order gives the bits of `well_known_headers`.
 _WELL_KNOWN = {
@@ -68,7 +71,9 @@ _WELL_KNOWN = {
     "JMSReplyTo": "reply-to",
 }
 _AMQP10_PROTOCOL = b"\x07"
-_INT64, _DOUBLE, _FLOAT = Struct(">q"), Struct(">d"), Struct(">f")
+_INT64 = Struct(">q")
+_DOUBLE = Struct(">d")
+_FLOAT = Struct(">f")
 _LETTERS: dict[type, str] = {
     JavaByte: "B",
     JavaShort: "S",
@@ -132,7 +137,8 @@ def write_fields(record: pb.Record, fields: JmsFields) -> None:
         destination=fields.destination,
         adapter_data=fields.adapter_data,
     )
-    headers, properties = record.headers, fields.properties
+    headers = record.headers
+    properties = fields.properties
     for name, value in properties.items():
         is_header = _is_ordinary(name) and len(headers) < _PROPERTY_HEADERS_MAX
         kind, data = _typed_bytes(value)
@@ -232,7 +238,8 @@ def selector_lookup(record: pb.Record, delivery_count: int = 1) -> Values:
 
     `delivery_count` includes the delivery for which the record is being selected.
     """
-    data, listed = record.protocol_data, record.headers[::-1]
+    data = record.protocol_data
+    listed = record.headers[::-1]
     details = _details_in(data)
     headers = {header.name: header for header in listed}
 
@@ -374,7 +381,8 @@ def _typed_bytes(value: PropertyValue) -> tuple[pb.HeaderType, bytes | None]:
 
 def _value_of(header: pb.Header) -> PropertyValue:
     """Returns text for an untyped value that is UTF-8, such as that of a Kafka header."""
-    data, kind = header.value, header.type
+    data = header.value
+    kind = header.type
     if not data and not header.HasField("value"):
         return None
     if kind == _STRING:

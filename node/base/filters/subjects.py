@@ -42,7 +42,8 @@ class SubjectTrie:
 
         It gives up and returns None beyond STEPS_MAX. Use `matches_subject` in that case.
         """
-        nodes, steps = self._trie.start(), 0
+        nodes = self._trie.start()
+        steps = 0
         for word in words_of(subject):
             if (steps := steps + len(nodes)) > STEPS_MAX:
                 return None, steps
@@ -65,7 +66,8 @@ def matches_subject(pattern: str, subject: str) -> bool:
 @lru_cache(maxsize=128)
 def _bits_of(pattern: str) -> tuple[dict[str, int], int, int]:
     """Returns the places of each word and of `#` as bits from 1, and the number of words."""
-    words, by_word = pattern_words(pattern), dict[str, int]()
+    words = pattern_words(pattern)
+    by_word = dict[str, int]()
     for place, word in enumerate(words, 1):
         by_word[word] = by_word.get(word, 0) | 1 << place
     hashes = by_word.pop("#", 0)

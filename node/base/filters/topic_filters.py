@@ -130,7 +130,8 @@ class FilterTrie(PatternTrie[K, V]):
             if (visits := visits + len(nodes)) >= STEP_US:
                 yield visits
                 visits = 0
-            nodes, takes_wildcards = reached, True
+            nodes = reached
+            takes_wildcards = True
         for node in nodes:
             found += node.values.values()
             if "#" in node.children:

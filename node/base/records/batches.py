@@ -180,7 +180,8 @@ def records_of(batch: bytes) -> Sequence[bytes]:
 def pieces(batch: bytes, *, first: int, last: int, bytes_max: int) -> list[Piece]:
     """Divides the places from `first` to `last` into the fewest batches within `bytes_max`."""
     opened = open_batch(batch)
-    records, indexes = opened.records.records, _indexes(opened, first, last)
+    records = opened.records.records
+    indexes = _indexes(opened, first, last)
     places = opened.offset_deltas or range(len(records))
     overhead = len(opened.producer_state) + 64
 
@@ -188,17 +189,20 @@ def pieces(batch: bytes, *, first: int, last: int, bytes_max: int) -> list[Piece
         return Piece(places[begin], places[end - 1], select_records(opened, range(begin, end)))
 
     found: list[Piece] = []
-    start, size = indexes.start, overhead
+    start = indexes.start
+    size = overhead
     for index in indexes:
         record_bytes = len(records[index]) + RECORD_OVERHEAD_BYTES
         if overhead + record_bytes > bytes_max:
             if start < index:
                 found.append(piece(start, index))
             found.append(Piece(places[index], places[index], None))
-            start, size = index + 1, overhead
+            start = index + 1
+            size = overhead
         elif size + record_bytes > bytes_max:
             found.append(piece(start, index))
-            start, size = index, overhead + record_bytes
+            start = index
+            size = overhead + record_bytes
         else:
             size += record_bytes
     if start < indexes.stop:
@@ -239,7 +243,8 @@ def _expand(opened: wire.OpaqueRecordBatch, uncompressed_bytes_max: int) -> None
             opened.records.MergeFromString(body)
         except DecodeError as error:
             raise BatchRefused(Reason.MALFORMED_BATCH, f"cannot be parsed: {error}") from error
-        opened.codec = opened.uncompressed_bytes = 0
+        opened.codec = 0
+        opened.uncompressed_bytes = 0
         opened.features &= ~FEATURES["compression"]
     if opened.records.records and len(opened.records.records) != opened.record_count:
         text = f"record_count is {opened.record_count}, there are {len(opened.records.records)}"

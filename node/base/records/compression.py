@@ -17,7 +17,8 @@ def decompressed(batch: bytes) -> bytes:
         return batch
     body = decompress(opened.compressed, opened.uncompressed_bytes, BYTES_LIMIT)
     opened.ClearField("compressed")
-    opened.codec = opened.uncompressed_bytes = 0
+    opened.codec = 0
+    opened.uncompressed_bytes = 0
     opened.features &= ~COMPRESSED
     head = field_head(opened.RECORDS_FIELD_NUMBER, len(body))
     return b"".join((opened.SerializeToString(), head, body))

@@ -21,7 +21,8 @@ DEATHS_HEADER = "x-quorumq-deaths"
 DEATHS_MAX = 100
 LETTER_PREFIX = "quorumq-dead-letter-"  # of the headers that a dead-letter topic adds instead
 
-_UNCOUNTED_BYTES_MAX, _FIELDS_MAX = 512, 20_000
+_UNCOUNTED_BYTES_MAX = 512
+_FIELDS_MAX = 20_000
 DEATH_REASONS = {
     number: name.removeprefix("DEATH_REASON_").lower()
     for name, number in DeathReason.items()

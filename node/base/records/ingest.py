@@ -76,8 +76,10 @@ CODEC_ZSTD = 1
 # What a decoder may allocate for its window, whatever a frame's header asks for.
 _WINDOW_BYTES_MAX = 1 << 24
 
-PRIORITY_MAX, ADAPTED_PRIORITY_MAX = 9, 255
-TTL_MS_MAX = _YEAR_MS = 31_536_000_000
+PRIORITY_MAX = 9
+ADAPTED_PRIORITY_MAX = 255
+TTL_MS_MAX = 31_536_000_000
+_YEAR_MS = 31_536_000_000
 # When a record is to be delivered: column, feature, greatest value.
 _SCHEDULE = (
     ("priority", "priority", PRIORITY_MAX),
@@ -213,10 +215,12 @@ def ingest_steps(
     """Does what `ingest` does, and yields the microseconds of each step of a costly batch."""
     merged, text = yield from _opened(batch)
     features = _check_envelope(merged, limits, has_producer=has_producer)
-    count, state = merged.record_count, merged.producer_state
+    count = merged.record_count
+    state = merged.producer_state
     append = c.Append(c.UNSTAMPED, batch, count, producer_state=state, features=features)
     check = _RecordCheck(append, limits, allows_protocol_data)
-    records, opaque = merged.records, partial(_opaque_records, batch)
+    records = merged.records
+    opaque = partial(_opaque_records, batch)
     if merged.HasField("compressed"):
         text = yield from _decompressed(merged, limits.batch_bytes_max)
         opaque = partial(parse, wire.OpaqueRecordList, text)
@@ -367,7 +371,8 @@ class _RecordCheck:
 
     def _check_records(self, opaque: Opaque, count: int, text_bytes: int) -> None:
         """`text_bytes` bounds the size of the records from above: mostly that is enough."""
-        limits, records = self.limits, opaque().records
+        limits = self.limits
+        records = opaque().records
         _check_count(count, len(records))
         if limits.requires_keys:
             _check_keys(opaque, self.count)
@@ -386,7 +391,8 @@ class _RecordCheck:
         self, content: wire.MergedRecords, opaque: Opaque, count: int, has_protocol_data: bool
     ) -> Sequence[bytes]:
         """Returns the dedup ids, if any record has one."""
-        append, limits = self.append, self.limits
+        append = self.append
+        limits = self.limits
         if any(content.subject):
             _check_text(content.subject, SUBJECT_BYTES_MAX, "subject")
             append.features |= _required("subject", limits)

@@ -19,7 +19,8 @@ QUICK_BYTES = 1_200_000
 _RUN_BYTES = 64 << 10
 _FIELDS_PER_STEP = 2_000
 # A batch may list a key hash for each of 100,000 records, and all may have 32 KiB of empty fields.
-_BATCH_FIELDS_MAX, _RECORD_FIELDS_MAX = 120_000, 20_000
+_BATCH_FIELDS_MAX = 120_000
+_RECORD_FIELDS_MAX = 20_000
 _ENVELOPE_BYTES_MAX = 600_000
 _RECORDS, _COMPRESSED, _EMPTY_RECORDS = 4, 5, b"\x22\x00"  # of a RecordBatch
 _RECORD = 1  # of a RecordList
@@ -59,11 +60,13 @@ def envelope_and_records(batch: memoryview) -> Steps[tuple[bytes, memoryview]]:
 def runs_of(text: memoryview) -> Steps[list[Run]]:
     """Cuts a RecordList between records. A large record is a run of its own."""
     runs: list[Run] = []
-    first = count = 0
+    first = 0
+    count = 0
     for place, (number, begin, value, end) in enumerate(fields_of(text), 1):
         if end - first > _RUN_BYTES and begin > first:
             runs.append(Run(text[first:begin], count))
-            first, count = begin, 0
+            first = begin
+            count = 0
         if number == _RECORD and text[begin] & 7 == 2:
             count += 1
             if end - value > QUICK_BYTES:
@@ -77,7 +80,8 @@ def runs_of(text: memoryview) -> Steps[list[Run]]:
 
 def _check_fields(record: memoryview) -> Steps[None]:
     """Rejects a record unless nearly all of its bytes are in a few values."""
-    messages, count = [record], 0
+    messages = [record]
+    count = 0
     for message in messages:
         for number, _, value, end in fields_of(message):
             if message is record and end - value > _SMALL_BYTES:

@@ -52,7 +52,9 @@ def places_of(batch: bytes) -> Sequence[int]:
 
 def delivered_offsets(delivery: wire.Delivery) -> Sequence[int]:
     """Returns the offsets of the records in a delivery of a Read."""
-    base_offset, next_offset, batch = delivery.base_offset, delivery.next_offset, delivery.batch
+    base_offset = delivery.base_offset
+    next_offset = delivery.next_offset
+    batch = delivery.batch
     if is_dense(batch, next_offset - base_offset):
         return range(base_offset, next_offset)
     return [base_offset + place for place in places_of(batch)]
@@ -74,7 +76,8 @@ def shrunk(batch: bytes, removed: int, *, saving_min: float = 0.0) -> bytes | No
     """Returns the batch without the `removed` places, compressed if it was. Returns None unless
     that saves more than the given share of its records' bytes, and some records survive."""
     opened = open_batch(batch)
-    places, records = _places(opened), opened.records.records
+    places = _places(opened)
+    records = opened.records.records
     kept = _kept_indexes(places, removed)
     listed = wire.OpaqueRecordList(records=[records[index] for index in kept])
     if not kept or listed.ByteSize() >= (1 - saving_min) * opened.records.ByteSize():

@@ -26,7 +26,9 @@ def mark_batch(append: Append, bit: int) -> None:
     append.batch = b"".join((append.batch, envelope.SerializeToString()))
     append.features |= bit
     if bit == APPEND_TIMED:
-        append.created_count = append.created_min_ms = append.created_max_ms = 0
+        append.created_count = 0
+        append.created_min_ms = 0
+        append.created_max_ms = 0
 
 
 def marks_of(batch: bytes) -> int:

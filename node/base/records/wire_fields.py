@@ -14,9 +14,11 @@ def fields_of(data: memoryview) -> Iterator[tuple[int, int, int, int]]:
 
     Raises DecodeError.
     """
-    at, size = 0, len(data)
+    at = 0
+    size = len(data)
     while at < size:
-        begin, tag = at, data[at]
+        begin = at
+        tag = data[at]
         if tag & 0x87 == 2 and at + 1 < size and data[at + 1] < 0x80:  # the usual record
             value = at + 2
             at = value + data[at + 1]
@@ -51,7 +53,8 @@ def field_head(number: int, size: int) -> bytes:
 
 def _varint(data: memoryview, at: int) -> tuple[int, int]:
     """Returns the varint at a position, and the position after it."""
-    number = shift = 0
+    number = 0
+    shift = 0
     while at < len(data) and shift < 64:
         byte = data[at]
         at += 1

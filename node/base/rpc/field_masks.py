@@ -53,5 +53,6 @@ def refuse_others(what: str, *, asked: M, there: M) -> None:
 
 
 def _shown(message: Message, name: str) -> str:
-    value, kind = getattr(message, name), message.DESCRIPTOR.fields_by_name[name].enum_type
+    value = getattr(message, name)
+    kind = message.DESCRIPTOR.fields_by_name[name].enum_type
     return kind.values_by_number[value].name if kind is not None else repr(value)

@@ -51,7 +51,8 @@ def page(
     items: Sequence[T], key: Callable[[T], str], *, size: int, token: str
 ) -> tuple[list[T], str]:
     """Takes items sorted by key, and returns one page and the token of the next."""
-    size, after = page_size(size), after_of(token)
+    size = page_size(size)
+    after = after_of(token)
     rest = items if after is None else [item for item in items if key(item) > after]
     chosen = list(rest[:size])
     return chosen, token_of(key(chosen[-1])) if len(rest) > size else ""

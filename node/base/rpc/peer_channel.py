@@ -27,8 +27,12 @@ NodeChannels = Callable[[int], Channel]  # by node id
 STREAMS_MAX = 10_000
 
 # These are the kinds of messages from the caller, and from the server.
-_METHOD, _REQUEST, _NO_MORE_REQUESTS = 0, 1, 2
-_RESPONSE, _NO_MORE_RESPONSES, _FAILED = 3, 4, 5
+_METHOD = 0
+_REQUEST = 1
+_NO_MORE_REQUESTS = 2
+_RESPONSE = 3
+_NO_MORE_RESPONSES = 4
+_FAILED = 5
 _DETAILS = "grpc-status-details-bin"
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 

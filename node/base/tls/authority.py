@@ -96,7 +96,8 @@ class CertificateAuthority(KeyPair):
         usages: Sequence[x509.ObjectIdentifier],
         names: Sequence[x509.GeneralName],
     ) -> KeyPair:
-        now, ca_expiry = datetime.now(UTC), self.certificate.not_valid_after_utc
+        now = datetime.now(UTC)
+        ca_expiry = self.certificate.not_valid_after_utc
         if ca_expiry <= now:
             raise ValueError(f"the CA expired on {ca_expiry:%Y-%m-%d}")
         key = ec.generate_private_key(ec.SECP256R1())

@@ -24,7 +24,8 @@ from node.base.tls.certificates import (
 )
 
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
-_PUBLIC, _PRIVATE = 0o644, 0o600
+_PUBLIC = 0o644
+_PRIVATE = 0o600
 _NODE_FILE = re.compile(r"node-([1-9][0-9]*)\.pem")
 _CLIENT_FILE = re.compile(r"client-(.+)\.pem")
 

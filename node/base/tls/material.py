@@ -104,7 +104,8 @@ class TlsMaterial:
         return context
 
     def _load_key(self, context: ssl.SSLContext) -> None:
-        certificate, key = self._files.certificate, self._files.key
+        certificate = self._files.certificate
+        key = self._files.key
 
         def refuse_password() -> NoReturn:
             raise TlsFileError(f"{key} is encrypted; decrypt it with `openssl pkey`")
@@ -121,7 +122,8 @@ class TlsMaterial:
 
     def _check_handshake(self) -> None:
         """Connects the node to itself in memory, which verifies the chain in both roles."""
-        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+        to_server = ssl.MemoryBIO()
+        to_client = ssl.MemoryBIO()
         client = self.peer_client.wrap_bio(to_client, to_server)
         server = self.peer_server.wrap_bio(to_server, to_client, server_side=True)
         try:

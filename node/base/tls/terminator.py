@@ -91,7 +91,8 @@ class TlsTerminator:
     def _report_failure(self, port: str, stream: TlsStream, error: TlsFailed) -> None:
         self.failures += 1
         # The causes are OpenSSL's fixed messages, which bounds this table.
-        key, now = (port, str(error)), time.monotonic()
+        key = (port, str(error))
+        now = time.monotonic()
         if now >= self._logged_at.get(key, now - _LOG_INTERVAL_S) + _LOG_INTERVAL_S:
             self._logged_at[key] = now
             host = (stream.get_extra_info("peername") or ("an unknown host",))[0]

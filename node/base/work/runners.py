@@ -18,7 +18,8 @@ T = TypeVar("T")
 
 # Work up to this cost is done at once. The lower bound applies while the budget is exhausted, so
 # that ordinary messages never wait for costly ones.
-_QUICK_US, _QUICK_WHEN_EXHAUSTED_US = 500, 50
+_QUICK_US = 500
+_QUICK_WHEN_EXHAUSTED_US = 50
 # Longer work is charged this many times, which leaves it 2 ms of an iteration. Another client's
 # publish takes about ten iterations, and waits for the routing work of each.
 _WEIGHT = 5

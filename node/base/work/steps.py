@@ -60,7 +60,9 @@ def pass_over(size: int) -> Steps[None]:
 
 def mapped(function: Callable[[T], R], items: Iterable[T], item_us: int) -> Steps[list[R]]:
     """Returns the results of a function that takes about `item_us`. A short list takes no step."""
-    results, rest, count = list[R](), map(function, items), max(1, STEP_US // item_us)
+    results = list[R]()
+    rest = map(function, items)
+    count = max(1, STEP_US // item_us)
     while True:
         before = len(results)
         results += islice(rest, count)
@@ -73,7 +75,8 @@ def weighed(
     function: Callable[[T], R], items: Iterable[T], cost_us: Callable[[T], int]
 ) -> Steps[list[R]]:
     """Works like `mapped` for items whose cost differs."""
-    results, spent_us = [], 0
+    results = []
+    spent_us = 0
     for item in items:
         results.append(function(item))
         if (spent_us := spent_us + cost_us(item)) >= STEP_US:

@@ -104,11 +104,13 @@ def list_consumers(**given: Any) -> None:
 def describe(connection_id: str) -> None:
     """Show a connection with its channels and consumers."""
     found = session.run(lambda client: client.admin.describe_connection(connection_id))
-    output, info = session.current_output(), found.connection
+    output = session.current_output()
+    info = found.connection
     if output.form != "table":
         output.one(as_dict(found))
         return
-    totals, rates = info.totals, info.rates
+    totals = info.totals
+    rates = info.rates
     shown = {"connection_id": info.connection_id, "address": _address(info)} | as_dict(info)
     for name in ("host", "port", "sources", "totals", "rates"):
         del shown[name]

@@ -54,7 +54,8 @@ def command(
         namespace, filters["queue"] = queue_place(queue, namespace or "default")
     if mqtt:
         filters["scope"] = pb.EVENT_SCOPE_MQTT
-    since, contains = filters.pop("since"), filters.pop("contains")
+    since = filters.pop("since")
+    contains = filters.pop("contains")
     if since is not None:
         filters["since_ms"] = max(0, int(time.time() * 1000) - since)
     filters |= {"namespace": namespace, "all_namespaces": not namespace, "name_contains": contains}

@@ -80,17 +80,16 @@ def command(topics: tuple[str, ...], interval_s: float, times: int | None) -> No
             client.admin.timeout_ms = max(1, client.admin.timeout_ms // _REQUESTS)
         chosen = topics or await busiest_topics(client)
         next_at = monotonic() + interval_s
-        before, sampled_at = await take_samples(client, chosen, may_be_gone=not topics), monotonic()
+        before = await take_samples(client, chosen, may_be_gone=not topics)
+        sampled_at = monotonic()
         for number in count(1):
             # Partitions without a leader make sampling last for seconds.
             await asyncio.sleep(max(_PAUSE_S_MIN, next_at - monotonic()))
             next_at = monotonic() + interval_s
             # A topic that has become busy is read once before it is shown, which gives it a rate.
             shown, chosen = chosen, topics or await busiest_topics(client)
-            now, began = (
-                await take_samples(client, list(dict.fromkeys([*shown, *chosen]))),
-                monotonic(),
-            )
+            now = await take_samples(client, list(dict.fromkeys([*shown, *chosen])))
+            began = monotonic()
             rows = [row for row in _rows(before, now, began - sampled_at) if row["topic"] in shown]
             if output.form == "table":
                 click.clear()
@@ -98,7 +97,8 @@ def command(topics: tuple[str, ...], interval_s: float, times: int | None) -> No
                 sys.stdout.flush()
             else:
                 printer.print(rows)
-            before, sampled_at = now, began
+            before = now
+            sampled_at = began
             if number == times:
                 break
 
@@ -118,7 +118,8 @@ async def busiest_topics(client: Client) -> list[str]:
 async def take_samples(
     client: Client, topics: Sequence[str], *, may_be_gone: bool = True
 ) -> Samples:
-    busy, waiting = asyncio.Semaphore(_AT_ONCE), asyncio.Semaphore(_WAITING_AT_ONCE)
+    busy = asyncio.Semaphore(_AT_ONCE)
+    waiting = asyncio.Semaphore(_WAITING_AT_ONCE)
     told = (await client.admin.metadata(*topics)).topics if topics else ()
 
     async def sample_topic(topic: str, known: pb.TopicMetadata) -> Samples:

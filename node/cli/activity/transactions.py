@@ -135,7 +135,8 @@ def _as_dict(info: pb.TransactionInfo) -> dict[str, Any]:
 
 
 def _show(info: pb.TransactionInfo) -> None:
-    output, shown = current_output(), _as_dict(info)
+    output = current_output()
+    shown = _as_dict(info)
     if output.form != "table":
         output.one(shown)
         return

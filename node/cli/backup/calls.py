@@ -82,7 +82,8 @@ class BackupCalls:
             if all(_numbers(catalog.rows, name) == _numbers(later, name) for name in _REFERRED_TO):
                 return catalog
         for name in _REFERRED_TO:
-            table, numbers = getattr(catalog.rows, name), _numbers(later, name)
+            table = getattr(catalog.rows, name)
+            numbers = _numbers(later, name)
             remaining = [row for row in table if row.number in numbers]
             del table[:]
             table.extend(remaining)
@@ -101,7 +102,8 @@ class BackupCalls:
         self, tables: tuple[str, ...] = TABLES, shared: SharedRows | None = None
     ) -> ClusterCatalog:
         """Of the shared topics, the result has only the rows that `shared` returns."""
-        rows, added = pb.BackupCatalog(), pb.BackupCatalog()
+        rows = pb.BackupCatalog()
+        added = pb.BackupCatalog()
         page = pb.ExportCatalogResponse()
         for table in tables:
             if page.machine_version < _FIRST_VERSIONS.get(table, 0):
@@ -123,11 +125,13 @@ class BackupCalls:
 
     async def shared_topics(self, after: int = 0) -> AsyncIterator[Sequence[Topic]]:
         """Yields pages of the shared topics with higher numbers, without their settings."""
-        request, end = pb.ListSharedTopicsRequest(after=after), 0
+        request = pb.ListSharedTopicsRequest(after=after)
+        end = 0
         while True:
             page = await self.call(methods.LIST_SHARED_TOPICS, request)
             yield page.topics
-            request.after, end = page.next_after, end or page.next_topic
+            request.after = page.next_after
+            end = end or page.next_topic
             if not 0 < request.after < end:
                 return
 
@@ -148,7 +152,8 @@ class BackupCalls:
 def _add_rows(rows: pb.BackupCatalog, added: pb.BackupCatalog) -> None:
     """A topic that has moved to a group of its own may be in both."""
     for name in ("topics", "subscriptions", "objects") if added.topics else ():
-        table, known = getattr(rows, name), _numbers(rows, name)
+        table = getattr(rows, name)
+        known = _numbers(rows, name)
         table.extend(row for row in getattr(added, name) if row.number not in known)
         table.sort(key=lambda row: row.number)
 

@@ -73,7 +73,8 @@ class CommitHold:
         return None
 
     async def _take(self) -> _Hold:
-        holder, asked_at = int(secrets.token_hex(8), 16) or 1, _now()
+        holder = int(secrets.token_hex(8), 16) or 1
+        asked_at = _now()
         request = pb.HoldCommitsRequest(holder=holder, duration_ms=int(HOLD_S * 1000))
         response = await self._calls.call(methods.HOLD_COMMITS, request)
         return _Hold(holder, response.has_coordinators, asked_at)

@@ -88,7 +88,8 @@ class BackupCreation:
         return backup
 
     async def _write_packs(self, catalog: pb.BackupCatalog) -> WrittenPacks:
-        small, listed = self._cut.small, {topic.number for topic in catalog.topics}
+        small = self._cut.small
+        listed = {topic.number for topic in catalog.topics}
         if count := sum(len(records) for _, records in small.latest_copies(listed)):
             self._progress.begin("describing small topics", count)
         rows = PackRows(self._calls, self._destination, catalog)

@@ -50,7 +50,8 @@ from quorumq.errors import QuorumqError, TopicNotFound
 
 COPIES_AT_ONCE = 4
 # This many captures may wait to be copied. Before machine version 10, a node keeps only 16.
-OPEN_CAPTURES_MAX, _OPEN_CAPTURES_MAX_BEFORE = 500, 8
+OPEN_CAPTURES_MAX = 500
+_OPEN_CAPTURES_MAX_BEFORE = 8
 _ROUNDS_MAX = 20
 # Until this round, only the partitions that have ever received letters are held.
 _HOLD_ALL_FROM_ROUND = 2
@@ -58,7 +59,8 @@ _RENEW_EVERY_S = 10.0
 _RELEASE_WITHIN_S = 5.0
 _FOLLOW_EVERY_S = 2.0
 # Before anything is held, small topics are copied again until only a few have changed.
-_CATCH_UPS_MAX, _CAUGHT_UP_TOPICS = 5, 500
+_CATCH_UPS_MAX = 5
+_CAUGHT_UP_TOPICS = 500
 _NAMED_TOPICS_MAX = 10
 _SENDERS_AT_ONCE = 4  # Each needs a capture, of which an older node keeps only 16.
 
@@ -310,7 +312,8 @@ class ConsistentCut:
         open_max = OPEN_CAPTURES_MAX if is_current else _OPEN_CAPTURES_MAX_BEFORE
         waiting = list(places)
         while waiting:
-            part, waiting = waiting[-open_max:], waiting[:-open_max]
+            part = waiting[-open_max:]
+            waiting = waiting[:-open_max]
             others = [place for place in self._open if place not in part]
             await self._copy_open(others[: max(0, len(others) + len(part) - open_max)])
             await for_each(part, capture, CALLS_AT_ONCE)

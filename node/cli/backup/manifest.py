@@ -22,8 +22,11 @@ from quorumq.channel import M
 BackupStore = WholeFileStore
 
 # A backup has the lowest format that can hold it. The second adds shared topics.
-FORMAT, SHARED_FORMAT = 1, 2
-MANIFESTS, RECORDS, BLOBS = "backups/", "records/", "blobs/"
+FORMAT = 1
+SHARED_FORMAT = 2
+MANIFESTS = "backups/"
+RECORDS = "records/"
+BLOBS = "blobs/"
 
 _MANIFEST = re.compile(r"backups/(\d{8}T\d{9}Z-[0-9a-f]{8})\.json")
 _CHECKED = r"(?P<size>\d+)-(?P<sha256>[0-9a-f]{64})"

@@ -198,8 +198,11 @@ class PartitionCopy:
 
     async def _copy_chunk(self, offset: int, end: int) -> Chunk:
         """Stores the batches from the one that contains `offset` on, up to CHUNK_BYTES."""
-        data, digest = bytearray(), hashlib.sha256()
-        first = first_ms = last_ms = 0
+        data = bytearray()
+        digest = hashlib.sha256()
+        first = 0
+        first_ms = 0
+        last_ms = 0
         while offset < end and len(data) < CHUNK_BYTES:
             if asyncio.get_running_loop().time() > self._release_at:
                 await self.release()
@@ -208,7 +211,8 @@ class PartitionCopy:
             if not batches:
                 raise CaptureOutdated
             if not data:
-                first, first_ms = batches[0].base_offset, batches[0].append_time_ms
+                first = batches[0].base_offset
+                first_ms = batches[0].append_time_ms
             for batch in batches:
                 last_ms = batch.append_time_ms
                 if batch.base_offset > offset or last_ms > self.summary.wall_time_ms:

@@ -205,7 +205,8 @@ class BackupRestore:
             if policy is not None and policy.settings.retention_ms:
                 policy.settings.retention_ms = 0  # Without the field, it would match other queues.
                 row.value = policy.SerializeToString(deterministic=True)
-        saved, present = policies_in(self._catalog).policies, policies_in(target.rows).policies
+        saved = policies_in(self._catalog).policies
+        present = policies_in(target.rows).policies
         taken = {(one.namespace, one.name, one.is_operator) for one in present}
         absent = [one for one in saved if (one.namespace, one.name, one.is_operator) not in taken]
         self._policies = PolicySet(present if self.names else [*present, *absent])
@@ -229,7 +230,8 @@ class BackupRestore:
             text = f"the cluster has {target.active_nodes} active nodes"
             raise BackupFailed("NOT_ENOUGH_NODES", text)
         existing = {row.name: row for row in target.rows.topics}
-        topics, wanted = [], {*self.names, *self._holding_queues()}
+        topics = []
+        wanted = {*self.names, *self._holding_queues()}
         queue_topics = _queue_topics(self._catalog)
         for files, row in zip(self._files, self._catalog.topics, strict=True):
             if wanted and row.name not in wanted:

@@ -177,7 +177,8 @@ class SmallTopics:
         self.has_transactions |= response.has_transactions
         if instances := pb.BackupInstances.FromString(data := response.instances).instances:
             name = await self._destination.put_blob(data)
-            copied, records = (one.number for one in instances), (one.records for one in instances)
+            copied = (one.number for one in instances)
+            records = (one.records for one in instances)
             group.copies.append(CopiedInstances(name, _numbers(copied), _numbers(records)))
         await self._inspect(group)
         for changes in (group.letters, group.transactions):

@@ -22,8 +22,10 @@ class TransferProgress:
     on_stage: Callable[[], None] = lambda: None
 
     def begin(self, stage: str, partitions: int) -> None:
-        self.stage, self.partitions = stage, partitions
-        self.partitions_done = self.moved_bytes = 0
+        self.stage = stage
+        self.partitions = partitions
+        self.partitions_done = 0
+        self.moved_bytes = 0
         self.on_stage()
 
 

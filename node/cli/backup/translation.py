@@ -45,10 +45,12 @@ class Translation:
     def of(self, machine: PartitionMachine) -> Translation:
         """Returns the translation of the ids in one partition. Those of a standby are its source's,
         and redriven batches keep them after a promotion."""
-        rows, ids = [deepcopy(row) for row in self.subscriptions], dict(self.subscription_ids)
+        rows = [deepcopy(row) for row in self.subscriptions]
+        ids = dict(self.subscription_ids)
         for row in rows if machine.mirror.role == Role.COPY else ():
             if row.source_id:
-                ids[row.source_id], row.subscription_id = ids[row.subscription_id], row.source_id
+                ids[row.source_id] = ids[row.subscription_id]
+                row.subscription_id = row.source_id
         former = machine.mirror.former_ids.items()
         ids.update({stored: ids[known] for stored, known in former if known in ids})
         return Translation(rows, ids, self.producer_ids, self.committed)

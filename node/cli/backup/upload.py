@@ -37,7 +37,8 @@ REQUEST_TOPICS = 64
 _REQUEST_BYTES = 1 << 20
 _AT_ONCE = 8
 _PARTITIONS_AT_ONCE = 4
-_PAGE_BATCHES, _PAGE_ROWS = 1_000, 200
+_PAGE_BATCHES = 1_000
+_PAGE_ROWS = 200
 _STALLS_MAX = 100
 
 Row = TypeVar("Row", bound=Message)
@@ -115,7 +116,8 @@ class Upload:
         if status.is_complete:
             return
         machine = await asyncio.to_thread(reader.read_state, self.store, files)
-        rows, ids = topic.subscriptions, topic.subscription_ids
+        rows = topic.subscriptions
+        ids = topic.subscription_ids
         translation = Translation(rows, ids, self._producer_ids, self.committed).of(machine)
         added_by = [g for g in topic.row.growths if len(g.boundary_offsets) <= partition]
         older_below = added_by[-1].next_subscription if added_by else 0
@@ -164,7 +166,8 @@ class Upload:
             await end_hidden(self.calls, sorted(self.hidden), self.progress, discards=False)
 
     async def _fill_packed(self, topics: list[PackedTopic]) -> None:
-        request, others = pb.ImportInstancesRequest(), pb.BackupCatalog()
+        request = pb.ImportInstancesRequest()
+        others = pb.BackupCatalog()
         for one, begun in zip(topics, await self._begin_packed(topics), strict=True):
             if not begun.topic.is_hidden:
                 continue  # An earlier run has restored it.
@@ -277,7 +280,8 @@ class UnfinishedTopics:
 
 async def unfinished_topics(calls: BackupCalls, names: Collection[str] = ()) -> UnfinishedTopics:
     """Returns the hidden topics with these names, by default all."""
-    found, catalog = UnfinishedTopics(), await calls.catalog(("topics",))
+    found = UnfinishedTopics()
+    catalog = await calls.catalog(("topics",))
     found.add(catalog.rows.topics, names)
     if catalog.shared_factor:
         async for page in calls.shared_topics():

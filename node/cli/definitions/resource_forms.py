@@ -311,7 +311,8 @@ def with_stored_spelling(current: Resource, wanted: Resource) -> Resource:
     result = deepcopy(wanted)
     if sqs_queue.decoded(current.sqs) == sqs_queue.decoded(wanted.sqs):
         result.sqs = current.sqs
-    old, new = current.delivery.declared, wanted.delivery.declared
+    old = current.delivery.declared
+    new = wanted.delivery.declared
     if current.delivery.HasField("declared") and wanted.delivery.HasField("declared"):
         is_alike = amqp.queue_type(old) == amqp.queue_type(new)
         if is_alike and _written_config(old, "") == _written_config(new, ""):

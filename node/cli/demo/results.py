@@ -27,9 +27,12 @@ class Verdict:
 
 def compare(source: Source, read: dict[bytes, list[bytes]]) -> Verdict:
     """Compares the values that were read, by key and in order, with the source."""
-    lost = duplicated = out_of_order = 0
+    lost = 0
+    duplicated = 0
+    out_of_order = 0
     for key in sorted({*source.modules, *read}):
-        expected, seen = source.modules.get(key, []), read.get(key, [])
+        expected = source.modules.get(key, [])
+        seen = read.get(key, [])
         if expected == seen:
             continue
         lost += (Counter(expected) - Counter(seen)).total()
@@ -48,12 +51,14 @@ def compare(source: Source, read: dict[bytes, list[bytes]]) -> Verdict:
 def _misplaced(expected: list[bytes], seen: list[bytes]) -> int:
     """Counts the records that are out of place, ignoring missing and surplus ones."""
     common = Counter(expected) & Counter(seen)
-    first, second = _first_of_each(expected, common), _first_of_each(seen, common)
+    first = _first_of_each(expected, common)
+    second = _first_of_each(seen, common)
     return sum(a != b for a, b in zip(first, second, strict=True))
 
 
 def _first_of_each(values: list[bytes], wanted: Counter[bytes]) -> list[bytes]:
-    left, taken = wanted.copy(), list[bytes]()
+    left = wanted.copy()
+    taken = list[bytes]()
     for value in values:
         if left[value] > 0:
             left[value] -= 1
@@ -82,8 +87,10 @@ class Results:
     killed: dict[str, str]
 
     def sections(self) -> list[list[Row]]:
-        records, acknowledgements = self.source.records, self.acknowledgements
-        p50_ms, p99_ms = acknowledgements.percentile_ms(50), acknowledgements.percentile_ms(99)
+        records = self.source.records
+        acknowledgements = self.acknowledgements
+        p50_ms = acknowledgements.percentile_ms(50)
+        p99_ms = acknowledgements.percentile_ms(99)
         gap_ms = acknowledgements.longest_gap_ms()
         publishing: list[Row] = [
             ("records published", f"{records:,} ({self.source.bytes / 1e6:.1f} MB)", None),
@@ -113,7 +120,8 @@ class Results:
         ]
 
     def _queue(self) -> list[Row]:
-        work, letters = self.work, self.dead_letters
+        work = self.work
+        letters = self.dead_letters
         are_planted = Counter(letters) == Counter(POISON)
         return [
             _count("queue: records processed", work.processed, expected=self.source.records),

@@ -41,7 +41,8 @@ def read_standard_library() -> Source:
     """Raises DemoFailed."""
     root = Path(sysconfig.get_paths()["stdlib"])
     modules: dict[bytes, list[bytes]] = {}
-    records = size = 0
+    records = 0
+    size = 0
     for folder, folders, files in os.walk(root):
         folders[:] = sorted(name for name in folders if name not in _NOT_STANDARD)
         for name in sorted(files):

@@ -46,7 +46,9 @@ class Work:
 def judge(survivors: Sequence[Tally], killed: Iterable[Tally]) -> Work:
     """A live worker finishes and retries a record at most once, so a count of two means a duplicate
     delivery."""
-    processed = held_by_another = again = 0
+    processed = 0
+    held_by_another = 0
+    again = 0
     dead = list(killed)
     for partition in range(len(survivors[0].finished)):
         finished = _sums([tally.finished[partition] for tally in survivors])

@@ -119,7 +119,8 @@ def _not_written(path: Path, error: OSError) -> failures.CommandFailed:
 def _parse(document: object, directory: Path) -> Contexts:
     if not isinstance(document, dict) or document.keys() - {"current", "contexts"}:
         raise ValueError("expected an object with the fields `current` and `contexts`")
-    current, entries = document.get("current"), document.get("contexts", {})
+    current = document.get("current")
+    entries = document.get("contexts", {})
     if not isinstance(current, str | None) or not isinstance(entries, dict):
         raise ValueError("`current` must be a name and `contexts` an object")
     contexts = Contexts(current)

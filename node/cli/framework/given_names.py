@@ -54,7 +54,8 @@ def topic_candidates(text: str) -> list[str]:
     is_valid = len(parts) <= 2 and all(map(is_short_name, parts))
     found = [text] if is_valid else []
     for count in (1, 0, *range(2, _NAMESPACE_SLASHES_MAX + 1)):
-        namespace, name = "/".join(parts[:count]), "/".join(parts[count:])
+        namespace = "/".join(parts[:count])
+        name = "/".join(parts[count:])
         if name and (namespace or not count) and (escaped := _escaped(name)):
             if not count:
                 found.append(escaped)
@@ -77,7 +78,8 @@ def acl_pattern(text: str) -> str:
     if "*" in stem:
         return text
     cut = stem.find("/", 1) + 1  # A virtual host may begin with a slash.
-    namespace, prefix = stem[: max(0, cut - 1)], stem[cut:]
+    namespace = stem[: max(0, cut - 1)]
+    prefix = stem[cut:]
     if namespace and not is_short_name(namespace):
         namespace = _escaped(namespace) or namespace
     if wildcard == "*" and prefix and not is_short_name(prefix):

@@ -129,7 +129,8 @@ def failed(error: QuorumqError, *, changes: bool) -> failures.CommandFailed:
     said = error.message  # It usually includes the first violation.
     violations = "; ".join(f"{name}: {what}" for name, what in error.violations if what not in said)
     message = f"{error.message} ({violations})" if violations else error.message
-    reason, code = error.reason, None
+    reason = error.reason
+    code = None
     if error.reason in _UNAVAILABLE:
         code = failures.UNAVAILABLE
     elif error.reason in _NO_ANSWER:

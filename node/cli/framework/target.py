@@ -31,7 +31,8 @@ class ClusterTarget:
 
 def resolve(settings: GlobalOptions, *, interactive: bool = True) -> ClusterTarget:
     """Raises ValueError or CommandFailed. Unless `interactive`, it neither prompts nor warns."""
-    flags, environment = ConnectOptions(**settings.security), ConnectOptions.from_environment()
+    flags = ConnectOptions(**settings.security)
+    environment = ConnectOptions.from_environment()
     options = flags.over(environment)
     endpoints = bootstrap_endpoints(settings.servers)
     has_servers = settings.servers is not None or (

@@ -152,7 +152,8 @@ class IdleWatch:
         CommandFailed if that lasts, or if a partition does not answer.
         """
         await self.settle()
-        topic, subscription = self.consumer.topic, self.consumer.subscription
+        topic = self.consumer.topic
+        subscription = self.consumer.subscription
         described = await self.client.admin.describe_subscription(topic, subscription)
         silent = [row for row in described.partitions if row.HasField("error")]
         if silent:
@@ -334,7 +335,8 @@ class Commands:
 
     async def _warn_if_discarded(self, record: ConsumedRecord, exit_code: int) -> None:
         """Warns, because a mere bug in the command also leads here."""
-        topic, subscription = self.consumer.topic, self.consumer.subscription
+        topic = self.consumer.topic
+        subscription = self.consumer.subscription
         if self._has_dead_letters is None:
             rows = await self.client.admin.list_subscriptions(topic)
             named = [row.name for row in rows if row.config.dead_letter_topic]

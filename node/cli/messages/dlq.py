@@ -144,7 +144,8 @@ async def _unsettled(
         if counted != len(page.letters) or any(part.HasField("error") for part in page.scanned):
             return None
         letters += page.letters
-        others, token = others + page.other_records, page.next_page_token
+        others = others + page.other_records
+        token = page.next_page_token
         # An ordinary topic, given by mistake, may be too long to be read to its end.
         if not token or max(len(letters), others) >= count:
             return letters[:count], min(others, count)
@@ -152,7 +153,8 @@ async def _unsettled(
 
 async def _read_all(reader: Reader, count: int) -> tuple[list[dict[str, Any]], int]:
     """Lists settled dead letters too, and waits for partitions that have no leader."""
-    rows, others = list[dict[str, Any]](), 0
+    rows = list[dict[str, Any]]()
+    others = 0
     async with reader as records:
         async for record in records:
             if row := _letter_dict(record):
@@ -184,7 +186,8 @@ def _death_notes(record: Record) -> dict[str, Any]:
     value = next((one.value for one in record.headers if one.name == DEATHS_HEADER), None)
     if not isinstance(value, bytes) or (history := parse_deaths(value)) is None:
         return {}
-    death, origin = history.deaths[0], history.origin
+    death = history.deaths[0]
+    origin = history.origin
     notes = {
         "reason": reason_of(history),
         "queue": death.queue,
@@ -192,8 +195,10 @@ def _death_notes(record: Record) -> dict[str, Any]:
         "last_at_ms": origin.at_ms or death.first_at_ms,
     }
     if origin.topic:
-        notes["subscription"], notes["attempts"] = origin.subscription, origin.failed_attempts
-        notes["partition"], notes["offset"] = origin.partition, origin.offset
+        notes["subscription"] = origin.subscription
+        notes["attempts"] = origin.failed_attempts
+        notes["partition"] = origin.partition
+        notes["offset"] = origin.offset
     return notes
 
 
@@ -278,7 +283,8 @@ def purge(**given: Any) -> None:
 
 def _confirm_move(topic: str, *, discard: bool, yes: bool) -> None:
     """A purge always needs consent. A redrive asks only at a terminal, about live messages."""
-    doing, is_terminal = "deleting dead letters", sys.stdin.isatty()
+    doing = "deleting dead letters"
+    is_terminal = sys.stdin.isatty()
     if discard and not is_terminal:
         session.confirm(yes, doing, "")  # The usage error must not depend on a connection.
     is_delayed = session.run(lambda client: _warn_of_delays(client, topic))

@@ -56,7 +56,8 @@ def publish(exchange: str, file: str, namespace: str, mandatory: bool, **given: 
     messages each queue has stored or refused. It stops at a message that no queue stores, or that
     a full queue rejects.
     """
-    input_format, encoding = given.pop("input_format"), given.pop("encoding")
+    input_format = given.pop("input_format")
+    encoding = given.pop("encoding")
     if input_format == "raw" and encoding is not None:
         raise click.UsageError("--encoding cannot be used with --input raw")
     headers = typed_pairs.parse_typed_pairs(given.pop("headers"), option="--header")
@@ -91,7 +92,9 @@ class LinePublisher:
     """Sends one batch at a time, which keeps the order, and collects the next one meanwhile."""
 
     def __init__(self, client: Client, namespace: str, exchange: str, template: Record) -> None:
-        self.published = self.unrouted = self.refused_copies = 0
+        self.published = 0
+        self.unrouted = 0
+        self.refused_copies = 0
         self.by_queue: Counter[str] = Counter()
         self.refused_by_queue: Counter[str] = Counter()
         self.reasons: set[str] = set()
@@ -103,7 +106,8 @@ class LinePublisher:
         self._batch_bytes = 0
         self._has_ended = False
         self._input_failure: failures.CommandFailed | None = None
-        self._added, self._taken = asyncio.Event(), asyncio.Event()
+        self._added = asyncio.Event()
+        self._taken = asyncio.Event()
 
     async def run(self, given: AsyncIterator[bytes]) -> None:
         """Raises CommandFailed with the line at which to continue."""

@@ -46,7 +46,9 @@ class Sent:
     """Tracks which of the sent lines are stored. A batch is stored entirely or not at all."""
 
     def __init__(self) -> None:
-        self.records = self.value_bytes = self.duplicates = 0
+        self.records = 0
+        self.value_bytes = 0
+        self.duplicates = 0
         self.line_number = 1  # This is the next line. Blank JSON lines are not records.
         # For each unconfirmed batch: the number of records before it, and its first line.
         self._open: dict[Batch, tuple[int, int]] = {}
@@ -248,7 +250,8 @@ async def _produce(
 
 async def produce_lines(producer: Producer, file: str, wanted: ProduceSettings) -> Sent:
     """Raises CommandFailed."""
-    sent, given = Sent(), lines(file, wanted.input_format, wanted.encoding)
+    sent = Sent()
+    given = lines(file, wanted.input_format, wanted.encoding)
     try:
         async with TaskGroup("produce") as tasks:
             tasks.start(sent.fail(), name="failures")  # also while no line comes
@@ -273,7 +276,8 @@ async def _send(
     producer: Producer, given: AsyncIterator[bytes], wanted: ProduceSettings, sent: Sent
 ) -> None:
     loop = asyncio.get_running_loop()
-    began, shown_at = loop.time(), 0.0
+    began = loop.time()
+    shown_at = 0.0
     is_jsonl = wanted.input_format == "jsonl"
     send = (JsonLineSender if is_jsonl else TextLineSender)(producer, wanted).send
     read_ahead = ReadAhead()
@@ -345,7 +349,8 @@ class ReadAhead:
             await self._changed.wait()
 
     def _resolved(self, batch: Batch) -> None:
-        size, now = self._pending.pop(batch), self._time()
+        size = self._pending.pop(batch)
+        now = self._time()
         self._answered.append((now, size))
         self._room_bytes += 2 * size  # It is no longer pending, and counts as answered.
         while self._answered[0][0] < now - _RECENT_S:

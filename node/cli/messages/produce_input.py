@@ -153,7 +153,8 @@ class JsonLineSender:
 
     async def send(self, line: bytes, number: int) -> tuple[RecordFuture, int]:
         """Returns the record's future and the size of its value. Raises ValueError."""
-        record, settings = parse_record(line), self._settings
+        record = parse_record(line)
+        settings = self._settings
         headers = [h for h in record.headers if not h.name.startswith(_RESERVED_HEADER_PREFIX)]
         if len(headers) < len(record.headers) and not settings.drop_reserved_headers:
             raise ValueError(
@@ -255,7 +256,8 @@ def _pop(fields: dict[str, Any], name: str, kind: type[T]) -> T | None:
 
 
 def _pop_bytes(fields: dict[str, Any], name: str) -> bytes | None:
-    text, encoded = _pop(fields, name, str), _pop(fields, f"{name}_base64", str)
+    text = _pop(fields, name, str)
+    encoded = _pop(fields, f"{name}_base64", str)
     if encoded is None:
         return None if text is None else text.encode()
     if text is not None:

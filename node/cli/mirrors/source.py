@@ -78,12 +78,14 @@ def source_arguments(url: str, given: dict[str, Any]) -> dict[str, Any]:
         raise click.UsageError("--from and --source-user name different users")
     if password and given["source_password_file"]:
         raise click.UsageError("give the password either in --from or in --source-password-file")
-    user, scheme = user or named, scheme.lower()
+    user = user or named
+    scheme = scheme.lower()
     secrets = given_secrets(given)
     secrets["password"] = password or secrets["password"]
     if user and not any(secrets.values()) and sys.stdin.isatty():
         secrets["password"] = ask_secret(f"password of {user} at the source")
-    ca_pem, certificate_pem = _pem("ca", given), _pem("cert", given)
+    ca_pem = _pem("ca", given)
+    certificate_pem = _pem("cert", given)
     if bool(certificate_pem) != bool(secrets["key_pem"]):
         raise click.UsageError("--source-cert-file and --source-key-file need each other")
     return {

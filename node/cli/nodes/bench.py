@@ -116,7 +116,8 @@ async def benchmark(
     client: Client, scenario: str, profile: LoadProfile, config: pb.TopicConfig
 ) -> dict[str, Any]:
     """Runs a scenario on a new topic, and deletes the topic even if the run fails."""
-    topic, timeout_ms = f"bench-{secrets.token_hex(6)}", int(profile.timeout_s * 1000)
+    topic = f"bench-{secrets.token_hex(6)}"
+    timeout_ms = int(profile.timeout_s * 1000)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(_delete_topic, client, topic)
         created = await client.admin.create_topic(topic, config=config)

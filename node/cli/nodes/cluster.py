@@ -387,7 +387,8 @@ def _node_row(node: pb.NodeInfo) -> list[str]:
 
 
 def _worker_count(node: pb.NodeInfo) -> str:
-    total, down = len(node.workers) or 1, sum(map(_is_down, node.workers))
+    total = len(node.workers) or 1
+    down = sum(map(_is_down, node.workers))
     retiring = sum(worker.is_retiring for worker in node.workers)
     count = f"{total - down} of {total}" if down else str(total)
     return f"{count} ({retiring} retiring)" if retiring else count
@@ -564,7 +565,8 @@ def recover(
 
 
 def _recover_all(lost_nodes: tuple[int, ...], *, dry_run: bool, yes: bool) -> None:
-    target, output = current_target(), current_output()
+    target = current_target()
+    output = current_output()
 
     async def preview(client: Client) -> recovery.RecoveryPlan:
         cluster = await _seen(client, target)

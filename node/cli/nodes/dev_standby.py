@@ -35,7 +35,8 @@ class DevStandby:
         if dev_directory.has_layout(self.directory):
             return
         theirs = _files(self.source[0])
-        ca_file, token_file = theirs.get("ca_file"), theirs.get("token_file")
+        ca_file = theirs.get("ca_file")
+        token_file = theirs.get("token_file")
         try:
             async with connect_as_root(self.nodes) as client:
                 await client.mirrors.create_mirror(

@@ -39,7 +39,8 @@ class LatencyCounts:
 
     def percentile_ms(self, percent: int) -> float | None:
         """Returns the nearest-rank percentile, or None if there are no samples."""
-        seen, total = 0, self._counts.total()
+        seen = 0
+        total = self._counts.total()
         for latency_ms in sorted(self._counts):
             seen += self._counts[latency_ms]
             if seen * 100 >= total * percent:
@@ -77,7 +78,8 @@ class LoadGenerator:
 
     async def _measure(self, seconds: float) -> dict[str, float | None]:
         profile, latencies = self._profile, LatencyCounts()
-        began, records = time.monotonic(), 0
+        began = time.monotonic()
+        records = 0
 
         async def send_batches() -> None:
             nonlocal records
@@ -110,7 +112,8 @@ class LoadGenerator:
     async def _send_batch(self) -> None:
         sequences = range(self._next_sequence, self._next_sequence + self._profile.batch)
         self._next_sequence = sequences.stop
-        number, delivered = sequences.start // self._profile.batch, asyncio.Event()
+        number = sequences.start // self._profile.batch
+        delivered = asyncio.Event()
         if self._consumer is not None:
             self._undelivered[number] = (set(sequences), delivered)
         partition = number % self._partitions

@@ -20,7 +20,10 @@ from node.store.metadata.topics.model import INTERNAL_TOPICS
 from quorumq import Client, QuorumqError
 from quorumq.v1 import admin_pb2 as pb
 
-RECOVER, GONE, RECOVERED, FAILED = "recover", "no replica left", "recovered", "failed"
+RECOVER = "recover"
+GONE = "no replica left"
+RECOVERED = "recovered"
+FAILED = "failed"
 
 _COLUMNS = (
     ("topic", "topic"),
@@ -32,8 +35,10 @@ _COLUMNS = (
 _TOPICS_PER_REQUEST = 1_000
 _AT_ONCE = 16
 _NO_REPLICA = "no replica of it is left"  # This begins a refusal of cluster/recovery.py.
-_ATTEMPTS, _PAUSE_S = 10, 0.5
-_RESUMED_WITHIN_S, _POLL_S = 120.0, 0.2
+_ATTEMPTS = 10
+_PAUSE_S = 0.5
+_RESUMED_WITHIN_S = 120.0
+_POLL_S = 0.2
 
 
 @dataclass(slots=True)
@@ -155,7 +160,8 @@ async def _find_lost_partitions(
     # not exist yet has an error and no partitions.
     topics = await client.admin.list_topics(placement=pb.PLACEMENT_DEDICATED)
     names = [*(topic.name for topic in topics), *INTERNAL_TOPICS]
-    found, others = list[LostPartition](), 0
+    found = list[LostPartition]()
+    others = 0
     for part in slices(names, _TOPICS_PER_REQUEST):
         for topic in (await client.admin.metadata(*part)).topics:
             for row in topic.partitions:
@@ -171,7 +177,8 @@ async def _find_lost_partitions(
                 else:
                     outcome = RECOVER if left else GONE
                     found.append(LostPartition(topic.name, row.partition, lost, left, outcome))
-    plan.partitions, plan.unaffected_partitions = found, others
+    plan.partitions = found
+    plan.unaffected_partitions = others
 
 
 async def carry_out(client: Client, plan: RecoveryPlan) -> None:
@@ -238,12 +245,14 @@ async def _recover(client: Client, lost: LostPartition, slots: asyncio.Semaphore
         except QuorumqError as error:
             lost.error = error.message
             if error.message.startswith(_NO_REPLICA):  # It was on a lost worker of a survivor.
-                lost.outcome, lost.error = GONE, ""
+                lost.outcome = GONE
+                lost.error = ""
                 return
             if error.reason != "OPERATION_CONFLICT":
                 break
         else:
-            lost.outcome, lost.error = RECOVERED, ""
+            lost.outcome = RECOVERED
+            lost.error = ""
             return
         # A leader takes a moment to notice that its majority is gone, and a majority to elect one.
         await asyncio.sleep(_PAUSE_S)

@@ -34,7 +34,8 @@ def throttle_command(rate: int | None, reset: bool) -> None:
             await client.admin.set_transfer_limit(rate)
         return await client.admin.get_cluster()
 
-    cluster, output = run(work, changes=changes), current_output()
+    cluster = run(work, changes=changes)
+    output = current_output()
     is_set = cluster.HasField("transfer_bytes_per_s")
     if output.form != "table":
         nodes = [{"node_id": node.node_id, **as_dict(node.transfers)} for node in cluster.nodes]

@@ -58,7 +58,8 @@ class EffectiveSettings(NamedTuple):
 
 
 def _policy_names(response: pb.GetEffectiveSettingsResponse) -> dict[pb.SettingSource, str]:
-    policy, operator_policy = shown(response.policy_name), shown(response.operator_policy_name)
+    policy = shown(response.policy_name)
+    operator_policy = shown(response.operator_policy_name)
     return {
         pb.SETTING_SOURCE_POLICY: f"policy {policy}",
         pb.SETTING_SOURCE_OPERATOR_POLICY: f"operator policy {operator_policy}",

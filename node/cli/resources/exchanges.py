@@ -116,7 +116,8 @@ def delete(name: str, yes: bool, **given: Any) -> None:
 
 
 def _show(exchange: pb.ExchangeInfo, effective: EffectiveSettings) -> None:
-    output, shown = current_output(), as_dict(exchange)
+    output = current_output()
+    shown = as_dict(exchange)
     if output.form == "table":
         shown |= {
             field: "''" if v == "" else v

@@ -203,7 +203,8 @@ def _session_row(session: pb.MqttSession) -> dict[str, Any]:
     del row["node_id"]
     if session.HasField("error"):
         row = {name: value for name, value in row.items() if not name.endswith("_messages")}
-        row["state"], row["error"] = "unknown", session.error.message
+        row["state"] = "unknown"
+        row["error"] = session.error.message
     return row
 
 

@@ -212,7 +212,8 @@ def _conclude(response: R, output: Output, *, dry_run: bool) -> None:
         output.one({"dry_run": dry_run, **as_dict(response)})
         return
     impact = response.impact
-    queues, topics = impact.changed_queues, impact.changed_topics
+    queues = impact.changed_queues
+    topics = impact.changed_topics
     bound = "at least " if impact.unexamined_resources else ""
     print(
         f"Affected queues: {bound}{queues:,}, topics: {bound}{topics:,},"

@@ -306,7 +306,8 @@ def _suggesting_force() -> Iterator[None]:
 
 
 def _show(queue: pb.QueueInfo, effective: EffectiveSettings) -> None:
-    output, shown = current_output(), as_dict(queue)
+    output = current_output()
+    shown = as_dict(queue)
     if output.form == "table":
         shown.pop("account", None)
         shown |= _notable(shown.pop("config", None) or {})

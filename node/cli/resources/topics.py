@@ -185,7 +185,8 @@ def describe(name: str) -> None:
 
 
 def _print_partitions(partitions: Sequence[pb.PartitionDescription]) -> None:
-    rows, headings = [partition_row(one) for one in partitions], list(_PARTITION_HEADINGS)
+    rows = [partition_row(one) for one in partitions]
+    headings = list(_PARTITION_HEADINGS)
 
     def add(heading: str, before: str, cell: Callable[[pb.PartitionDescription], str]) -> None:
         headings.insert(at := headings.index(before), heading)

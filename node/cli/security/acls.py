@@ -170,7 +170,8 @@ def _resource(
                 raise click.UsageError(text)
             if "/" in (namespace or ""):
                 raise click.UsageError("--namespace takes a plain name")
-            topic, namespace = f"{kind}:{namespace or 'default'}/{name}", None
+            topic = f"{kind}:{namespace or 'default'}/{name}"
+            namespace = None
     for kind, name in (("consumer-group", consumer_group), ("transactional-id", transactional_id)):
         if name is not None:
             if not name or cluster or {topic, namespace, subscription} != {None}:

@@ -99,7 +99,8 @@ def use_context(name: str | None, none: bool) -> None:
 @command.command("list")
 def list_contexts() -> None:
     """List the contexts without their secrets."""
-    settings, contexts = current_settings(), context_file.load()
+    settings = current_settings()
+    contexts = context_file.load()
     current = contexts.selected(settings.context)
     rows = [_row(name, context, current) for name, context in sorted(contexts.by_name.items())]
     Output(settings.output).items(rows, _COLUMNS)
@@ -108,7 +109,8 @@ def list_contexts() -> None:
 @command.command("current")
 def current_context() -> None:
     """Print the name of the context that commands use. JSON output includes its settings."""
-    settings, contexts = current_settings(), context_file.load()
+    settings = current_settings()
+    contexts = context_file.load()
     name = contexts.selected(settings.context)
     if name is None:
         message = "no context is in use; select one with `quorumq context use NAME`"
@@ -132,7 +134,8 @@ def delete_context(name: str) -> None:
 
 
 def _row(name: str, context: NamedContext, current: str | None) -> dict[str, Any]:
-    options, credentials = context.options, None
+    options = context.options
+    credentials = None
     if options.token or options.token_file:
         credentials = "token"
     elif options.user:

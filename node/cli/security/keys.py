@@ -64,7 +64,8 @@ def decrypt_audit(audit_file: TextIO, file: Path | None, shell: str | None) -> N
     """
     if (source := KeySource.of(file, shell)) is None or (file and shell):
         raise click.UsageError("give either a key file or a key command")
-    keyring, skipped = read_keys(source), 0
+    keyring = read_keys(source)
+    skipped = 0
     for number, line in enumerate(audit_file, start=1):
         try:
             click.echo(open_line(line, keyring) or line.rstrip("\n"))

@@ -13,7 +13,8 @@ from node.cli.security.acls import show_entries
 def command() -> None:
     """Show who the cluster takes the caller for, and the rights that apply."""
     caller = run(lambda client: client.security.whoami())
-    target, output = current_target(), current_output()
+    target = current_target()
+    output = current_output()
     row = {
         **as_dict(caller),
         "context": target.context,

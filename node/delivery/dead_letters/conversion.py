@@ -106,7 +106,8 @@ def topic_records(
         if number != batch[0].number + len(found):
             break  # The command needs consecutive numbers.
         if row is not last_row:
-            last_row, common = row, _headers(topic, partition, queue, row) + row.headers
+            last_row = row
+            common = _headers(topic, partition, queue, row) + row.headers
         if are_bare:
             record = common + encoded([("offset", offset), BARE_HEADER])
         else:

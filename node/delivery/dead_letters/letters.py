@@ -23,7 +23,8 @@ from node.v1 import consume_pb2 as pb
 from quorumq.v1 import records_pb2
 
 # A command holds this much, and at least one record.
-BATCH_BYTES, BATCH_RECORDS = 256 << 10, 1_000
+BATCH_BYTES = 256 << 10
+BATCH_RECORDS = 1_000
 _RETRY_S_MAX = 10.0
 _GATE_RETRY_S = 0.01
 
@@ -57,7 +58,8 @@ def encoded(headers: Sequence[tuple[str, str | int]]) -> bytes:
     for name, value in headers:
         header = record.headers.add(name=LETTER_PREFIX + name)
         if isinstance(value, str):
-            header.value, header.type = value.encode(), records_pb2.HEADER_TYPE_STRING
+            header.value = value.encode()
+            header.type = records_pb2.HEADER_TYPE_STRING
         else:
             is_time = name.endswith("-ms")
             header.value = value.to_bytes(8, "big")
@@ -96,19 +98,23 @@ def without_letter(data: bytes, *, is_letter: bool) -> bytes:
 
     Neither applies after a redrive, and a client would enforce the expiry in its own buffer.
     """
-    record, exchange = records_pb2.Record.FromString(data), ""
+    record = records_pb2.Record.FromString(data)
+    exchange = ""
     firsts = [n for n, header in enumerate(record.headers) if header.name == _FIRST]
     if firsts:
         del record.headers[firsts[-1] :]
     elif is_letter and (history := deaths_of(record)) is not None:
         if history.HasField("origin"):
-            exchange, key = history.origin.exchange, history.origin.routing_key
+            exchange = history.origin.exchange
+            key = history.origin.routing_key
         else:
-            exchange, key = history.deaths[0].exchange, "".join(history.deaths[0].routing_keys[:1])
+            exchange = history.deaths[0].exchange
+            key = "".join(history.deaths[0].routing_keys[:1])
         # Applications count deaths to limit retries, so the history goes like a failure count.
         remove_headers(record, lambda name: name == DEATHS_HEADER)
         remove_exchange(record)
-        record.subject, record.dedup_id = key, ""
+        record.subject = key
+        record.dedup_id = ""
     record.ClearField("due")
     record.ClearField("expiry")
     return record.SerializeToString() + exchange_field(exchange)

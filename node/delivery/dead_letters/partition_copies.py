@@ -168,7 +168,8 @@ class PartitionCopies:
             target = TargetPartition(group_id, addressee=addressee)
             return await self.store.stored(target, replace(origin, bits=bits))
 
-        stored, older = 0, len(topic.growths[-1].boundary_offsets)
+        stored = 0
+        older = len(topic.growths[-1].boundary_offsets)
         for answer in await ask_each(topic.group_ids[:older], ask):
             stored |= answer
         return stored

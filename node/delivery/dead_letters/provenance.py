@@ -48,7 +48,8 @@ def details_of(
             continue
         name = header.name.removeprefix(LETTER_PREFIX)
         if name == "reason":  # A record that was given up again has a further set of headers.
-            values, history = {}, []
+            values = {}
+            history = []
         if name == "history":
             history.append(header.value)
         values[name] = header.value
@@ -175,7 +176,8 @@ class LetterRecognizer:
         # An exchange removes the headers of a dead-letter topic, so those are the later ones.
         if (letter := letter_of(record)) is not None or (history := deaths_of(record)) is None:
             return letter
-        death, origin = history.deaths[0], history.origin
+        death = history.deaths[0]
+        origin = history.origin
         # The name is used, because a restore may have renamed the namespace.
         namespace = namespace_of(self._topic.name)
         source = address_of(self._catalog, namespace, death.queue, origin.topic)
@@ -192,7 +194,8 @@ class LetterRecognizer:
 
     def _is_earlier(self, record: Record, row: RecordRow, source: QueueAddress) -> bool:
         """Accepts the letters that an upgrade or a restore has left without an origin."""
-        catalog, machine = self._catalog, self._local.store.machine
+        catalog = self._catalog
+        machine = self._local.store.machine
         if machine.origins.precedes_upgrade(machine.machine_version, row.base_offset):
             return True
         topic = catalog.topic_by_name(source.topic)

@@ -122,7 +122,8 @@ class RedriveCoordinator:
                     continue
                 if not await self._drain(row, topic, group_id, progress):
                     return
-                progress.moved, progress.here = progress.count, 0
+                progress.moved = progress.count
+                progress.here = 0
             await self._end(row, progress, progress.final_message())
         except RequestRefused as refused:  # The controller has failed, so a leader starts over.
             logger.info("redrive %s goes on later: %s", row.operation_id, refused)
@@ -133,8 +134,11 @@ class RedriveCoordinator:
         """Moves all matching letters of a partition. Returns False if this node must stop first."""
         loop = asyncio.get_running_loop()
         wanted = progress.wanted
-        rate, left = wanted.records_per_s_max, wanted.max_records - progress.moved
-        position, failures, is_done = 0, 0, False
+        rate = wanted.records_per_s_max
+        left = wanted.max_records - progress.moved
+        position = 0
+        failures = 0
+        is_done = False
         redriver = self.redriver
         step = redriver.selective_step if wanted.HasField("selection") else redriver.step
         while not is_done and (left > progress.here or not wanted.max_records):
@@ -148,7 +152,8 @@ class RedriveCoordinator:
                 text = f"the remaining dead letters stay where they are: {refused.error.message}"
                 await self._end(row, progress, text)
                 return False
-            began_at, before = loop.time(), progress.here
+            began_at = loop.time()
+            before = progress.here
             count = min(_STEP_RECORDS, rate or _STEP_RECORDS)
             if wanted.max_records:
                 count = min(count, left - progress.here)
@@ -161,12 +166,15 @@ class RedriveCoordinator:
             try:
                 answer = await self.router.ask(group_id, step, request, Deadline(_ASK_S))
             except RequestRefused as refused:
-                failures, progress.status = failures + 1, f"waits: {refused}"
+                failures = failures + 1
+                progress.status = f"waits: {refused}"
                 await self._report(row, progress)
                 await asyncio.sleep(retry_after_s(failures))
                 continue
-            failures, progress.status = 0, ""
-            position, is_done = answer.next_offset, answer.has_ended
+            failures = 0
+            progress.status = ""
+            position = answer.next_offset
+            is_done = answer.has_ended
             progress.here = answer.count + (progress.here if wanted.dry_run else 0)
             progress.stuck_records += answer.stuck_records
             if answer.HasField("stuck_error"):

@@ -73,7 +73,9 @@ from quorumq.v1 import records_pb2
 logger = logging.getLogger(__name__)
 
 # These bound what one step moves, which is at least one record, and what it scans.
-_STEP_BYTES, _STEP_RECORDS, _SCANNED_MAX = 256 << 10, 1_000, 10_000
+_STEP_BYTES = 256 << 10
+_STEP_RECORDS = 1_000
+_SCANNED_MAX = 10_000
 _FETCHING_S = 1.0  # A step ends its search of offloaded letters before its caller gives up.
 _ASK_S = 2.0  # A step should answer before the coordinator repeats it.
 _POLL_S = 1.0
@@ -258,11 +260,13 @@ class Redriver:
 
     async def _send(self, local: LocalReplica, letters: DepartingLetters) -> RequestRefused | None:
         """Stores the letters at their destination, or returns the error that rules it out."""
-        deadline, catalog = Deadline(_ASK_S), self.router.catalog
+        deadline = Deadline(_ASK_S)
+        catalog = self.router.catalog
         target = catalog.topic_by_id(letters.topic_id)
         if target is None or target.growths or letters.partition >= target.partitions:
             await self.access.current(deadline)  # The catalog of a restarted node may be behind.
-        target, source = catalog.topic_by_id(letters.topic_id), catalog.topic(local.topic)
+        target = catalog.topic_by_id(letters.topic_id)
+        source = catalog.topic(local.topic)
         if target is None:
             return _GONE
         if source is None:
@@ -313,7 +317,8 @@ class Redriver:
         position = _next_candidate(local, selected, pending.next_candidate(position), end)
         found = _Selection(wanted, position)
         scan_end = found.next_offset + _SCANNED_MAX
-        fetcher, within = Fetcher(), Deadline(_FETCHING_S)
+        fetcher = Fetcher()
+        within = Deadline(_FETCHING_S)
         while found.next_offset < min(end, scan_end) and (
             within.left_s() or not fetcher.has_fetched
         ):
@@ -374,9 +379,11 @@ class Redriver:
     ) -> _Queue | RequestRefused:
         """Returns the letter's destination, or why it has none. Raises RequestRefused if that is
         not known now."""
-        names, wanted_id = (letter.topic, letter.subscription), wanted.source_subscription_id
+        names = (letter.topic, letter.subscription)
+        wanted_id = wanted.source_subscription_id
         if wanted.destination_topic:
-            names, wanted_id = (wanted.destination_topic, wanted.destination_subscription), ""
+            names = (wanted.destination_topic, wanted.destination_subscription)
+            wanted_id = ""
         elif not letter.topic:
             text = "a record is not a dead letter, so it has no source: name a destination"
             return RequestRefused("BAD_REQUEST", text)
@@ -467,14 +474,18 @@ async def _read_departing(
 ) -> tuple[list[_Original], list[bytes], bytes]:
     """Returns the dead letters, their copies and the notes. A selection may be sparse, so each
     batch is read once."""
-    originals, recognizer = list[_Original](), LetterRecognizer(catalog, topic, local)
-    records, notes = list[bytes](), NotesBuilder(topic, local.partition)
-    offsets, done = offsets_of(letters.base_offset, letters.bits), 0
+    originals = list[_Original]()
+    recognizer = LetterRecognizer(catalog, topic, local)
+    records = list[bytes]()
+    notes = NotesBuilder(topic, local.partition)
+    offsets = offsets_of(letters.base_offset, letters.bits)
+    done = 0
     fetcher = Fetcher()
     while done < len(offsets):
         if not (found := await fetcher.read(local.store.read, offsets[done], bytes_max=0)):
             break
-        row, append = found[0].row, append_of(local, found[0].row)
+        row = found[0].row
+        append = append_of(local, found[0].row)
         bodies = records_of(found[0].batch)
         done = bisect_left(offsets, row.next_offset)
         for offset in offsets[bisect_left(offsets, row.base_offset) : done]:
@@ -510,7 +521,8 @@ def _pending_records(
     with None."""
     for stored in batches:
         row = stored.row
-        begin, end = max(first, row.base_offset), min(end, row.next_offset)
+        begin = max(first, row.base_offset)
+        end = min(end, row.next_offset)
         if bits := pending.among(begin, end - begin):
             bodies = records_of(stored.batch)
             for offset in offsets_of(begin, bits):

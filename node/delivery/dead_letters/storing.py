@@ -74,7 +74,8 @@ class LetterStore:
 
     def _mirrored_sender(self, origin: DeadLetterOrigin) -> LocalReplica | None:
         """Returns the partition that the letters leave, if a standby may follow it."""
-        router, catalog = self._router, self._router.catalog
+        router = self._router
+        catalog = self._router.catalog
         row = catalog.subscription_by_id(origin.subscription_id) if catalog.is_mirrored else None
         if row is None or (topic := catalog.topic(row.topic)) is None:
             return None
@@ -102,7 +103,8 @@ class LetterStore:
         if not origin.bits:
             # A dead-letter topic delivers at once and in order, whatever the records ask for.
             append, _ = await in_turns(ingest_steps(request.batch, LIMITS, has_producer=False))
-            append.features, append.columns = append.features & ~SCHEDULED, b""
+            append.features = append.features & ~SCHEDULED
+            append.columns = b""
             append.origin = origin
             return await store_once(self._router, local, append, self._disk)
         refused = 0
@@ -119,7 +121,8 @@ class LetterStore:
         self, local: LocalReplica, origin: DeadLetterOrigin, request: pb.DeadLettersRequest
     ) -> int:
         """Stores the routed letters that are new and fit. Returns how many did not fit."""
-        refused, fitting = 0, origin.bits.bit_count()
+        refused = 0
+        fitting = origin.bits.bit_count()
         while bits := origin.bits & ~refused & ~local.store.machine.origins.stored(origin):
             append = await _append(request, origin, lowest(bits, min(fitting, bits.bit_count())))
             fitting = bits.bit_count()
@@ -144,7 +147,8 @@ async def _append(request: pb.DeadLettersRequest, origin: DeadLetterOrigin, bits
         by_place = dict(zip(offsets_of(0, origin.bits), records, strict=True))
         batch = batch_of([by_place[place] for place in offsets_of(0, bits)])
     append, _ = await in_turns(ingest_steps(batch, LIMITS, has_producer=False))
-    append.origin, append.partition_epoch = replace(origin, bits=bits), request.partition_epoch
+    append.origin = replace(origin, bits=bits)
+    append.partition_epoch = request.partition_epoch
     if request.addressee:
         append.features |= ADDRESSED
         append.columns += command_pb2.Columns(subscription_id=request.addressee).SerializeToString()

@@ -46,7 +46,8 @@ def address_of(catalog: TopicCatalog, namespace: str, queue: str, topic: str = "
     the `topic` of the other one, whose namespace is ignored.
     """
     try:
-        key, named = f"{namespace}/{escape(queue)}", named_subscription(catalog, namespace, queue)
+        key = f"{namespace}/{escape(queue)}"
+        named = named_subscription(catalog, namespace, queue)
         if named is not None and (
             catalog.object_by_name(QUEUE_KIND, key) is None
             or named[0].name == f"{namespace}/{topic.partition('/')[2]}"
@@ -104,7 +105,8 @@ class TargetFinder:
         if row.kind is not SubscriptionKind.QUEUE or source is None:
             return []
         settings = settings_with_policies(self._catalog, row)
-        rules, namespace = settings.rules, namespace_of(source.name)
+        rules = settings.rules
+        namespace = namespace_of(source.name)
         if rules is None or rules.dead_letter_exchange is None:
             return [full_name(settings.dead_letter_topic)] if settings.dead_letter_topic else []
         route = namespace, rules.dead_letter_exchange, rules.dead_letter_routing_key
@@ -116,8 +118,10 @@ class TargetFinder:
     def queues_behind(self, namespace: str, first: str, key: str | None) -> list[QueueAddress]:
         """Follows every binding that might match. Without a fixed routing key, the default exchange
         is skipped: it would lead to all queues, but in practice returns a message to its own."""
-        catalog, found = self._catalog, list[QueueAddress]()
-        names, seen = [first], {first}
+        catalog = self._catalog
+        found = list[QueueAddress]()
+        names = [first]
+        seen = {first}
         for name in names:  # The list grows.
             if name == DEFAULT_EXCHANGE and key:
                 found.append(address_of(catalog, namespace, key))

@@ -71,14 +71,16 @@ def assign_range(
 ) -> Steps[dict[str, Assignment]]:
     """Divides each topic into consecutive ranges. Topics with the same subscribers and as many
     partitions are divided alike, so that a member can join their records by key."""
-    members, meter = sorted(subscribers, key=lambda one: one.order), _Meter()
+    members = sorted(subscribers, key=lambda one: one.order)
+    meter = _Meter()
     result: list[dict[TopicRef, frozenset[int]]] = [{} for _ in members]
     for pool in (yield from _pools(members, topics, meter)):
         for ref, count in pool.topics:
             (share, extra), start = divmod(count, len(pool.members)), 0
             for rank, index in enumerate(pool.members[:count]):
                 end = start + share + (rank < extra)
-                result[index][ref], start = frozenset(range(start, end)), end
+                result[index][ref] = frozenset(range(start, end))
+                start = end
             yield from meter.spend(2 + count)
     return {member.member_id: given for member, given in zip(members, result, strict=True)}
 
@@ -88,7 +90,8 @@ def assign_uniform(
 ) -> Steps[dict[str, Assignment]]:
     """Evens out the members' numbers of partitions. If all have the same topics, the numbers
     differ by one at most, and no such assignment moves fewer partitions."""
-    members, meter = sorted(subscribers, key=lambda one: one.order), _Meter()
+    members = sorted(subscribers, key=lambda one: one.order)
+    meter = _Meter()
     pools = yield from _pools(members, topics, meter)
     loads = [0] * len(members)
     taken = yield from _keep_previous(members, pools, loads, meter)
@@ -176,7 +179,8 @@ def _balance(pool: _Pool, loads: list[int], meter: _Meter) -> Steps[int]:
     lightest = sorted((loads[index], index) for index in pool.members)
     heaviest = sorted((-loads[index], index) for index, owned in pool.owned.items() if owned)
     yield from meter.spend(1 + len(lightest))
-    moves, givers = 0, set[int]()
+    moves = 0
+    givers = set[int]()
     # A member that has given never has to take in the same pass, so stale entries do no harm.
     while heaviest and loads[giver := heaviest[0][1]] - loads[taker := lightest[0][1]] > 1:
         owned = pool.owned[giver]

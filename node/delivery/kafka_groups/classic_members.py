@@ -60,12 +60,14 @@ class ClassicMembers:
         self, request: GroupJoin, new_id: str, reply: JoinReply, now_ms: int, room: int
     ) -> None:
         """Replies when the group's `assignment_steps` have run."""
-        group, member_id = self._group, request.member_id or new_id
+        group = self._group
+        member_id = request.member_id or new_id
         known = self.admit(request, new_id, now_ms, room)
         instance_id = known.profile.instance_id if known else request.instance_id
         profile = _profile(request, instance_id)
         member = group.put(known, member_id, profile, request.topics, now_ms, room)
-        member.heard_at_ms, member.deadline_ms = now_ms, None
+        member.heard_at_ms = now_ms
+        member.deadline_ms = None
 
         def answer(error: GroupError | None) -> None:
             if member.member_id != member_id:
@@ -101,7 +103,8 @@ class ClassicMembers:
         reply(GroupSynced(CONSUMER_PROTOCOL_TYPE, request.protocol or protocol, b"", partitions))
 
     def heartbeat(self, claim: MemberClaim, now_ms: int) -> None:
-        group, member = self._group, self._current_member(claim, now_ms)
+        group = self._group
+        member = self._current_member(claim, now_ms)
         if member.epoch < group.generation or member.is_revoking or group.can_gain(member):
             self._expect(member, now_ms)
             raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)

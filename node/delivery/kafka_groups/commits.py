@@ -162,7 +162,8 @@ class GroupCommits:
             if stored.has_owner and group.machine.members:
                 conflicts[name] = used_by_others(group.key, name[0])
                 return CommittedOffset()
-            is_stable, epoch = not stored.is_staged, leader_epoch_of(stored)
+            is_stable = not stored.is_staged
+            epoch = leader_epoch_of(stored)
             return CommittedOffset(stored.offset, stored.metadata, is_stable, epoch)
 
         offsets = {}
@@ -183,7 +184,8 @@ class GroupCommits:
         return [(topic.name, n) for topic in topics if topic for n in range(topic.partitions)]
 
     def unwritable_partitions(self, names: Iterable[PartitionName]) -> Failures:
-        unknown, catalog = GroupRefused(GroupError.UNKNOWN_TOPIC_OR_PARTITION), self._router.catalog
+        unknown = GroupRefused(GroupError.UNKNOWN_TOPIC_OR_PARTITION)
+        catalog = self._router.catalog
         failures: Failures = {}
         for name, partition in names:
             topic = catalog.topic_by_name(name)

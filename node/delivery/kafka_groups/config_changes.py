@@ -47,7 +47,8 @@ class GroupConfigChanges:
         retry completes a change that was interrupted."""
 
         def put(request_id: int) -> CatalogCommand | None:
-            configs, row = self._edited(key, edit), config_row(self._catalog, key)
+            configs = self._edited(key, edit)
+            row = config_row(self._catalog, key)
             if not configs.values or configs == stored_configs(self._catalog, key):
                 return None
             value = configs.SerializeToString(deterministic=True)

@@ -86,7 +86,8 @@ class ConsumerGroupMachine(EpochGroup):
             return self.remove(member)
         # Its successor starts anew, and may commit whatever it is given.
         held = {ref: dict.fromkeys(numbers, 0) for ref, numbers in member.assigned.items()}
-        member.epoch, member.heard_at_ms = AWAY_EPOCH, now_ms
+        member.epoch = AWAY_EPOCH
+        member.heard_at_ms = now_ms
         self._hold(member, held, member.assigned, now_ms)
         self.touch(member)
 
@@ -151,7 +152,8 @@ class ConsumerGroupMachine(EpochGroup):
             return
         if member.is_revoking and _owns_more(member, owned, member.assigned):
             return
-        target, held = member.target, member.held
+        target = member.target
+        held = member.held
         kept = {
             r: both for r, n in member.assigned.items() if (both := n & target.get(r, _NOTHING))
         }
@@ -165,7 +167,8 @@ class ConsumerGroupMachine(EpochGroup):
         grown = _restricted(held, kept)
         for ref, numbers in target.items():
             # The target may have returned to a partition that the member has just given up.
-            taken, own = self._holders.get(ref, _NO_HOLDERS), held.get(ref, {})
+            taken = self._holders.get(ref, _NO_HOLDERS)
+            own = held.get(ref, {})
             wanted = numbers - kept.get(ref, _NOTHING)
             if free := [number for number in wanted if taken[number] == (number in own)]:
                 grown.setdefault(ref, {}).update(dict.fromkeys(free, member.epoch))
@@ -230,7 +233,8 @@ class ConsumerGroupMachine(EpochGroup):
         for ref, since in held.items():
             if gained := since.keys() - member.held.get(ref, {}).keys():
                 self._holders.setdefault(ref, Counter()).update(gained)
-        member.held, member.assigned = held, assigned
+        member.held = held
+        member.assigned = assigned
         member.is_revoking = sum(map(len, held.values())) > sum(map(len, assigned.values()))
         timeout_ms = member.profile.rebalance_timeout_ms
         member.deadline_ms = now_ms + timeout_ms if member.is_revoking else None

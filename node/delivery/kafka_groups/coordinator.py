@@ -109,7 +109,8 @@ class GroupCoordinator:
     async def find(self, keys: Sequence[str]) -> list[int | GroupRefused]:
         """Returns the node of each group's coordinator. The first call creates the partitions."""
         await self._place()
-        deadline, found = Deadline(FIND_S), dict[int, int | GroupRefused]()
+        deadline = Deadline(FIND_S)
+        found = dict[int, int | GroupRefused]()
         nodes = []
         async for key in PacedItems(keys, _GROUPS_PER_TURN):
             if (shard := self.locator.shard_of(key)) not in found:
@@ -165,7 +166,8 @@ class GroupCoordinator:
         return Empty()
 
     def _own_shards(self) -> list[int]:
-        locator, node_id = self.locator, self._cluster.node_id
+        locator = self.locator
+        node_id = self._cluster.node_id
         return [shard for shard in locator.shards if locator.node_at(shard) == node_id]
 
     @property
@@ -214,7 +216,8 @@ class GroupCoordinator:
 
     async def _move_to_a_listener(self) -> None:
         """Hands the controller over if only other nodes can be reached by the groups' clients."""
-        cluster, has_port = self._cluster, self.locator.has_port
+        cluster = self._cluster
+        has_port = self.locator.has_port
         row = self._objects.catalog.group(CONTROLLER_GROUP_ID)
         if row is None or has_port(cluster.node_id):
             return
@@ -228,7 +231,8 @@ class GroupCoordinator:
 
     def _watch(self) -> None:
         """Follows the shards that this node should coordinate, whether or not clients ask."""
-        shards, terms = self._own_shards(), self._terms.current()
+        shards = self._own_shards()
+        terms = self._terms.current()
         for shard in terms.keys() - set(shards):
             self._terms.end(shard)
         for shard in shards:
@@ -267,12 +271,14 @@ class GroupCoordinator:
 
     async def _sweep(self) -> None:
         """Cleans up the groups that have been empty for EMPTY_GROUP_MS."""
-        catalog, now_ms = self._objects.catalog, self._cluster.time.confirmed_ms()
+        catalog = self._objects.catalog
+        now_ms = self._cluster.time.confirmed_ms()
         terms = self._terms.current()
         state = catalog.version, [(shard, term.epoch) for shard, term in terms.items()]
         if not terms or (state == self._clean_state and now_ms < self._clean_until_ms):
             return
-        self._clean_state, self._clean_until_ms = state, math.inf
+        self._clean_state = state
+        self._clean_until_ms = math.inf
         cleaned, self._cleaned = self._cleaned, {}
         expired = {}
         async for key, summary in PacedItems(group_summaries(catalog).items(), _GROUPS_PER_TURN):

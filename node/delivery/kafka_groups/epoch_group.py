@@ -57,7 +57,8 @@ class EpochGroup(Machine):
         self.protocol_type = self.group_type.name.lower()
         self.members = {}
         self.due_ms = now_ms
-        self._member_bytes = self._partitions = 0
+        self._member_bytes = 0
+        self._partitions = 0
         self._topic_lists: Counter[tuple[str, ...]] = Counter()  # Most members have the same one.
         self._readers: Counter[str] = Counter()  # how many of those lists have each topic
         self._shapes: Mapping[str, TopicShape | None] = {}
@@ -170,7 +171,8 @@ class EpochGroup(Machine):
             return member
         if (known.member_id, known.profile, known.topics) == (member_id, profile, topics):
             return known
-        old, peers = known.profile, []
+        old = known.profile
+        peers = []
         if known.topics != topics and old.subscription == profile.subscription:
             # The catalog has changed. One member alone would get all partitions of a new topic.
             others = (one for one in self.members.values() if one is not known)
@@ -181,7 +183,8 @@ class EpochGroup(Machine):
             self._raise_epoch()
         if known.member_id != member_id:
             self.members[member_id] = self.members.pop(known.member_id)
-            known.member_id, known.epoch = member_id, JOIN_EPOCH
+            known.member_id = member_id
+            known.epoch = JOIN_EPOCH
         for one in (known, *peers):
             self._discount(one)
             one.replace_topics(topics)
@@ -198,7 +201,8 @@ class EpochGroup(Machine):
         shapes = {name: shape_of(name) for name in self._readers}
         if any(self._shapes.get(name, shape) != shape for name, shape in shapes.items()):
             self._raise_epoch()
-        self._shapes, self._observed_version = shapes, version
+        self._shapes = shapes
+        self._observed_version = version
         self._partitions = sum(shape.partitions for shape in shapes.values() if shape)
 
     def assignment_steps(self) -> Steps[None]:
@@ -207,7 +211,8 @@ class EpochGroup(Machine):
         is_current = self.assignment_epoch == self.generation and not self._lacks_targets
         if is_current or self._is_assigning:
             return
-        epoch, members = self.generation, dict(self.members)
+        epoch = self.generation
+        members = dict(self.members)
         shapes = {name: shape for name, shape in self._shapes.items() if shape}
         self._is_assigning = True
         try:
@@ -233,7 +238,8 @@ class EpochGroup(Machine):
         member = self.admit(request, now_ms)
         if member is None or member.member_id != request.member_id:
             raise GroupRefused(GroupError.UNKNOWN_MEMBER_ID, "the member has been removed")
-        before, lags = member.assigned, request.epoch not in (JOIN_EPOCH, member.epoch)
+        before = member.assigned
+        lags = request.epoch not in (JOIN_EPOCH, member.epoch)
         if not lags:  # Such a request may have been delayed, and then proves nothing.
             self._reconcile(member, request, now_ms)
         is_unsure = lags or request.epoch == JOIN_EPOCH or self._is_full(request)
@@ -266,7 +272,8 @@ class EpochGroup(Machine):
         self._discount(member)
         self._raise_epoch()
         if not self.members:
-            self.assignment_epoch, self._lacks_targets = self.generation, False
+            self.assignment_epoch = self.generation
+            self._lacks_targets = False
 
     def touch(self, member: EpochMember) -> None:
         """Notes that the member has to be saved, and that it may expire earlier."""

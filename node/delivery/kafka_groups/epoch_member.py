@@ -11,13 +11,15 @@ from node.delivery.kafka_groups.model import MEMBER_OVERHEAD_BYTES, GroupJoin, G
 from node.v1.group_members_pb2 import EpochMemberDetails, MemberPartitions
 from node.v1.groups_pb2 import GroupMemberRecord, GroupProtocol
 
-JOIN_EPOCH, LEAVE_EPOCH = 0, -1
+JOIN_EPOCH = 0
+LEAVE_EPOCH = -1
 AWAY_EPOCH = -2  # A static member has stopped, and keeps its partitions for its session timeout.
 
 DEFAULT_SESSION_TIMEOUT_MS = 45_000
 
 _NAME_OVERHEAD_BYTES = 64
-_MEMBER_US, _ASSIGNED_TOPIC_US = 40, 20
+_MEMBER_US = 40
+_ASSIGNED_TOPIC_US = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +150,8 @@ class EpochMember:
             protocols={protocol.name: protocol.metadata for protocol in record.protocols},
         )
         member = cls(record.member_id, profile, now_ms, topics, record=record)
-        member.epoch, member.previous_epoch = details.epoch, details.previous_epoch
+        member.epoch = details.epoch
+        member.previous_epoch = details.previous_epoch
         member.assigned = member.target = {
             TopicRef(row.topic, row.topic_id): frozenset(row.partitions) for row in details.assigned
         }

@@ -180,7 +180,8 @@ class GroupMachine(Machine):
         if self.state is GroupState.SYNCING and member.member_id == self._leader_id:
             self._assign(request, room)
         member.refuse_waiting(GroupError.REBALANCE_IN_PROGRESS, now_ms)
-        member.sync_reply, member.has_synced = reply, True
+        member.sync_reply = reply
+        member.has_synced = True
         if self.state is GroupState.STABLE:
             for waiting in [one for one in self.members.values() if one.sync_reply is not None]:
                 synced = GroupSynced(self.protocol_type, self._protocol, waiting.assignment.data)
@@ -279,7 +280,8 @@ class GroupMachine(Machine):
 
     def _update(self, member: GroupMember, request: GroupJoin) -> None:
         self._discount(member)
-        member.request, member.record = request, None
+        member.request = request
+        member.record = None
         self._count(member)
 
     def _is_shared(self, protocol: str) -> bool:
@@ -308,9 +310,11 @@ class GroupMachine(Machine):
     ) -> GroupJoined | None:
         """Fences a static member's old id. Returns the reply if no rebalance is needed."""
         member.refuse_waiting(GroupError.FENCED_INSTANCE_ID, now_ms)
-        old_id, old_topics = member.member_id, member.request.topics
+        old_id = member.member_id
+        old_topics = member.request.topics
         self.members[new_id] = self.members.pop(old_id)
-        member.member_id, member.heard_at_ms = new_id, now_ms
+        member.member_id = new_id
+        member.heard_at_ms = now_ms
         self._update(member, request)
         self.changes += 1
         if was_leader := self._leader_id == old_id:
@@ -360,7 +364,9 @@ class GroupMachine(Machine):
             return
         self.generation = self.generation % _GENERATION_MAX + 1
         if not self.members:
-            self.state, self._protocol, self._leader_id = GroupState.EMPTY, "", ""
+            self.state = GroupState.EMPTY
+            self._protocol = ""
+            self._leader_id = ""
             self.changes += 1
             return
         self.state = GroupState.SYNCING
@@ -368,7 +374,8 @@ class GroupMachine(Machine):
             self._leader_id = present[0]
         self._protocol = self._elect_protocol()
         for member in self.members.values():
-            member.has_synced, member.carried_epoch = member.join_reply is None, None
+            member.has_synced = member.join_reply is None
+            member.carried_epoch = None
             member.answer_join(self._joined(member), now_ms)
 
     def _elect_protocol(self) -> str:
@@ -397,7 +404,8 @@ class GroupMachine(Machine):
         self._check_growth(added, room)
         self._member_bytes += added
         for member, assignment in given:
-            member.assignment, member.record = assignment, None
+            member.assignment = assignment
+            member.record = None
         self.edits += 1
         self.state = GroupState.STABLE
         self.changes += 1

@@ -84,7 +84,8 @@ class HeartbeatHandler:
 
     async def _update(self) -> None:
         """Adds or changes the member, and derives its topics again if they may have changed."""
-        request, term = self.request, self.term
+        request = self.request
+        term = self.term
         known = self._admit()
         if known is not None and request.epoch != JOIN_EPOCH:
             profile = request.applied_to(known.profile)
@@ -126,7 +127,8 @@ class HeartbeatHandler:
 
     async def _subscribe(self, wanted: tuple[str, ...]) -> tuple[EpochMember, bool]:
         """Gives the member the topics that the group can have, and returns whether that is all."""
-        term, group = self.term, self.group
+        term = self.term
+        group = self.group
         read_only = self.membership.read_only(wanted)
         unopened = [name for name in self.opener.unopened(group, wanted) if name not in read_only]
         opened, refusals = await self.opener.open(group, unopened)

@@ -191,13 +191,15 @@ class HostedGroup:
 
     async def _write(self, deadline: Deadline) -> None:
         await in_turns(self.machine.encoding_steps())
-        changes, record = self.machine.changes, self.machine.to_record()
+        changes = self.machine.changes
+        record = self.machine.to_record()
         active = set(record.active_topics)
         self.topics = {
             t for t in self.topics if t in active or t in self._claims or self.is_kept(t)
         }
         self.opened = {topic: known for topic, known in self.opened.items() if topic in active}
-        record.name, record.owner = self.name, self.owner
+        record.name = self.name
+        record.owner = self.owner
         record.type = self.group_type.value
         record.cluster_id = self._objects.catalog.cluster_id
         record.topics.extend(sorted(self.topics))

@@ -20,7 +20,8 @@ from node.delivery.kafka_groups.model import (
 )
 from node.v1.groups_pb2 import GroupAssignment, GroupMemberRecord
 
-_MEMBER_US, _BYTES_PER_US = 30, 100
+_MEMBER_US = 30
+_BYTES_PER_US = 100
 
 JoinReply = Callable[[GroupJoined | GroupRefused], None]
 SyncReply = Callable[[GroupSynced | GroupRefused], None]

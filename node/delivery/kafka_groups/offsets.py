@@ -124,7 +124,8 @@ class GroupOffsets:
 
     async def _write_here(self, local: LocalReplica, request: GroupOffsetRequest) -> GroupOffset:
         """May be repeated, because the mark makes a repeat void."""
-        machine, subscription_id = local.store.machine, request.subscription_id
+        machine = local.store.machine
+        subscription_id = request.subscription_id
         if not request.sequence and machine.positions.get(subscription_id) is not None:
             return await self._read_here(local, request)
         version = features.TRANSACTIONS if request.transaction else features.GROUPS
@@ -214,7 +215,8 @@ def is_unused(offsets: Offsets) -> bool:
 
 def _offset_of(local: LocalReplica, subscription_id: str) -> GroupOffset:
     if (queue := local.store.machine.queues.get(subscription_id)) is not None:  # of a share group
-        is_used, is_staged = bool(queue.sessions), queue.prepared.records > 0
+        is_used = bool(queue.sessions)
+        is_staged = queue.prepared.records > 0
         return GroupOffset(offset=queue.settled.floor, has_owner=is_used, is_staged=is_staged)
     positions = local.store.machine.positions
     is_staged = positions.is_staged(subscription_id)

@@ -80,7 +80,8 @@ class GroupRemoval:
             raise GroupRefused(GroupError.GROUP_ID_NOT_FOUND)
         if group.machine.members and group.machine.protocol_type != CONSUMER_PROTOCOL_TYPE:
             raise GroupRefused(GroupError.NON_EMPTY_GROUP)
-        failures, active = self._commits.unwritable_partitions(names), group.machine.active_topics()
+        failures = self._commits.unwritable_partitions(names)
+        active = group.machine.active_topics()
         for name in names:
             if name[0] in active:
                 failures.setdefault(name, GroupRefused(GroupError.GROUP_SUBSCRIBED_TO_TOPIC))

@@ -94,7 +94,8 @@ class ShareOffsets:
         deadline = Deadline(STEP_S)
         await self._queues.begin(*await self._queues.ensure(group.key, name, deadline), deadline)
         progress = (await self._progress(group, name, call)).partitions
-        request, failures = pb.SeekRequest(topic=name, subscription=group.key), Failures()
+        request = pb.SeekRequest(topic=name, subscription=group.key)
+        failures = Failures()
         for partition, start in starts.items():
             known = progress[partition]
             if known.HasField("error"):

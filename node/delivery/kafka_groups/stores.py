@@ -164,10 +164,12 @@ class GroupRowStore(GroupStore):
 
     async def put(self, key: str, record: GroupRecord | None) -> None:
         self.check()
-        old, numbers = self._rows.pop(key, {}), self._numbers.pop(key, {})
+        old = self._rows.pop(key, {})
+        numbers = self._numbers.pop(key, {})
         new: dict[int, bytes] = {}
         if record is not None:
-            self._rows[key], self._numbers[key] = new, {}
+            self._rows[key] = new
+            self._numbers[key] = {}
             last = max(old, default=0)
             for member in record.members:
                 number = numbers.get(member.member_id) or (last := last + 1)
@@ -241,7 +243,8 @@ class GroupPartitions:
     async def _read_here(self, local: LocalReplica, request: ReadGroupRows) -> GroupRows:
         await local.group.read_index()
         table = local.store.machine.group_rows
-        page, size = GroupRows(epoch=table.epoch), 0
+        page = GroupRows(epoch=table.epoch)
+        size = 0
         keys = table.groups if request.HasField("after") else ()
         for key in sorted(key for key in keys if key > request.after):
             if size >= PAGE_BYTES:

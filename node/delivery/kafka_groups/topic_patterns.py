@@ -73,13 +73,15 @@ class TopicPatterns:
         self._matches[regex] = known = known or _Matches()
         await self._list()
         async with known.lock:
-            serials, last_serial = self._serials, self._last_serial
+            serials = self._serials
+            last_serial = self._last_serial
             new = list(takewhile(lambda name: serials[name] > known.serial, reversed(serials)))
             found = await _matching(regex, new, spelling) if new else []
             kept = (
                 name for name in known.names if serials.get(name, last_serial + 1) <= known.serial
             )
-            known.names, known.serial = [*kept, *found], last_serial
+            known.names = [*kept, *found]
+            known.serial = last_serial
             if found or len(self._matches) > _PATTERNS_KEPT:
                 self._shrink()
             return known.names
@@ -101,7 +103,8 @@ class TopicPatterns:
             serials = {name: serial for name, serial in self._serials.items() if name in names}
             for name in sorted(names.difference(serials)):
                 serials[name] = self._last_serial = self._last_serial + 1
-            self._serials, self._changes = serials, changes
+            self._serials = serials
+            self._changes = changes
 
 
 async def _matching(regex: str, names: list[str], spelling: Spelling) -> list[str]:

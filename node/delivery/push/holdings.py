@@ -54,7 +54,9 @@ class PartitionHoldings:
     def __init__(self, partition: int) -> None:
         self.partition = partition
         self.is_void = False  # The session has ended.
-        self.delivered = self.queued = self.confirmed = 0
+        self.delivered = 0
+        self.queued = 0
+        self.confirmed = 0
         self.returned_until = 0  # what `queued` was when a record last returned to the queue
         self.unsent: deque[UnsentSettlement] = deque()
         self.in_flight: own.SettleRequest | None = None
@@ -75,8 +77,10 @@ class PartitionHoldings:
     def messages(self, delivery: wire.Delivery) -> tuple[list[SourcedMessage], int]:
         """Returns the leased records of a delivery, and their average size."""
         data = decompressed(delivery.batch)
-        batch, base = RecordBatch.FromString(data), delivery.base_offset
-        records, deltas = batch.records.records, batch.offset_deltas
+        batch = RecordBatch.FromString(data)
+        base = delivery.base_offset
+        records = batch.records.records
+        deltas = batch.offset_deltas
         offsets = [base + delta for delta in deltas] if deltas else range(base, base + len(records))
         lease = HeldLease(self, delivery.lease_id, 0)
         messages: list[SourcedMessage] = []

@@ -42,11 +42,14 @@ from node.store.metadata.topics.subscription_settings import QueueSettings
 from quorumq.v1.messaging_pb2 import AckRequest
 
 # These bound what is requested at a time for one consumer, and for all of them.
-_CONSUMER_RECORDS_MAX, _CONSUMER_BYTES_MAX, _DEMAND_RECORDS_MAX = 1_000, 1 << 20, 4_000
+_CONSUMER_RECORDS_MAX = 1_000
+_CONSUMER_BYTES_MAX = 1 << 20
+_DEMAND_RECORDS_MAX = 4_000
 _UNKNOWN_RECORD_BYTES = 64 << 10
 # While the node must not read ahead, it requests only what a connection sends in one turn.
 _SHORT_CONSUMER_BYTES_MAX = 96 << 10
-_TAKE_S, _TAKE_ATTEMPTS = 0.25, 8
+_TAKE_S = 0.25
+_TAKE_ATTEMPTS = 8
 _QUIESCE_S = 1.0
 _RECOUNT_S = 0.25
 _READ_FAILURE_S = 5.0  # A partition that has not repeated its error for so long has recovered.
@@ -217,7 +220,8 @@ class ReplicatedSource:
         if self._polls.leases_ahead and self._shared is not None and not self._rotation:
             self._give_back(self._shared)
         due = self._shared.settlements() if self._shared is not None else []
-        roster, version = self.roster, self.roster.version
+        roster = self.roster
+        version = self.roster.version
         self._must_send = True
         await self._until(
             lambda: (
@@ -331,7 +335,8 @@ class ReplicatedSource:
             schedule_tick(self._timer, self._tick)
 
     def _deliver(self, shared: SharedSession) -> None:
-        buffer, choose = shared.buffer, self._rotation.next
+        buffer = shared.buffer
+        choose = self._rotation.next
         while buffer and self._polls.takers and not self.roster.is_reserved:
             self._polls.takers.popleft().set_result(shared.pop())
         acknowledged = []
@@ -408,7 +413,8 @@ class ReplicatedSource:
 
     def _stop_leasing_ahead(self) -> None:
         self._ahead.stop()
-        self._polls.leases_ahead, self._polls.prompt_streak = False, 0
+        self._polls.leases_ahead = False
+        self._polls.prompt_streak = 0
 
     def _follow_memory(self, shared: SharedSession) -> bool:
         """Adapts requests to the node's memory, and returns whether records may be buffered."""

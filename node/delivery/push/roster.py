@@ -19,7 +19,8 @@ class ConsumerRoster:
     def __init__(self) -> None:
         self.rotation = ReceiverRotation()
         self.joining: dict[PushReceiver, int] = {}  # each with the version that added it
-        self.version = self.confirmed_version = 0
+        self.version = 0
+        self.confirmed_version = 0
         self.left = asyncio.Event()  # set whenever a consumer leaves
         self._exclusive: PushReceiver | None = None
         self._session: ConsumeSession | None = None
@@ -81,7 +82,8 @@ class ConsumerRoster:
             session.report_presence(self.count, is_exclusive=self._exclusive is not None)
 
     def _answered(self, version: int, is_accepted: bool) -> None:
-        self._reported_version, self.confirmed_version = None, version
+        self._reported_version = None
+        self.confirmed_version = version
         for receiver in [one for one, since in self.joining.items() if since <= version]:
             if is_accepted:
                 del self.joining[receiver]

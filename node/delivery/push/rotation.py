@@ -77,13 +77,15 @@ class ReceiverRotation:
         """Returns how many messages the receivers accept together, within these limits."""
         if self.is_single_active:
             return sum(min(one.room(), each_max, total_max) for one in self._active())
-        total = counted = 0
+        total = 0
+        counted = 0
         full = []
         for receiver in chain.from_iterable(self._awake.values()):
             if (room := receiver.room()) <= 0:
                 full.append(receiver)
                 continue
-            total, counted = total + min(room, each_max), counted + 1
+            total = total + min(room, each_max)
+            counted = counted + 1
             if total >= total_max or counted == _COUNTED_MAX:
                 break
         for receiver in full:

@@ -214,7 +214,8 @@ class SharedSession:
                 or (holdings.paused_ticks or 0) > _PAUSED_TICKS_MAX
             ):
                 del self.paused[partition]
-                holdings.paused_ticks, holdings.is_returning = None, False
+                holdings.paused_ticks = None
+                holdings.is_returning = False
                 self.session.credit.pause([partition], is_paused=False)
 
     def tick(self) -> bool:
@@ -261,7 +262,8 @@ class SharedSession:
 
     def _settled(self, holdings: PartitionHoldings, plan: SettlementPlan) -> None:
         """Takes a leader's answer, and repeats the request if its outcome is open."""
-        request, refused = holdings.in_flight, plan.error
+        request = holdings.in_flight
+        refused = plan.error
         assert request is not None
         if refused is not None and (refused.error.retriable or not refused.error.outcome_known):
             answered = partial(self._settled, holdings)

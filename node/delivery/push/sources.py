@@ -132,7 +132,8 @@ class ReplicatedSources:
         self, queue: QueueIdentity, count_ready: Callable[[], Awaitable[int]], kind: _Kind
     ) -> ReplicatedSource:
         """Returns a source of this kind that can take another consumer, or else a new one."""
-        subscription_id, role = queue.subscription_id, kind.role
+        subscription_id = queue.subscription_id
+        role = kind.role
         is_private = role in (SessionRole.PRIVATE, SessionRole.TAKEOVER)
         # The age of a session that takes over is its consumer's place in line.
         if role is not SessionRole.TAKEOVER:

@@ -159,7 +159,8 @@ class MovableSource:
                 await source.flush()
 
     def _by_source(self, receipts: Sequence[Any]) -> list[tuple[ReplicatedSource, Sequence[Any]]]:
-        shared, current = self._shared, self._current
+        shared = self._shared
+        current = self._current
         if current is shared or not (earlier := [one for one in receipts if shared.holds(one)]):
             return [(current, receipts)]
         later = [one for one in receipts if not shared.holds(one)]

@@ -48,7 +48,8 @@ class PacedFilter:
         if self.is_empty:
             return False
         await self._pace.spend(self._length * (len(body) + _RECORD_OVERHEAD_BYTES) // _WORK_PER_US)
-        record, settings = Record.FromString(body), self._settings
+        record = Record.FromString(body)
+        settings = self._settings
         if settings.filter and not await in_turns(record_filter(settings.filter).steps(record)):
             return True
         return is_excluded(self._other_settings, record)

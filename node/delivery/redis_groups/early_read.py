@@ -34,14 +34,16 @@ class EarlyRead:
 
     async def prepare(self, leader: QueueLeader, count: int) -> None:
         """Guesses that a read which has just been submitted gets the entries at the cursor."""
-        store, first = leader.reader.store, leader.queue.cursor
+        store = leader.reader.store
+        first = leader.queue.cursor
         offsets = list(range(first, min(first + count, store.machine.stable_offset)))
         if len(offsets) < _ENTRIES_MIN or leader.queue.waiting or store.machine.compacted:
             return
         for _ in range(_SENDING_ITERATIONS):
             await asyncio.sleep(0)
         with suppress(CorruptEntry, CorruptRow):  # The read itself then has them repaired.
-            row, bodies = leader.reader.lookup(first), pb.EntryBodies()
+            row = leader.reader.lookup(first)
+            bodies = pb.EntryBodies()
             if row is None or len(offsets) * entry_bytes(row) > UNRESERVED_BYTES_MAX:
                 return
             bodies.done = await fill_at(bodies.page, store, offsets)

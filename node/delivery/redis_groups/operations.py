@@ -104,7 +104,8 @@ class RedisGroupLeader:
             raise LeaderNotReady(refused.error.message) from refused
 
     async def _step(self, local: LocalReplica, request: pb.StepRequest) -> pb.StepResponse:
-        leader, step = await self._leader(local, request.subscription_id), request.step
+        leader = await self._leader(local, request.subscription_id)
+        step = request.step
         if step.kind == _Step.KIND_READ_NEW:
             await _admit_reader(local, leader)
         if step.force and step.entries.ms and step.kind in _FORCING:
@@ -183,7 +184,8 @@ class RedisGroupLeader:
 
     def _needs_step(self, leader: QueueLeader, request: pb.GroupWaitRequest) -> bool:
         """Returns False if the read would find nothing, and notes its time instead of the log."""
-        group, now_ms = leader.queue.group, leader.reader.store.stamp().wall_time_ms
+        group = leader.queue.group
+        now_ms = leader.reader.store.stamp().wall_time_ms
         consumer = None if group is None else group.consumers.get(request.consumer)
         if leader.has_ended or consumer is None or now_ms - consumer.seen_at_ms >= _SEEN_LOGGED_MS:
             return True
@@ -211,7 +213,8 @@ class RedisGroupLeader:
     ) -> pb.GroupInfoResponse:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         await local.group.read_index()
-        store, pace = local.store, WorkPace()
+        store = local.store
+        pace = WorkPace()
         fetcher = OptionalFetcher()
         response = pb.GroupInfoResponse(now_ms=store.stamp().wall_time_ms)
         for subscription_id in request.subscription_ids:
@@ -264,13 +267,17 @@ async def drop_uncovered(leader: QueueLeader, row: Subscription, request: pb.Ste
     It removes their ids from the request, unless they are already pending. An id that the stream
     lacks goes too, because it could be added before the step is applied.
     """
-    queue, store, filters = leader.queue, leader.reader.store, PacedFilter(leader.settings())
+    queue = leader.queue
+    store = leader.reader.store
+    filters = PacedFilter(leader.settings())
     if filters.is_empty and not request.is_confined:
         return
     asked = list(ids_of(request.step.entries))
-    covered, batch = set[int](), -1
+    covered = set[int]()
+    batch = -1
     bodies: Sequence[bytes] = ()
-    ids, fetcher = sorted(set(asked)), Fetcher()
+    ids = sorted(set(asked))
+    fetcher = Fetcher()
     for entry_id, offset in zip(ids, await index.offsets_of_ids(store, ids), strict=True):
         if queue.group is None or queue.group.pending.get(entry_id) is None:
             if (stored := await fetcher.read(store.find, offset)) is None:

@@ -48,7 +48,8 @@ class ConnectedConsumers(Generic[G]):
             readers = _Readers()
             self._tasks.start(self._run(group, readers), name="connected consumers")
             self._groups[group] = readers
-        read_at, key = readers.read_at, (name, client)
+        read_at = readers.read_at
+        key = (name, client)
         if read_at.pop(key, None) is None:
             readers.has_grown.set()
             if len(read_at) == SESSIONS_MAX:

@@ -43,7 +43,8 @@ _Queued = tuple[LocalReplica, pb.GroupStep, asyncio.Future[pb.StepResult]]
 _COMMAND_STEPS_MAX = 500
 _FEW_RUNS = 16
 # A scan visits each chunk of the pending list. Replacing a consumer visits all others.
-_SCANNED_ENTRIES_MAX, _REPLACED_CONSUMERS_MAX = 4_000_000, 5
+_SCANNED_ENTRIES_MAX = 4_000_000
+_REPLACED_CONSUMERS_MAX = 5
 _SCANS = (_Step.KIND_READ_HISTORY, _Step.KIND_DELETE_CONSUMER, _Step.KIND_RELEASE)
 _REFRESH_S = 0.25
 _CURSOR_MOVES = (_Step.KIND_CREATE, _Step.KIND_SET_ID)
@@ -67,7 +68,9 @@ class StepProposer:
         return result
 
     async def _propose_next(self, leader: QueueLeader, queued: deque[_Queued]) -> None:
-        steps, futures, work = list[pb.GroupStep](), [], 0.0
+        steps = list[pb.GroupStep]()
+        futures = []
+        work = 0.0
         while queued and len(steps) < _COMMAND_STEPS_MAX and work < 1:
             local, step, future = queued.popleft()
             if not future.done():  # Otherwise its caller has been cancelled.
@@ -91,7 +94,8 @@ class StepProposer:
         self, local: LocalReplica, leader: QueueLeader, steps: list[pb.GroupStep]
     ) -> tuple[pb.StepResult, ...]:
         store = local.store
-        queue, reads = leader.queue, [s for s in steps if s.kind == _Step.KIND_READ_NEW]
+        queue = leader.queue
+        reads = [s for s in steps if s.kind == _Step.KIND_READ_NEW]
         for step in steps:
             if step.force and step.entries.ms:
                 step.entries.offsets[:] = await _offsets(local, leader, step.entries)
@@ -138,7 +142,8 @@ class StepProposer:
 
 def _work_fraction(local: LocalReplica, leader: QueueLeader, step: pb.GroupStep) -> float:
     """Returns the cost of a step, as a fraction of the work that one command may cause."""
-    group, entries = leader.queue.group, step.entries
+    group = leader.queue.group
+    entries = step.entries
     count = step.count + len(entries.ms)
     if step.kind == _Step.KIND_ACK and count > _FEW_RUNS and group is not None:
         runs = islice(group.pending.runs(entries.ms, entries.seq), _FEW_RUNS)
@@ -157,7 +162,8 @@ def _work_fraction(local: LocalReplica, leader: QueueLeader, step: pb.GroupStep)
 
 async def _offsets(local: LocalReplica, leader: QueueLeader, entries: pb.EntryColumns) -> list[int]:
     """Returns the log offsets of stream entries. Pending ones need no search of the index."""
-    group, ids = leader.queue.group, list(ids_of(entries))
+    group = leader.queue.group
+    ids = list(ids_of(entries))
     pending = filter(None, map(group.pending.get, ids)) if group is not None else ()
     offsets = {entry.id: entry.offset for entry in pending}
     others = [entry_id for entry_id in ids if entry_id not in offsets]

@@ -45,8 +45,10 @@ R = TypeVar("R", bound=Message)
 REPLY_BYTES_MAX = 32 << 20
 
 _DRAINED_MAX = 10_000
-_READ_NEW, _READ_HISTORY = pb.GroupStep.KIND_READ_NEW, pb.GroupStep.KIND_READ_HISTORY
-_AUTO_CLAIM, _ACK_DELETE = pb.GroupStep.KIND_AUTO_CLAIM, pb.GroupStep.KIND_ACK_DELETE
+_READ_NEW = pb.GroupStep.KIND_READ_NEW
+_READ_HISTORY = pb.GroupStep.KIND_READ_HISTORY
+_AUTO_CLAIM = pb.GroupStep.KIND_AUTO_CLAIM
+_ACK_DELETE = pb.GroupStep.KIND_ACK_DELETE
 _SEARCHES = (_READ_NEW, _READ_HISTORY, _AUTO_CLAIM)
 
 
@@ -120,7 +122,8 @@ class RedisGroupService:
             return await self._search(group, step, size, room)
         if len(step.entries.ms) <= size:
             return await self._step(group, step, room, is_confined)
-        whole, part = StepReply(pb.StepResult()), pb.GroupStep()
+        whole = StepReply(pb.StepResult())
+        part = pb.GroupStep()
         part.CopyFrom(step)
         for first in range(0, len(step.entries.ms), size):
             ms, seq = (ids[first : first + size] for ids in (step.entries.ms, step.entries.seq))
@@ -151,7 +154,9 @@ class RedisGroupService:
         encode: PageEncoder | None = None,
     ) -> StepReply:
         """Runs a step that finds up to `count` entries itself, at most `size` at a time."""
-        part, left, whole = pb.GroupStep(), step.count, None
+        part = pb.GroupStep()
+        left = step.count
+        whole = None
         part.CopyFrom(step)
         while True:
             part.count = min(left, size)
@@ -180,11 +185,13 @@ class RedisGroupService:
     ) -> StepReply:
         """Sends one numbered step, and then fetches the records that its answer had no room for."""
         self._caller = self._caller or self._random.randrange(1, 1 << 64)
-        awaited, sequence = self._awaited.setdefault(group, {}), next(self._sequences)
+        awaited = self._awaited.setdefault(group, {})
+        sequence = next(self._sequences)
         awaited[sequence] = None
         request = pb.StepRequest(subscription_id=group.subscription_id, is_confined=is_confined)
         request.step.CopyFrom(step)
-        request.step.caller, request.step.sequence = self._caller, sequence
+        request.step.caller = self._caller
+        request.step.sequence = sequence
         request.step.floor = next(iter(awaited))
         early = None if encode is None else EarlyRead(encode)
         early_reads = self._operations.early_reads
@@ -199,11 +206,17 @@ class RedisGroupService:
                 del self._awaited[group]
         if not answer.HasField("bodies"):
             return StepReply(answer.result)
-        result, has_more, pages = answer.result, answer.has_more, [answer.bodies.page]
-        done, size = answer.bodies.done, pages[0].ByteSize()
+        result = answer.result
+        has_more = answer.has_more
+        pages = [answer.bodies.page]
+        done = answer.bodies.done
+        size = pages[0].ByteSize()
         if room is not None and not room.has_room and size > UNRESERVED_PAGE_BYTES_MAX:
             # Any number of commands may be waiting, and a part keeps its whole message in memory.
-            result, pages, done, size = deepcopy(result), [], 0, 0
+            result = deepcopy(result)
+            pages = []
+            done = 0
+            size = 0
             del answer
             await room.await_room()
         while done < len(offsets := result.entries.offsets) and size < REPLY_BYTES_MAX:
@@ -216,7 +229,8 @@ class RedisGroupService:
                 text = f"the entries were delivered, but could not be read: {refused}"
                 raise RequestRefused("OUTCOME_UNKNOWN", text) from refused
             pages.append(more.page)
-            done, size = done + more.done, size + more.page.ByteSize()
+            done = done + more.done
+            size = size + more.page.ByteSize()
         encoded = None if early is None else early.encoded
         return StepReply(result, pages, done, size, has_more, encoded)
 
@@ -327,7 +341,8 @@ def _continue_after(step: pb.GroupStep, found: StepReply) -> bool:
 
 
 def _joined(earlier: StepReply, later: StepReply) -> StepReply:
-    result, total = earlier.result, earlier.result.count + later.result.count
+    result = earlier.result
+    total = earlier.result.count + later.result.count
     result.ClearField("next")
     result.MergeFrom(later.result)
     result.count = total

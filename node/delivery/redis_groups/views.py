@@ -41,7 +41,8 @@ def consumer_of(queue: Queue, session_id: str) -> Consumer | None:
 
 def sessions(local: LocalReplica, queue: Queue) -> Iterator[pb.SessionInfo]:
     if (group := queue.group) is not None:
-        nodes, now_ms = local.named_readers.nodes(queue), local.store.stamp().wall_time_ms
+        nodes = local.named_readers.nodes(queue)
+        now_ms = local.store.stamp().wall_time_ms
         for one in group.consumers:
             session_id = session_id_of(one.name)
             yield pb.SessionInfo(
@@ -115,7 +116,9 @@ def rows_from(queue: Queue, offset: int, count: int) -> list[tuple[int, Lease, s
 
 async def release(service: RedisGroupService, group: Group, step: own.GroupStep) -> int:
     """Returns a consumer's entries, or the listed ones, to the queue. Returns their number."""
-    step.kind, step.count, released = own.GroupStep.KIND_RELEASE, STEP_ENTRIES_MAX, 0
+    step.kind = own.GroupStep.KIND_RELEASE
+    step.count = STEP_ENTRIES_MAX
+    released = 0
     while True:
         count = (await service.step(group, step)).result.count
         released += count

@@ -44,7 +44,8 @@ _COMPRESSION_RATIO = 8  # an estimate
 
 def add_stream_facts(leader: QueueLeader, message: pb.StreamFacts) -> None:
     facts = index.facts(leader.reader.store, leader.reader.lookup, needs_first_id=False)
-    message.length, message.entries_added = facts.length, facts.entries_added
+    message.length = facts.length
+    message.entries_added = facts.entries_added
     message.first_id.ms, message.first_id.seq = divmod(facts.first_id, 1 << 64)
     message.last_id.ms, message.last_id.seq = divmod(facts.last_id, 1 << 64)
     message.max_deleted_id.ms, message.max_deleted_id.seq = divmod(facts.max_deleted_id, 1 << 64)
@@ -73,7 +74,9 @@ def count_readable(leader: QueueLeader, min_idle_ms: int | None = None) -> tuple
 
     The reported supply would not do, because it ends at the limit of leases and omits idle entries.
     """
-    queue, store, backlog = leader.queue, leader.reader.store, leader.scheduler.backlog
+    queue = leader.queue
+    store = leader.reader.store
+    backlog = leader.scheduler.backlog
     count = queue.backlog_records(store.machine.stable_offset)
     if queue.waiting:
         count -= max(0, queue.waiting_records - backlog.ready.records - backlog.suspects.records)
@@ -88,7 +91,8 @@ def is_stopped_by_group(leader: QueueLeader, catalog: TopicCatalog) -> bool:
     """Returns whether the next entry belongs to a message group, before which each window ends."""
     if not leader.scheduler.groups.are_seen:
         return False
-    allowed, whole = pb.ReadWindow(), pb.ReadWindow()
+    allowed = pb.ReadWindow()
+    whole = pb.ReadWindow()
     plan_window(leader, 1, allowed, catalog)
     plan_window(leader, 1, whole, None)
     return len(allowed.rows or allowed.fresh.offsets) < len(whole.rows or whole.fresh.offsets)
@@ -130,7 +134,9 @@ def _add_waiting(
     leader: QueueLeader, count: int, window: pb.ReadWindow, catalog: TopicCatalog | None
 ) -> int:
     """Returns how many bytes are left for other entries."""
-    room_bytes, backlog, reader = READ_BYTES, leader.scheduler.backlog, leader.reader
+    room_bytes = READ_BYTES
+    backlog = leader.scheduler.backlog
+    reader = leader.reader
     if not (waiting := leader.queue.waiting):
         return room_bytes
 
@@ -165,18 +171,22 @@ def _add_fresh(
     catalog: TopicCatalog | None,
 ) -> bool:
     """Returns whether the window reaches the end of the stream."""
-    queue, store, settings = leader.queue, leader.reader.store, leader.settings()
+    queue = leader.queue
+    store = leader.reader.store
+    settings = leader.settings()
     machine = store.machine
     first = queue.cursor
     window.fresh.SetInParent()
     last_id = None if queue.group is None else queue.group.last_id
     offsets = window.fresh.offsets
-    rows, batches = leader.reader.scan(first), 0
+    rows = leader.reader.scan(first)
+    batches = 0
     while (row := next(rows, None)) is not None:
         batches += bool(offsets)
         if len(offsets) == count or room_bytes <= 0 or batches == WINDOW_BATCHES:
             return False
-        known, base = index.row_ids(store, row), row.base_offset
+        known = index.row_ids(store, row)
+        base = row.base_offset
         live = index.live_offsets(machine, row, first, machine.stable_offset)
         if live and last_id and not offsets and known[live[0] - base] <= last_id:
             # The group was set to an id that the stream had not reached.
@@ -223,13 +233,16 @@ def count_expected(
 def add_entries_ahead(local: LocalReplica, leader: QueueLeader, window: pb.ReadWindow) -> None:
     if (adding := _readable_ahead(local, leader)) is not None:
         ahead = window.ahead
-        ahead.writer, ahead.entry_index = adding.writer, adding.index
+        ahead.writer = adding.writer
+        ahead.entry_index = adding.index
         ahead.first_offset = leader.queue.cursor
 
 
 def _readable_ahead(local: LocalReplica, leader: QueueLeader) -> ProposedEntries | None:
     """Returns the XADD in flight if its entries are plain and the next that the group reads."""
-    adding, machine, queue = local.adding, local.store.machine, leader.queue
+    adding = local.adding
+    machine = local.store.machine
+    queue = leader.queue
     if adding is None or adding.index <= machine.applied_index:
         return None
     append = adding.append

@@ -43,7 +43,8 @@ class ConsumerGroup:
 
     def record_heartbeat(self, request: ShareRequest) -> list[int]:
         """Updates a member, and returns its assignment."""
-        session_id, timeout_ms = request.session_id, request.session_timeout_ms
+        session_id = request.session_id
+        timeout_ms = request.session_timeout_ms
         if request.silent_ms > timeout_ms - EARLY_MS:
             self.remove(session_id)
             return sorted(request.owned)  # It keeps them until its session expires.
@@ -52,7 +53,8 @@ class ConsumerGroup:
         former, member.wanted = member.wanted, frozenset(request.wanted)
         member.timeout_ms = timeout_ms
         member.owned = frozenset(request.owned)
-        member.name, member.node_id = request.consumer_name, request.node_id
+        member.name = request.consumer_name
+        member.node_id = request.node_id
         if known is None:
             self._adopt_owned(member)
             self.members[session_id] = member

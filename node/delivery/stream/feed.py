@@ -72,7 +72,8 @@ class OwnedPartition:
 
 def _take_below(position: int, batches: _Batches) -> tuple[int, int]:
     """Removes the records below the position, and returns their count and size."""
-    records = size = 0
+    records = 0
+    size = 0
     while batches and position > batches[0][0][0]:
         offsets, batch_bytes = batches.popleft()
         below = len(offsets) if position > offsets[-1] else bisect_left(offsets, position)
@@ -93,13 +94,15 @@ class StreamFeed:
     reading: ReadService
 
     def __post_init__(self) -> None:
-        opened, consumer = self.request.opened, self.request.consumer
+        opened = self.request.opened
+        consumer = self.request.consumer
         self.limits = ReceiveLimits(consumer.message_bytes_max, consumer.accepts_zstd)
         self.window_records = opened.window_records
         self.window_bytes = opened.window_bytes or WINDOW_BYTES
         self.owned: dict[int, OwnedPartition] = {}  # by partition
         self._paused: set[int] = set()
-        self._held_records = self._held_bytes = 0
+        self._held_records = 0
+        self._held_bytes = 0
         self._changed = asyncio.Event()  # restarts the Read
         self._freed = asyncio.Event()  # pulsed when the window may have room
 
@@ -115,7 +118,8 @@ class StreamFeed:
         self._changed.set()
 
     def remove(self, owned: OwnedPartition) -> None:
-        owned.is_ending, owned.arrived_offset = True, 0
+        owned.is_ending = True
+        owned.arrived_offset = 0
         if self.owned.get(owned.partition) is owned:
             del self.owned[owned.partition]
             self._free(*owned.commit(owned.next_offset))
@@ -246,7 +250,9 @@ class StreamFeed:
     async def _deliver(self, owned: OwnedPartition, delivery: wire.Delivery) -> None:
         """Sends the batch unchanged if it fits into the window, and otherwise in pieces."""
         self._send_status(owned, None)
-        offsets, size, done = delivered_offsets(delivery), len(delivery.batch), 0
+        offsets = delivered_offsets(delivery)
+        size = len(delivery.batch)
+        done = 0
         while done < len(offsets):
             await self.stream.until_deliveries_drain()
             if 0 < owned.unstored >= self.window_records:
@@ -255,7 +261,8 @@ class StreamFeed:
             count = await self._until_fitting(len(offsets) - done, size)
             if owned.is_ending:
                 return
-            first, end = offsets[done], offsets[done + count - 1] + 1
+            first = offsets[done]
+            end = offsets[done + count - 1] + 1
             if first < owned.position:  # It arrived on an older stream, and is now committed.
                 owned.next_offset = min(owned.position, delivery.next_offset)
                 done = bisect_left(offsets, owned.position)
@@ -271,7 +278,8 @@ class StreamFeed:
             done += count
 
     def _send(self, owned: OwnedPartition, delivery: wire.Delivery) -> None:
-        offsets, size = delivered_offsets(delivery), len(delivery.batch)
+        offsets = delivered_offsets(delivery)
+        size = len(delivery.batch)
         delivery.generation = owned.generation
         owned.held.append((offsets, size))
         owned.sent.append((offsets, size))

@@ -136,11 +136,13 @@ class PartitionOwners:
 
     def _is_taken(self, local: LocalReplica, request: own.TakePartitionRequest) -> bool:
         """Returns whether an owner, a transaction or a consumer group controls the position."""
-        positions, subscription_id = local.store.machine.positions, request.subscription_id
+        positions = local.store.machine.positions
+        subscription_id = request.subscription_id
         if subscription_id in positions.owners or positions.is_staged(subscription_id):
             return True
         catalog = self._router.catalog
-        topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
+        topic = catalog.topic(local.topic)
+        row = catalog.subscription_by_id(subscription_id)
         return bool(topic and row and active_group(catalog, topic, row))
 
     async def _awaits_older_partitions(self, local: LocalReplica, subscription_id: str) -> bool:
@@ -217,11 +219,13 @@ class PartitionOwners:
     async def kick(self, local: LocalReplica, request: consume.KickRequest) -> bool:
         """Returns whether the session is known here. If the request has a message, this revokes the
         partition, and the coordinator sends the message to the consumer."""
-        subscription_id, session_id = request.subscription_id, request.session_id
+        subscription_id = request.subscription_id
+        session_id = request.session_id
         group = self._groups.get((local.group_id, local.store.leader_term, subscription_id))
         is_known = group is not None and session_id in group.members
         positions = local.store.machine.positions
-        known, owner = positions.get(subscription_id), positions.owners.get(subscription_id)
+        known = positions.get(subscription_id)
+        owner = positions.owners.get(subscription_id)
         owns = known is not None and owner is not None and owner.session_id == session_id
         if not request.message:
             return is_known or owns

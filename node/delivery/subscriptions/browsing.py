@@ -54,11 +54,15 @@ async def browse(
 ) -> pb.BrowseRecordsResponse:
     """Returns at most `page_size` records from the offset `page_token` on. `next_page_token` is the
     offset at which to continue. Raises CorruptRow or CorruptEntry."""
-    response, store = pb.BrowseRecordsResponse(), local.store
-    position, scanned, size = int(request.page_token), 0, 0
+    response = pb.BrowseRecordsResponse()
+    store = local.store
+    position = int(request.page_token)
+    scanned = 0
+    size = 0
     within = Deadline(_SCAN_S)
     selector = compile_selector(request.selector) if request.selector else None
-    pace, fetcher = WorkPace(), Fetcher()
+    pace = WorkPace()
+    fetcher = Fetcher()
     await pace.spend(compiling_us(request.selector))
     while scanned < _SCANNED_RECORDS_MAX and within.left_s():
         cursor = queue.cursor
@@ -72,7 +76,8 @@ async def browse(
         columns = command_pb2.Columns.FromString(row_columns(stored.row))
         addressee = store.machine.mirror.addressee(columns.subscription_id)
         if addressee not in ("", queue.subscription_id):  # it came back to another
-            position, scanned = stored.row.next_offset, scanned + stored.row.record_count
+            position = stored.row.next_offset
+            scanned = scanned + stored.row.record_count
             continue
         end = min(begin + _RECORDS_AT_ONCE, stored.row.next_offset, store.machine.next_offset)
         if len(rows) == _RECORDS_AT_ONCE:  # of the others nothing is known here
@@ -143,15 +148,18 @@ def _set_state(shown: pb.BrowsedRecord, queue: Queue, row_id: int, row: Row, hol
     shown.failed_attempts = row.history.failed_attempts
     match row:
         case Lease():
-            shown.state, shown.lease_id = pb.RECORD_STATE_LEASED, row_id
+            shown.state = pb.RECORD_STATE_LEASED
+            shown.lease_id = row_id
             session = queue.sessions.get(row.session)
             shown.session_id = holder if session is None else session.session_id
         case Prepared():
-            shown.state, shown.lease_id = pb.RECORD_STATE_LEASED, row.lease_id
+            shown.state = pb.RECORD_STATE_LEASED
+            shown.lease_id = row.lease_id
         case DeadLetters():
             shown.state = pb.RECORD_STATE_DEAD_LETTERING
         case Waiting() if row.due_at_ms:
-            shown.state, shown.due_at_ms = pb.RECORD_STATE_DELAYED, row.due_at_ms
+            shown.state = pb.RECORD_STATE_DELAYED
+            shown.due_at_ms = row.due_at_ms
         case _:
             shown.state = pb.RECORD_STATE_WAITING
 

@@ -63,7 +63,8 @@ class ConsumerViews:
         """Returns a page of the leases whose ids are above `page_token`."""
         await local.group.read_index()
         queue, _ = view_queue(self.router.catalog, self.find, local, request.subscription)
-        range_count, response = 0, pb.ListLeasesResponse()
+        range_count = 0
+        response = pb.ListLeasesResponse()
         for lease in _leases(local, queue, request.session_id, int(request.page_token)):
             range_count += len(lease.ranges)
             is_full = len(response.leases) == request.page_size or range_count > RANGES_MAX
@@ -80,7 +81,8 @@ class ConsumerViews:
         leader = self.find(local.group_id, request.subscription)[1]
         queue = leader.queue
         wanted = dict.fromkeys(lease.lease_id for lease in request.leases)
-        group, pending = Group(local.group_id, request.subscription), 0
+        group = Group(local.group_id, request.subscription)
+        pending = 0
         if (consumer := named.consumer_of(queue, request.session_id)) is not None:
             pending += await named.release(self.groups, group, GroupStep(consumer=consumer.name))
         for lease_id in wanted:
@@ -109,14 +111,16 @@ class ConsumerViews:
         if known.group is not None:
             await in_turns(known.group.pending.update_counts())
         leader = self.find(local.group_id, request.subscription)[1]
-        queue, response = leader.queue, pb.ListSessionsResponse()
+        queue = leader.queue
+        response = pb.ListSessionsResponse()
         session_ids = (i for i in queue.session_numbers if i > request.page_token)
         for session_id in nsmallest(request.page_size, session_ids):
             number = queue.session_numbers[session_id]
             session, (node_id, silent_ms) = queue.sessions[number], leader.sessions.activity(number)
             if (fetcher := fetching_node(session_id)) and self.router.reaches(fetcher):
                 node_id = fetcher
-            consumer, groups = leader.consumers.get(session_id), leader.scheduler.backlog.groups
+            consumer = leader.consumers.get(session_id)
+            groups = leader.scheduler.backlog.groups
             response.sessions.add(
                 selector="" if consumer is None else consumer.selector,
                 message_groups=0 if groups is None else groups.count(number),

@@ -46,7 +46,8 @@ class AdminConsumers:
     groups: CoordinatorLocator
 
     async def list_leases(self, request: pb.ListLeasesRequest, call: Call) -> pb.ListLeasesResponse:
-        deadline, size = Deadline.of(call), page_size(request.page_size)
+        deadline = Deadline.of(call)
+        size = page_size(request.page_size)
         topic, row = await queue_subscription(self.access, request, deadline)
 
         async def ask(group_id: int, token: str) -> tuple[list[pb.LeaseInfo], str]:
@@ -65,7 +66,8 @@ class AdminConsumers:
             range_count += len(lease.ranges)
             if range_count > RANGES_MAX and count:
                 last = found[count - 1]
-                found, token = found[:count], place_token(last.partition, last.lease_id)
+                found = found[:count]
+                token = place_token(last.partition, last.lease_id)
                 break
         return pb.ListLeasesResponse(leases=found, next_page_token=token)
 
@@ -102,7 +104,8 @@ class AdminConsumers:
         self, request: pb.ListSessionsRequest, call: Call
     ) -> pb.ListSessionsResponse:
         """Merges what the partitions report about each session into one item."""
-        deadline, size = Deadline.of(call), page_size(request.page_size)
+        deadline = Deadline.of(call)
+        size = page_size(request.page_size)
         after = after_of(request.page_token) or ""
         topic, row = await subscription_of(self.access, request, deadline)
         # The extra item shows whether another page follows.

@@ -93,7 +93,8 @@ def read_partition(
 
     `settled_records` and `failing_records` need a scan of the queues, and are 0 without `scans`.
     """
-    store, machine = local.store, local.store.machine
+    store = local.store
+    machine = local.store.machine
     reading = PartitionReading(local.partition, [], machine.producers.count)
     if machine.next_offset:
         reading.appended_records = machine.visible_end

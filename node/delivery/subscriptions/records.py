@@ -43,7 +43,8 @@ class AdminRecords:
         self, request: pb.BrowseRecordsRequest, call: Call
     ) -> pb.BrowseRecordsResponse:
         """Reads one partition after another, for about BROWSE_S. Raises RequestRefused."""
-        deadline, size = Deadline.of(call), page_size(request.page_size)
+        deadline = Deadline.of(call)
+        size = page_size(request.page_size)
         within = Deadline(BROWSE_S)
         if request.HasField("start"):
             check_start("start", request.start)
@@ -55,7 +56,8 @@ class AdminRecords:
         last = topic.partitions - 1
         if request.HasField("partition"):
             self._router.group_id(topic, request.partition)  # raises RequestRefused
-            first, last = max(first, request.partition), request.partition
+            first = max(first, request.partition)
+            last = request.partition
         wanted = pb.BrowseRecordsRequest()
         wanted.CopyFrom(request)
         wanted.ClearField("start")
@@ -148,7 +150,8 @@ class AdminRecords:
         self, local: LocalReplica, request: pb.CancelRecordsRequest
     ) -> pb.CancelRecordsResponse:
         """Returns a result for each of `records`, and for each known one of `dedup_ids`."""
-        leader, machine = self._find(local.group_id, request.subscription)[1], local.store.machine
+        leader = self._find(local.group_id, request.subscription)[1]
+        machine = local.store.machine
         response = pb.CancelRecordsResponse()
         for record in request.records:
             response.results.add(partition=local.partition, offset=record.offset)

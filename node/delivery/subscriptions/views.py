@@ -61,8 +61,10 @@ class SubscriptionViews:
             return progress_of(local, subscription_id)
         position = _start_offset(local, request.start)
         catalog = self._router.catalog
-        topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
-        mark, exclusive = None, OpenConsumer()
+        topic = catalog.topic(local.topic)
+        row = catalog.subscription_by_id(subscription_id)
+        mark = None
+        exclusive = OpenConsumer()
         if topic is not None and row is not None and topic.was_added_after(local.partition, row):
             position = machine.first_offset
             if using_group(catalog, topic, row) is not None:
@@ -197,7 +199,8 @@ async def _move_stream(local: LocalReplica, subscription_id: str, offset: int, c
     an older position afterwards."""
     positions = local.store.machine.positions
     while (known := positions.get(subscription_id)) is not None:
-        generation, owner = known.generation, positions.owners.get(subscription_id)
+        generation = known.generation
+        owner = positions.owners.get(subscription_id)
         with ignoring("STALE_GENERATION"):  # Another consumer has taken the partition meanwhile.
             if owner is not None:
                 stamp = local.store.stamp()

@@ -89,7 +89,8 @@ class EventLog:
 
     async def count(self, target: Target) -> MessageCount | None:
         """Returns the sums of all partitions, or None unless all answer soon."""
-        group_ids, row = target.topic.group_ids, target.subscription
+        group_ids = target.topic.group_ids
+        row = target.subscription
         if not self.is_enabled or any(map(self._router.is_leaderless, group_ids)):
             return None
         request = CountMessagesRequest(subscription_id=row.subscription_id if row else "")
@@ -134,7 +135,8 @@ class EventLog:
                 self.add(replace(event, messages=messages, is_continuous=True))
 
     async def _count_here(self, local: LocalReplica, request: CountMessagesRequest) -> MessageCount:
-        machine, catalog = local.store.machine, self._router.catalog
+        machine = local.store.machine
+        catalog = self._router.catalog
         topic = catalog.topic(local.topic)
         if request.subscription_id:
             remaining = _unsettled(local, request.subscription_id)

@@ -26,14 +26,17 @@ from node.store.metadata.events.model import (
 
 logger = logging.getLogger(__name__)
 
-DELAY_S, CONTINUOUS_DELAY_S = 1.0, 10.0
+DELAY_S = 1.0
+CONTINUOUS_DELAY_S = 10.0
 WAIT_S = 0.5  # Nobody waits longer for a write, so that a lost controller holds up no purge.
 _PROMPT_PER_S, _PROMPT_BURST = 1, 20  # of each operation
 _EVENTS_PER_COMMAND = 100
 _DETAIL_CHARACTERS_MAX = 500
 
 # These limit the events of one kind between two writes.
-OF_SOURCE_MAX, OF_KIND_MAX, SUMMARIES_MAX = 200, 500, 50
+OF_SOURCE_MAX = 200
+OF_KIND_MAX = 500
+SUMMARIES_MAX = 50
 
 _SEVERAL_CALLERS = EventCaller("several callers")
 

@@ -56,7 +56,8 @@ class GrowthDriver:
     async def check(self, topic: Topic, partitions: int) -> None:
         """Raises RequestRefused unless the topic could grow to this many partitions now."""
         await self.router.ensure_cluster_version(features.GROWTH)
-        catalog, command = self.access.catalog, self._begin_command(topic, partitions)
+        catalog = self.access.catalog
+        command = self._begin_command(topic, partitions)
         if (refused := refuse_growth(catalog, topic, partitions, command.assignment)) is not None:
             limit = full_limit(catalog, command)
             raise RequestRefused(public_reason(refused.reason), refused.message, limit=limit)
@@ -93,7 +94,8 @@ class GrowthDriver:
 
     def _assignment(self, topic: Topic, partitions: int) -> tuple[int, ...]:
         """Chooses nodes for the added partitions. The catalog refuses too few of them."""
-        added, rotation = max(0, partitions - topic.partitions), topic.number + topic.partitions
+        added = max(0, partitions - topic.partitions)
+        rotation = topic.number + topic.partitions
         try:
             return assign_replicas(self.cluster, added, topic.replication_factor, rotation)
         except RequestRefused:

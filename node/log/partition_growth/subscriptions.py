@@ -75,7 +75,8 @@ class AddedSubscriptions:
         while True:
             await self._woken.wait()
             self._woken.clear()
-            group_ids, self._elected = list(self._elected), {}
+            group_ids = list(self._elected)
+            self._elected = {}
             answers = await self._router.ask_all(
                 group_ids, self._open, own.OpenAddedRequest(), Deadline(HOLD_S)
             )
@@ -88,7 +89,8 @@ class AddedSubscriptions:
     async def _open_here(
         self, local: LocalReplica, _request: own.OpenAddedRequest
     ) -> own.OpenAddedResponse:
-        catalog, machine = self._router.catalog, local.store.machine
+        catalog = self._router.catalog
+        machine = local.store.machine
         topic = catalog.topic(local.topic)
         missing = [
             row

@@ -45,7 +45,8 @@ def check_dedication(catalog: TopicCatalog, topic: Topic) -> None:
 
 async def dedicate(access: CatalogAccess, topic: Topic, deadline: Deadline) -> Topic:
     """Returns the topic once it has Raft groups of its own. Raises RequestRefused."""
-    catalog, number = access.catalog, topic.number
+    catalog = access.catalog
+    number = topic.number
 
     def current() -> Topic:
         if (found := catalog.topic(number)) is None:
@@ -114,10 +115,12 @@ class PolicyMoves:
         return list(read_only_state(self._catalog)[::2])
 
     async def _run(self) -> None:
-        catalog, covered = self._catalog, None
+        catalog = self._catalog
+        covered = None
         while True:
             self._woken.clear()
-            factor, nodes = shared_factors(catalog)[1], catalog.active_machine_count()
+            factor = shared_factors(catalog)[1]
+            nodes = catalog.active_machine_count()
             state = catalog.policy_changes, factor, nodes, self._read_only_mirrors()
             if state != covered:
                 try:
@@ -131,7 +134,8 @@ class PolicyMoves:
             await self._woken.wait()
 
     async def _move_due(self, factor: int, nodes: int) -> None:
-        catalog, after = self._catalog, 0
+        catalog = self._catalog
+        after = 0
         wanted = (one.settings.replication_factor for one in policies_of(catalog).policies)
         if min(max(wanted, default=0), nodes) <= factor:
             return

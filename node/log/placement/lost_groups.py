@@ -29,7 +29,8 @@ async def replace_lost_groups(
     A topic that is created meanwhile may stay, because it has not stored anything. A repeat
     continues an interrupted call. Raises RequestRefused.
     """
-    catalog, after = access.catalog, ""
+    catalog = access.catalog
+    after = ""
 
     async def delete(topic: Topic) -> None:
         with ignoring("TOPIC_NOT_FOUND"):

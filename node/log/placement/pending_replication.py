@@ -66,7 +66,8 @@ class PendingReplication:
 
     async def _due(self) -> list[tuple[Topic, int]]:
         """Returns the topics with their new factors."""
-        catalog, due = self._access.catalog, list[tuple[Topic, int]]()
+        catalog = self._access.catalog
+        due = list[tuple[Topic, int]]()
         if catalog.counters.machine_version < features.PENDING_REPLICATION:
             return due
         has_policies = policies_of(catalog).sets("replication_factor")

@@ -103,7 +103,8 @@ class FanOutWindow:
         if place.timer is not None:
             place.timer.cancel()
         self._used -= place.weight
-        place.weight, place.timer = 0, None
+        place.weight = 0
+        place.timer = None
         self._admit()
 
     def _admit(self) -> None:

@@ -170,7 +170,8 @@ class KeyedRequests:
     def track(self, shares: KeyedShares, answer_by: float) -> None:
         """Gives a request its place in the order, just before its shares are sent."""
         request = shares.request
-        request.shares, request.answer_by = shares, answer_by
+        request.shares = shares
+        request.answer_by = answer_by
         if (known := self._topics.get(request.topic.number)) is None:
             known = self._topics[request.topic.number] = _TopicRequests()
         known.requests[request] = None
@@ -189,7 +190,8 @@ class KeyedRequests:
         if request.unanswered or not request.stale:
             self._end(request)
         else:
-            loop, why = asyncio.get_running_loop(), growth_unfinished(request.topic)
+            loop = asyncio.get_running_loop()
+            why = growth_unfinished(request.topic)
             request.timer = loop.call_at(request.answer_by, self._give_up, request, why)
             self._topics[request.topic.number].suspended += 1
             # This runs inside a send queue, which must not be entered again.
@@ -201,7 +203,8 @@ class KeyedRequests:
                 asyncio.get_running_loop().call_soon(self._reroute, number)
 
     def _reroute(self, number: int) -> None:
-        known, topic = self._topics.get(number), self._router.catalog.topic(number)
+        known = self._topics.get(number)
+        topic = self._router.catalog.topic(number)
         for request in list(known.requests) if known is not None else ():
             if topic is None or self._refusal is not None:
                 if request.timer is not None:

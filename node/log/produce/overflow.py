@@ -12,7 +12,8 @@ from node.store.replica.local import LocalReplica
 from quorumq.v1 import errors_pb2 as pb
 from quorumq.v1.records_pb2 import Record, RecordBatch
 
-_FITTING, _REFUSED = "queue_fitting_records", "queue_refused_records"
+_FITTING = "queue_fitting_records"
+_REFUSED = "queue_refused_records"
 
 # Is asked on the leader before an Append is proposed. It returns False if it cannot decide yet, and
 # raises RequestRefused if the batch must not be stored.

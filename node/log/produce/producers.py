@@ -59,7 +59,8 @@ class ProducerService:
             producer_id, epoch = await self._named(request.name, owner, takes_over, deadline)
         else:
             timeout_ms = max(1, int(deadline.left_s() * 1000))
-            producer_id, epoch = await self._producer_ids.next(timeout_ms=timeout_ms), 1
+            producer_id = await self._producer_ids.next(timeout_ms=timeout_ms)
+            epoch = 1
         response = _opened(producer_id, epoch, topics)
         while named:
             await self._fence(response, topics, deadline)

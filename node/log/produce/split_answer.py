@@ -10,7 +10,8 @@ from node.v1 import wire_pb2 as wire
 Answer = Callable[[wire.ProduceResponse], None]
 
 # These are the protobuf tags of ProduceResponse.results and ProduceResult.offset.
-_RESULTS_TAG, _OFFSET_TAG = 7 << 3 | 2, 2 << 3
+_RESULTS_TAG = 7 << 3 | 2
+_OFFSET_TAG = 2 << 3
 _BYTES = [bytes((number,)) for number in range(256)]
 
 
@@ -114,7 +115,8 @@ def _encoded_results(response: wire.ProduceResponse, count: int) -> list[bytes]:
         duplicate=response.duplicate,
     ).SerializeToString()
     found: list[bytes] = []
-    at, end = response.base_offset, response.base_offset + count
+    at = response.base_offset
+    end = response.base_offset + count
     while at < end:
         # A varint begins with its lowest seven bits, so 128 consecutive results differ in one byte.
         high, low = divmod(at, 128)

@@ -14,7 +14,8 @@ from node.v1 import wire_pb2 as wire
 
 # These estimate the memory of a response and of each result in it. A compressed request of 70 bytes
 # can hold 100,000 records, whose results take 7 MB.
-ANSWER_BYTES, RESULT_BYTES = 512, 80
+ANSWER_BYTES = 512
+RESULT_BYTES = 80
 
 
 class StreamRequest:

@@ -28,7 +28,8 @@ from quorumq.v1.records_pb2 import Record
 SHARED_BYTES_MAX = 16 << 10
 # A caller with less time cannot afford to wait for the batch in flight.
 _PATIENCE_S_MIN = 0.1
-_RUN_CALLS_MAX, _RUN_S_MAX = 200, 0.2
+_RUN_CALLS_MAX = 200
+_RUN_S_MAX = 0.2
 _RUNS_MAX = 1_000
 # A plain batch of one record begins with its count and the tag of its record list.
 _ONE_RECORD = b"\x10\x01\x22"
@@ -83,7 +84,8 @@ class UnaryProduce:
                 except RequestRefused:
                     self._counters.throttled_requests += 1
                     raise
-            record, run = single[1], None
+            record = single[1]
+            run = None
             if request.HasField("partition"):
                 partition = request.partition
             elif record.HasField("key") or record.dedup_id:
@@ -115,7 +117,8 @@ class UnaryProduce:
         """Returns None if the record is not stored and has to be sent as a batch of its own."""
         if partition >= topic.partitions or deadline.left_s() < _PATIENCE_S_MIN:
             return None
-        group_id, is_routed = topic.group_ids[partition], not request.HasField("partition")
+        group_id = topic.group_ids[partition]
+        is_routed = not request.HasField("partition")
         if self._router.leadership(group_id) is None:
             return None
         if not self._service.has_room(group_id, len(encoded)):
@@ -156,7 +159,8 @@ class UnaryProduce:
         return response
 
     def _join_run(self, topic: Topic) -> _KeylessRun:
-        run, now = self._runs.get(topic.number), asyncio.get_running_loop().time()
+        run = self._runs.get(topic.number)
+        now = asyncio.get_running_loop().time()
         if run is None or run.calls >= _RUN_CALLS_MAX or now >= run.ends_at:
             if len(self._runs) >= _RUNS_MAX:
                 self._runs.clear()

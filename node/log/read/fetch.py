@@ -190,7 +190,8 @@ class FetchService:
 
     async def _locate(self, partitions: Sequence[FetchedPartition]) -> None:
         """Finds the local replica and the bounds of each partition, or refuses it."""
-        unsure, remote = [], 0
+        unsure = []
+        remote = 0
         for one in partitions:
             one.local = local = local_voter(self._router, one.group_id)
             remote += local is None
@@ -218,7 +219,8 @@ class FetchService:
         known = self._confirmed.get(one.group_id)
         if known is None or known.expires_at <= asyncio.get_running_loop().time():
             return False
-        one.stable_offset, one.end_offset = known.stable_offset, known.end_offset
+        one.stable_offset = known.stable_offset
+        one.end_offset = known.end_offset
         is_same_leader = known.leadership == self._router.leadership(one.group_id)
         return is_same_leader and self._router.keeps_up(local)
 
@@ -237,10 +239,12 @@ class FetchService:
             one.refused = refused
             return
         one.first_offset = first.offset
-        one.stable_offset, one.end_offset = stable.offset, end.offset
+        one.stable_offset = stable.offset
+        one.end_offset = end.offset
         if len(self._confirmed) >= _CONFIRMATIONS_MAX:
             self._confirmed.clear()
-        now, known = asyncio.get_running_loop().time(), self._confirmed.get(one.group_id)
+        now = asyncio.get_running_loop().time()
+        known = self._confirmed.get(one.group_id)
         target = _Target(one.stable_offset, one.end_offset, now + LAG_S)
         if known is not None and one.local is not None and not known.target.is_reached(one.local):
             target = known.target
@@ -414,7 +418,8 @@ class FetchService:
 
 def _start_fetching(partitions: Sequence[FetchedPartition]) -> list[FetchedPartition]:
     """Begins to fetch the first few missing batches. Returns the partitions that miss none."""
-    cached, offloaded = [], 0
+    cached = []
+    offloaded = 0
     for one in partitions:
         try:
             if one.local is not None and one.offset < one.local.store.machine.local_offset:

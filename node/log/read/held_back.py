@@ -57,7 +57,8 @@ async def next_change(store: PartitionStore, deadline: Deadline) -> bool:
     """Returns False if nothing has changed by the deadline. Raises NotLeader."""
     if not deadline.left_s():
         return False
-    term, changed = store.leader_term, asyncio.Event()
+    term = store.leader_term
+    changed = asyncio.Event()
     if not term:  # An unloaded instance would never change.
         raise NotLeader("leadership was lost meanwhile")
     store.listeners.append(changed.set)

@@ -28,7 +28,8 @@ from node.v1.command_pb2 import Columns
 TURN_BYTES = 256 << 10
 # This covers the fields of a response besides its batch.
 _ENVELOPE_BYTES = 256
-_PAUSE_S, _PAUSE_S_MAX = 0.02, 0.5
+_PAUSE_S = 0.02
+_PAUSE_S_MAX = 0.5
 _UNLIMITED = ReceiveLimits(MESSAGE_BYTES_MAX, accepts_zstd=False)
 
 
@@ -87,13 +88,16 @@ class LocalSource:
     def take(self) -> list[wire.ReadResponse]:
         """Returns up to about TURN_BYTES of responses, and advances the cursor. Raises CorruptEntry
         or CorruptRow only when all records before the damage or the miss have been returned."""
-        cursor, machine = self.cursor, self.local.store.machine
+        cursor = self.cursor
+        machine = self.local.store.machine
         # This replica filters the aborted records, so only its own stable offset is safe.
         readable = machine.visible_end if cursor.includes_uncommitted else machine.stable_offset
-        begin, until = machine.live_offset(cursor.next_offset), cursor.until
+        begin = machine.live_offset(cursor.next_offset)
+        until = cursor.until
         end = readable if until is None else min(readable, until)
         responses: list[wire.ReadResponse] = []
-        at, size = begin, 0
+        at = begin
+        size = 0
         try:
             for row in self.local.store.live_rows(begin) if begin < end else ():
                 if row.base_offset >= end or (size and size + row_bytes(row) > TURN_BYTES):
@@ -144,7 +148,8 @@ class LocalSource:
             row = row._replace(
                 base_offset=row.base_offset + place, record_count=places_of(batch)[-1] + 1
             )
-            first, end = max(first, row.base_offset), min(end, row.next_offset)
+            first = max(first, row.base_offset)
+            end = min(end, row.next_offset)
             if first >= end:
                 return []
         if not machine.redrives.is_used:

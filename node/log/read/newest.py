@@ -49,8 +49,10 @@ class NewestRecords:
 async def _find_here(local: LocalReplica, _request: admin.OffsetQuery) -> admin.OffsetResult:
     """Fetches only the offloaded blocks that may have a newer record than the local part."""
     await local.group.read_index()
-    store, machine = local.store, local.store.machine
-    offset, boundary = machine.first_offset, machine.local_offset
+    store = local.store
+    machine = local.store.machine
+    offset = machine.first_offset
+    boundary = machine.local_offset
     newest_ms = await _newest_between(local, boundary, machine.stable_offset, -1)
     blocks: list[RemoteBlock] = []
     while offset < boundary and (some := list(islice(remote_blocks(store, offset), _STEP_ROWS))):
@@ -66,7 +68,8 @@ async def _find_here(local: LocalReplica, _request: admin.OffsetQuery) -> admin.
 
 async def _newest_between(local: LocalReplica, offset: int, end: int, newest_ms: int) -> int:
     """A row's time may be that of a removed record, so the best rows are opened."""
-    candidates, fetcher = list[RecordRow](), Fetcher()
+    candidates = list[RecordRow]()
+    fetcher = Fetcher()
     while offset < end and (rows := await fetcher.rows(local.store, offset, _STEP_ROWS)):
         rows, offset = [*candidates, *rows], rows[-1].next_offset
         stable = (row for row in rows if row.base_offset < end)

@@ -111,9 +111,12 @@ class Offsets:
         response = admin.ListOffsetsResponse()
         by_created = request.by == pb.TIME_BY_CREATED
         # The bounds are read before the next await, so that all results describe one moment.
-        machine, times = local.store.machine, _RecordTimes(local.store, by_created=by_created)
-        first_offset, next_offset = machine.first_offset, machine.visible_end
-        stable_offset, fetcher = machine.stable_offset, Fetcher()
+        machine = local.store.machine
+        times = _RecordTimes(local.store, by_created=by_created)
+        first_offset = machine.first_offset
+        next_offset = machine.visible_end
+        stable_offset = machine.stable_offset
+        fetcher = Fetcher()
         local_offset = machine.local_offset if machine.local_offset > first_offset else None
         for number, query in enumerate(request.queries, 1):
             if not number % _QUERIES_PER_TURN:
@@ -138,7 +141,8 @@ class Offsets:
                     offset = min(offset, end)
                 case _:
                     offset = end
-            live, may_fetch = machine.live_offset(offset), not start.HasField("earliest")
+            live = machine.live_offset(offset)
+            may_fetch = not start.HasField("earliest")
             time_ms = await times.at(live, may_fetch=may_fetch) if offset < end else None
             response.results.add(
                 partition=local.partition,
@@ -151,8 +155,10 @@ class Offsets:
 
     async def _created_at(self, local: LocalReplica, time_ms: int, end: int) -> int:
         """Returns the first offset of a record created at or after the time, or at most `end`."""
-        store, key = local.store, (local.group_id, time_ms)
-        offset, fetcher = self._searched.get(key, 0), Fetcher()
+        store = local.store
+        key = (local.group_id, time_ms)
+        offset = self._searched.get(key, 0)
+        fetcher = Fetcher()
         while offset < end:
             search = await fetcher.read(store.search_created, time_ms, from_offset=offset)
             if search.row is not None:
@@ -252,7 +258,8 @@ def _first_created(store: PartitionStore, first_offset: int, time_ms: int) -> in
     stored = _stored(store, first_offset)
     if stored is None:
         return None
-    row, batch = stored.row, stored.batch
+    row = stored.row
+    batch = stored.batch
     skipped: int | None = 0
     omitted = store.machine.compacted.bits(row.base_offset, row.record_count)
     if omitted := omitted | run_bits(0, first_offset - row.base_offset):

@@ -158,7 +158,8 @@ async def _get_here(
     answer = pb.PartitionPosition(partition=local.partition, end_offset=machine.stable_offset)
     known = machine.positions.get(stored_id(catalog, local, request.subscription_id))
     if known is not None:
-        answer.position, answer.generation = known.position, known.generation
+        answer.position = known.position
+        answer.generation = known.generation
         answer.metadata = known.metadata
     return answer
 

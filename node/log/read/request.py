@@ -13,7 +13,8 @@ from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1 import records_pb2
 
 MESSAGE_BYTES = 3_670_016
-MESSAGE_BYTES_MIN, MESSAGE_BYTES_MAX = 65_536, 67_108_864
+MESSAGE_BYTES_MIN = 65_536
+MESSAGE_BYTES_MAX = 67_108_864
 
 
 @dataclass(frozen=True, slots=True)

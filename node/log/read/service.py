@@ -74,7 +74,8 @@ class ReadService:
         receives the iterating task. A caller that passes `drop` must call `count_sent` itself.
         """
         self._refuse_if_full()
-        router, task = self._node.router, asyncio.current_task()
+        router = self._node.router
+        task = asyncio.current_task()
         assert task is not None, "a generator runs in the task that iterates it"
         if user := "" if is_forwarded else call.restricted_user:
             self.streams.take(user)

@@ -51,7 +51,8 @@ _BEHIND_S_MAX = 5.0
 _OFFSET_QUERIES_MAX = 64  # concurrent ones
 # So many partitions read offloaded records at a time, each for at most this long. If all took
 # turns, they would evict each other's blocks from the cache.
-_FETCHING_MAX, _FETCHING_S = 4, 1.0
+_FETCHING_MAX = 4
+_FETCHING_S = 1.0
 
 Source = LocalSource | RelaySource
 
@@ -191,12 +192,14 @@ class ReadSession:
         if self._held is not None and not self._request.follow:
             wanted = await self._with_added(wanted)
         self._tasks.start(self._follow_draining(), name="draining")
-        router, topic = self._node.router, self._topic
+        router = self._node.router
+        topic = self._topic
         for partition in sorted(wanted, key=lambda at: router.lacks_leader(topic, at.partition)):
             self._begin(partition)
         if self._request.follow and (self._held is not None or self._request.partition_epoch):
             self._tasks.start(self._follow_growth(), name="growth")
-        heartbeat_at, review_at = loop.time() + heartbeat_s, loop.time() + REVIEW_S
+        heartbeat_at = loop.time() + heartbeat_s
+        review_at = loop.time() + REVIEW_S
         refuse_until = loop.time() + _REFUSE_S
         try:
             while self._starts.unchecked and self._failure is None and loop.time() < refuse_until:
@@ -488,7 +491,8 @@ class ReadSession:
         """Reports a gap at the end by a delivery without a batch, which only nodes understand.
         Their readers may be waiting for the partition to pass the boundary of a growth."""
         assert isinstance(source, LocalSource), "a forwarded Read is not forwarded again"
-        cursor, before = source.cursor, source.cursor.next_offset
+        cursor = source.cursor
+        before = source.cursor.next_offset
         responses = source.take()
         at = cursor.next_offset
         if at == before or (responses and responses[-1].delivery.next_offset in (0, at)):
@@ -524,7 +528,8 @@ class ReadSession:
         if delivery.base_offset == delivery.next_offset:  # see _take_for_relay
             cursor.next_offset = max(cursor.next_offset, delivery.next_offset)
             return [response] if self._is_forwarded else []
-        base_offset, size = delivery.base_offset, len(delivery.batch)
+        base_offset = delivery.base_offset
+        size = len(delivery.batch)
         if self._allowance.records is not None:
             offsets = delivered_offsets(delivery)
             if (count := len(offsets)) > self._allowance.records:
@@ -563,7 +568,8 @@ class ReadSession:
             self._close(source)
 
     async def _repair(self, source: LocalSource, error: StorageError) -> None:
-        cursor, group = source.cursor, source.local.group
+        cursor = source.cursor
+        group = source.local.group
         if isinstance(error, NotCached):
             try:
                 return await self._fetch(source)
@@ -579,7 +585,8 @@ class ReadSession:
 
     async def _fetch(self, source: LocalSource) -> None:
         """Keeps the next batch readable until the cursor misses again, or its time is up."""
-        cursor, fetcher = source.cursor, Fetcher()
+        cursor = source.cursor
+        fetcher = Fetcher()
         async with self._fetches.slots:
             await fetcher.read(check_cached, source.local, cursor.next_offset)
             freed = self._fetches.holders[cursor] = asyncio.Event()
@@ -602,7 +609,8 @@ class ReadSession:
             self._send_status(cursor, RequestRefused("NO_LEADER", text))
 
     def _note_success(self, cursor: Cursor) -> None:
-        cursor.failures, cursor.failing_since = 0, None
+        cursor.failures = 0
+        cursor.failing_since = None
         if cursor.is_error_reported:
             cursor.is_error_reported = False
             self._send_status(cursor, None)

@@ -19,7 +19,8 @@ from node.partition.redis_streams.ids import (
 from node.v1 import entries_pb2 as pb
 
 BATCH_ENTRIES_MAX = 2_000
-DELETED_AT_ONCE_MAX, _DELETION_VISITS_MAX = 1_000, 5_000
+DELETED_AT_ONCE_MAX = 1_000
+_DELETION_VISITS_MAX = 5_000
 _BATCH_BYTES_MAX = 1 << 20
 _BATCH_TRIMS_MAX = 100  # Each may cost a search of the index.
 _BATCH_GROUP_TRIMS_MAX = 4  # With ACKED or DELREF, each also visits every group.
@@ -76,7 +77,8 @@ class EntryBatch:
     def add(self, entry: NewEntry) -> bool:
         """Returns False if the batch is full. An empty one takes any entry."""
         record, mode, operand, trim = entry
-        place, size = len(self._records), self.size + len(record)
+        place = len(self._records)
+        size = self.size + len(record)
         if place and (size > self._bytes_max or place == BATCH_ENTRIES_MAX):
             return False
         if trim is not None and not self._add_trim(trim, mode, place):
@@ -117,7 +119,8 @@ class EntryBatch:
             add.modes, add.operands = bytes(self._modes), bytes(self._operands)
         for rule, first_place, end_place in self._trims:
             trim = rule.message()
-            trim.first_place, trim.end_place = first_place, end_place
+            trim.first_place = first_place
+            trim.end_place = end_place
             add.trims.append(trim)
         return request
 

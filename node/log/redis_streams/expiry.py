@@ -83,7 +83,8 @@ class StreamExpiry:
 
     async def change(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
         """Is the partition operation for every change of a stream."""
-        change, store = request.change, local.store
+        change = request.change
+        store = local.store
         if change.expiry_rules:
             await self._router.ensure_machine_version(local, features.KEY_EXPIRY)
             for rule in change.expiry_rules:

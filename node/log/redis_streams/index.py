@@ -24,7 +24,8 @@ from node.v1.command_pb2 import Columns
 
 RowIds = Sequence[int] | PackedRuns
 
-_SEARCHES_PER_TURN, _IDS_PER_TURN = 16, 1_000
+_SEARCHES_PER_TURN = 16
+_IDS_PER_TURN = 1_000
 _GALLOP = 32  # Most searches are for recent entries, so they step back from the end by this factor.
 
 
@@ -46,7 +47,8 @@ def shown_id(store: PartitionStore, row: RecordRow, offset: int) -> str:
 
 def live_offsets(machine: PartitionMachine, row: RecordRow, first: int, end: int) -> Sequence[int]:
     """Returns the offsets of the row's records with first <= offset < end."""
-    first, end = max(first, row.base_offset, machine.first_offset), min(end, row.next_offset)
+    first = max(first, row.base_offset, machine.first_offset)
+    end = min(end, row.next_offset)
     if first >= end or not machine.compacted:
         return range(first, end)
     bits = machine.stored_bits(first, end - first)
@@ -82,7 +84,8 @@ def offset_after(store: PartitionStore, entry_id: int, near: int = 0) -> int:
     found = high = machine.visible_end
     if entry_id >= machine.entries.last_id:
         return found
-    low, step = machine.live_offset(near), 1
+    low = machine.live_offset(near)
+    step = 1
     if entry_id <= 0:  # No entry has so low an id.
         return min(low, high)
     middle = low if near else high - 1
@@ -102,7 +105,8 @@ def offset_after(store: PartitionStore, entry_id: int, near: int = 0) -> int:
             elif higher > first or ids[higher - row.base_offset] == entry_id + 1:
                 return higher
             else:
-                found, high = first, min(middle, first)
+                found = first
+                high = min(middle, first)
             step *= 4 if near else _GALLOP
         half = (low + high) // 2
         middle = min(half, low + step // 4) if near else max(half, high - step)
@@ -115,7 +119,8 @@ async def offsets_of_ids(store: PartitionStore, ids: Sequence[int]) -> list[int]
     """Returns the offset of each id, or -1. Each search continues from the one before."""
     found: dict[int, int] = {}
     known: RowIds = range(0)
-    base_offset = searches = 0
+    base_offset = 0
+    searches = 0
     fetcher = Fetcher()
     last_id = -1  # of the last record that the known batch still has
     for entry_id in sorted(set(ids)):
@@ -126,7 +131,8 @@ async def offsets_of_ids(store: PartitionStore, ids: Sequence[int]) -> list[int]
             searches += 1
             following, row = await fetcher.read(row_from, store, entry_id, base_offset + len(known))
             if row is not None:
-                known, base_offset = row_ids(store, row), row.base_offset
+                known = row_ids(store, row)
+                base_offset = row.base_offset
                 last = last_live_offset(store.machine, row.next_offset) or following
                 last_id = known[last - base_offset]
         found[entry_id] = _offset_in(store, known, base_offset, entry_id)
@@ -162,8 +168,10 @@ def facts(
 ) -> StreamCounts:
     """`find` can replace `store.find` by a lookup in a cache. A caller that only compares the first
     id with later ones does without the remote store, and may get the lowest possible id."""
-    machine, table = store.machine, store.machine.entries
-    length, first = machine.count_records(), machine.live_offset(0)
+    machine = store.machine
+    table = store.machine.entries
+    length = machine.count_records()
+    first = machine.live_offset(0)
     try:
         row = (find or store.find)(first) if length else None
         first_id = 0 if row is None else row_ids(store, row)[first - row.base_offset]

@@ -92,7 +92,9 @@ class RedisStreamLeader:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         if request.topic and may_miss_renaming(self._router, local):
             await catch_up(self._access, local)
-        change, store, term = request.change, local.store, local.store.leader_term
+        change = request.change
+        store = local.store
+        term = local.store.leader_term
         if is_renamed := has_other_name(self._router, local, request.topic):
             await await_proposals(local)  # An earlier attempt may be among them.
         latest = store.machine.entries.writers.get(change.writer)
@@ -143,7 +145,8 @@ class RedisStreamLeader:
 
     async def read(self, local: LocalReplica, request: pb.ReadEntriesRequest) -> pb.EntryPage:
         await self._begin_read(local)
-        store, deadline = local.store, Deadline(request.wait_ms / 1000)
+        store = local.store
+        deadline = Deadline(request.wait_ms / 1000)
         bounds = unpack_id(request.first_id), unpack_id(request.last_id), request.count_max
         while True:
             page = pb.EntryPage()
@@ -155,7 +158,8 @@ class RedisStreamLeader:
         self, local: LocalReplica, request: pb.DescribeEntriesRequest
     ) -> pb.EntriesDescription:
         await self._begin_read(local)
-        store, machine = local.store, local.store.machine
+        store = local.store
+        machine = local.store.machine
         facts = index.facts(store, needs_first_id=request.count_max > 0)
         window = machine.idempotence
         description = pb.EntriesDescription(
@@ -174,7 +178,8 @@ class RedisStreamLeader:
         description.idempotence.size_max = window.size_max
         tracked = window.tracked(store.stamp().log_time_ms)
         description.tracked_producers, description.tracked_messages = tracked
-        description.added_messages, description.repeated_messages = window.added, window.repeated
+        description.added_messages = window.added
+        description.repeated_messages = window.repeated
         description.groups = len(machine.queues)
         for page, count, is_reverse in (
             (description.last_entry, 1, True),
@@ -199,7 +204,8 @@ class RedisStreamLeader:
         self, local: LocalReplica, request: pb.ChangeEntriesRequest
     ) -> pb.EntryResult:
         """Waits briefly for the open transactions on which the outcome of an entry depends."""
-        deadline, store = Deadline(TRANSACTION_WAIT_S), local.store
+        deadline = Deadline(TRANSACTION_WAIT_S)
+        store = local.store
         while True:
             with suppress(_Undecided):
                 return await self._add(local, request)
@@ -225,7 +231,8 @@ class RedisStreamLeader:
         append.stamp, append.entries = store.stamp(), request.change.SerializeToString()
         if request.transaction:
             append.transaction = ref = codec.decode_transaction(request.transaction)
-            rules, append.commits = SequenceRules.BATCH_NUMBERS, request.commits
+            rules = SequenceRules.BATCH_NUMBERS
+            append.commits = request.commits
             append.producer = ProducerSequence(ref.producer_id, 1, request.batch_number, rules)
         if not self._node.gate(local, append):
             raise LeaderNotReady("the length of the queue is not known yet")
@@ -250,7 +257,8 @@ class RedisStreamLeader:
         return append
 
     def _count(self, append: Append, reply: EntriesChanged, begun_at: float) -> pb.EntryResult:
-        result, counters = pb.EntryResult.FromString(reply.result), self._node.counters
+        result = pb.EntryResult.FromString(reply.result)
+        counters = self._node.counters
         if not reply.is_repeat:
             count = append.record_count
             stored = result.outcomes.count(AddOutcome.STORED) if result.outcomes else count
@@ -300,7 +308,8 @@ async def _find_offsets(store: PartitionStore, change: pb.EntryChange) -> None:
         case "trim":
             _find_trim_offset(store, change.trim)
         case "delete":
-            ids, machine = unpack_ids(change.delete.ids), store.machine
+            ids = unpack_ids(change.delete.ids)
+            machine = store.machine
             is_hiding = machine.stable_offset < machine.entries.added_end
             if is_hiding and max(ids, default=0) > index.visible_last_id(store):
                 raise LeaderNotReady("an open transaction hides the entries to delete")
@@ -353,7 +362,8 @@ async def _await_transactions(store: PartitionStore) -> None:
 async def _await_any_end(store: PartitionStore, deadline: Deadline) -> None:
     """The awaited transaction may have ended already, so this wait is short."""
     transactions = store.machine.transactions
-    deadline, before = Deadline(min(_RETRY_S, deadline.left_s())), transactions.last_ended()
+    deadline = Deadline(min(_RETRY_S, deadline.left_s()))
+    before = transactions.last_ended()
     while transactions.writing and transactions.last_ended() == before:
         if not await next_change(store, deadline):
             return
@@ -376,7 +386,8 @@ def add_needed_offset(
     The leader does this, because the machine cannot know which stream subscriptions have been
     deleted, or which subscriptions have no state in the partition yet.
     """
-    catalog, machine = router.catalog, local.store.machine
+    catalog = router.catalog
+    machine = local.store.machine
     if machine.machine_version < features.ACKED_BY_ALL:
         return
     positions = {name: known.position for name, known in machine.positions.items()}

@@ -30,10 +30,14 @@ from node.v1.entries_pb2 import EntryPage
 from node.v1.wire_pb2 import OpaqueRecordBatch
 
 # These bound the time for which one page occupies the event loop.
-_PAGE_BYTES, _PAGE_ENTRIES, _PAGE_ROWS, _OPENED_BYTES = 1 << 20, 2_000, 250, 8 << 20
+_PAGE_BYTES = 1 << 20
+_PAGE_ENTRIES = 2_000
+_PAGE_ROWS = 250
+_OPENED_BYTES = 8 << 20
 _RECORD_COST_BYTES = 30  # Parsing a record costs as much as reading this many bytes.
 # A command may expand so much without a reservation, and keep such a page while it waits for one.
-UNRESERVED_BYTES_MAX, UNRESERVED_PAGE_BYTES_MAX = 256 << 10, 2 << 20
+UNRESERVED_BYTES_MAX = 256 << 10
+UNRESERVED_PAGE_BYTES_MAX = 2 << 20
 
 
 class ReplyRoom(Protocol):
@@ -54,9 +58,13 @@ async def fill_at(page: EntryPage, store: PartitionStore, offsets: Sequence[int]
     machine = store.machine
     records: list[bytes] = []
     id_runs, ids = bytearray(), list[int]()  # The latter follow, and are not packed yet.
-    done = opened_bytes = size = 0
+    done = 0
+    opened_bytes = 0
+    size = 0
     # The current batch has this range of offsets, bitmap of removed records, records and ids.
-    base_offset = next_offset = removed = 0
+    base_offset = 0
+    next_offset = 0
+    removed = 0
     stored: Sequence[bytes] = ()
     stored_ids: RowIds = ()
     # This has those five values for each batch that has been decoded, sorted by base offset.
@@ -92,7 +100,8 @@ async def fill_at(page: EntryPage, store: PartitionStore, offsets: Sequence[int]
             id_runs += pack_runs(ids) + pack_runs(run_ids)
             ids.clear()
             records += run
-            done, size = done + len(run) - 1, size + run_bytes
+            done = done + len(run) - 1
+            size = size + run_bytes
         elif not (removed and removed >> place & 1):
             ids.append(stored_ids[place])
             records.append(record := stored[place])
@@ -139,7 +148,9 @@ async def fill_between(
     if first >= end:
         return 0
     rows = _rows_backwards(store, first, end) if is_reverse else store.live_rows(first)
-    wanted, room, opened_bytes = min(count_max or _PAGE_ENTRIES, _PAGE_ENTRIES), _PAGE_BYTES, 0
+    wanted = min(count_max or _PAGE_ENTRIES, _PAGE_ENTRIES)
+    room = _PAGE_BYTES
+    opened_bytes = 0
     id_runs = []
     try:
         for number, row in enumerate(rows, 1):
@@ -176,7 +187,8 @@ def _shared_offsets(
     """Like any reader, a range omits redriven dead letters, and their copies for one queue."""
     if row_features(row) & ADDRESSED:
         return ()
-    offsets, base = live_offsets(machine, row, first, end), row.base_offset
+    offsets = live_offsets(machine, row, first, end)
+    base = row.base_offset
     present = machine.redrives.present(base, row.record_count)
     if present.bit_count() == row.record_count:
         return offsets

@@ -50,7 +50,8 @@ class StreamRenaming:
         """Returns False if the new name is taken and the request `replaces` nothing. `check` may
         refuse the renamed and the replaced topic. Raises RequestRefused."""
         await self._router.ensure_cluster_version(features.SHARED_GROUPS)
-        catalog, source = self._access.catalog, list[Topic]()
+        catalog = self._access.catalog
+        source = list[Topic]()
         mark = self._random.randrange(1, 1 << 64).to_bytes(8)
 
         def make() -> RenameTopic:
@@ -63,7 +64,8 @@ class StreamRenaming:
                     raise RequestRefused("ALREADY_EXISTS", f"topic {replaced.name} exists")
                 check(replaced)
             settings = own.StoredRedisKey.FromString(topic.settings)  # It keeps the other fields.
-            settings.redis_key, settings.renamed_by = request.redis_key, mark
+            settings.redis_key = request.redis_key
+            settings.renamed_by = mark
             return RenameTopic(
                 topic_id=topic.topic_id,
                 settings_version=topic.settings_version,
@@ -138,7 +140,8 @@ async def require_name(router: PartitionRouter, local: LocalReplica, name: str) 
 async def await_proposals(local: LocalReplica) -> None:
     """Returns when all that this leader has proposed is applied. Raises NotLeader."""
     group = local.group
-    term, index = group.term, group.last_index
+    term = group.term
+    index = group.last_index
 
     def is_deposed() -> bool:
         return not group.is_leader or group.term != term

@@ -74,8 +74,10 @@ class _WaitingBatch:
 async def _gather(lane: deque[_WaitingBatch]) -> None:
     """Lets the first batch grow while entries keep arriving. Clients that were just answered
     would otherwise miss it, and form a second group that needs Raft rounds of its own."""
-    batch, now = lane[0].batch, asyncio.get_running_loop().time
-    until, quiet_turns = now() + _GATHER_S_MAX, 0
+    batch = lane[0].batch
+    now = asyncio.get_running_loop().time
+    until = now() + _GATHER_S_MAX
+    quiet_turns = 0
     while len(lane) == 1 and quiet_turns < _QUIET_TURNS and now() < until:
         count = len(batch)
         await asyncio.sleep(0)
@@ -160,7 +162,8 @@ class RedisStreamService:
         report: Reporter[T],
     ) -> asyncio.Future[T]:
         """Does the same for entries with automatic ids and no trim, which fit into one batch."""
-        lane, size = self._lanes.get(group_id), sum(map(len, records))
+        lane = self._lanes.get(group_id)
+        size = sum(map(len, records))
         if not (lane and lane[-1].batch.topic == name and lane[-1].batch.add_plain(records, size)):
             lane = self._begin_batch(group_id, name, limits)
             lane[-1].batch.add_plain(records, size)

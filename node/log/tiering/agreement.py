@@ -104,7 +104,8 @@ class StoreAgreement:
     async def _require_found(self, group: Group, name: str) -> None:
         """Asks the live nodes of the group, or all nodes the first time. A dead one must not fill
         the disks of the others."""
-        cluster, catalog = self._cluster, self._catalog
+        cluster = self._cluster
+        catalog = self._catalog
         if (row := catalog.group(group.group_id)) is None:
             raise StoreFailed("the partition was deleted")
         nodes = {replica.replica_id: replica.node_id for replica in row.replicas}
@@ -113,7 +114,8 @@ class StoreAgreement:
 
         async def ask(node_id: int) -> str:
             try:
-                request, timeout_s = StringValue(value=name), READ_TIMEOUT_S + 5
+                request = StringValue(value=name)
+                timeout_s = READ_TIMEOUT_S + 5
                 return (await cluster.calls.ask_member(node_id, _FIND, request, timeout_s)).value
             except PeerError as error:
                 return f"it does not answer: {error}"

@@ -47,14 +47,17 @@ LATE_S = 900.0
 DEFAULT_GRACE_MS = 86_400_000
 _PAUSE_PER_OBJECT_S = 0.01  # Listing a large folder is expensive.
 _DELETIONS_MAX = 10_000  # More are left to a later sweep.
-_DELETES_AT_ONCE, _DELETES_PER_ROUND = 3, 48
+_DELETES_AT_ONCE = 3
+_DELETES_PER_ROUND = 48
 _TOMBSTONES_AT_ONCE = 2  # They share their threads with the uploads.
 _TOMBSTONES_PER_SWEEP = 2_000
 _CLOCK_ERROR_MS = 3_600_000
-_NAMES_PER_STEP, _DESCRIPTORS_PER_STEP = 500, 25
+_NAMES_PER_STEP = 500
+_DESCRIPTORS_PER_STEP = 25
 _ABANDONED = -1  # No state of the cluster refers to such an upload, so it needs no ownership.
 _SALVAGED_TOPICS = "default/salvaged-"
-_LISTING, _DELETING = "listing", "deleting"
+_LISTING = "listing"
+_DELETING = "deleting"
 
 
 class _Deletion(NamedTuple):
@@ -132,7 +135,8 @@ class ObjectCollector:
                 self.problems.clear(_LISTING)
 
     def _take_due(self) -> dict[int, None]:
-        now, due = _now(), dict[int, None]()
+        now = _now()
+        due = dict[int, None]()
         for times in (self._due, self._due_again, self._expires):
             for group_id in [group_id for group_id, at in times.items() if at <= now]:
                 del times[group_id]
@@ -406,8 +410,10 @@ def unused_objects(led: LedPartition, files: Collection[str]) -> Steps[tuple[lis
     """
     led.require_current()
     store = led.local.store
-    boundary, used = store.machine.local_offset, set[str]()
-    unused, foreign = list[str](), list[str]()
+    boundary = store.machine.local_offset
+    used = set[str]()
+    unused = list[str]()
+    foreign = list[str]()
     for count, segment in enumerate(store.remote_segments(), 1):
         used.add(segment.name)
         if count % _DESCRIPTORS_PER_STEP == 0:

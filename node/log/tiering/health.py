@@ -14,7 +14,8 @@ from node.store.tiering.segment import PieceRef
 
 logger = logging.getLogger(__name__)
 
-RETRY_FIRST_S, RETRY_LONGEST_S = 0.25, 15.0
+RETRY_FIRST_S = 0.25
+RETRY_LONGEST_S = 15.0
 _DAMAGED_PIECES_MAX = 256
 
 

@@ -29,7 +29,8 @@ def local_limits(settings: TopicSettings) -> LocalLimits:
     """Leaves out a limit at which retention deletes the records anyway."""
     if settings.compaction:
         return LocalLimits()
-    size_bytes, age_ms = settings.local_retention_bytes, settings.local_retention_ms
+    size_bytes = settings.local_retention_bytes
+    age_ms = settings.local_retention_ms
     expires = 0 < settings.retention_ms <= age_ms and not settings.retention_keeps_backlog
     return LocalLimits(
         0 if 0 < settings.retention_bytes <= size_bytes else size_bytes, 0 if expires else age_ms
@@ -73,7 +74,8 @@ class LedPartition:
         or CorruptRow."""
         if asyncio.get_running_loop().time() >= self._next_small_at:
             return False
-        store, size_bytes = self.local.store, self.limits.size_bytes
+        store = self.local.store
+        size_bytes = self.limits.size_bytes
         local_bytes = store.stored_bytes(max(offset, store.machine.local_offset))
         if size_bytes and local_bytes > max(
             size_bytes, offloads.SEGMENT_BYTES // _TINY_PER_SEGMENT

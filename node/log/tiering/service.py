@@ -44,7 +44,8 @@ REPORT = peer_method("tiering.report", Empty, NodeInfo)  # It fills the fields a
 TAKE_OWNERSHIP = peer_method("tiering.take", OwnRemoteStoreRequest, OwnRemoteStoreResponse)
 CHECK_OWNERSHIP = peer_method("tiering.check", Empty, Empty)
 RECHECK_DAMAGE_S = 60.0
-_RECHECKED_PIECES_MAX = _REPORTED_OBJECTS_MAX = 16
+_RECHECKED_PIECES_MAX = 16
+_REPORTED_OBJECTS_MAX = 16
 _PARTITIONS_PER_YIELD = 64
 _READING = "reading"
 _OWNING = "owning"
@@ -115,7 +116,9 @@ class TieringService:
         repair: Callable[[LocalReplica, StorageError], Awaitable[bool]],
         grace_ms: int | None,
     ) -> None:
-        cluster, agreement, problems = self._cluster, self._agreement, self._problems
+        cluster = self._cluster
+        agreement = self._agreement
+        problems = self._problems
         self._deleter = ObjectDeleter(self._replicas, store, self._ownership, problems)
         self._collector = ObjectCollector(
             cluster,
@@ -241,7 +244,8 @@ class TieringService:
 
     async def _survey(self) -> None:
         """Follows elections and changes of the settings."""
-        catalog, counters = self._catalog, self._counters
+        catalog = self._catalog
+        counters = self._counters
         state = catalog.edits, counters.elections_won, counters.elections_lost
         if state == self._surveyed:
             return
@@ -254,10 +258,12 @@ class TieringService:
                 continue
             if self._has_store or any(limits):
                 watch = led[local.group_id] = self._watch_of(local)
-                watch.led.limits, watch.applied_index = limits, 0
+                watch.led.limits = limits
+                watch.applied_index = 0
                 if any(limits) or local.store.remote or watch.led in self._duties.running:
                     tiered.append(watch)
-        self._led, self._tiered = led, tiered
+        self._led = led
+        self._tiered = tiered
 
     def _limits_of(self, local: LocalReplica) -> LocalLimits | None:
         """Returns None if the topic is deleted."""
@@ -280,11 +286,14 @@ class TieringService:
 
     def _check_partition(self, watch: _Watch) -> None:
         """Starts a partition's upload or sweep if one is due, and notes when to check it again."""
-        led, store = watch.led, watch.led.local.store
-        machine, now_ms = store.machine, self._cluster.time.now_ms()
+        led = watch.led
+        store = watch.led.local.store
+        machine = store.machine
+        now_ms = self._cluster.time.now_ms()
         if watch.applied_index == machine.applied_index and now_ms < watch.quiet_until_ms:
             return
-        watch.applied_index, watch.quiet_until_ms = machine.applied_index, 0
+        watch.applied_index = machine.applied_index
+        watch.quiet_until_ms = 0
         if self._uploader.has_work(led):
             self._duties.start(led, self._uploader.run, led)
         with suppress(CorruptRow):  # Retention has it repaired.
@@ -337,7 +346,8 @@ class TieringService:
 
 def _removal_state(local: LocalReplica) -> tuple[str, int]:
     """Returns a value that changes whenever a segment may have lost its last record."""
-    machine, first = local.store.machine, next(local.store.remote_segments(), None)
+    machine = local.store.machine
+    first = next(local.store.remote_segments(), None)
     hole_bytes = machine.holes.stored_bytes - machine.holes.above(machine.remote.end_offset)[1]
     return first.name if first else f"below {machine.remote.end_offset}", hole_bytes
 

@@ -81,7 +81,9 @@ class Uploader:
     interval_s: float
 
     def __post_init__(self) -> None:
-        self.offloaded_objects = self.offloaded_bytes = self.failures = 0
+        self.offloaded_objects = 0
+        self.offloaded_bytes = 0
+        self.failures = 0
         self._memory = asyncio.Semaphore(SEGMENTS_IN_MEMORY_MAX)
 
     def has_work(self, led: LedPartition) -> bool:
@@ -102,11 +104,13 @@ class Uploader:
             await poll_until(partial(_fills_segment, led), RETRY_S, Deadline(self.interval_s))
 
     async def _upload_with_retries(self, led: LedPartition) -> None:
-        group_id, failures = led.local.group_id, 0
+        group_id = led.local.group_id
+        failures = 0
         with self.cluster.host.transfers.track(TransferKind.UPLOAD, group_id) as transfer:
             try:
                 while self.has_work(led):
-                    before, done = led.offloaded_bytes, transfer.done_bytes
+                    before = led.offloaded_bytes
+                    done = transfer.done_bytes
                     if (problem := await self._attempt(led, transfer, failures > 0)) is None:
                         break
                     done += led.offloaded_bytes - before
@@ -195,11 +199,13 @@ class Uploader:
     async def _build(self, led: LedPartition, after: int, transfer: Transfer) -> _Outgoing | None:
         if (draft := self._draft(led, after)) is None:
             return None
-        total, is_complete = transfer.done_bytes + led.excess_bytes(after), False
+        total = transfer.done_bytes + led.excess_bytes(after)
+        is_complete = False
         transfer.advance(0, added_bytes=max(0, total - transfer.total_bytes))
         transfer.total_bytes = total
         while not is_complete:
-            size, is_complete = draft.size, draft.fill()
+            size = draft.size
+            is_complete = draft.fill()
             await self._pace(led, transfer, draft.size - size)
             await asyncio.sleep(0)
             led.require_current()
@@ -220,7 +226,8 @@ class Uploader:
     async def _offload(
         self, led: LedPartition, outgoing: _Outgoing, earlier: list[asyncio.Task[None]]
     ) -> None:
-        segment, may_commit = outgoing.segment, False
+        segment = outgoing.segment
+        may_commit = False
         try:
             await self._put(outgoing)
             await self.agreement.confirm(led.local.raft, segment.name)

@@ -92,7 +92,9 @@ class Capture:
         for snapshot in (self.records, self.checkpoint):
             if snapshot is not None:
                 snapshot.close()
-        self.records = self.checkpoint = self.release_remote = None
+        self.records = None
+        self.checkpoint = None
+        self.release_remote = None
         self.failure = self.failure or capture_lost()
 
 
@@ -155,7 +157,8 @@ class Captures:
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yields the named segments of the captured state, by default all."""
         assert capture.checkpoint is not None
-        store, snapshot = CheckpointStore(self._engine, local.raft.group_id), capture.checkpoint
+        store = CheckpointStore(self._engine, local.raft.group_id)
+        snapshot = capture.checkpoint
         if isinstance(local.store, InstanceStore):
             stored = StoredInstances(local, store, snapshot)
             return stored.segments(local.topic, stored.head(local.topic), names)
@@ -229,7 +232,8 @@ def _summarize(machine: PartitionMachine, summary: pb.CapturePartitionResponse) 
     summary.compacted_records = unrestored_records(machine)
     summary.compaction_serial = machine.compaction_serial
     summary.wall_time_ms = machine.wall_time_ms
-    summary.next_offset, summary.index = machine.visible_end, machine.applied_index
+    summary.next_offset = machine.visible_end
+    summary.index = machine.applied_index
     summary.letters_digest = letters_digest(machine)
     summary.last_transaction = last_transaction(machine)
 
@@ -241,12 +245,14 @@ def _pieces(segments: Iterator[tuple[bytes, bytes]]) -> Iterator[list[tuple[byte
         is_large = len(data) >= _LARGE_SEGMENT_BYTES
         if piece and is_large:
             yield piece
-            piece, size = [], 0
+            piece = []
+            size = 0
         piece.append((name, data))
         size += len(data)
         if is_large or size >= _PIECE_BYTES:
             yield piece
-            piece, size = [], 0
+            piece = []
+            size = 0
     if piece:
         yield piece
 

@@ -103,7 +103,8 @@ class BackupExporter:
         if request.table not in kinds.BY_TABLE:
             raise bad_request("table", f"must be one of {', '.join(kinds.BY_TABLE)}")
         await self._access.current(Deadline.of(call))
-        catalog, row_type = self._access.catalog, kinds.BY_TABLE[request.table].row_type
+        catalog = self._access.catalog
+        row_type = kinds.BY_TABLE[request.table].row_type
         shared = {} if request.omits_shared else await self._as_dedicated(row_type)
         response = pb.ExportCatalogResponse(
             cluster_id=shown(catalog.cluster_id),
@@ -116,7 +117,8 @@ class BackupExporter:
             rows = {number: row for number, row in rows.items() if not row.is_internal}
         if request.omits_shared and (groups := catalog.shared_groups()) is not None:
             response.shared_groups.CopyFrom(CATALOG_CODEC.message_of(groups))
-        size, after = 0, request.after
+        size = 0
+        after = request.after
         for number in heapq.nsmallest(_CATALOG_PAGE_ROWS, (n for n in rows if n > after)):
             message = CATALOG_CODEC.message_of(rows[number])
             size += message.ByteSize()
@@ -135,7 +137,8 @@ class BackupExporter:
 
     async def _as_dedicated(self, row_type: type[Any]) -> dict[int, Any]:
         """Returns the rows of shared topics by number, for the command of an older release."""
-        catalog, found = self._access.catalog, list[Any]()
+        catalog = self._access.catalog
+        found = list[Any]()
         if catalog.shared.counters.topics > TOPICS_MAX:
             text = f"this command cannot back up over {TOPICS_MAX} shared topics; upgrade it"
             raise RequestRefused("QUOTA", text, limit=("topics", TOPICS_MAX))
@@ -152,7 +155,8 @@ class BackupExporter:
         """Delays the commits of transactions. A request without a duration ends the delay."""
         if not request.holder:
             raise bad_request("holder", "is required")
-        holds, deadline = self._transactions.holds, Deadline.of(call)
+        holds = self._transactions.holds
+        deadline = Deadline.of(call)
         if not request.duration_ms:
             await holds.release(request.holder, deadline, was_held=request.has_coordinators)
             return pb.HoldCommitsResponse()
@@ -197,7 +201,8 @@ class BackupExporter:
     async def _records(
         self, local: LocalReplica, request: pb.ExportRecordsRequest
     ) -> pb.ExportRecordsResponse:
-        page, fetcher = _Page(request.first_offset), Fetcher()
+        page = _Page(request.first_offset)
+        fetcher = Fetcher()
         for _ in range(BATCHES_MAX // _SLICE_BATCHES + 1):
             if not await fetcher.read(self._add_slice, local, request, page):
                 break
@@ -223,7 +228,8 @@ class BackupExporter:
                     return False
                 batch = _batch(local, snapshot, row)
                 add_batch(message, row, batch, _columns(local, snapshot, row))
-                page.offset, page.size = row.next_offset, size
+                page.offset = row.next_offset
+                page.size = size
                 if number == _SLICE_BATCHES:
                     return True
             # A later batch may be younger than the capture, so it cannot date this gap.
@@ -245,7 +251,8 @@ class BackupExporter:
         elif request.releases_capture:
             self._captures.release(local, request.capture_id)
         elif request.offsets:
-            fetcher, capture_id = Fetcher(), request.capture_id
+            fetcher = Fetcher()
+            capture_id = request.capture_id
             for offset in request.offsets:
                 time_ms = await fetcher.read(self._append_time_ms, local, capture_id, offset)
                 response.append_times_ms.append(time_ms)
@@ -340,7 +347,8 @@ def _batch(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow)
 def _columns(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow) -> bytes:
     """Returns the columns of a batch. A backup has corrected append times, from which Redis entry
     ids could not be derived, so those are added."""
-    store, columns = local.store, row_columns(row)
+    store = local.store
+    columns = row_columns(row)
     if not (store.machine.time_corrections and store.machine.entries.is_active):
         return columns
     ids = codec.with_entry_ids(b"", pack_runs(row_ids(store, row, snapshot)))

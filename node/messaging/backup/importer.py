@@ -191,7 +191,8 @@ class BackupImporter:
         topic = request.topic
         cluster = self._cluster
         catalog = self._catalog
-        factor, rotation = topic.replication_factor, catalog.numbers.next_topic
+        factor = topic.replication_factor
+        rotation = catalog.numbers.next_topic
         if topic.is_shared:
             creation = shared_creation(cluster, catalog, topic.name, factor, topic.settings)
         else:
@@ -223,7 +224,8 @@ class BackupImporter:
     async def begin_shared_restore(
         self, request: pb.BeginSharedRestoreRequest, call: Call
     ) -> pb.BeginSharedRestoreResponse:
-        deadline, backup_id = Deadline.of(call), _checked_backup_id(request.backup_id)
+        deadline = Deadline.of(call)
+        backup_id = _checked_backup_id(request.backup_id)
         rows = parsed(pb.BackupCatalog, request.rows, "rows")
         if not 1 <= len(rows.topics) <= TOPICS_MAX:
             raise bad_request("rows", f"must have 1 to {TOPICS_MAX} topics")
@@ -231,7 +233,8 @@ class BackupImporter:
         for row in distinct.values():
             _check_topic(row, self._catalog)
         await self._router.ensure_cluster_version(features.SHARED_GROUPS)
-        topics, first = _hidden_topics(self._catalog, rows), rows.topics[0]
+        topics = _hidden_topics(self._catalog, rows)
+        first = rows.topics[0]
 
         def command() -> r.CreateHiddenSharedTopics:
             factor = first.replication_factor
@@ -256,13 +259,15 @@ class BackupImporter:
         self, backup_id: str, topics: Iterable[r.HiddenSharedTopic]
     ) -> pb.BeginSharedRestoreResponse | None:
         """Returns the ids of the created rows, or None if any of them is missing."""
-        catalog, response = self._catalog, pb.BeginSharedRestoreResponse()
+        catalog = self._catalog
+        response = pb.BeginSharedRestoreResponse()
         for one in topics:
             topic = catalog.hidden_topic(one.name) or catalog.topic_by_name(one.name)
             if topic is None or topic.restored_by != r.restore_mark(backup_id, one.original_id):
                 return None
             begun = response.topics.add()
-            begun.topic.number, begun.topic.topic_id = topic.number, topic.topic_id
+            begun.topic.number = topic.number
+            begun.topic.topic_id = topic.topic_id
             begun.topic.is_hidden = topic.is_hidden
             for row in one.subscriptions if topic.is_hidden else ():
                 if (known := catalog.subscription_by_name(topic.number, row.name)) is None:

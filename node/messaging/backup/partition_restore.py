@@ -38,7 +38,8 @@ from quorumq.channel import M
 
 # A restore slows down while a group has more instances than this that its leader has yet to load.
 _BACKLOG_MAX = 256
-_BACKLOG_PAUSES_MAX, _BACKLOG_PAUSE_S = 30, 0.05
+_BACKLOG_PAUSES_MAX = 30
+_BACKLOG_PAUSE_S = 0.05
 _TOPICS_PER_STEP = 8
 
 

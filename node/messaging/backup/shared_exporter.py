@@ -45,7 +45,8 @@ from node.v1 import backup_pb2 as pb
 
 TOPICS_MAX = 2_000  # in one request or response
 SMALL_BYTES_MAX = 256 << 10  # A larger instance is captured like any partition.
-_TOPICS_PER_STEP, _BATCHES_PER_STEP = 16, 100
+_TOPICS_PER_STEP = 16
+_BATCHES_PER_STEP = 100
 
 
 class SharedExporter:
@@ -117,7 +118,8 @@ class SharedExporter:
     ) -> pb.ListTransfersResponse:
         """Lists the instances that have recently received dead letters or ended transactions."""
         await host.group.read_index()
-        recent, index = shared_store_of(host).transfers, host.group.applied_index
+        recent = shared_store_of(host).transfers
+        index = host.group.applied_index
         return pb.ListTransfersResponse(
             index=index,
             is_complete=recent.floor <= request.after <= index,
@@ -153,7 +155,8 @@ class SharedExporter:
         request: pb.ExportInstancesRequest,
         response: pb.ExportInstancesResponse,
     ) -> None:
-        pack, size = pb.BackupInstances(), 0
+        pack = pb.BackupInstances()
+        size = 0
         async for number in PacedItems(request.numbers, _TOPICS_PER_STEP):
             response.count += 1
             instance = None
@@ -206,7 +209,8 @@ def _check_count(count: int) -> None:
 
 
 def _unless_large(segments: Iterator[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]] | None:
-    found, size = [], 0
+    found = []
+    size = 0
     for segment in segments:
         found.append(segment)
         if (size := size + len(segment[1])) > SMALL_BYTES_MAX:
@@ -223,7 +227,8 @@ async def _few_batches(machine: PartitionMachine, index: InstanceIndex) -> pb.Ba
     size = sum(row_bytes(row) + len(row.columns) for row in rows)
     if len(rows) > BATCHES_MAX or size > SMALL_BYTES_MAX:
         return None
-    page, offset = pb.BackupBatches(), 0
+    page = pb.BackupBatches()
+    offset = 0
     for first, end in machine.live_ranges():
         offset = max(offset, first)
         while rows and rows[0].base_offset < end:

@@ -41,7 +41,8 @@ class SubscriptionCounts:
         return await self._ask(space, pb.LiveCensusRequest(of_patterns=True, glob="*"))
 
     async def _ask(self, space: Space, request: pb.LiveCensusRequest) -> dict[str, int]:
-        cluster, totals = self._cluster, dict[str, int]()
+        cluster = self._cluster
+        totals = dict[str, int]()
         request.kind, request.namespace = space
 
         def add(counted: tuple[str, int]) -> None:

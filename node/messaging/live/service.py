@@ -142,7 +142,8 @@ class LiveFanOut:
         return Empty()
 
     async def _serve_gaps(self, request: pb.LiveGaps) -> Empty:
-        cluster, now = self._cluster, self._now()
+        cluster = self._cluster
+        now = self._now()
         if request.node_id != cluster.node_id:
             if not cluster.is_alive(request.node_id):
                 raise PeerError("RETRY", f"node {request.node_id} is silent")
@@ -199,7 +200,8 @@ class LiveFanOut:
         await poll_until(partial(self.has_room, space), _ROOM_POLL_S)
 
     def _peer_links(self) -> list[LiveLink]:
-        links, peers = self._links, self._cluster.peers
+        links = self._links
+        peers = self._cluster.peers
         for node_id in peers:
             if node_id not in links:
                 links[node_id] = LiveLink(node_id, self._cluster, self.counters, self._tasks)

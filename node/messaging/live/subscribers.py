@@ -17,7 +17,9 @@ from node.messaging.live.model import (
     Subscriber,
 )
 
-_STEP_US, _DELIVERY_US, _COPIED_BYTES_PER_US = 100, 10, 500
+_STEP_US = 100
+_DELIVERY_US = 10
+_COPIED_BYTES_PER_US = 500
 _MESSAGE_OVERHEAD_BYTES = 300
 
 Subscriptions = dict[LiveSubscription, None]

@@ -43,7 +43,8 @@ RETRY_S_MAX = 5.0
 _FORGET_S = 3.0
 KEEP_EMPTY_MS = 60_000  # A copy without records is set aside this long, so that status shows it.
 _TOPICS_PER_STEP = 32
-_ASK_S, _WAIT_S_MAX = 5.0, 60.0
+_ASK_S = 5.0
+_WAIT_S_MAX = 60.0
 
 _Place = tuple[int, int]  # the time and the number of a topic that is set aside
 
@@ -94,7 +95,8 @@ class MirrorCoordinator:
                 await tasks.join()
 
     async def _advance_until_done(self, run: MirrorRun) -> None:
-        failures, logged = 0, ""
+        failures = 0
+        logged = ""
         while True:
             try:
                 return await self._advance(run)
@@ -188,7 +190,8 @@ class Tidier:
 
     async def _wait(self, run: MirrorRun, until_ms: int | None) -> None:
         """Waits until that time, or until the number of set-aside topics changes."""
-        count, wait_s = run.current.set_aside_topics, None
+        count = run.current.set_aside_topics
+        wait_s = None
         if until_ms is not None:
             wait_s = min(max((until_ms - self._context.now_ms()) / 1000, SLOW_RETRY_S), _WAIT_S_MAX)
         await self._context.until(lambda: run.current.set_aside_topics != count, wait_s)

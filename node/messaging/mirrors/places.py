@@ -11,7 +11,8 @@ from node.store.replica import codec
 from node.store.replica.local import LocalReplica
 from node.v1 import mirror_feed_pb2 as pb
 
-_WAIT_S, _ASK_S = 2.0, 5.0
+_WAIT_S = 2.0
+_ASK_S = 5.0
 
 
 class CopiedPlaces:
@@ -41,7 +42,8 @@ class CopiedPlaces:
             return topic is None
         query = pb.PlaceQuery()
         query.transaction.ParseFromString(codec.encode_transaction(ref))
-        group_id, deadline = topic.group_ids[place.partition], Deadline(_ASK_S)
+        group_id = topic.group_ids[place.partition]
+        deadline = Deadline(_ASK_S)
         return (await self._router.ask(group_id, self._query, query, deadline)).has_transaction
 
     async def _answer(self, local: LocalReplica, query: pb.PlaceQuery) -> pb.PlaceAnswer:

@@ -85,7 +85,8 @@ class ProgressBoard:
 
     def here(self, mirror: int, revision: int = 0) -> own.ProgressResponse:
         """Describes this node's parts. Only those of `revision` count as current or final."""
-        parts, now_ms = self._parts.get(mirror, {}), self._context.now_ms()
+        parts = self._parts.get(mirror, {})
+        now_ms = self._context.now_ms()
         response = own.ProgressResponse(
             group_ids=(part.group_id for part in parts if part.group_id),
             final_group_ids=(
@@ -115,7 +116,8 @@ class ProgressBoard:
 
     async def everywhere(self, row: StoredMirror) -> own.ProgressResponse:
         """Adds up the nodes that answer."""
-        cluster, router = self._context.cluster, self._context.router
+        cluster = self._context.cluster
+        router = self._context.router
         request = own.ProgressRequest(mirror=row.number, revision=row.revision)
 
         async def ask(node_id: int) -> own.ProgressResponse | None:
@@ -123,7 +125,8 @@ class ProgressBoard:
 
         nodes = [one.node_id for one in cluster.catalog.members() if router.reaches(one.node_id)]
         answers = [one for one in await ask_each(nodes, ask) if one is not None]
-        total, mirrors = own.ProgressResponse(), [one.mirror for one in answers]
+        total = own.ProgressResponse()
+        mirrors = [one.mirror for one in answers]
         for one in answers:
             total.group_ids.extend(one.group_ids)
             total.current_group_ids.extend(one.current_group_ids)

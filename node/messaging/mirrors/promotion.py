@@ -29,7 +29,8 @@ from node.store.replica.shared_store import SharedStore
 from node.v1 import mirror_feed_pb2 as pb
 from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorPromotion
 
-_TOPICS_PER_STEP, _LOADS_PER_STEP = 32, 16
+_TOPICS_PER_STEP = 32
+_LOADS_PER_STEP = 16
 _AT_ONCE = 64
 _ID = re.compile(r"\b[ts][0-9a-f]+-[0-9a-f]{12}\b")  # The origins of letters contain such ids.
 
@@ -60,7 +61,8 @@ class Promoter:
 
     async def release(self, row: StoredMirror) -> None:
         """Promotes all partitions, and ends the mirror."""
-        catalog, context = self._catalog, self._context
+        catalog = self._catalog
+        context = self._context
         await context.spread()  # No node may pass over a copy that is writable.
         for outgoing in list(catalog.mirrors.values()):  # After a failback, this one is active.
             if row.config in outgoing.taken_back or not await self._takes_back(row, outgoing):
@@ -173,7 +175,8 @@ class Promoter:
 
     def _command(self, row: StoredMirror, local: LocalReplica, source_id: str) -> Promote:
         """Returns the Promote that maps the source's ids in a partition to the local ones."""
-        catalog, machine = self._catalog, local.store.machine
+        catalog = self._catalog
+        machine = local.store.machine
         ids = {one.source_id: one.subscription_id for one in catalog.subscriptions_of(local.topic)}
         # Before that version, a sender that is behind gives other letters the stored numbers.
         report = MirrorPromotion.FromString(row.promotion)

@@ -33,7 +33,8 @@ async def promotion_impact(
     """Estimates what retention and expiry here would delete once the mirror ends, apart from the
     effect of the `expected` policies. Returns None if it has ended, or if some nodes are too old to
     answer."""
-    catalog, deadline = context.catalog, Deadline(_ESTIMATE_S)
+    catalog = context.catalog
+    deadline = Deadline(_ESTIMATE_S)
     if row.phase not in FOLLOWING_PHASES or catalog.counters.machine_version < features.ARRIVALS:
         return None
     if drained := drained_subscriptions(row.position):

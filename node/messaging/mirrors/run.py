@@ -42,7 +42,9 @@ from quorumq.v1.policies_pb2 import PolicyImpact
 KEEP_DELETED_MS = 86_400_000
 DRAINED_QUEUES_MAX = 10_000  # over the life of a mirror
 NOTHING_MATCHES = "nothing at the source matches, so the mirror has no topic or queue to copy"
-_ROWS_PER_COMMAND, _BYTES_PER_COMMAND, _PARTITIONS_PER_COMMAND = 64, 512 << 10, 256
+_ROWS_PER_COMMAND = 64
+_BYTES_PER_COMMAND = 512 << 10
+_PARTITIONS_PER_COMMAND = 256
 _SPEND = peer_method("mirror.spend", own.SpendRequest, own.SpendResponse)
 _ASK_S = 1.0
 
@@ -60,14 +62,16 @@ class RateLimits:
         """Waits for the turn of so many bytes. A rate of 0 means no limit."""
         if not bytes_per_s or not size:
             return
-        context, members = self._context, self._context.catalog.members()
+        context = self._context
+        members = self._context.catalog.members()
         node_id = next(one.node_id for one in members if context.router.reaches(one.node_id))
         request = own.SpendRequest(mirror=mirror, size=size, bytes_per_s=bytes_per_s)
         response = await context.cluster.calls.try_ask(node_id, _SPEND, request, _ASK_S)
         await asyncio.sleep((response or await self._book(request)).wait_s)
 
     async def _book(self, request: own.SpendRequest) -> own.SpendResponse:
-        now, key = asyncio.get_running_loop().time(), (request.mirror, request.bytes_per_s)
+        now = asyncio.get_running_loop().time()
+        key = (request.mirror, request.bytes_per_s)
         self._free_at = {known: at for known, at in self._free_at.items() if at > now}
         start = self._free_at.get(key, now)
         self._free_at[key] = start + request.size / request.bytes_per_s
@@ -139,7 +143,8 @@ class MirrorTools:
         machine = local.store.machine
         done = own.MirrorWritten(first_offset=machine.first_offset, next_offset=machine.next_offset)
         if (cursor := machine.mirror.cursors.get(row.number)) is not None:
-            done.lineage, done.cursor_index = cursor.lineage, cursor.index
+            done.lineage = cursor.lineage
+            done.cursor_index = cursor.index
             done.missed_records = cursor.missed_records
         return done
 
@@ -277,7 +282,8 @@ class MirrorRun:
         if row.revision != self.row.revision:
             raise RequestRefused("OPERATION_CONFLICT", "the mirror has changed meanwhile")
         factor = self.config.replication_factor or default_factor(catalog)
-        partitions, rotation = page.partitions, catalog.numbers.next_topic
+        partitions = page.partitions
+        rotation = catalog.numbers.next_topic
         shared = shared_creation(cluster, catalog, "", shared_factors(catalog)[0], b"")
         command = CopyRows(
             mirror=row.number,

@@ -91,7 +91,8 @@ class MirrorService:
         return new_driver()
 
     async def create(self, request: pb.CreateMirrorRequest, call: Call) -> pb.CreateMirrorResponse:
-        deadline, driver = Deadline.of(call), self._driver(request.config)
+        deadline = Deadline.of(call)
+        driver = self._driver(request.config)
         _check(request)
         await self._context.access.current(deadline)
         await self._context.router.ensure_cluster_version(features.MIRRORS)

@@ -31,12 +31,15 @@ USER_PROPERTIES_MAX = HEADERS_MAX - 100
 STRING_BYTES_MAX = 65_535
 SUBSCRIPTION_ID_MAX = 268_435_455
 
-_CONTENT_TYPE, _REPLY_TO, _CORRELATION_ID = "content-type", "reply-to", "correlation-id"
+_CONTENT_TYPE = "content-type"
+_REPLY_TO = "reply-to"
+_CORRELATION_ID = "correlation-id"
 # As headers, user properties with these names would mean something else.
 _SPECIAL_NAMES = frozenset((_CONTENT_TYPE, _REPLY_TO, _CORRELATION_ID, GROUP_HEADER, "JMSReplyTo"))
 _NOT_IN_TOPICS = re.compile("[+#\0]")
 _ORIGIN_LENGTH_MAX = 1_000  # No client id is as long.
-_MESSAGE_US, _PROPERTY_US = 10, 4
+_MESSAGE_US = 10
+_PROPERTY_US = 4
 _DOUBLE = struct.Struct(">d")
 _FOREIGN = MqttRecordDetails(qos=1)
 
@@ -83,7 +86,8 @@ def common_record(message: MqttMessage) -> pb.Record:
     record = pb.Record(key=topic.encode(), value=message.payload, subject=topic)
     if message.expires_at_ms:
         record.expires_at_ms = message.expires_at_ms
-    add, text = record.headers.add, pb.HEADER_TYPE_STRING
+    add = record.headers.add
+    text = pb.HEADER_TYPE_STRING
     if message.content_type is not None:
         add(name=_CONTENT_TYPE, value=message.content_type.encode(), type=text)
     if message.response_topic is not None:
@@ -161,7 +165,9 @@ def _details(data: bytes) -> MqttRecordDetails:
 def _with_properties(
     message: MqttMessage, headers: Iterable[pb.Header], details: MqttRecordDetails
 ) -> MqttMessage:
-    content_type = response_topic = correlation_data = None
+    content_type = None
+    response_topic = None
+    correlation_data = None
     properties = []
     for header in headers:
         if (name := header.name) == _CORRELATION_ID:
@@ -186,7 +192,8 @@ def _with_properties(
 
 
 def _header_text(header: pb.Header) -> str | None:
-    data, kind = header.value, header.type
+    data = header.value
+    kind = header.type
     if kind == pb.HEADER_TYPE_BOOL and len(data) == 1:
         return "false" if data == b"\x00" else "true"
     if kind in (pb.HEADER_TYPE_INT64, pb.HEADER_TYPE_TIMESTAMP_MS) and len(data) == 8:

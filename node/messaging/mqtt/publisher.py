@@ -176,7 +176,9 @@ class MqttPublisher(OrderedPublisher):
 
     def _route_quickly(self, one: _Publication) -> list[RoutedMessage] | None:
         """Returns all copies, or None if the message has to wait for `_route`."""
-        namespace, message, matcher = self._namespace, one.message, self._router.matcher
+        namespace = self._namespace
+        message = one.message
+        matcher = self._router.matcher
         topics = self._topics_of(message)
         is_optional = not message.qos and topics is None
         if not (self._core.barrier.is_current() or (is_optional and self._core.barrier.is_cut_off)):
@@ -186,7 +188,8 @@ class MqttPublisher(OrderedPublisher):
         if self._held_bytes >= HELD_BYTES_MAX:
             return None
         try:
-            first, rest = matcher.cached(namespace, message), None
+            first = matcher.cached(namespace, message)
+            rest = None
             if first is None:
                 first, rest = self._core.work.quickly(matcher.match(namespace, message))
             copies = (
@@ -222,7 +225,9 @@ class MqttPublisher(OrderedPublisher):
         self._released.set()
 
     async def _route(self, one: _Publication, deadline: Deadline) -> None:
-        namespace, message, work = self._namespace, one.message, self._core.work
+        namespace = self._namespace
+        message = one.message
+        work = self._core.work
         try:
             async with asyncio.timeout_at(deadline.at):
                 await self.room()
@@ -271,7 +276,8 @@ class MqttPublisher(OrderedPublisher):
     async def _broadcast(self, parts: AsyncIterator[list[RoutedMessage]]) -> int | RequestRefused:
         """Stores one part after the other, each with a deadline of its own. A queue that refuses
         its copy does not keep it from the others, but an outage ends the broadcast."""
-        count, failure = 0, None
+        count = 0
+        failure = None
         async for copies in parts:
             async with self._router.broadcast_turns:
                 stored: asyncio.Future[int] = self._loop.create_future()
@@ -425,7 +431,8 @@ def _fill(copies: list[RoutedMessage], variants: Iterator[RoutedMessage]) -> boo
 
 
 async def _joined(parts: AsyncIterator[list[RoutedMessage]]) -> list[RoutedMessage]:
-    copies, size = list[RoutedMessage](), 0
+    copies = list[RoutedMessage]()
+    size = 0
     async for part in parts:
         copies += part
         if (size := size + sum(len(copy.data) for copy in part)) > VARIANT_BYTES_MAX:

@@ -20,7 +20,8 @@ from node.v1.mqtt_topics_pb2 import MappedFilter
 from quorumq.partitioner import kafka_partition_of
 from quorumq.v1.records_pb2 import Record
 
-_CLIENT_ID_HEADER, _USER_HEADER = "mqtt-client-id", "mqtt-user"
+_CLIENT_ID_HEADER = "mqtt-client-id"
+_USER_HEADER = "mqtt-user"
 _ROUTES_MAX = 2_000
 
 
@@ -50,7 +51,8 @@ class TopicCopies:
         copies: list[RoutedMessage] = []
         for target, mapped, record in self._mapped(namespace, message, author, dedup_id):
             if target.exchange:
-                keys, route_to = (record.subject,), self._routing.mqtt_router.route
+                keys = (record.subject,)
+                route_to = self._routing.mqtt_router.route
                 route = route_to(namespace, target.exchange, keys, *_parts(record))
                 copies += _through(route, record)
             else:

@@ -62,7 +62,8 @@ class ArrivalEstimator:
             may_displace = bool(others) and before.sets(*precedence.DEAD_LETTER_FIELDS)
             if not (may_displace or others.sets(*REMOVING_FIELDS, *precedence.DEAD_LETTER_FIELDS)):
                 return estimate.impact
-        listing, shared_questions = Deadline(deadline.left_s() / 2), 0
+        listing = Deadline(deadline.left_s() / 2)
+        shared_questions = 0
         async for number in PacedItems(numbers, matching.MATCHED_PER_TURN):
             if shared_questions >= SHARED_QUESTIONS_MAX or not listing.left_s():
                 break
@@ -117,7 +118,8 @@ class ArrivalEstimator:
         self, estimate: Estimate, resource: pb.ResourceImpact, namespace: str, backlog: Backlog
     ) -> bool:
         """Adds the settings that remove messages, and returns whether those become dead letters."""
-        catalog, config = self._catalog, backlog.config
+        catalog = self._catalog
+        config = backlog.config
         there = precedence.with_source(
             precedence.values_of(config, (_TTL, *precedence.DEAD_LETTER_FIELDS)), precedence.OWN
         )

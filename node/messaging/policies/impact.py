@@ -163,7 +163,8 @@ class Estimate:
 
     def concluded(self) -> pb.PolicyImpact:
         """Returns the totals, with the resources that lose the most messages first."""
-        impact, affected = self.impact, []
+        impact = self.impact
+        affected = []
         for resource in self.resources:
             may_lose = resource.expires or resource.deleted_messages
             if not may_lose and "idle_expiry_ms" in resource.settings:
@@ -286,7 +287,8 @@ class ImpactEstimator:
     def _add_topic(self, estimate: Estimate, topic: Topic) -> None:
         subject = topic_subject(self._catalog, topic)
         matched = estimate.after.matching(subject)
-        before, after = dict[str, Any](), _values(topic_values(topic, subject, matched))
+        before = dict[str, Any]()
+        after = _values(topic_values(topic, subject, matched))
         if estimate.before is not None:
             estimate.warn_of_skipped(type_warnings(estimate.changed, subject))
             if (former := estimate.before.matching(subject)) == matched:
@@ -332,7 +334,8 @@ class ImpactEstimator:
     ) -> PartitionImpactRequest | None:
         """Works like `Estimate.queue_change`, and allows for the queue's dead-letter topic."""
         before, after = change
-        namespace, source = namespace_of(topic.name), QueueAddress(topic.name, row.name)
+        namespace = namespace_of(topic.name)
+        source = QueueAddress(topic.name, row.name)
         if asked := estimate.queue_change(resource, namespace, source, before, after):
             own = queue_settings(row.settings)
             asked.subscription_id = row.subscription_id
@@ -375,7 +378,8 @@ class ImpactEstimator:
                 estimate.resources.append(resource)
 
     async def ask_leaders(self, estimate: Estimate, deadline: Deadline) -> None:
-        questions, router = estimate.questions, self._router
+        questions = estimate.questions
+        router = self._router
         answers = await ask_all(
             questions,
             lambda one: router.ask(one.group_id, self._losses, one.request, deadline),

@@ -31,14 +31,17 @@ from quorumq.v1.queues_pb2 import QueueInfo
 
 DEADLINE = "deadline"  # stands for the expiry of a message, stream or session among the settings
 _ROWS_PER_STEP = 2_000
-_BATCHES_PER_STEP, _RECORDS_PER_STEP, _STEPS_MAX = 256, 10_000, 40
+_BATCHES_PER_STEP = 256
+_RECORDS_PER_STEP = 10_000
+_STEPS_MAX = 40
 
 
 def topic_losses(
     catalog: TopicCatalog, local: LocalReplica, limits: pb.PolicySettings
 ) -> pb.ResourceImpact:
     """Counts the records beyond a new retention. Raises NotLeader or CorruptRow."""
-    store, machine = local.store, local.store.machine
+    store = local.store
+    machine = local.store.machine
     ends: dict[str, int] = {}  # the first offset that each setting keeps
     if limits.retention_ms:
         end = store.offset_appended_at(store.stamp().wall_time_ms - limits.retention_ms)
@@ -64,10 +67,13 @@ async def queue_losses(
 ) -> pb.ResourceImpact:
     """Counts what an active queue would lose. Sizes assume that all stored records are equally
     large. Raises NotLeader or CorruptRow."""
-    store, queue, limits = local.store, leader.queue, asked.limits
+    store = local.store
+    queue = leader.queue
+    limits = asked.limits
     body_size = await _body_size(store, queue, limits)
     size = _mean_size(store, queue)
-    ready, expired = leader.scheduler.ready_records, 0
+    ready = leader.scheduler.ready_records
+    expired = 0
     if limits.HasField("message_ttl_ms"):
         end = store.offset_appended_at(store.stamp().wall_time_ms - limits.message_ttl_ms + 1)
         expired = min(ready, _unleased_below(store, queue, end))
@@ -81,7 +87,8 @@ async def queue_losses(
 
 def stream_deadline_losses(local: LocalReplica) -> pb.ResourceImpact | None:
     """Returns None unless the partition is a Redis stream whose deadline has passed."""
-    store, machine = local.store, local.store.machine
+    store = local.store
+    machine = local.store.machine
     if not 0 < machine.entries.expiry.committed_ms <= store.stamp().wall_time_ms:
         return None
     return pb.ResourceImpact(
@@ -95,16 +102,21 @@ async def passive_queue_losses(
     catalog: TopicCatalog, local: LocalReplica, asked: PartitionImpactRequest
 ) -> pb.ResourceImpact:
     """Works like `queue_losses` for a hidden or read-only queue, whose leases will all end."""
-    store, machine, limits = local.store, local.store.machine, asked.limits
+    store = local.store
+    machine = local.store.machine
+    limits = asked.limits
     if (queue := machine.queues.get(stored_id(catalog, local, asked.subscription_id))) is None:
         return pb.ResourceImpact()
     body_size = await _body_size(store, queue, limits)
-    now_ms, end = store.stamp().wall_time_ms, 0
+    now_ms = store.stamp().wall_time_ms
+    end = 0
     if limits.HasField("message_ttl_ms"):
         end = store.offset_appended_at(now_ms - limits.message_ttl_ms + 1)
-    size, pending = _mean_size(store, queue), queue.pending_records(machine.stable_offset)
+    size = _mean_size(store, queue)
+    pending = queue.pending_records(machine.stable_offset)
     aged = live_records(store, queue.cursor, end)
-    overdue = delayed = 0
+    overdue = 0
+    delayed = 0
     rows: list[Row] = [*queue.waiting.values(), *queue.leases.values()]
     for some in slices(rows, _ROWS_PER_STEP):
         for row in some:
@@ -139,7 +151,8 @@ async def passive_queue_losses(
 async def _overdue_from(store: PartitionStore, offset: int, now_ms: int) -> tuple[int, bool]:
     """Counts the local records whose own expiry has passed, in a bounded number of batches. Also
     returns whether more are likely to follow."""
-    count, offset = 0, max(offset, store.machine.local_offset)
+    count = 0
+    offset = max(offset, store.machine.local_offset)
     for _ in range(_STEPS_MAX):
         if not (rows := list(islice(store.index.local_rows(offset), _BATCHES_PER_STEP))):
             return count, False
@@ -182,7 +195,8 @@ async def _body_size(
 
 def exclusive_losses(info: QueueInfo, asked: PartitionImpactRequest) -> pb.ResourceImpact:
     """Knows neither ages nor sizes, so it assumes that such a limit removes every message."""
-    limits, ready = asked.limits, info.ready_messages
+    limits = asked.limits
+    ready = info.ready_messages
     losses = _losses(asked, ready, ready if limits.HasField("message_ttl_ms") else 0, 0, None)
     losses.is_incomplete = not info.HasField("ready_messages")
     if limits.HasField("idle_expiry_ms") and not (info.consumers or losses.is_incomplete):
@@ -216,7 +230,8 @@ def _losses(
     `size` is their mean stored size. It stands in for an unknown `body_size`, and the result is
     then incomplete.
     """
-    limits, left = asked.limits, ready - expired
+    limits = asked.limits
+    left = ready - expired
     counts = {"message_ttl_ms": expired}
     if limits.HasField("length_max"):
         counts["length_max"] = max(0, left - limits.length_max)

@@ -169,7 +169,8 @@ class PolicyService:
         return self._catalog.object_by_name(*identity_of(policy))
 
     def _put(self, policy: pb.Policy, request_id: int) -> PutObject | None:
-        row, value = self._row_of(policy), policy.SerializeToString(deterministic=True)
+        row = self._row_of(policy)
+        value = policy.SerializeToString(deterministic=True)
         if row is not None and row.value == value and not self._catalog.mirrors_of(row):
             return None
         self._refuse_if_full(policy)

@@ -75,9 +75,11 @@ class QueueHandle(Protocol):
 def deletion_refusal(request: pb.DeleteQueueRequest, info: pb.QueueInfo) -> RequestRefused | None:
     """Returns OPERATION_CONFLICT if the counts violate a condition of the request."""
     if request.if_unused and info.consumers:
-        condition, text = "if_unused", "in use"
+        condition = "if_unused"
+        text = "in use"
     elif request.if_empty and info.ready_messages:
-        condition, text = "if_empty", "not empty"
+        condition = "if_empty"
+        text = "not empty"
     else:
         return None
     message = f"queue {request.name!r} is {text}"

@@ -27,7 +27,8 @@ _REFUSED = peer_method("queue.refused", pb.RefusedCopiesRequest, pb.RefusedCopie
 _ANSWER_S = 1.0
 _REASON_CHARACTERS_MAX = 200
 # These are the shortest times between two warnings about one queue, and about any queues.
-_QUEUE_WARNING_S, _NODE_WARNING_S = 60.0, 1.0
+_QUEUE_WARNING_S = 60.0
+_NODE_WARNING_S = 1.0
 
 
 @dataclass(slots=True)
@@ -59,14 +60,16 @@ class RefusedCopies:
         tally.last_at_ms = self._cluster.platform.clock.wall_ms()
         now = asyncio.get_running_loop().time()
         if now >= max(tally.quiet_until, self._quiet_until):
-            tally.quiet_until, self._quiet_until = now + _QUEUE_WARNING_S, now + _NODE_WARNING_S
+            tally.quiet_until = now + _QUEUE_WARNING_S
+            self._quiet_until = now + _NODE_WARNING_S
             text = "queue %s refused a routed message (%d so far on this node): %s"
             logger.warning(text, name, tally.count, tally.last_reason)
 
     async def describe(self, storage_ids: set[str], deadline: Deadline) -> Mapping[str, QueueInfo]:
         """Returns the refusal fields of the queues that have any. It leaves out the nodes that do
         not answer soon or do not know the call."""
-        cluster, request = self._cluster, pb.RefusedCopiesRequest(storage_ids=sorted(storage_ids))
+        cluster = self._cluster
+        request = pb.RefusedCopiesRequest(storage_ids=sorted(storage_ids))
         timeout_s = min(_ANSWER_S, deadline.left_s() / 2)
         answers = [await self._serve(request)]
 

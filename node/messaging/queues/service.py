@@ -229,7 +229,8 @@ class NamedQueues:
 
     def _queues_behind(self, namespace: str, name: str) -> Iterator[str]:
         """Yields the keys of the queues that keep an exchange, until something else keeps it."""
-        pending, seen = [name], {name}
+        pending = [name]
+        seen = {name}
         while pending:
             exchange = self.catalog.exchange(namespace, pending.pop())
             if exchange is None:

@@ -74,7 +74,8 @@ def pairs_of(headers: Iterable[pb.Header]) -> dict[Pair, None]:
     """Returns every pair of a condition that the headers satisfy."""
     pairs: dict[Pair, None] = {}
     for header in headers:
-        pairs[header.name, None] = pairs[header.name, _comparable(header)] = None
+        pairs[header.name, None] = None
+        pairs[header.name, _comparable(header)] = None
     return pairs
 
 

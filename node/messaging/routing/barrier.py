@@ -129,9 +129,11 @@ class TopologyBarrier:
             await asyncio.sleep(RENEW_EVERY_S)
 
     async def _take_lease(self) -> None:
-        asked_at, request = self._now(), RoutingLeaseRequest(node_id=self._cluster.node_id)
+        asked_at = self._now()
+        request = RoutingLeaseRequest(node_id=self._cluster.node_id)
         await self._shows(await self._ask_leader(_LEASE, request, _ATTEMPT_S))
-        self._valid_until, self.is_cut_off = asked_at + LEASE_S, False
+        self._valid_until = asked_at + LEASE_S
+        self.is_cut_off = False
 
     async def _ask_leader(self, method: PeerMethod[Q, R], request: Q, wait_s: float) -> R:
         leadership = self._cluster.leader_of(CONTROLLER_GROUP_ID)
@@ -160,7 +162,8 @@ class TopologyBarrier:
 
     async def _await_holders(self, _request: Empty) -> TopologyVersion:
         committed = await self._committed_version()
-        now, ends_at = self._now(), {}
+        now = self._now()
+        ends_at = {}
         for node_id in (*self._granted_at, *self._cluster.peers):
             granted_at = max(self._granted_at.get(node_id, -math.inf), self._leader_changed_at)
             if node_id != self._cluster.node_id and granted_at + _OUTSTANDING_S > now:

@@ -50,7 +50,10 @@ _MESSAGES_PER_STEP = 1_000
 _LOOKUPS_PER_STEP = 32
 # These are the estimated costs of handing over a queue's copies, one of them, and a copy for
 # a queue in memory, and of validating a refused message.
-_QUEUE_US, _COPY_US, _TRANSIENT_COPY_US, _CHECK_US = 100, 3, 20, 30
+_QUEUE_US = 100
+_COPY_US = 3
+_TRANSIENT_COPY_US = 20
+_CHECK_US = 30
 
 _DELAY_US = 10  # to rewrite a message for its delay
 _LOOKUP_US = 8  # to find a queue's topic
@@ -58,7 +61,8 @@ _GROUP_US = 20  # to hand over the copies for a shared group
 
 # The copies that nobody waits for are delayed in favor of a few that consumers do wait for. The
 # delay is a fraction of the time that they take to store.
-_DELAY_S_PER_COPY, _DELAY_S_MAX = 0.000_05, 0.01
+_DELAY_S_PER_COPY = 0.000_05
+_DELAY_S_MAX = 0.01
 _AWAITED_SHARE_MAX = 0.25
 
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED")
@@ -324,7 +328,8 @@ class CopySender:
 
     def _hand_over(self, completion: _Completion, submit: Callable[..., None]) -> Iterator[int]:
         """The first copy of a few messages is one step, so it never waits for the budget."""
-        count, completion.sequence.last_topics = len(completion.messages), []
+        count = len(completion.messages)
+        completion.sequence.last_topics = []
         for first in range(0, count, _MESSAGES_PER_STEP):
             if first:
                 yield _COPY_US * _MESSAGES_PER_STEP
@@ -368,7 +373,8 @@ class CopySender:
         """Serializes the copies, and sends those for transient queues."""
         messages = completion.messages
         copies = _Part()
-        encoded, delayed = copies.encoded, copies.delayed
+        encoded = copies.encoded
+        delayed = copies.delayed
         for place in part:
             if (failure := completion.failures[place]) is not None:
                 completion.report(place, None, failure)
@@ -605,10 +611,12 @@ def _resolve(future: asyncio.Future[Failures], failures: Failures) -> None:
 
 def _slices(messages: Sequence[RoutedMessage]) -> Iterator[Sequence[RoutedMessage]]:
     """Messages that each go to one replicated queue stay together, however many they are."""
-    first = size = 0
+    first = 0
+    size = 0
     for place, (route, data, _) in enumerate(messages):
         if size >= SLICE_BYTES:
             yield messages[first:place]
-            first, size = place, 0
+            first = place
+            size = 0
         size += COPY_BYTES * route.extra_copies + (len(data) if route.targets else 0)
     yield messages[first:]

@@ -40,15 +40,18 @@ class HashMatcher:
     def match(
         self, value: bytes, is_skipped: Callable[[StoredBinding], bool] | None = None
     ) -> Steps[list[StoredBinding]]:
-        digest, entries = _digest(value) | 1, list(self._entries.values())
-        best, best_score = list[StoredBinding](), -inf
+        digest = _digest(value) | 1
+        entries = list(self._entries.values())
+        best = list[StoredBinding]()
+        best_score = -inf
         for first in range(0, len(entries), _BINDINGS_PER_STEP):
             part = entries[first : first + _BINDINGS_PER_STEP]
             for seed, weight, binding in part:
                 # The product of two odd numbers is odd, so the logarithm is defined.
                 score = log(digest * seed % _RANGE / _RANGE) / weight
                 if score > best_score and not (is_skipped and is_skipped(binding)):
-                    best, best_score = [binding], score
+                    best = [binding]
+                    best_score = score
             yield 1 + len(part) // 2
         return best
 

@@ -76,7 +76,8 @@ class TopicMatcher:
         for key in keys:
             nodes = self._trie.start()
             for word in words_of(key):
-                visited, nodes = len(nodes), advance(nodes, word)
+                visited = len(nodes)
+                nodes = advance(nodes, word)
                 budget.spend(len(nodes))
                 yield visited + len(nodes) // 2
                 if not nodes:
@@ -95,11 +96,13 @@ class HeadersMatcher:
         self._needed: dict[int, tuple[Pair, ...]] = {}  # of the candidates
 
     def add(self, binding: StoredBinding) -> None:
-        condition, groups = condition_of(binding.arguments), self._by_pair
+        condition = condition_of(binding.arguments)
+        groups = self._by_pair
         places: Sequence[Pair | None] = condition.pairs
         if condition.needs_all:
             if len(places) > 1:
-                groups, self._needed[binding.number] = self._candidates, condition.pairs
+                groups = self._candidates
+                self._needed[binding.number] = condition.pairs
             places = [min(places, key=lambda pair: len(groups.get(pair, ())), default=None)]
         self._places[binding.number] = places
         for place in places:
@@ -112,7 +115,8 @@ class HeadersMatcher:
 
     def match(self, pairs: Mapping[Pair, None]) -> Steps[list[StoredBinding]]:
         found: _Bindings = {}
-        is_present, cost_us = pairs.__contains__, len(pairs)
+        is_present = pairs.__contains__
+        cost_us = len(pairs)
         for place in (None, *pairs):
             if matching := self._by_pair.get(place):
                 found.update(matching)

@@ -133,7 +133,8 @@ class Route:
             self.delayed -= {one.storage_id for one in destinations if not one.is_delayed}
 
 
-_HEADERS_PER_STEP, _HEADER_US = 100, 5
+_HEADERS_PER_STEP = 100
+_HEADER_US = 5
 
 
 @dataclass(slots=True)
@@ -187,7 +188,8 @@ class ExchangeRouter:
         self._queues = queues
         self._transient = transient
         self._mappings = MappingDirectory(catalog) if reaches_mqtt else None
-        self._version = self._alterations = 0
+        self._version = 0
+        self._alterations = 0
         self._incomplete: dict[tuple[str, str, tuple[str, ...]], None] = {}  # among the routes
         self._routes: dict[tuple[str, str, tuple[str, ...]], Route] = {}
         self._cached_items = 0
@@ -270,7 +272,8 @@ class ExchangeRouter:
         return None
 
     def _forget(self) -> None:
-        self._version, self._cached_items = self._catalog.version, 0
+        self._version = self._catalog.version
+        self._cached_items = 0
         self._alterations = self._catalog.alterations
         self._routes.clear()
         self._incomplete.clear()

@@ -28,7 +28,8 @@ def next_match_ms(expression: str, time_zone: str, after_ms: int) -> int:
     if len(standard.encode()) > CRON_BYTES_MAX:
         raise bad_request("timing.cron", f"may have {CRON_BYTES_MAX} bytes")
     zone = _zone(time_zone)
-    fields, after = _parsed(standard, zone), datetime.fromtimestamp(after_ms // 1000, zone)
+    fields = _parsed(standard, zone)
+    after = datetime.fromtimestamp(after_ms // 1000, zone)
     if standard != expression:
         if time_zone or min(fields.days) < 1 or not _numbers(fields.weekdays):
             raise bad_request("timing.cron", f"takes no time zone, L or # after {ACTIVEMQ_PREFIX}")

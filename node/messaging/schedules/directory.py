@@ -58,7 +58,8 @@ class ScheduleDirectory:
 
     def writable(self) -> Collection[Schedule]:
         """Returns the schedules whose topics are not read-only."""
-        schedules, catalog = self.all().values(), self._catalog
+        schedules = self.all().values()
+        catalog = self._catalog
         if not catalog.mirrors:
             return schedules
         if self._writable[0] != catalog.alterations:

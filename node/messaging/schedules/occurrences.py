@@ -12,10 +12,13 @@ from node.store.metadata.topics.topic_settings import settings_of
 from node.v1.schedules_pb2 import StoredSchedule
 from quorumq.v1 import records_pb2 as pb
 
-ID_HEADER, NUMBER_HEADER, DUE_HEADER = "schedule-id", "schedule-occurrence", "schedule-due-at"
+ID_HEADER = "schedule-id"
+NUMBER_HEADER = "schedule-occurrence"
+DUE_HEADER = "schedule-due-at"
 # The rest of a catalog object holds the timing, the creator and the progress.
 RECORD_BYTES_MAX = 60 << 10
-_BATCH_RECORDS_MAX, _BATCH_BYTES_MAX = 500, 256 << 10
+_BATCH_RECORDS_MAX = 500
+_BATCH_BYTES_MAX = 256 << 10
 _ADDED_BYTES_MAX = 400
 
 

@@ -78,7 +78,8 @@ class RoundRunner:
     async def conclude_handed_over(self, deadline: Deadline) -> None:
         """Records what interrupted rounds have stored in the topics that a standby takes over, so
         that it does not repeat those occurrences. Raises RequestRefused."""
-        directory, due_ms = self.service.directory, self.wall_ms() + _CLOCK_SKEW_MS
+        directory = self.service.directory
+        due_ms = self.wall_ms() + _CLOCK_SKEW_MS
 
         async def conclude(key: str) -> None:
             while (schedule := directory.get(key)) and directory.is_read_only(schedule):
@@ -146,7 +147,8 @@ class RoundRunner:
         if refused.reason == "TRANSACTION_ABORTED":
             progress = self._blocked(before, _cause_of(refused.error))
             # A single occurrence may fit where the batch did not.
-            progress.transaction, progress.batch_count = before.transaction + 1, 1
+            progress.transaction = before.transaction + 1
+            progress.batch_count = 1
             return progress
         progress = self._blocked(before, refused.error)
         if refused.reason == "OUTCOME_UNKNOWN" and not refused.error.retriable:
@@ -161,7 +163,8 @@ class RoundRunner:
     def _plan_next(
         self, schedule: Schedule, timeline: Timeline, *, has_published: bool
     ) -> ScheduleProgress:
-        now_ms, progress = self.wall_ms(), timeline.progress
+        now_ms = self.wall_ms()
+        progress = timeline.progress
         timeline.plan(now_ms)
         has_skipped = progress.skipped_count > schedule.stored.progress.skipped_count
         progress.has_skipped = has_skipped and not (has_published or timeline.has_missed(now_ms))

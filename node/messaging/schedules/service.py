@@ -29,7 +29,8 @@ from quorumq.v1 import schedules_pb2 as pb
 
 ID_BYTES_MAX = 255
 # These count unfinished schedules. One principal can use half of each.
-SCHEDULES_MAX, SCHEDULES_BYTES_MAX = 10_000, 32 << 20
+SCHEDULES_MAX = 10_000
+SCHEDULES_BYTES_MAX = 32 << 20
 # The progress grows by its running series and the error that blocks it.
 _PROGRESS_BYTES_MAX = 3_000
 
@@ -224,7 +225,8 @@ class ScheduleService:
             scopes.append((principal, "_per_principal", 2, own))
         for owner, suffix, divisor, counted in scopes:
             size = stored.ByteSize() + sum(len(one.row.value) for one in counted)
-            count_max, bytes_max = SCHEDULES_MAX // divisor, SCHEDULES_BYTES_MAX // divisor
+            count_max = SCHEDULES_MAX // divisor
+            bytes_max = SCHEDULES_BYTES_MAX // divisor
             for name, unit, used, limit, step in (
                 ("schedules", "schedules", len(counted) + 1, count_max, 1),
                 ("schedule_bytes", "bytes of schedules", size, bytes_max, OBJECT_BYTES_MAX),

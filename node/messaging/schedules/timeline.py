@@ -18,13 +18,15 @@ ENDLESS = -1
 INTERVAL_MS_MAX = 3_650 * 86_400_000
 REPEAT_MAX = (1 << 53) - 1
 # A shorter period than this allows only a limited number of repeats.
-PERIOD_MS_MIN, RAPID_REPEAT_MAX = 100, 1_000
+PERIOD_MS_MIN = 100
+RAPID_REPEAT_MAX = 1_000
 CATCH_UP_MS = 86_400_000
 SERIES_MAX = 100
 # As in cron, time that goes back further than this was wrong, and nothing waits for it to return.
 CORRECTION_MS = 3 * 3_600_000
 # These bound the time that one call of `plan` or `count_due` takes.
-_SKIPS_PER_CALL, _SEARCHES_PER_CALL = 200, 50
+_SKIPS_PER_CALL = 200
+_SEARCHES_PER_CALL = 50
 
 
 def first_progress(timing: ScheduleTiming, now_ms: int) -> ScheduleProgress:
@@ -78,7 +80,8 @@ class Timeline:
         return progress.published_count + progress.skipped_count, progress.last_at_ms
 
     def count_due(self, now_ms: int, count_max: int) -> int:
-        ahead, count = Timeline(self._timing, self.progress), 0
+        ahead = Timeline(self._timing, self.progress)
+        count = 0
         while count < count_max and 0 < next_at_ms(ahead.progress) <= now_ms:
             ahead._pass()
             count += 1
@@ -88,7 +91,8 @@ class Timeline:
 
     def plan(self, now_ms: int) -> None:
         """Skips missed occurrences, or follows a correction of the clocks."""
-        timing, progress = self._timing, self.progress
+        timing = self._timing
+        progress = self.progress
         if is_corrected(progress.planned_at_ms, now_ms):
             shift_ms = now_ms - progress.planned_at_ms
             for series in progress.series:
@@ -138,7 +142,8 @@ class Timeline:
 
     def _pass(self) -> int:
         """Moves past the next occurrence, and returns its time."""
-        running, at_ms = self.progress.series, next_at_ms(self.progress)
+        running = self.progress.series
+        at_ms = next_at_ms(self.progress)
         assert at_ms, "the schedule has finished"
         if all(series.next_at_ms != at_ms for series in running):
             self._begin_series()
@@ -151,7 +156,8 @@ class Timeline:
         return at_ms
 
     def _begin_series(self) -> None:
-        timing, progress = self._timing, self.progress
+        timing = self._timing
+        progress = self.progress
         at_ms, progress.next_series_at_ms = progress.next_series_at_ms, 0
         if len(progress.series) == SERIES_MAX:
             del progress.series[0]

@@ -34,18 +34,24 @@ from node.store.metadata.objects.model import SCHEDULE_KIND
 from node.store.metadata.partition_router import PartitionRouter
 
 # A finished schedule stays this long, so that a repeat of its creation finds it.
-FINISHED_MS, FINISHED_MAX = 300_000, 10_000
+FINISHED_MS = 300_000
+FINISHED_MAX = 10_000
 # Every node applies each round's write. One that is larger than _ROUND_BYTES counts as several.
-ROUNDS_PER_S, _ROUND_BYTES = 200, 8 << 10
+ROUNDS_PER_S = 200
+_ROUND_BYTES = 8 << 10
 # A topic without a leader holds up its rounds, and must leave room for those of other topics.
-_WORKERS_MAX, _WORKERS_PER_TOPIC_MAX, _ROUNDS_PER_WORKER = 256, 16, 20
+_WORKERS_MAX = 256
+_WORKERS_PER_TOPIC_MAX = 16
+_ROUNDS_PER_WORKER = 20
 RETRY_S_MAX = 10.0
 # The wall clock can jump without a change of the catalog.
 _POLL_S = 0.25
 # Searches for due schedules are spaced, so that they take a bounded share of the event loop.
-_PAUSE_S, _PAUSE_S_PER_SCHEDULE = 0.005, 0.000_02
+_PAUSE_S = 0.005
+_PAUSE_S_PER_SCHEDULE = 0.000_02
 
-_NEXT_AT, _MODIFIED_AT = attrgetter("next_at_ms"), attrgetter("row.modified_at_ms")
+_NEXT_AT = attrgetter("next_at_ms")
+_MODIFIED_AT = attrgetter("row.modified_at_ms")
 
 
 class _Retry(NamedTuple):
@@ -120,8 +126,10 @@ class ScheduleTimer:
         return min(_POLL_S, min(later_ms, default=math.inf) / 1000)
 
     def _queue(self, due: list[Schedule]) -> None:
-        now, retries = self._now(), self._retries
-        self._due, self._retries = {}, {}
+        now = self._now()
+        retries = self._retries
+        self._due = {}
+        self._retries = {}
         for schedule in due:
             number = schedule.row.number
             if (retry := retries.get(number)) is not None:
@@ -150,7 +158,8 @@ class ScheduleTimer:
             self._changed.set()
 
     async def _run_round(self, schedule: Schedule) -> None:
-        number, has_succeeded = schedule.row.number, False
+        number = schedule.row.number
+        has_succeeded = False
         if number in self._running:
             return
         self._running.add(number)

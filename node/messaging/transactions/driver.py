@@ -124,7 +124,8 @@ class CoordinatorDriver:
 
     def _count(self, local: LocalReplica) -> None:
         """Only the leader counts, so that sums over the nodes are right."""
-        counts, counters = local.store.machine.coordinator.take_counts(), self.counters
+        counts = local.store.machine.coordinator.take_counts()
+        counters = self.counters
         if local.store.leader_term:
             counters.transactions_begun += counts.pop("begun", 0)
             counters.transactions_committed += counts.pop("committed", 0)
@@ -173,7 +174,8 @@ class CoordinatorDriver:
         """Returns whether any has committed, or None if another node has to continue."""
         ref = ref_of(key, transaction)
         commit = transaction.state == rows.COMMITTING
-        group_ids, catalog = list(transaction.participants), self.router.catalog
+        group_ids = list(transaction.participants)
+        catalog = self.router.catalog
         places: tuple[LogPlace, ...] = ()
 
         async def note(group_id: int) -> int:
@@ -217,7 +219,8 @@ class CoordinatorDriver:
         await self._exists.wait()
         bucket = 0
         async for _ in every(TICK_S):
-            topic, bucket = self.router.catalog.transactions_topic(), (bucket + 1) % BUCKETS
+            topic = self.router.catalog.transactions_topic()
+            bucket = (bucket + 1) % BUCKETS
             for group_id in topic.group_ids if topic else ():
                 if (local := self.router.local(group_id)) is not None:
                     self._count(local)

@@ -75,7 +75,8 @@ class TransactionInspector:
     async def page(
         self, request: pb.ListTransactionsRequest, is_visible: Visibility, call: Call
     ) -> pb.ListTransactionsResponse:
-        size, deadline = page_size(request.page_size), Deadline.of(call)
+        size = page_size(request.page_size)
+        deadline = Deadline.of(call)
         if request.older_than_ms < 0:
             raise bad_request("older_than_ms", "is negative")
         query = own.FindRowsRequest(
@@ -117,10 +118,12 @@ class TransactionInspector:
         raise RequestRefused("TRANSACTION_NOT_FOUND", f"there is no {text}")
 
     async def abort(self, found: Found, deadline: Deadline) -> Found:
-        row, number = found.row, found.row.transaction.number
+        row = found.row
+        number = found.row.transaction.number
         if rows.is_undecided(row.transaction):
             command = self._coordinators.command(Caller(row.key))
-            command.abort.number, command.abort.message = number, "an operator aborted it"
+            command.abort.number = number
+            command.abort.message = "an operator aborted it"
             latest = (await self._coordinators.ask(command, deadline)).transaction
             if latest.number != number:
                 raise RequestRefused("OPERATION_CONFLICT", "the transaction has ended meanwhile")
@@ -131,7 +134,8 @@ class TransactionInspector:
         return found._replace(participant_count=0) if is_finished else found
 
     def info(self, found: Found, call: Call) -> pb.TransactionInfo:
-        row, catalog = found.row, self._router.catalog
+        row = found.row
+        catalog = self._router.catalog
         info = pb.TransactionInfo(
             state=rows.EMPTY,
             principal=row.owner,
@@ -146,7 +150,8 @@ class TransactionInspector:
         if latest.state in rows.UNFINISHED or (latest.state and not row.is_unused):
             info.transaction_id = rows.transaction_id(latest.producer_id, latest.number)
             info.state = rows.OPEN if rows.is_undecided(latest) else latest.state
-            info.started_at_ms, info.timeout_ms = latest.started_ms, latest.timeout_ms
+            info.started_at_ms = latest.started_ms
+            info.timeout_ms = latest.timeout_ms
             info.participant_count = found.participant_count
             info.abort_reason = latest.abort_message
         for place in map(catalog.place_of, latest.participants):
@@ -159,7 +164,8 @@ class TransactionInspector:
         self, local: LocalReplica, query: own.FindRowsRequest
     ) -> own.FindRowsResponse:
         await local.group.read_index()
-        table, now_ms = local.store.machine.coordinator, local.store.stamp().wall_time_ms
+        table = local.store.machine.coordinator
+        now_ms = local.store.stamp().wall_time_ms
         found: list[own.CoordinatorRow] = []
         if query.key or not query.includes_idle:
             keys = [query.key] if query.key else list(table.due_ms)
@@ -170,7 +176,8 @@ class TransactionInspector:
                 candidates = list(table.rows_in(bucket))
                 found += _matching(candidates, query, now_ms)
                 if (seen := seen + len(candidates)) >= _ROWS_PER_TURN:
-                    found, seen = _first(found, query), 0
+                    found = _first(found, query)
+                    seen = 0
                     await asyncio.sleep(0)
         response = own.FindRowsResponse(
             node_id=self._router.catalog.machine_of(self._router.node_id)
@@ -234,7 +241,8 @@ def _matching(
     candidates: Iterable[own.CoordinatorRow], query: own.FindRowsRequest, now_ms: int
 ) -> Iterable[own.CoordinatorRow]:
     for row in candidates:
-        latest, is_named = row.transaction, not rows.is_session(row.key)
+        latest = row.transaction
+        is_named = not rows.is_session(row.key)
         name = row.key.partition("/")[2] if is_named else ""
         is_unfinished = latest.state in rows.UNFINISHED
         if (

@@ -34,7 +34,8 @@ from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import transactions_pb2 as pb
 
 _EXPANDED_BYTES_MAX = 256 << 20
-_BATCH_RECORDS_MAX, _BATCH_BYTES_MAX = 1_000, 1 << 20
+_BATCH_RECORDS_MAX = 1_000
+_BATCH_BYTES_MAX = 1 << 20
 _MESSAGES_PER_TURN = 1_000
 
 _Refusals = dict[int, list[tuple[Topic, RequestRefused]]]  # by the place of the message
@@ -137,7 +138,8 @@ class StepPlanner:
         If a topic refuses a batch, its records are tried one by one."""
         # This has the places and records, by topic id and by the partition that a route names.
         copies: dict[tuple[str, int | None], list[tuple[int, bytes]]] = {}
-        size, is_copy = 0, True
+        size = 0
+        is_copy = True
         for place, (route, data, has_dedup_id) in enumerate(messages):
             is_copy &= not route.is_provisional
             if has_dedup_id:
@@ -198,13 +200,15 @@ class StepPlanner:
 
 def _runs(copies: list[tuple[int, bytes]], bytes_max: int) -> Iterator[list[tuple[int, bytes]]]:
     """Divides the copies for one topic into batches within the limits."""
-    first = size = 0
+    first = 0
+    size = 0
     for at, (_, record) in enumerate(copies):
         size += len(record) + RECORD_OVERHEAD_BYTES
         is_full = size > min(bytes_max, _BATCH_BYTES_MAX) or at - first == _BATCH_RECORDS_MAX
         if is_full and at > first:
             yield copies[first:at]
-            first, size = at, len(record) + RECORD_OVERHEAD_BYTES
+            first = at
+            size = len(record) + RECORD_OVERHEAD_BYTES
     yield copies[first:]
 
 

@@ -44,7 +44,8 @@ class TransactionService:
     ) -> None:
         self.random = random = cluster.platform.random
         access = CatalogAccess(cluster.controller, router.catalog)
-        participants, attempts = Participants(router), RunningAttempts(cluster)
+        participants = Participants(router)
+        attempts = RunningAttempts(cluster)
         coordinators = Coordinators(
             router,
             CoordinatorPlacement(router, access, plan_topic, TRANSACTIONS_TOPIC),
@@ -52,7 +53,8 @@ class TransactionService:
             ProducerIds(cluster),
             random,
         )
-        self.router, self.coordinators = router, coordinators
+        self.router = router
+        self.coordinators = coordinators
         self.inspector = TransactionInspector(router, coordinators)
         self.holds = CommitHolds(coordinators, self.inspector)
         self.steps = StepRunner(

@@ -43,7 +43,9 @@ from node.v1 import transactions_pb2 as own
 from quorumq.v1 import errors_pb2 as errors
 from quorumq.v1 import transactions_pb2 as pb
 
-TIMEOUT_MS, TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 60_000, 1_000, 3_600_000
+TIMEOUT_MS = 60_000
+TIMEOUT_MS_MIN = 1_000
+TIMEOUT_MS_MAX = 3_600_000
 RUNNING_BYTES_MAX, RUNNING_STEPS_MAX = 256 << 20, 10_000  # of one node
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED")
 
@@ -188,7 +190,8 @@ class StepRunner:
         )
         try:
             if attempt.has_committed:
-                report.finish.number, report.finish.is_committed = transaction.number, True
+                report.finish.number = transaction.number
+                report.finish.is_committed = True
                 self.tasks.start(self._report_commit(report), name="report commit")
                 transaction.state = rows.COMMITTED
             else:

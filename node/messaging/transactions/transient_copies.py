@@ -66,7 +66,8 @@ class TransientCopies:
         """Raises RequestRefused unless every queue has room for its copies or no longer exists."""
         if not messages:
             return
-        name, size = _name(step), _size(messages)
+        name = _name(step)
+        size = _size(messages)
         sent = self._sent.setdefault(name, _SentCopies())
         sent.size += size
         self._held_bytes += size

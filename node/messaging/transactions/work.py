@@ -19,7 +19,8 @@ from node.store.metadata.topics.topic_settings import settings_of
 
 _RUNS_PER_COMMAND = 20_000
 # These express the cost of records, and of a further request, as that of runs.
-_RECORDS_PER_RUN, _RUNS_PER_REQUEST = 4, 10
+_RECORDS_PER_RUN = 4
+_RUNS_PER_REQUEST = 10
 
 
 class PlannedBatch(NamedTuple):

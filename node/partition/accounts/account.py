@@ -87,10 +87,12 @@ class RemovalHistory(NamedTuple):
         runs = list(self.runs)
         new = list(islice(ranges, RUNS_KEPT + 1))
         for first, stop in new:
-            start, first_at_ms = first, at_ms
+            start = first
+            first_at_ms = at_ms
             if runs and runs[-1][1:4] == (first, cause, is_dead_letter):
                 joined = runs.pop()
-                start, first_at_ms = joined.first, joined.first_at_ms
+                start = joined.first
+                first_at_ms = joined.first_at_ms
             runs.append(RemovedRun(start, stop, cause, is_dead_letter, first_at_ms, at_ms))
         complete_from = max(self.complete_from, end if len(new) > RUNS_KEPT else 0)
         return _bounded(complete_from, runs)

@@ -43,7 +43,8 @@ def balance_of(machine: Partition, subscription_id: str) -> Balance | None:
     """Returns None if the subscription has no account in this partition."""
     if (account := machine.account_of(subscription_id)) is None:
         return None
-    acknowledged, filtered = account.acknowledged, account.filtered
+    acknowledged = account.acknowledged
+    filtered = account.filtered
     waiting_letters = 0
     wait_reason = ""
     if (queue := machine.queues.get(subscription_id)) is not None:

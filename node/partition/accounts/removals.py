@@ -56,7 +56,8 @@ class QueueRemoval:
             account.replayed += max(0, -records)
 
     def _count(self, cause: Cause, records: int, ranges: Iterable[Range] | None) -> None:
-        queue, now_ms = self.queue, self._machine.wall_time_ms
+        queue = self.queue
+        now_ms = self._machine.wall_time_ms
         if (account := queue.account) is None or records <= 0:
             return
         queue.has_changed = True
@@ -97,7 +98,8 @@ class Deletion:
 
     def _backlog(self, position: int) -> tuple[int, int]:
         """Returns the records that a stream has yet to read, and those for queues behind them."""
-        machine, end = self._machine, self._machine.shared_end
+        machine = self._machine
+        end = self._machine.shared_end
         return machine.count_records(position, end), machine.count_records(max(position, end))
 
     def count(self, cause: Cause, ranges: Sequence[Range]) -> None:
@@ -129,7 +131,8 @@ class Deletion:
         is_exact: bool,
     ) -> None:
         """With `is_exact`, the stream has lost all records of the range."""
-        context, now_ms = self._machine.queues.context, self._machine.wall_time_ms
+        context = self._machine.queues.context
+        now_ms = self._machine.wall_time_ms
         if subscription_id == POOL_ID:
             account.totals = with_total(account.totals, cause, False, records, now_ms)
         else:
@@ -156,7 +159,8 @@ class Deletion:
 def note_deletion(machine: Partition, cause: Cause, ranges: Sequence[Range]) -> None:
     """Remembers why the records of sorted ranges have left the partition."""
     if machine.machine_version >= features.ACCOUNTS:
-        table, end = machine.accounts, ranges[-1][1]
+        table = machine.accounts
+        end = ranges[-1][1]
         table.deletions = table.deletions.added(ranges, end, cause, False, machine.wall_time_ms)
 
 
@@ -178,7 +182,8 @@ def count_stream_move(
     if (known := machine.accounts.get(subscription_id)) is None:
         balance.start_stream_account(machine, subscription_id)
         return
-    position, now_ms = balance.stable_position(machine, subscription_id), machine.wall_time_ms
+    position = balance.stable_position(machine, subscription_id)
+    now_ms = machine.wall_time_ms
     if position >= before and not cause:
         if known.pooled_at is not None:
             machine.accounts.edit(subscription_id)
@@ -214,7 +219,8 @@ def _count_commits(machine: Partition, subscription_id: str, position: int) -> A
 def _difference(ranges: Iterable[Range], spared: Iterable[Range]) -> Iterator[Range]:
     """Yields the parts of sorted ranges that lie outside other sorted ranges."""
     others = iter(spared)
-    spared_first = spared_end = 0
+    spared_first = 0
+    spared_end = 0
     for first, end in ranges:
         at = first
         while at < end:

@@ -50,7 +50,8 @@ class AccountTable(BucketTable[str, Account]):
         return self._with_pool(account, account.pooled_at)
 
     def _with_pool(self, pooled: Account, joined: Account) -> Account:
-        account, pool = pooled.copy(), self._rows(subscription_bucket(POOL_ID))[POOL_ID]
+        account = pooled.copy()
+        pool = self._rows(subscription_bucket(POOL_ID))[POOL_ID]
         account.filtered += pool.filtered - joined.filtered
         for key, (records, at_ms) in (pool.totals or {}).items():
             earlier, _ = (joined.totals or {}).get(key, (0, 0))

@@ -35,7 +35,8 @@ _PIECE = b"compacted/%016x"
 _SERIAL = b"compacted/serial"
 _PIECE_HEAD = struct.Struct("<QQQQQH")
 _SERIAL_LAYOUT = struct.Struct("<Q")
-_first, _end = attrgetter("first"), attrgetter("end")
+_first = attrgetter("first")
+_end = attrgetter("end")
 
 
 class _Piece(NamedTuple):
@@ -88,7 +89,8 @@ class CompactedOffsets:
 
     def bits(self, base: int, count: int) -> int:
         """Returns which of `count` offsets from `base` on are removed."""
-        pieces, found = self._pieces, 0
+        pieces = self._pieces
+        found = 0
         if not pieces:
             return 0
         for at in self._overlapping(base, base + count):
@@ -125,7 +127,9 @@ class CompactedOffsets:
         for piece in pieces[len(totals) - 1 :]:
             totals.append((totals[-1][0] + piece.records, totals[-1][1] + piece.stored_bytes))
         at = bisect_right(pieces, offset, key=_end)
-        piece, total, below = pieces[at], totals[-1], totals[at + 1]
+        piece = pieces[at]
+        total = totals[-1]
+        below = totals[at + 1]
         records = piece.records_from(max(offset, piece.first))
         return total[0] - below[0] + records, total[1] - below[1] + piece.share(records)
 
@@ -179,14 +183,17 @@ class CompactedOffsets:
             share = stored_bytes * (stop - first) // (end - first)
             at = self._overlapping(base, base + CHUNK_OFFSETS)
             known = self._pieces[at.start] if at else _Piece(base, base + CHUNK_OFFSETS, 0, 0, 0)
-            records, size = known.records + stop - first, known.stored_bytes + share
+            records = known.records + stop - first
+            size = known.stored_bytes + share
             packed = _with_run(known, first, stop) if records < CHUNK_OFFSETS else b""
             self._put(at, _Piece(base, known.end, records, size, self.serial, packed))
-            first, stored_bytes = stop, stored_bytes - share
+            first = stop
+            stored_bytes = stored_bytes - share
 
     def _put(self, at: range, piece: _Piece) -> None:
         """Stores a chunk in place of the pieces `at`, and joins it with its neighbours."""
-        begin, end = at.start, at.stop
+        begin = at.start
+        end = at.stop
         if begin and _can_join(self._pieces[begin - 1], piece):
             begin -= 1
             piece = _joined(self._pieces[begin], piece)
@@ -308,7 +315,8 @@ def _can_join(low: _Piece, high: _Piece) -> bool:
 
 
 def _joined(low: _Piece, high: _Piece) -> _Piece:
-    stored_bytes, serial = low.stored_bytes + high.stored_bytes, max(low.serial, high.serial)
+    stored_bytes = low.stored_bytes + high.stored_bytes
+    serial = max(low.serial, high.serial)
     return _Piece(low.first, high.end, low.records + high.records, stored_bytes, serial)
 
 

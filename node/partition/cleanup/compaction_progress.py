@@ -45,7 +45,8 @@ class CompactionProgress(SingleSegmentTable):
         self.scanned_offset = max(self.scanned_offset, command.scanned_offset)
         self.clean_offset = max(self.clean_offset, command.clean_offset)
         self.expired_until_ms = max(self.expired_until_ms, command.expired_until_ms)
-        self.ended_at_ms, self.has_held_records = wall_time_ms, command.has_held_records
+        self.ended_at_ms = wall_time_ms
+        self.has_held_records = command.has_held_records
         while len(self._marks) > 1 and self._marks[1].at_ms <= self.expired_until_ms:
             del self._marks[0]
         self._has_changed = True
@@ -55,7 +56,8 @@ class CompactionProgress(SingleSegmentTable):
         if self.ended_at_ms:
             self._marks = [mark._replace(at_ms=now_ms) for mark in self._marks[-1:]]
             self.ended_at_ms = min(self.ended_at_ms, now_ms)
-            self.expired_until_ms, self._has_changed = 0, True
+            self.expired_until_ms = 0
+            self._has_changed = True
 
     def expired_offset(self, until_ms: int) -> int:
         """Returns the offset below which all tombstones have been alone since `until_ms`."""

@@ -143,16 +143,20 @@ def _dead_letters(machine: PartitionMachine, expired_end: int) -> dict[int, int]
 
 def _whole_batches(batch_at: FindBatch, first: int, end: int) -> Hole | None:
     """Returns the batches that lie entirely within first <= offset < end."""
-    batch, last = batch_at(first), batch_at(end - 1)
+    batch = batch_at(first)
+    last = batch_at(end - 1)
     if batch is None or last is None:
         return None
-    first_offset, start_bytes, first_index = batch.base_offset, batch.start_bytes, batch.entry_index
+    first_offset = batch.base_offset
+    start_bytes = batch.start_bytes
+    first_index = batch.entry_index
     if first_offset < first:
         first_offset = batch.next_offset
         start_bytes += batch.stored_bytes
         first_index += 1
     next_offset = min(last.base_offset, end)  # compaction may have emptied the batches before it
-    end_bytes, last_index = last.start_bytes, last.entry_index - 1
+    end_bytes = last.start_bytes
+    last_index = last.entry_index - 1
     if last.next_offset <= end:
         next_offset = last.next_offset
         end_bytes += last.stored_bytes

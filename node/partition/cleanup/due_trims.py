@@ -57,8 +57,10 @@ class DelayedBatches:
     def advance(self, scan: ScanBatches, first_offset: int, end: int, cutoff_ms: int) -> None:
         """Scans one step towards `end`, keeping the batches due at or after `cutoff_ms`."""
         if cutoff_ms < self._cutoff_ms:  # a longer retention may keep batches that were passed
-            self.scanned_end, self._blocks = 0, {}
-        self._cutoff_ms, self._rows_left = cutoff_ms, ROWS_PER_STEP
+            self.scanned_end = 0
+            self._blocks = {}
+        self._cutoff_ms = cutoff_ms
+        self._rows_left = ROWS_PER_STEP
         self.scanned_end = max(self.scanned_end, first_offset)
         if self.scanned_end < end:
             self._scan_ahead(scan, end)
@@ -158,7 +160,8 @@ class DueTrims:
         """Returns the trim that is due, if any. Records from before `cutoff_ms` are too old, and
         a size limit of 0 is disabled. The trim also covers redriven dead letters, and records that
         all subscriptions in `consumed_by` have settled."""
-        first_offset, self.is_partial = machine.first_offset, False
+        first_offset = machine.first_offset
+        self.is_partial = False
         if retention_bytes > 0:
             first_offset = first_offset_by_bytes(
                 batch_at,

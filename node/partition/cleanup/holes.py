@@ -52,7 +52,8 @@ class Holes:
         """Adds a hole. Returns False if it overlaps another or would exceed HOLES_MAX."""
         holes = self._holes
         at = bisect_left(holes, hole.first_offset, key=_first_offset)
-        begin, end = at, at
+        begin = at
+        end = at
         if at and holes[at - 1].next_offset >= hole.first_offset:
             if holes[at - 1].next_offset > hole.first_offset:
                 return False
@@ -78,8 +79,10 @@ class Holes:
 
     def copy_from(self, other: Holes) -> None:
         """Replaces all holes with those of `other`."""
-        self.records, self.stored_bytes = other.records, other.stored_bytes
-        self._holes, self._totals = other._holes.copy(), []
+        self.records = other.records
+        self.stored_bytes = other.stored_bytes
+        self._holes = other._holes.copy()
+        self._totals = []
         self._has_changed = other._has_changed
 
     def has_room_for(self, first: int, end: int) -> bool:

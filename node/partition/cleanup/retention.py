@@ -72,7 +72,8 @@ def _first_kept(
 ) -> int:
     """Finds the first kept batch; all later ones must be kept too. The search gallops from the
     start, because usually nothing or little has become due since the last trim."""
-    low, step = first_offset, 1
+    low = first_offset
+    step = 1
     found = next_offset
     last_base = first_offset
     high = next_offset
@@ -86,7 +87,8 @@ def _first_kept(
             found = high = max(batch.base_offset, first_offset)
         else:
             last_base = max(last_base, batch.base_offset)
-            low, step = batch.next_offset, step * 2
+            low = batch.next_offset
+            step = step * 2
     if found == next_offset and keep_last:
         return max(last_base, first_offset)
     # Compacted and aborted offsets stay valid positions until a batch after them expires.

@@ -31,7 +31,8 @@ def open_id(
 ) -> own.CoordinatorReply:
     """Begins a new epoch, as for InitProducerId. A command that names a producer renews that one,
     and any other takes the id over."""
-    current, is_renewal = command.client.producer, command.client.HasField("producer")
+    current = command.client.producer
+    is_renewal = command.client.HasField("producer")
     is_repeat = bool(row.key) and row.opening_attempt == command.attempt
     if is_renewal and row.key and current != row.producer and not is_repeat:
         if current != row.previous or not row.change:
@@ -49,7 +50,8 @@ def open_id(
     _raise_epoch(row, command, own.EPOCH_CHANGE_RENEWED if is_renewal else None)
     row.owner = command.principal or row.owner
     row.timeout_ms = command.open.timeout_ms
-    row.opening_attempt, row.is_unused = command.attempt, True
+    row.opening_attempt = command.attempt
+    row.is_unused = True
     return reply(row, WAIT if row.transaction.state in ENDING else rows.DONE)
 
 
@@ -59,7 +61,8 @@ def join(
     """Adds partitions to the open transaction, and begins one if necessary."""
     if command.client.producer != row.producer or not row.key:
         return _outdated(row, command)
-    transaction, wanted = row.transaction, command.join.participants
+    transaction = row.transaction
+    wanted = command.join.participants
     is_open = transaction.state == OPEN
     if is_open and transaction.HasField("client"):
         raise _not_open("the open transaction belongs to a native client")
@@ -82,8 +85,10 @@ def decide(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
 ) -> own.CoordinatorReply:
     """Commits or aborts the open transaction, as for EndTxn. A repeat gets the same answer."""
-    commits, raises_epoch = command.decide.commit, command.decide.raises_epoch
-    producer, state = command.client.producer, row.transaction.state
+    commits = command.decide.commit
+    raises_epoch = command.decide.raises_epoch
+    producer = command.client.producer
+    state = row.transaction.state
     if producer != row.producer or not row.key:
         # Flink repeats a commit from a new process, which may use an older protocol.
         is_previous = producer == row.previous
@@ -125,13 +130,15 @@ def _raise_epoch(
 ) -> None:
     """With a `change`, the command's producer may repeat its request."""
     row.ClearField("previous")
-    row.change, row.opening_attempt = change or own.EPOCH_CHANGE_UNSPECIFIED, 0
+    row.change = change or own.EPOCH_CHANGE_UNSPECIFIED
+    row.opening_attempt = 0
     if change:
         row.previous.CopyFrom(command.client.producer)
     if row.producer.producer_id and row.producer.epoch < rows.EPOCH_MAX:
         row.producer.epoch += 1
     else:
-        row.producer.producer_id, row.producer.epoch = command.spare_producer_id, 0
+        row.producer.producer_id = command.spare_producer_id
+        row.producer.epoch = 0
 
 
 def _outdated(row: own.CoordinatorRow, command: own.CoordinatorCommand) -> own.CoordinatorReply:

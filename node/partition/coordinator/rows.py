@@ -22,7 +22,8 @@ from quorumq.v1 import transactions_pb2 as pb
 ROWS_MAX = 100_000  # of one coordinator
 UNFINISHED_MAX = 2_000  # of one coordinator
 # One principal gets half of each, so that it cannot lock the others out.
-OWN_ROWS_MAX, OWN_UNFINISHED_MAX = ROWS_MAX // 2, UNFINISHED_MAX // 2
+OWN_ROWS_MAX = ROWS_MAX // 2
+OWN_UNFINISHED_MAX = UNFINISHED_MAX // 2
 PARTICIPANTS_MAX = 10_000
 TRANSACTION_BYTES_MAX = 1 << 30
 STEPS_MAX = 10_000
@@ -109,7 +110,8 @@ def create(row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circum
         if count >= limit:
             text = f"the coordinator has {limit} transactional ids and sessions: reuse them"
             raise over_limit("transactional_ids_per_coordinator", limit, text)
-    row.key, row.owner = command.key, command.principal
+    row.key = command.key
+    row.owner = command.principal
 
 
 def check_room(now: Circumstances) -> None:
@@ -157,7 +159,8 @@ def commit(row: own.CoordinatorRow) -> None:
 def abort(row: own.CoordinatorRow, cause: errors.Reason, message: str) -> None:
     transaction = row.transaction
     transaction.state = ABORTING if transaction.participants else ABORTED
-    transaction.abort_cause, transaction.abort_message = cause, message
+    transaction.abort_cause = cause
+    transaction.abort_message = message
     transaction.running_attempt = 0
 
 
@@ -186,7 +189,8 @@ def finish(row: own.CoordinatorRow, report: own.FinishTransaction) -> None:
     if transaction.number != report.number or transaction.state not in UNFINISHED:
         return
     if transaction.is_delegated and report.is_committed:
-        transaction.abort_cause, transaction.abort_message = errors.REASON_UNSPECIFIED, ""
+        transaction.abort_cause = errors.REASON_UNSPECIFIED
+        transaction.abort_message = ""
         transaction.steps = 1
         commit(row)
     if transaction.state in ENDING:

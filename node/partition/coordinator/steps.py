@@ -125,8 +125,10 @@ def _start(
             text = f"a transaction may have {rows.TRANSACTION_BYTES_MAX} bytes"
             raise Refusal(errors.REASON_QUOTA, text)
         transaction.step_bytes += step.step_bytes
-        transaction.running_attempt, transaction.running_since_ms = command.attempt, now.log_time_ms
-        transaction.running_node_id, transaction.is_delegated = step.node_id, step.is_delegated
+        transaction.running_attempt = command.attempt
+        transaction.running_since_ms = now.log_time_ms
+        transaction.running_node_id = step.node_id
+        transaction.is_delegated = step.is_delegated
     elif not set(step.participants) <= set(transaction.participants):
         # Its append was refused because the topic has grown, and is now divided.
         transaction.is_delegated = False
@@ -140,7 +142,8 @@ def _complete(
     if commits and now.holds_commits and (transaction.participants or command.always_obeys_holds):
         return reply(row, WAIT)
     transaction.steps += 1
-    transaction.running_attempt, transaction.is_delegated = 0, False
+    transaction.running_attempt = 0
+    transaction.is_delegated = False
     if commits:
         rows.commit(row)
     elif transaction.steps >= rows.STEPS_MAX:
@@ -166,7 +169,8 @@ def _supersede(row: own.CoordinatorRow) -> own.CoordinatorReply | None:
 
 def _past(row: own.CoordinatorRow, command: own.CoordinatorCommand) -> own.CoordinatorReply | None:
     """Returns the outcome of a transaction that is not the latest, or None if it may begin."""
-    client, latest = command.client, row.transaction.client
+    client = command.client
+    latest = row.transaction.client
     if not row.key:
         if rows.is_session(command.key):
             return None
@@ -189,7 +193,8 @@ def _past(row: own.CoordinatorRow, command: own.CoordinatorCommand) -> own.Coord
 
 
 def _precedes(one: own.ClientTransaction, other: own.ClientTransaction) -> bool:
-    first, second = one.producer, other.producer
+    first = one.producer
+    second = other.producer
     return first.producer_id != second.producer_id or first.epoch < second.epoch
 
 

@@ -137,12 +137,14 @@ class CoordinatorTable:
         return row if row.key and row.SerializeToString() != before else None, reply
 
     def _store(self, row: own.CoordinatorRow) -> None:
-        old, new = self.row(row.key), row.transaction
+        old = self.row(row.key)
+        new = row.transaction
         if old.key:
             self._index(old, -1)
         self._count(old.transaction, new)
         if new.number > self._last_number:
-            self._last_number, self._is_head_changed = new.number, True
+            self._last_number = new.number
+            self._is_head_changed = True
         if rows.is_session(row.key):
             self._lend_id(old.transaction, new)
         self._rows.put(row.key, row.SerializeToString())
@@ -169,7 +171,8 @@ class CoordinatorTable:
 
     def _index(self, row: own.CoordinatorRow, sign: int) -> None:
         """Adds a row to the derived tables, or removes it if `sign` is -1."""
-        transaction, tallies = row.transaction, [self._own_rows]
+        transaction = row.transaction
+        tallies = [self._own_rows]
         self.row_count += sign
         if transaction.state in UNFINISHED:
             tallies.append(self._own_unfinished)

@@ -22,7 +22,8 @@ def begin(machine: Partition, index: int, command: c.BeginCopy) -> c.Outcome:
     """Applies BeginCopy. If a copy is unfinished, it continues with the records that it has."""
     table = machine.mirror
     if not table.copy_index:
-        table.copy_index, table.copy_offset = index, machine.next_offset
+        table.copy_index = index
+        table.copy_offset = machine.next_offset
     table.lineage = command.lineage
     table.copied_at_ms = max(table.copied_at_ms, command.stamp.wall_time_ms)
     return c.Noted(), ()
@@ -86,13 +87,18 @@ def _finish(machine: Partition, command: c.FinishCopy) -> c.Outcome:
         return c.CommandRefused(c.Reason.BAD_REQUEST, "the state does not match the records"), ()
     known = {hole[:2] for hole in machine.holes}
     state.holes.copy_from(holes)
-    state.stored_bytes_ever, state.remote = machine.stored_bytes_ever, machine.remote
+    state.stored_bytes_ever = machine.stored_bytes_ever
+    state.remote = machine.remote
     state.compacted.forget_sizes()
     state.imports = StateImport()
-    own, theirs = machine.mirror, state.mirror
-    own.decisions, own.former_ids = theirs.decisions, theirs.former_ids
-    own.source_index, own.copied_at_ms = command.source_index, command.copied_at_ms
-    own.copy_index = own.copy_offset = 0
+    own = machine.mirror
+    theirs = state.mirror
+    own.decisions = theirs.decisions
+    own.former_ids = theirs.former_ids
+    own.source_index = command.source_index
+    own.copied_at_ms = command.copied_at_ms
+    own.copy_index = 0
+    own.copy_offset = 0
     state.mirror = own
     machine.become(state)
     new_holes = tuple(hole for hole in holes if hole[:2] not in known)
@@ -106,7 +112,8 @@ def abandon(machine: Partition) -> tuple[c.Effect, ...]:
     first_index = table.copy_index
     first = table.copy_offset
     end = machine.next_offset
-    table.copy_index = table.copy_offset = 0
+    table.copy_index = 0
+    table.copy_offset = 0
     if not first_index or first == end:
         return ()
     if first == machine.first_offset:

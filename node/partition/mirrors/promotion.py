@@ -14,7 +14,8 @@ from node.partition.queues.idle_marks import IdleMarks
 
 def promote(machine: Partition, command: c.Promote) -> c.Outcome:
     """Aborts the open transactions, so those that are to commit must have ended."""
-    old, stale = machine.mirror, machine.segment_names()
+    old = machine.mirror
+    stale = machine.segment_names()
     forked_offset = old.copy_offset if old.copy_index else machine.next_offset
     forked_offset = machine.transactions.stable_offset(forked_offset)  # The source may commit them.
     effects = copying.abandon(machine)

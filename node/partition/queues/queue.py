@@ -155,8 +155,10 @@ class Queue:
         self.delivered_records = self.acknowledged_records = 0  # for rates; not checkpointed
         self.has_changed = True  # since the last checkpoint
         # The leader reads the indexes of the session table under these names.
-        self.session_numbers, self.presence = self.sessions.numbers, self.sessions.presence
-        self.leases_of, self.held_by = self.sessions.lease_ids, self.sessions.held_records
+        self.session_numbers = self.sessions.numbers
+        self.presence = self.sessions.presence
+        self.leases_of = self.sessions.lease_ids
+        self.held_by = self.sessions.held_records
 
     # --- reading ---------------------------------------------------------------------------------
 
@@ -231,7 +233,8 @@ class Queue:
 
     def needed(self, base: int, bits: int) -> int:
         """Returns those of the records that are unsettled or pending dead letters."""
-        needed, count = self.settled.unsettled(base, bits), bits.bit_length()
+        needed = self.settled.unsettled(base, bits)
+        count = bits.bit_length()
         for row in self.dead_letters.values():
             if letters := within(row, base, count):
                 shift = row.base_offset - base
@@ -259,7 +262,8 @@ class Queue:
 
     def has_room_for_session(self, timeout_ms: int) -> bool:
         """Returns whether another session fits. Those of pulls are bounded like their leases."""
-        sessions, version = self.sessions, self.context.machine_version
+        sessions = self.sessions
+        version = self.context.machine_version
         if len(sessions) < SESSIONS_MAX:
             return True
         if version < features.PULL_SESSIONS or len(sessions) >= PULL_SESSIONS_MAX:
@@ -286,7 +290,8 @@ class Queue:
         are full.
         """
         if session in self.sessions and self.has_room_for_rows:
-            base_offset, bits = self.cursor, self.advance(count)
+            base_offset = self.cursor
+            bits = self.advance(count)
             if bits:
                 history = _first_delivery(at_ms) if terms is None else terms.delivered(at_ms)
                 lease = Lease(base_offset, bits, history, session, expires_at_ms)
@@ -324,7 +329,8 @@ class Queue:
             at_ms,
             is_dead_letter=is_dead_letter,
         )
-        ranges, end = ranges_of(base, bits), base + bits.bit_length()
+        ranges = ranges_of(base, bits)
+        end = base + bits.bit_length()
         account.history = account.history.added(ranges, end, cause, is_dead_letter, at_ms)
 
     def advance(self, count: int, *, is_for_group: bool = False) -> int:
@@ -332,7 +338,8 @@ class Queue:
 
         Returns the bits of the others, which the caller must settle or put into a row.
         """
-        base_offset, bits = self.cursor, run_bits(0, count)
+        base_offset = self.cursor
+        bits = run_bits(0, count)
         self.cursor += count
         if self.group is not None and not is_for_group:
             self.group.overtaken(base_offset, self.cursor)
@@ -348,7 +355,8 @@ class Queue:
             self.settled.add(base_offset, bits ^ run_bits(0, count))
         if holes := self.context.holes:
             for hole in holes.within(base_offset, self.cursor + 1):
-                first, end = hole.first_offset, min(hole.next_offset, self.cursor)
+                first = hole.first_offset
+                end = min(hole.next_offset, self.cursor)
                 bits &= ~run_bits(first - base_offset, end - first)
                 self.settled.add_run(first, hole.next_offset)
                 self.cursor = max(self.cursor, hole.next_offset)
@@ -447,7 +455,8 @@ class Queue:
     def _end_sessions(self) -> list[Lease]:
         self.has_changed = True
         if self.sessions.had_consumer:  # They have not left, so an auto-delete queue must stay.
-            self.sessions.had_consumer, self.sessions.has_changed = False, True
+            self.sessions.had_consumer = False
+            self.sessions.has_changed = True
         return [lease for n in list(self.sessions) for lease in self.leases.end_session(n)]
 
     def seek(self, position: int, *, is_for_group: bool = False) -> int:
@@ -595,10 +604,12 @@ class Queue:
         visited once, because there may be 200,000."""
         self.has_changed = True
         self.withdrawals += 1
-        firsts, ends = [first for first, _ in ranges], [end for _, end in ranges]
+        firsts = [first for first, _ in ranges]
+        ends = [end for _, end in ranges]
 
         def in_ranges(row: Row) -> int:
-            bits, row_end = 0, row.base_offset + row.bits.bit_length()
+            bits = 0
+            row_end = row.base_offset + row.bits.bit_length()
             for at in range(bisect_right(ends, row.base_offset), bisect_left(firsts, row_end)):
                 bits |= within(row, firsts[at], ends[at] - firsts[at])
             return bits

@@ -50,10 +50,13 @@ class Redrives:
     def __init__(self) -> None:
         self.departing: DepartingLetters | None = None
         self.departed = SettledOffsets()
-        self._operation = self._end_offset = self._count = 0
+        self._operation = 0
+        self._end_offset = 0
+        self._count = 0
         self._next_number = 1
         # The latest run of returned records is _returned_from <= offset < _returned_to.
-        self._returned_from = self._returned_to = 0
+        self._returned_from = 0
+        self._returned_to = 0
         self._has_changed = False
 
     # --- in the dead-letter topic ----------------------------------------------------------------
@@ -112,7 +115,8 @@ class Redrives:
         """Applies EndRedrive. A repeat changes nothing."""
         letters = self.departing
         if letters is not None and letters.first_number == command.number:
-            self._has_changed, self.departing = True, None
+            self._has_changed = True
+            self.departing = None
             if command.have_arrived:
                 self.departed.add(letters.base_offset, letters.bits)
             else:
@@ -217,7 +221,8 @@ class Redrives:
         if not reader.is_at_end:
             number, base_offset, partition, *sizes = reader.numbers(_ROW)
             bits = int.from_bytes(reader.take(sizes[0]), "little")
-            topic_id, subscription_id = reader.text(sizes[1]), reader.text(sizes[2])
+            topic_id = reader.text(sizes[1])
+            subscription_id = reader.text(sizes[2])
             self.departing = DepartingLetters(
                 number, base_offset, bits, subscription_id, topic_id, partition
             )

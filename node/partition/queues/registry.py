@@ -112,7 +112,8 @@ class Queues:
 
     def take_counts(self) -> dict[str, int]:
         """Returns the counts that are not 0, and resets them."""
-        counts, taken = self.context.counts, dict[str, int]()
+        counts = self.context.counts
+        taken = dict[str, int]()
         for name in QueueCounts.__slots__:
             if count := getattr(counts, name):
                 taken[name] = count
@@ -130,7 +131,8 @@ class Queues:
 
     def mark_all_changed(self) -> None:
         for queue in self:
-            queue.has_changed = queue.sessions.has_changed = True
+            queue.has_changed = True
+            queue.sessions.has_changed = True
             queue.settled.mark_all_changed()
             if queue.group is not None:
                 queue.group.mark_all_changed()
@@ -182,13 +184,15 @@ class Queues:
             queue.group.restore(name, block, data)
         elif kind != b"core":
             raise UnknownFormat(f"unknown segment {name!r}")
-        queue.has_changed = queue.sessions.has_changed = False
+        queue.has_changed = False
+        queue.sessions.has_changed = False
 
 
 def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
     if not queue.has_changed:
         return []
-    prefix, sessions = _PREFIX + b"%016x/" % queue.number, queue.sessions
+    prefix = _PREFIX + b"%016x/" % queue.number
+    sessions = queue.sessions
     core = _encode_core(queue)
     frozen: list[FrozenSegment] = [(prefix + b"core", lambda: core)]
     if queue.dropped != DroppedRecords():
@@ -217,7 +221,8 @@ def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
     if queue.group is not None:
         frozen += queue.group.freeze(prefix + b"group/")
     queue.ids.changed_blocks = {}
-    queue.has_changed = sessions.has_changed = False
+    queue.has_changed = False
+    sessions.has_changed = False
     return frozen
 
 
@@ -255,7 +260,8 @@ def _encode_core(queue: Queue) -> bytes:
 def _decode_core(reader: SegmentReader, number: int, context: QueueContext) -> Queue:
     floor, cursor, seeks, *counters, id_bytes, cancelled = reader.numbers(_CORE)
     queue = Queue(number, reader.text(id_bytes), floor, context)
-    queue.cursor, queue.seeks = cursor, seeks
+    queue.cursor = cursor
+    queue.seeks = seeks
     queue.next_id, queue.dead_letters.next_number, queue.sessions.next_number = counters
     numbers = [n for (n,) in reader.rest(_NUMBER)]
     queue.cancelled = dict.fromkeys(numbers[:cancelled])

@@ -78,7 +78,8 @@ class Requeuer:
         self, lease: Lease, bits: int, reason: str, held_records: int, *, is_alone: bool
     ) -> None:
         """Requeues or gives up records of a lost consumer that held `held_records` in all."""
-        history, has_failed = lease.history, True
+        history = lease.history
+        has_failed = True
         if self._machine_version >= features.SUSPECTS and not self._turn.counts_every_delivery:
             key = (history, held_records, is_alone)
             has_limit = self._turn.failed_attempts_max > 0
@@ -113,7 +114,8 @@ class Requeuer:
         has_failed: bool = True,
     ) -> None:
         """Turns records into dead letters. `Queue.is_backpressured` bounds their number."""
-        letters, now_ms = self._queue.dead_letters, self._now_ms
+        letters = self._queue.dead_letters
+        now_ms = self._now_ms
         if self._machine_version < features.ACCOUNTS:
             cause = Cause.UNSPECIFIED
         elif cause is Cause.REJECTION and reason == CLIENT_EXPIRED:

@@ -19,7 +19,8 @@ from node.partition.queues.turn import LEASE_EXPIRED, LetterRoute
 from node.partition.state import FORMAT_VERSION, VERSION_BYTE, SegmentReader, UnknownFormat
 
 # These bound the memory that each failed record takes on every replica.
-ATTEMPTS_KEPT, REASON_KEPT_MAX = 16, 200
+ATTEMPTS_KEPT = 16
+REASON_KEPT_MAX = 200
 
 # Changes are tracked and written by block, since millions of rows may come and go between two
 # checkpoints.
@@ -204,7 +205,8 @@ def within(row: Row, first: int, count: int) -> int:
     """Returns the bits of the row's records with first <= offset < first + count."""
     shift = first - row.base_offset
     if shift < 0:
-        count, shift = count + shift, 0
+        count = count + shift
+        shift = 0
     if count <= 0 or shift >= row.bits.bit_length():
         return 0
     return row.bits & run_bits(shift, min(count, row.bits.bit_length()))
@@ -212,7 +214,8 @@ def within(row: Row, first: int, count: int) -> int:
 
 def among(row: Row, offsets: tuple[int, ...], found: dict[int, None]) -> int:
     """Returns the bits of the row's records among the sorted offsets, and adds them to `found`."""
-    end, bits = row.base_offset + row.bits.bit_length(), 0
+    end = row.base_offset + row.bits.bit_length()
+    bits = 0
     for offset in offsets[bisect_left(offsets, row.base_offset) : bisect_left(offsets, end)]:
         if bit := row.bits & 1 << (offset - row.base_offset):
             bits |= bit
@@ -286,7 +289,9 @@ _HEAD = struct.Struct("<BQQIIIQBQIQQ")
 _LENGTHS = struct.Struct("<HI")  # of the reason and the headers of dead letters
 _ATTEMPT = struct.Struct("<QH")  # wall time, length of the reason
 _SESSION = struct.Struct("<QQHH")  # number, timeout, lengths of the id and the name
-_LEASE, _WAITING, _DEAD_LETTERS = 1, 2, 3
+_LEASE = 1
+_WAITING = 2
+_DEAD_LETTERS = 3
 _PREPARED = 4  # from version 12 on
 _LETTERS_WITH_CAUSE = 5  # from version 23 on
 _LETTERS_WITH_GAPS = 6  # from version 25 on; the gaps follow the cause, and are as long as the bits
@@ -306,15 +311,22 @@ def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
     for row_id, row in sorted(rows, key=itemgetter(0)):
         match row:
             case Lease():
-                kind, first, second = _LEASE, row.session, row.expires_at_ms
+                kind = _LEASE
+                first = row.session
+                second = row.expires_at_ms
             case Waiting():
-                kind, first, second = _WAITING, row.due_at_ms, 0
+                kind = _WAITING
+                first = row.due_at_ms
+                second = 0
             case DeadLetters():
                 kind = _LETTERS_WITH_CAUSE if row.cause else _DEAD_LETTERS
                 kind = _LETTERS_WITH_GAPS if row.gaps else kind
-                first, second = row.first_number, row.given_up_at_ms
+                first = row.first_number
+                second = row.given_up_at_ms
             case Prepared():
-                kind, first, second = _PREPARED, row.transaction, row.lease_id
+                kind = _PREPARED
+                first = row.transaction
+                second = row.lease_id
         history = row.history
         kind |= _HAS_ATTEMPTS if history.attempts else 0
         kind |= _WAS_LOST * history.was_lost | _IS_SUSPECT * history.is_suspect
@@ -450,7 +462,8 @@ def _decode_attempts(reader: SegmentReader) -> tuple[FailedAttempt, ...]:
 def encode_sessions(sessions: dict[int, Session]) -> bytes:
     parts = [VERSION_BYTE]
     for number, session in sessions.items():
-        session_id, consumer_name = session.session_id.encode(), session.consumer_name.encode()
+        session_id = session.session_id.encode()
+        consumer_name = session.consumer_name.encode()
         parts.append(_SESSION.pack(number, session.timeout_ms, len(session_id), len(consumer_name)))
         parts += (session_id, consumer_name)
     return b"".join(parts)
@@ -461,7 +474,8 @@ def decode_sessions(name: bytes, data: bytes) -> dict[int, Session]:
     reader = SegmentReader(name, data)
     sessions: dict[int, Session] = {}
     for number, timeout_ms, id_bytes, name_bytes in reader.rows(_SESSION):
-        session_id, consumer_name = reader.text(id_bytes), reader.text(name_bytes)
+        session_id = reader.text(id_bytes)
+        consumer_name = reader.text(name_bytes)
         sessions[number] = Session(session_id, timeout_ms, consumer_name)
     return sessions
 

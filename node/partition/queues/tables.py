@@ -146,7 +146,8 @@ class LeaseTable(RowTable[rows.Lease]):
         return count
 
     def remove(self, row_id: int, row: rows.Lease, bits: int) -> None:
-        count, sessions = bits.bit_count(), self._sessions
+        count = bits.bit_count()
+        sessions = self._sessions
         self.records -= count
         self.ids.changed_blocks[row_id // rows.ROWS_PER_BLOCK] = None
         sessions.held_records[row.session] -= count
@@ -309,7 +310,8 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
         self.next_number = max(self.next_number, row.end_number)
 
     def remove(self, row_id: int, row: rows.DeadLetters, bits: int) -> None:
-        count, rest = bits.bit_count(), row.bits ^ bits
+        count = bits.bit_count()
+        rest = row.bits ^ bits
         self.records -= count
         self.ids.changed_blocks[row_id // rows.ROWS_PER_BLOCK] = None
         if not rest:

@@ -87,13 +87,16 @@ class Chunk:
 
     def __init__(self, base: int) -> None:
         self.base = base
-        self.bits = self.held = self.last_id = 0
+        self.bits = 0
+        self.held = 0
+        self.last_id = 0
         self._planes: list[int] = []  # Bitmap n has the rows whose consumer's number has bit n.
         self.stamp_floor = 1 << 63  # No entry has a lower stamp, so searches can skip the chunk.
         self._set_columns([array(code) for code in _COLUMN_TYPES], 0)
 
     def _set_columns(self, columns: list[array[int]], rows: int) -> None:
-        self._columns, self._rows = columns, rows
+        self._columns = columns
+        self._rows = rows
         self._is_frozen = False  # True while a checkpoint shares the columns
         self.offsets, self.ms, self.seq, self.consumers, self.stamps, _ = columns
 
@@ -120,7 +123,8 @@ class Chunk:
 
     def between(self, first: int, end: int) -> int:
         """Returns the entries with first <= offset < end."""
-        first, end = first - self.base, end - self.base
+        first = first - self.base
+        end = end - self.base
         bits = self.bits if end >= CHUNK_OFFSETS else self.bits & ((1 << max(0, end)) - 1)
         return (bits >> first) << first if first > 0 else bits
 
@@ -168,7 +172,8 @@ class Chunk:
         """Adds entries of one consumer and stamp. No other may be pending within their span.
         A column with one value gives it to all of them."""
         offsets, _, _, consumers, stamps, _ = columns
-        first, end = bisect_left(self.offsets, offsets[0]), bisect_right(self.offsets, offsets[-1])
+        first = bisect_left(self.offsets, offsets[0])
+        end = bisect_right(self.offsets, offsets[-1])
         self._thaw()
         for column, values in zip(self._columns, columns, strict=True):
             column[first:end] = array(column.typecode, values) * (len(offsets) // len(values))
@@ -226,7 +231,10 @@ class Chunk:
     def freeze(self) -> Callable[[], bytes]:
         """Returns the encoder of the present entries. A column with one value stores it once."""
         self._is_frozen = True
-        columns, rows, bits, held = self._columns, self._rows, self.bits, self.held
+        columns = self._columns
+        rows = self._rows
+        bits = self.bits
+        held = self.held
 
         def encode() -> bytes:
             kept = _selected(columns, rows, bits)
@@ -242,7 +250,8 @@ class Chunk:
         return encode
 
     def restore(self, name: bytes, data: bytes) -> None:
-        reader, holds = SegmentReader(name, data), array("B")
+        reader = SegmentReader(name, data)
+        holds = array("B")
         (count,) = reader.numbers(_COUNT)
         for column in (*self._columns, holds):
             if reader.take(1) == _ONE_VALUE:
@@ -262,7 +271,8 @@ class Chunk:
         """Returns the bit planes of a column. Byte operations replace a loop over the rows."""
         if column == column[:1] * len(column):
             return [self.bits if column[0] >> n & 1 else 0 for n in range(column[0].bit_length())]
-        data, size = column.tobytes(), column.itemsize
+        data = column.tobytes()
+        size = column.itemsize
         lanes = [data[n::size] for n in range(size)]  # Lane n has byte n of every value.
         while lanes[-1] == bytes(len(column)):
             lanes.pop()
@@ -295,7 +305,8 @@ def bitmap(base: int, offsets: Sequence[int]) -> int:
 
 def by_chunk(runs: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
     """Yields the chunk numbers and bits of (first, count) runs. It joins rising neighbours."""
-    key = bits = 0
+    key = 0
+    bits = 0
     for first, count in runs:
         while count > 0:
             number, place = divmod(first, CHUNK_OFFSETS)
@@ -303,8 +314,10 @@ def by_chunk(runs: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
                 yield key, bits
                 bits = 0
             taken = min(count, CHUNK_OFFSETS - place)
-            key, bits = number, bits | run_bits(place, taken)
-            first, count = first + taken, count - taken
+            key = number
+            bits = bits | run_bits(place, taken)
+            first = first + taken
+            count = count - taken
     if bits:
         yield key, bits
 

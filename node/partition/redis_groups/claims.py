@@ -31,7 +31,8 @@ _NACKED = "the consumer released the entry with XNACK"
 def claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
     if (consumer := context.touch_consumer(step, result)) is None:
         return
-    group, now_ms = context.group, context.now_ms
+    group = context.group
+    now_ms = context.now_ms
     if step.HasField("id") and (last_id := id_of(step.id)) > (group.last_id or 0):
         group.last_id = last_id
         with removing(context.machine, context.queue, Cause.SEEK):
@@ -68,9 +69,11 @@ def _skip_unread(queue: Queue, position: int) -> None:
 def auto_claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
     if (consumer := context.touch_consumer(step, result)) is None:
         return
-    pending, now_ms = context.group.pending, context.now_ms
+    pending = context.group.pending
+    now_ms = context.now_ms
     stamp_max = idle_stamp_max(now_ms, step.min_idle_ms)
-    entries, chosen = pending.scan(id_of(step.id)), list[Pending]()
+    entries = pending.scan(id_of(step.id))
+    chosen = list[Pending]()
     for entry in islice(entries, step.count * _EXAMINED_PER_CLAIM):
         if entry.stamp <= stamp_max or not step.min_idle_ms or not context.is_stored(entry.offset):
             chosen.append(entry)
@@ -122,7 +125,8 @@ def _forced(context: StepContext, step: pb.GroupStep, at: int, deliveries: int) 
 
 def nack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
     """Takes entries from their consumers. They stay pending, and any claim succeeds."""
-    group, is_fatal = context.group, step.mode == pb.GroupStep.MODE_FATAL
+    group = context.group
+    is_fatal = step.mode == pb.GroupStep.MODE_FATAL
     for at, entry_id in enumerate(ids_of(step.entries)):
         if (entry := group.pending.get(entry_id) or _forced(context, step, at, 0)) is None:
             continue
@@ -142,7 +146,8 @@ def nack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> Non
 
 def release(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
     """Returns the listed entries, or up to `count` of a consumer's, to the queue."""
-    group, queue = context.group, context.queue
+    group = context.group
+    queue = context.queue
     consumer = None if step.HasField("entries") else group.consumers.get(step.consumer)
     if consumer is None:
         own = list(filter(None, map(group.pending.get, sorted(set(ids_of(step.entries))))))

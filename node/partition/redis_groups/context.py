@@ -59,7 +59,8 @@ class StepContext:
         self, entry: Pending, reason: str = _CLAIMED, *, is_fatal: bool = False
     ) -> bool:
         """Makes the entry a dead letter if its subscription allows it no further attempt."""
-        limit, queue = self._failed_attempts_max, self.queue
+        limit = self._failed_attempts_max
+        queue = self.queue
         is_last = limit > 0 and (is_fatal or entry.deliveries >= limit)
         if not (is_last and entry.holds) or queue.is_backpressured:
             return False

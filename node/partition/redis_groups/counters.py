@@ -27,7 +27,8 @@ class StreamCounts(NamedTuple):
         return cls(facts.length, facts.entries_added, *ids)
 
     def after_adding(self, ids: Sequence[int]) -> StreamCounts:
-        length, added = self.length + len(ids), self.entries_added + len(ids)
+        length = self.length + len(ids)
+        added = self.entries_added + len(ids)
         return StreamCounts(length, added, self.first_id or ids[0], ids[-1], self.max_deleted_id)
 
     def read_after(
@@ -37,7 +38,8 @@ class StreamCounts(NamedTuple):
         for done, entry_id in enumerate(delivered):
             if read is not None and last_id >= self.first_id and not self._has_gaps_from(last_id):
                 return read + count - done
-            read, last_id = self._entries_up_to(entry_id), entry_id
+            read = self._entries_up_to(entry_id)
+            last_id = entry_id
         return read
 
     def lag(self, read: int | None, last_id: int) -> int | None:

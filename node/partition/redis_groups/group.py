@@ -68,7 +68,8 @@ class StreamGroup:
     def overtaken(self, first: int, end: int) -> None:
         """Notes that the queue's leader has taken these offsets from the group. Any that were
         pending, after a move back, now belong to others."""
-        self.is_shared, self.entries_read = True, None
+        self.is_shared = True
+        self.entries_read = None
         self.pending.remove_range(first, end)
 
     def reset(self) -> None:
@@ -119,8 +120,10 @@ class StreamGroup:
         head = SegmentReader(name, data).message(pb.GroupCheckpoint)
         self.last_id = id_of(head.last_id) if head.HasField("last_id") else None
         self.entries_read = head.entries_read if head.HasField("entries_read") else None
-        self.is_created, self.is_shared = head.is_created, head.is_shared
-        self.consumers.next_number, self._ticks = head.next_consumer, head.ticks
+        self.is_created = head.is_created
+        self.is_shared = head.is_shared
+        self.consumers.next_number = head.next_consumer
+        self._ticks = head.ticks
         self.recent.restore(head.callers)
         staged = zip(head.staged_transactions, head.staged_offsets, strict=True)
         for transaction, own in groupby(staged, itemgetter(0)):

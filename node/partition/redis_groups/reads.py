@@ -37,14 +37,16 @@ class NewEntries:
         if window.HasField("ahead") and context.machine.machine_version >= features.GRANT_TERMS:
             self._add_entries_ahead(window.ahead)
         self._offsets = window.fresh.offsets[:]
-        self._ms, self._seq = window.fresh.ms[:], window.fresh.seq[:]
+        self._ms = window.fresh.ms[:]
+        self._seq = window.fresh.seq[:]
         self._waiting_done = 0
         self._is_partly_taken = False  # An earlier read has taken from the window.
 
     def _add_entries_ahead(self, ahead: pb.EntriesAhead) -> None:
         """Fills the window with the entries of an XADD. If other records may be among or before
         them, it stays empty and incomplete, so that the leader plans the reads again."""
-        machine, window = self._context.machine, self._window
+        machine = self._context.machine
+        window = self._window
         latest = machine.entries.writers.get(ahead.writer)
         ids: Sequence[int] = ()
         if latest is not None and latest.entry_index == ahead.entry_index:
@@ -59,8 +61,11 @@ class NewEntries:
         self._stream = self._stream.after_adding(ids)
 
     def read(self, step: pb.GroupStep, result: pb.StepResult) -> None:
-        context, window = self._context, self._window
-        queue, group, wanted = context.queue, context.group, step.count
+        context = self._context
+        window = self._window
+        queue = context.queue
+        group = context.group
+        wanted = step.count
         fresh = len(self._offsets) - bisect_left(self._offsets, queue.cursor)
         left = fresh + len(window.rows) - self._waiting_done
         is_short = left < wanted if self._is_partly_taken else not left
@@ -88,18 +93,23 @@ class NewEntries:
             context.activate(consumer)
 
     def _take_waiting(self, wanted: int, owner: int, taken: pb.EntryColumns) -> None:
-        context, rows, entries = self._context, self._window.rows, self._window.waiting
-        queue, group = context.queue, context.group
+        context = self._context
+        rows = self._window.rows
+        entries = self._window.waiting
+        queue = context.queue
+        group = context.group
         counts_waiting = context.machine.machine_version >= features.CLASSIFIED_GROUPS
         is_counted = counts_waiting and not group.is_shared
         while wanted and (at := self._waiting_done) < len(rows):
             self._waiting_done += 1
-            row, offset = queue.waiting.get(rows[at]), entries.offsets[at]
+            row = queue.waiting.get(rows[at])
+            offset = entries.offsets[at]
             if row is None or not (bit := within(row, offset, 1)):
                 continue
             queue.waiting.remove(rows[at], row, bit)
             queue.withdrawals += 1  # The leader's index of the rows follows this count.
-            stamp, deliveries = group.stamp(context.now_ms), row.history.delivery_count + 1
+            stamp = group.stamp(context.now_ms)
+            deliveries = row.history.delivery_count + 1
             entry = Pending(offset, entries.ms[at], entries.seq[at], owner, stamp, deliveries, 1)
             if owner:
                 group.pending.put(entry)
@@ -115,15 +125,19 @@ class NewEntries:
     def _take_fresh(self, wanted: int, owner: int, taken: pb.EntryColumns) -> None:
         """Moves the cursor over new entries. They become pending for `owner`, or are settled at
         once if that is 0, as with NOACK."""
-        context, known = self._context, self._offsets
-        queue, group = context.queue, context.group
+        context = self._context
+        known = self._offsets
+        queue = context.queue
+        group = context.group
         queue.skip_unwanted(self._window.first_offset)
         while wanted and (first := bisect_left(known, base := queue.cursor)) < len(known):
             end = min(first + wanted, bisect_left(known, base + _SPAN_OFFSETS_MAX, first))
             if end == first:
                 queue.skip_unwanted(known[first])
                 continue
-            offsets, ms, seq = known[first:end], self._ms[first:end], self._seq[first:end]
+            offsets = known[first:end]
+            ms = self._ms[first:end]
+            seq = self._seq[first:end]
             span = offsets[-1] + 1 - base
             bits = unused = queue.advance(span, is_for_group=True)
             if len(offsets) == span and bits == run_bits(0, span):
@@ -146,7 +160,8 @@ class NewEntries:
 
     def _count_read(self, ms: list[int], seq: list[int]) -> None:
         group = self._context.group
-        last_id, ids = group.last_id or 0, (n << 64 | m for n, m in zip(ms, seq, strict=True))
+        last_id = group.last_id or 0
+        ids = (n << 64 | m for n, m in zip(ms, seq, strict=True))
         group.entries_read = self._stream.read_after(group.entries_read, last_id, ids, len(ms))
         group.last_id = max(last_id, ms[-1] << 64 | seq[-1])
 
@@ -168,7 +183,8 @@ def _claim_idle(
     context: StepContext, step: pb.GroupStep, consumer: int, result: pb.StepResult
 ) -> None:
     """Claims the entries that have been idle the longest, for the option CLAIM."""
-    group, now_ms = context.group, context.now_ms
+    group = context.group
+    now_ms = context.now_ms
     for entry in idle_entries(context, idle_stamp_max(now_ms, step.min_idle_ms), step.count):
         if context.try_dead_letter(entry):
             continue
@@ -180,13 +196,15 @@ def _claim_idle(
 
 def idle_entries(context: StepContext, stamp_max: int, count: int) -> list[Pending]:
     """Returns up to `count` claimable entries with the lowest stamps, and changes nothing."""
-    group, machine = context.group, context.machine
+    group = context.group
+    machine = context.machine
 
     def claimable(chunk: Chunk) -> Iterator[tuple[int, int, bool]]:
         stored = machine.stored_bits(chunk.base, CHUNK_OFFSETS)
         if bits := stored & group.pending.unstaged(chunk.base // CHUNK_OFFSETS):
             yield chunk.lowest_stamp(), chunk.base, False  # This may save the sorting.
-            stamps, offsets = list(chunk.values(chunk.stamps, bits)), offsets_of(chunk.base, bits)
+            stamps = list(chunk.values(chunk.stamps, bits))
+            offsets = offsets_of(chunk.base, bits)
             for at in sorted(range(len(stamps)), key=stamps.__getitem__):
                 yield stamps[at], offsets[at], True
 

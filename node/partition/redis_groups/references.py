@@ -66,7 +66,8 @@ def drop_references(machine: Partition, ranges: Sequence[tuple[int, int]], cause
 
 def drop_id(queues: Iterable[Queue], entry_id: int, wall_time_ms: int) -> None:
     """Removes an entry from all pending lists, even if it no longer exists."""
-    ms, seq = [entry_id >> 64], [entry_id & SEQUENCE_MAX]
+    ms = [entry_id >> 64]
+    seq = [entry_id & SEQUENCE_MAX]
     for queue in queues:
         if queue.group is not None and (entry := queue.group.pending.get(entry_id)) is not None:
             queue.group.pending.remove_ids(ms, seq)

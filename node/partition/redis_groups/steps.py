@@ -22,7 +22,9 @@ from node.partition.redis_streams.removal import delete_entries
 from node.v1 import pending_pb2 as pb
 
 _Step = pb.GroupStep
-_NOT_PENDING, _DELETED, _STILL_REFERENCED = -1, 1, 2
+_NOT_PENDING = -1
+_DELETED = 1
+_STILL_REFERENCED = 2
 _UNKNOWN_QUEUE = CommandRefused(Reason.BAD_REQUEST, "the partition does not know the subscription")
 _SETTLING = (_Step.KIND_ACK, _Step.KIND_ACK_DELETE, _Step.KIND_NACK)
 
@@ -36,7 +38,8 @@ def change_group(machine: Partition, data: bytes) -> tuple[Reply, tuple[Effect, 
     queue.has_changed = True
     context = StepContext(machine, queue, group, change.failed_attempts_max)
     new_entries = NewEntries(context, change) if change.HasField("window") else None
-    results, effects = [], list[Effect]()
+    results = []
+    effects = list[Effect]()
     for step in change.steps:
         if (result := group.recent.result_of(step)) is None:
             result = pb.StepResult()
@@ -63,10 +66,12 @@ def _is_staged(group: StreamGroup, step: pb.GroupStep) -> bool:
 def _create(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
     """Only the first creator succeeds. The queue was opened at about this position, and stays
     where it is if a reader has been faster."""
-    group, queue = context.group, context.queue
+    group = context.group
+    queue = context.queue
     if group.is_created:
         return
-    group.is_created, result.count = True, 1
+    group.is_created = True
+    result.count = 1
     if queue.next_id > 1 and not _is_only_classified(context, step):
         return  # Other consumers have been served.
     if group.last_id is not None:
@@ -80,7 +85,8 @@ def _create(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> 
 
 def _is_only_classified(context: StepContext, step: pb.GroupStep) -> bool:
     """Returns whether all that the cursor has passed still waits for its first delivery."""
-    machine, queue = context.machine, context.queue
+    machine = context.machine
+    queue = context.queue
     if machine.machine_version < features.CLASSIFIED_GROUPS:
         return False
     if queue.next_session > 1 or context.group.last_id is not None:
@@ -97,13 +103,16 @@ def _set_id(context: StepContext, step: pb.GroupStep, _result: pb.StepResult) ->
 def move_group(context: StepContext, step: pb.GroupStep) -> int:
     """Seeks the queue, and returns how many records it has skipped. Entries stay pending, and those
     below the position keep their records."""
-    machine, queue, pending = context.machine, context.queue, context.group.pending
+    machine = context.machine
+    queue = context.queue
+    pending = context.group.pending
     position = _position(context, step)
     passed = queue.seek(position, is_for_group=True)
     queue.settled.move(0)
     done = 0
     for chunk in pending.chunks(machine.first_offset, position):
-        base, count = chunk.base, min(CHUNK_OFFSETS, position - chunk.base)
+        base = chunk.base
+        count = min(CHUNK_OFFSETS, position - chunk.base)
         held = chunk.bits & machine.stored_bits(base, count)
         pending.set_held(chunk, chunk.held | held)
         if done < base:
@@ -120,7 +129,8 @@ def _position(context: StepContext, step: pb.GroupStep) -> int:
 
 
 def _set_counters(group: StreamGroup, step: pb.GroupStep) -> None:
-    group.last_id, group.is_shared = id_of(step.id), False
+    group.last_id = id_of(step.id)
+    group.is_shared = False
     group.entries_read = step.entries_read if step.HasField("entries_read") else None
 
 
@@ -149,7 +159,8 @@ def _ack_delete(
     context: StepContext, step: pb.GroupStep, result: pb.StepResult, needed_from: int
 ) -> tuple[Effect, ...]:
     machine = context.machine
-    pending, queues = context.group.pending, machine.queues
+    pending = context.group.pending
+    queues = machine.queues
     deleted: dict[int, tuple[int, int]] = {}  # the offset and id, by place in the step
     for place, entry_id in enumerate(ids_of(step.entries)):
         if (entry := pending.get(entry_id)) is None:

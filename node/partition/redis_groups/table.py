@@ -50,7 +50,8 @@ class PendingTable:
     """
 
     def __init__(self, settled: SettledOffsets) -> None:
-        self.count = self.held = 0
+        self.count = 0
+        self.held = 0
         self._by_consumer: dict[int, int] = {}
         self._deferred: deque[Callable[[], object]] = deque()  # queued changes of the counts
         self.staged: dict[int, StagedAcks] = {}  # by transaction
@@ -123,14 +124,17 @@ class PendingTable:
 
     def bits(self, base: int, count: int) -> int:
         """Returns which of `count` offsets from `base` on are pending."""
-        chunks, shift = self.chunks(base, base + count), base % CHUNK_OFFSETS
+        chunks = self.chunks(base, base + count)
+        shift = base % CHUNK_OFFSETS
         bits = sum(chunk.bits << (chunk.base - base + shift) for chunk in chunks)
         return bits >> shift & run_bits(0, count)
 
     def runs(self, ms: Sequence[int], seq: Sequence[int]) -> Iterator[tuple[Chunk, int] | None]:
         """Yields the chunk and the bits of each run of neighbours among the ids, and None for an id
         that is not pending. The caller may remove a run before it takes the next."""
-        all_ms, all_seq, done = array("Q", ms[:]), array("Q", seq[:]), 0
+        all_ms = array("Q", ms[:])
+        all_seq = array("Q", seq[:])
+        done = 0
         while done < len(all_ms):
             if (found := self._locate(all_ms[done] << 64 | all_seq[done])) is None:
                 done += 1
@@ -172,7 +176,8 @@ class PendingTable:
     def put(self, entry: Pending) -> None:
         """Adds an entry, or replaces the one with its offset."""
         key, place = divmod(entry.offset, CHUNK_OFFSETS)
-        chunk, bit = self._chunks.get(key), 1 << place
+        chunk = self._chunks.get(key)
+        bit = 1 << place
         if chunk and chunk.bits & bit and key not in self._staged_bits:
             _add(self._by_consumer, ((chunk.update(entry), -1), (entry.consumer, 1)), 1)
             self.set_held(chunk, chunk.held | bit if entry.holds else chunk.held & ~bit)
@@ -312,7 +317,8 @@ class PendingTable:
 
     def unstaged(self, key: int, own_transaction: int = -1) -> int:
         """Returns the entries of a chunk that no other transaction acknowledges."""
-        chunk, staged = self._chunks.get(key), self._staged_bits.get(key, {})
+        chunk = self._chunks.get(key)
+        staged = self._staged_bits.get(key, {})
         others = sum(staged.values()) - staged.get(own_transaction, 0)
         return chunk.bits & ~others if chunk else 0
 
@@ -330,7 +336,8 @@ class PendingTable:
 
     def end_transaction(self, transaction: int, *, is_committed: bool) -> int:
         """Returns the number of entries that it has removed."""
-        acks, count = self.staged.pop(transaction), 0
+        acks = self.staged.pop(transaction)
+        count = 0
         for key in sorted(acks.keys):
             bits = self._staged_bits[key].pop(transaction)
             if not self._staged_bits[key]:

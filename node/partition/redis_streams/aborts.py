@@ -19,7 +19,8 @@ class OtherTransactions:
     """
 
     def __init__(self, machine: Partition, own: Key | None) -> None:
-        self._machine, self._own = machine, own
+        self._machine = machine
+        self._own = own
         table = machine.entries
         # No abort frees the ids up to this one, unless it also undoes the command.
         self.taken_id = max(table.decided_id, table.undecided.get(own, 0) if own else 0)
@@ -51,7 +52,8 @@ def note_ids(machine: Partition, append: Append, decided_id: int) -> None:
 
 def end_entries(machine: Partition, ended: OpenTransaction, *, is_committed: bool) -> None:
     """Ends a transaction with records. An abort leaves nothing that would refuse its retry."""
-    table, first_offset = machine.entries, ended.first_offset or 0
+    table = machine.entries
+    first_offset = ended.first_offset or 0
     table.end_transaction((ended.ref.producer_id, ended.ref.number), is_committed=is_committed)
     if not is_committed and undoes_aborts(machine):
         table.added_shift -= ended.records
@@ -67,7 +69,8 @@ def forget_earlier_aborts(machine: Partition) -> None:
 
 def entries_added(machine: Partition) -> int:
     """Returns how many entries have ever become visible, as XSETID may have corrected it."""
-    end, shift = machine.stable_offset, machine.entries.added_shift
+    end = machine.stable_offset
+    shift = machine.entries.added_shift
     if end < machine.next_offset and undoes_aborts(machine):
         # The shift already allows for the aborted records among the hidden ones.
         end = machine.next_offset - machine.count_records(end, machine.next_offset)

@@ -83,7 +83,9 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
     ref = append.transaction
     own = None if ref is None else (ref.producer_id, ref.number)
     numbering = _number(machine, change.add, append.record_count, own)
-    table, ids, outcomes = machine.entries, numbering.ids, numbering.outcomes
+    table = machine.entries
+    ids = numbering.ids
+    outcomes = numbering.outcomes
     if AddOutcome.UNDECIDED in outcomes and not change.add.reports_undecided:
         return UNDECIDED, ()
     result = pb.EntryResult(id_runs=pack_runs(ids), outcomes=outcomes)
@@ -97,8 +99,10 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
         appended.ids = result.id_runs
         if outcomes:
             appended.skipped = bits_at([n for n, one in enumerate(outcomes) if one], len(outcomes))
-        old_last_id, decided_id = table.last_id, table.decided_id
-        table.last_id, table.added_end = ids[-1], machine.next_offset
+        old_last_id = table.last_id
+        decided_id = table.decided_id
+        table.last_id = ids[-1]
+        table.added_end = machine.next_offset
         note_ids(machine, append, decided_id)
         for digests, place in numbering.remembered.items():
             offset = -1 if append.transaction is None else appended.base_offset + place
@@ -174,19 +178,24 @@ def _finish(machine: Partition, change: pb.EntryChange, result: pb.EntryResult) 
 def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | None) -> _Numbering:
     """Gives each entry of a batch its id, or the reason why it is not stored. `own` is the batch's
     transaction."""
-    last_id, now_ms = machine.entries.last_id, machine.wall_time_ms
+    last_id = machine.entries.last_id
+    now_ms = machine.wall_time_ms
     first = automatic_id(last_id, now_ms)
     if not add.modes and first + count <= ID_MAX:
         return _Numbering(range(first, first + count))
     ids: list[int] = []
-    numbering, outcomes, operands, at = _Numbering(ids), bytearray(), add.operands, 0
+    numbering = _Numbering(ids)
+    outcomes = bytearray()
+    operands = add.operands
+    at = 0
     others = OtherTransactions(machine, own)
     for mode in add.modes or bytes(count):
         entry_id = automatic_id(last_id, now_ms)
         highest_id = ID_MAX  # the highest id that the entry would accept
         digests = b""
         if mode == IdMode.IDEMPOTENT:
-            digests, at = operands[at : at + 2 * DIGEST_BYTES], at + 2 * DIGEST_BYTES
+            digests = operands[at : at + 2 * DIGEST_BYTES]
+            at = at + 2 * DIGEST_BYTES
             place = numbering.remembered.get(digests)
             if known := _known(machine, digests) if place is None else Remembered(ids[place], 0):
                 if others.hold(known.offset):
@@ -196,7 +205,8 @@ def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | N
                     outcomes.append(AddOutcome.REPEATED)
                 continue
         elif mode:
-            entry_id, at = unpack_id(operands[at : at + ID_BYTES]), at + ID_BYTES
+            entry_id = unpack_id(operands[at : at + ID_BYTES])
+            at = at + ID_BYTES
             highest_id = entry_id | SEQUENCE_MAX if mode == IdMode.NEXT_SEQUENCE else entry_id
             if mode == IdMode.NEXT_SEQUENCE and entry_id >> 64 == (last_id + 1) >> 64:
                 entry_id = last_id + 1
@@ -234,7 +244,8 @@ def _trim_after(trimmer: Trimmer, add: pb.EntryAdditions, outcomes: bytes) -> tu
 def _set_expiry(
     machine: Partition, change: pb.EntryChange, result: pb.EntryResult
 ) -> CommandRefused | None:
-    within, own = change.set_expiry, None
+    within = change.set_expiry
+    own = None
     ref = TransactionRef(within.producer_id, within.number, within.started_ms, within.name)
     if ref.number:
         if (refused := machine.transactions.check(ref)) is not None:
@@ -266,7 +277,8 @@ def _apply_rules(machine: Partition, rules: Sequence[pb.ExpiryRule], own: Key | 
 
 
 def _set_id(machine: Partition, wanted: pb.LastEntryId) -> pb.EntryFailure:
-    table, entry_id = machine.entries, unpack_id(wanted.id)
+    table = machine.entries
+    entry_id = unpack_id(wanted.id)
     has_grown = machine.next_offset != wanted.next_offset
     if entry_id < table.max_deleted_id:
         return pb.ENTRY_FAILURE_BELOW_MAX_DELETED
@@ -283,7 +295,8 @@ def _set_id(machine: Partition, wanted: pb.LastEntryId) -> pb.EntryFailure:
 
 
 def _remember(machine: Partition, wanted: pb.IdempotentEntry) -> pb.EntryFailure:
-    entry_id, offset = unpack_id(wanted.id), wanted.offset
+    entry_id = unpack_id(wanted.id)
+    offset = wanted.offset
     if not 0 <= offset < machine.stable_offset or machine.live_offset(offset) != offset:
         return pb.ENTRY_FAILURE_NO_ENTRY
     if (known := _known(machine, wanted.digests)) is None:

@@ -32,7 +32,8 @@ def apply_copy(machine: Partition, copy: StreamCopy) -> tuple[Effect, ...]:
     removed = list(zip(copy.removed[::2], copy.removed[1::2], strict=True))
     effects = remove_ranges(machine, removed, Cause.RETENTION)
     if copy.HasField("head"):
-        table, head = machine.entries, copy.head
+        table = machine.entries
+        head = copy.head
         table.last_id, table.max_deleted_id = map(unpack_id, (head.last_id, head.max_deleted_id))
         table.added_shift += head.entries_added - entries_added(machine)
         if head.deadline_ms != table.expiry.deadline_ms:
@@ -56,8 +57,10 @@ def copy_group(machine: Partition, copy: GroupCopy) -> None:
         start_queue_account(machine, queue)
     removal = QueueRemoval(machine, queue)
     group = queue.group = queue.group or StreamGroup(queue.settled)
-    queue.has_changed = group.is_created = True
-    pending, consumers = group.pending, group.consumers
+    queue.has_changed = True
+    group.is_created = True
+    pending = group.pending
+    consumers = group.consumers
     for offset in copy.settled_offsets:
         pending.remove_range(offset, offset + 1)
     if copy.pending:
@@ -82,9 +85,11 @@ def copy_group(machine: Partition, copy: GroupCopy) -> None:
 
 def _put_pending(group: StreamGroup, entry: PendingCopy) -> None:
     if entry.delivered_at_ms < 0:
-        owner, stamp = NO_CONSUMER, group.release_stamp()
+        owner = NO_CONSUMER
+        stamp = group.release_stamp()
     elif (consumer := _consumer(group, entry.consumer, entry.delivered_at_ms)) is not None:
-        owner, stamp = consumer.number, group.stamp(entry.delivered_at_ms)
+        owner = consumer.number
+        stamp = group.stamp(entry.delivered_at_ms)
     else:
         return
     ms, seq = divmod(unpack_id(entry.id), SEQUENCE_MAX + 1)

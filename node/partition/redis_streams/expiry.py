@@ -10,7 +10,8 @@ from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 from node.partition.transactions import Key
 
 # These deadlines are special. Nothing changes EXPIRED, and its stream only awaits deletion.
-NEVER, EXPIRED = 0, 1
+NEVER = 0
+EXPIRED = 1
 DEADLINE_MS_MAX = (1 << 63) - 1
 EXPIRY_NAME = b"entries/expiry"
 
@@ -78,7 +79,8 @@ class Expiry:
         """Returns whether the conditions hold, provided that the open transactions commit."""
         change = _Change(transaction, deadline_ms, conditions)
         holds = change.holds(self._expected_ms)
-        self._expected_ms, self._is_changed = change.applied_to(self._expected_ms), True
+        self._expected_ms = change.applied_to(self._expected_ms)
+        self._is_changed = True
         if transaction is not None or self.undecided:
             self.undecided.append(change)
         else:

@@ -18,7 +18,8 @@ from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 DIGEST_BYTES = 16
 MESSAGES_MAX = 100_000  # Beyond this, the producers that have been silent longest are forgotten.
 
-_HEAD_NAME, _PRODUCER_PREFIX = b"idempotence/head", b"idempotence/producer/"
+_HEAD_NAME = b"idempotence/head"
+_PRODUCER_PREFIX = b"idempotence/producer/"
 _HEAD = struct.Struct("<IIQQQ")
 _ROW = struct.Struct("<16s16sQq")
 _TIME_AND_OFFSET = struct.Struct("<32xQq")  # of a row
@@ -62,7 +63,8 @@ class IdempotenceWindow:
     def remember(self, digests: bytes, entry: Remembered) -> None:
         if self._count >= MESSAGES_MAX or self._swept_ms < self._cutoff_ms(entry.log_time_ms):
             self._sweep(entry.log_time_ms)
-        producer, message = digests[:DIGEST_BYTES], digests[DIGEST_BYTES:]
+        producer = digests[:DIGEST_BYTES]
+        message = digests[DIGEST_BYTES:]
         messages = self._producers.setdefault(producer, {})
         self._count -= len(messages)
         messages.pop(message, None)
@@ -98,7 +100,9 @@ class IdempotenceWindow:
         if settings != (self.duration_s, self.size_max):
             self.duration_s, self.size_max = settings
             self._changed.update(dict.fromkeys(self._producers))
-            self._producers, self._last_ms, self._count = {}, {}, 0
+            self._producers = {}
+            self._last_ms = {}
+            self._count = 0
 
     def _cutoff_ms(self, now_ms: int) -> int:
         return now_ms - 1000 * self.duration_s

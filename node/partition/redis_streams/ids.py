@@ -73,7 +73,9 @@ def pack_run(first: int, count: int) -> bytes:
 def pack_runs(ids: Iterable[int]) -> bytes:
     if isinstance(ids, range) and ids.step == 1:
         return pack_run(ids.start, len(ids)) if ids else b""
-    packed, first, end = [], 0, 0
+    packed = []
+    first = 0
+    end = 0
     for entry_id in ids:
         if entry_id != end:
             if end > first:

@@ -33,8 +33,11 @@ def delete_entries(
     needed_from: int = references.NOT_NEEDED,
 ) -> tuple[list[DeleteOutcome], tuple[Effect, ...]]:
     """Deletes entries that are given by offset and id. An id without a record has the offset -1."""
-    outcomes, queues, table = [], machine.queues, machine.entries
-    held, deleted = set(_held_offsets(machine)), dict[int, None]()
+    outcomes = []
+    queues = machine.queues
+    table = machine.entries
+    held = set(_held_offsets(machine))
+    deleted = dict[int, None]()
     for offset, entry_id in entries:
         is_stored = 0 <= offset < machine.stable_offset and machine.live_offset(offset) == offset
         if policy is RefPolicy.DROP:
@@ -83,14 +86,16 @@ def acknowledged_ranges(machine: Partition, end: int, count_max: int) -> list[Ra
     """Returns the oldest ranges below `end` that no queue needs, with `count_max` records."""
     end = min([end, *(queue.cursor for queue in machine.queues)])
     ranges: list[Range] = []
-    at, spared_chunks = machine.live_offset(0), 0
+    at = machine.live_offset(0)
+    spared_chunks = 0
     while at < end and count_max > 0 and spared_chunks < SPARED_CHUNKS_MAX:
         count = min(CHUNK_OFFSETS, end - at)
         stored = machine.stored_bits(at, count)
         spared = stored & references.referenced_bits(machine.queues, at, count)
         if bits := lowest(stored ^ spared, count_max):
             ranges += ((first, last + 1) for first, last in runs(at, bits))
-        count_max, spared_chunks = count_max - bits.bit_count(), spared_chunks + bool(spared)
+        count_max = count_max - bits.bit_count()
+        spared_chunks = spared_chunks + bool(spared)
         at = machine.live_offset(at + count)
     return ranges
 
@@ -160,7 +165,8 @@ class Trimmer:
 
     def trim(self, trim: EntryTrim, new_count: int = 0) -> None:
         """Trims the stream as it was after the first `new_count` of the new records."""
-        machine, policy = self._machine, trim.policy
+        machine = self._machine
+        policy = trim.policy
         end = min(self._base_offset + new_count, machine.stable_offset)
         is_by_length = trim.HasField("length_max")
         self._cause = Cause.LENGTH_LIMIT if is_by_length else Cause.RETENTION

@@ -14,7 +14,9 @@ from node.partition.transactions import Key
 
 WRITERS_MAX = 1_024
 
-_HEAD_NAME, _TIMES_NAME, _WRITER_PREFIX = b"entries/head", b"entries/times", b"entries/writer/"
+_HEAD_NAME = b"entries/head"
+_TIMES_NAME = b"entries/times"
+_WRITER_PREFIX = b"entries/writer/"
 _UNDECIDED_NAME = b"entries/undecided"
 _HEAD = struct.Struct("<16s16sqQQ")
 _UNDECIDED = struct.Struct("<QQ16s")
@@ -79,7 +81,8 @@ class EntryTable:
 
     def note_undecided(self, transaction: Key, decided_id: int) -> None:
         """Notes that an open transaction has taken the last id. `decided_id` is from before."""
-        self.undecided[transaction], self._decided_id = self.last_id, decided_id
+        self.undecided[transaction] = self.last_id
+        self._decided_id = decided_id
         self._is_undecided_changed = True
 
     def note_decided(self) -> None:

@@ -30,7 +30,8 @@ EXCHANGE_TYPES = {
     "x-consistent-hash": routing_pb2.EXCHANGE_TYPE_CONSISTENT_HASH,
 }
 # An exchange of this type routes by the type that its argument DELAYED_TYPE names.
-DELAYED_EXCHANGE, DELAYED_TYPE = "x-delayed-message", "x-delayed-type"
+DELAYED_EXCHANGE = "x-delayed-message"
+DELAYED_TYPE = "x-delayed-type"
 DECLARABLE_TYPES = (*EXCHANGE_TYPES, DELAYED_EXCHANGE)
 HASH_ARGUMENTS = {"hash_header": "hash-header", "hash_property": "hash-property"}
 QUEUE_TYPES = ("classic", "quorum", "stream")
@@ -57,7 +58,8 @@ class InvalidArgument(ValueError):
 
     def __init__(self, name: str, why: str) -> None:
         super().__init__(f"invalid arg '{name}': {why}")
-        self.name, self.why = name, why
+        self.name = name
+        self.why = why
 
 
 def _typed(value: object, kind: type) -> Any:

@@ -178,7 +178,8 @@ class AmqpChannel:
         elif kind != METHOD_FRAME:
             raise unexpected_frame("expected method frame, got non method frame instead")
         elif payload.startswith(PUBLISH):
-            self._partial, self.is_direct = PartialMessage(payload), False
+            self._partial = PartialMessage(payload)
+            self.is_direct = False
             self.connection.intake.hold_partial(len(payload))
         else:
             self._submit((payload, b"", b""))
@@ -307,9 +308,11 @@ class AmqpChannel:
 
     def _wait(self, waiting: Waiting, method: bytes) -> None:
         """Starts the task. If the handler has called `fail`, the task exists already."""
-        self._current, self._waiting = method, waiting
+        self._current = method
+        self._waiting = waiting
         if self.task is None:
-            self.is_direct, self._backlog = False, deque()
+            self.is_direct = False
+            self._backlog = deque()
             self.task = self.connection.parts.tasks.start(self._work(self._backlog), name="channel")
 
     async def _work(self, backlog: deque[_Command]) -> None:
@@ -331,7 +334,8 @@ class AmqpChannel:
                 break
             executed += 1 + (len(backlog[0][0]) + len(backlog[0][1])) // _TABLE_BYTES_PER_COMMAND
             if (size := _size_of(backlog[0])) < _COSTLY_COMMAND_BYTES:
-                self._current, self._current_bytes = backlog[0][0], size
+                self._current = backlog[0][0]
+                self._current_bytes = size
                 self._waiting = self._try(backlog.popleft())
             else:
                 await self.connection.parts.node.turns.call(self._execute_costly)
@@ -413,7 +417,8 @@ class AmqpChannel:
         await self._close_handlers()
 
     async def _close_handlers(self) -> None:
-        self._phase, self.is_direct = _RELEASED, False
+        self._phase = _RELEASED
+        self.is_direct = False
         if self._publishing is not None:
             await quietly(self._publishing.close)
         if self.used_consuming is not None:

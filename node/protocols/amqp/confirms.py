@@ -11,7 +11,8 @@ from node.protocols.amqp.frames import BASIC_CLASS, FRAME_END, METHOD_FRAME
 
 _CONFIRM = struct.Struct(">BHIHHQ?c")
 _PAYLOAD_BYTES = 13
-_ACK, _NACK = 80, 120
+_ACK = 80
+_NACK = 120
 
 
 class ConfirmSequence:

@@ -53,7 +53,8 @@ _PROTOCOL_HEADERS = (PROTOCOL_HEADER, b"AMQP\x01\x01\x00\x09")
 SHUTDOWN = "broker forced connection closure with reason 'shutdown'"
 
 # A closing connection has this long to execute its backlog, and then the client to confirm.
-FINISH_S_MAX, CLOSE_OK_S_MAX = 30.0, 10.0
+FINISH_S_MAX = 30.0
+CLOSE_OK_S_MAX = 10.0
 
 
 @dataclass(slots=True)
@@ -80,7 +81,8 @@ class AmqpConnection(ClientConnection):
     def __init__(self, server: ProtocolServer, shared: SharedByConnections) -> None:
         self._input = FrameInput(self._take_other, server.counted)
         super().__init__(server, self._input, "AmqpConnect")
-        self.parts, self.modules = shared.parts, shared.modules
+        self.parts = shared.parts
+        self.modules = shared.modules
         self.frame_max = FRAME_BYTES_MIN
         self.capabilities: frozenset[str] = frozenset()
         self.consumer_count = 0
@@ -90,7 +92,8 @@ class AmqpConnection(ClientConnection):
         self._phase = _ConnectionPhase.HEADER
         self._channels: dict[int, AmqpChannel] = {}
         self._channels_max = 0
-        self._heartbeat_s = self._delivered_by_closed = 0
+        self._heartbeat_s = 0
+        self._delivered_by_closed = 0
         self._blocked_channels = 0
         self._finishing: asyncio.Task[None] | None = None
         self._namespace = ""  # until it is open
@@ -161,7 +164,8 @@ class AmqpConnection(ClientConnection):
 
     def add_details(self, info: ConnectionInfo) -> None:
         super().add_details(info)
-        info.channel_count, info.heartbeat_ms = len(self._channels), 1000 * self._heartbeat_s
+        info.channel_count = len(self._channels)
+        info.heartbeat_ms = 1000 * self._heartbeat_s
         if self._phase is not _ConnectionPhase.RUNNING:
             info.state = "closing" if self._phase is _ConnectionPhase.CLOSING else "starting"
         elif self._blocked_channels:
@@ -260,7 +264,8 @@ class AmqpConnection(ClientConnection):
         elif isinstance(method, m.ConnectionTuneOk) and phase is _ConnectionPhase.TUNING:
             handshake.check_tuning(method)
             self.frame_max = self._input.payload_bytes_max = method.frame_max
-            self._channels_max, self._phase = method.channel_max, _ConnectionPhase.OPENING
+            self._channels_max = method.channel_max
+            self._phase = _ConnectionPhase.OPENING
             self._heartbeat_s = method.heartbeat
             if method.heartbeat:
                 HeartbeatTimer(self, HEARTBEAT, method.heartbeat).start()
@@ -408,7 +413,8 @@ class ClosingSequence:
     """Sends connection.close or close-ok only when the connection has released everything."""
 
     def __init__(self, output: Output) -> None:
-        self.is_released = self.owes_close_ok = False
+        self.is_released = False
+        self.owes_close_ok = False
         self._output = output
         self._failure: m.ConnectionClose | None = None
         self._timeout: asyncio.Timeout | None = None
@@ -416,7 +422,8 @@ class ClosingSequence:
 
     def announce(self, failure: m.ConnectionClose) -> None:
         """A client that has asked to close gets no close-ok, which it would take for success."""
-        self._failure, self.owes_close_ok = failure, False
+        self._failure = failure
+        self.owes_close_ok = False
 
     def hurry(self, within_s: float) -> None:
         """Limits the time for each remaining step."""

@@ -53,7 +53,8 @@ from quorumq.v1.messaging_pb2 import AckRequest
 
 CONSUMERS_MAX = 10_000  # per connection
 # See `_favour_next`.
-_HEAD_START_S, _HEAD_START_EVERY_S = 0.05, 0.5
+_HEAD_START_S = 0.05
+_HEAD_START_EVERY_S = 0.5
 
 
 class ChannelConsuming:
@@ -73,7 +74,8 @@ class ChannelConsuming:
         self._slices_done = asyncio.Event()
         self._stall_watches = KeyedTasks(self._parts.tasks, "stall watch")
         self._ack_watch = AckWatch(self.ledger, self._timed_out)
-        self._is_closed = self._has_new_prefetch = False
+        self._is_closed = False
+        self._has_new_prefetch = False
         self._last_polled: tuple[str, MessageSource | None] = "", None
         self._head_starts = 0
         self._next_head_start_at = 0.0
@@ -128,7 +130,8 @@ class ChannelConsuming:
     def describe(self, info: pb.ChannelInfo) -> None:
         info.consumer_prefetch = _limit(self.ledger.consumer_prefetch) or 0
         info.channel_prefetch = self.ledger.channel_prefetch
-        info.consumer_count, info.held_messages = len(self._consumers), self.held_messages
+        info.consumer_count = len(self._consumers)
+        info.held_messages = self.held_messages
 
     def consumers(self) -> Iterator[ConsumerState]:
         """Also yields a poller for each queue whose messages the channel holds without a
@@ -136,7 +139,8 @@ class ChannelConsuming:
         running = self._consumers.values()
         for one in running:
             state = self._state(pb.CONSUMER_KIND_PUSH, one.queue)
-            state.name, state.is_exclusive = one.tag, one.is_exclusive
+            state.name = one.tag
+            state.is_exclusive = one.is_exclusive
             state.priority = max(0, min(one.priority, 255))
             if not one.is_auto_ack:
                 state.held_messages = one.unacknowledged
@@ -303,7 +307,8 @@ class ChannelConsuming:
         self.resume()
 
     async def _consume(self, method: m.BasicConsume) -> None:
-        connection, name = self.channel.connection, self.channel.queue_name(method.queue)
+        connection = self.channel.connection
+        name = self.channel.queue_name(method.queue)
         tag = method.consumer_tag or self._parts.new_name("amq.ctag")
         if tag in self._consumers:
             raise errors.not_allowed(f"attempt to reuse consumer tag '{tag}'")
@@ -319,8 +324,10 @@ class ChannelConsuming:
         else:
             refuse_stream_options(method, resource)
         consumer = ChannelConsumer(self.channel, self.ledger, queue, tag, is_auto_ack=method.no_ack)
-        consumer.priority, consumer.on_cancelled = priority, self._consumer_ended
-        consumer.on_many_held, consumer.is_exclusive = self._watch, method.exclusive
+        consumer.priority = priority
+        consumer.on_cancelled = self._consumer_ended
+        consumer.on_many_held = self._watch
+        consumer.is_exclusive = method.exclusive
         consumer.own_timeout_ms = ack_timeout_ms(method.arguments.get(CONSUMER_TIMEOUT))
         try:
             consumption = await self._parts.api.consuming.consume(
@@ -335,13 +342,15 @@ class ChannelConsuming:
         if self._is_closed:
             consumption.cancel()
             return
-        consumer.consumption, consumer.source = consumption, consumption.source
+        consumer.consumption = consumption
+        consumer.source = consumption.source
         self._restore_prefetches()
         self._consumers[tag] = consumer
         self._parts.api.ack_timeouts.add(self._ack_watch, consumer)
         connection.consumer_count += 1
         if replies is not None:
-            self._reply_consumer, self.reply_address = consumer, replies.name
+            self._reply_consumer = consumer
+            self.reply_address = replies.name
         if not method.nowait:
             self.channel.send_method(m.BasicConsumeOk(consumer_tag=tag))
         if consumer.ended is None:
@@ -406,10 +415,12 @@ class ChannelConsuming:
         if consumer.ended is None:
             self._departed.append(consumer.queue)
         if consumer is self._reply_consumer:
-            self._reply_consumer = self.reply_address = None
+            self._reply_consumer = None
+            self.reply_address = None
 
     async def _get(self, method: m.BasicGet) -> None:
-        connection, name = self.channel.connection, self.channel.queue_name(method.queue)
+        connection = self.channel.connection
+        name = self.channel.queue_name(method.queue)
         queue = await find_queue(self._parts.api, connection, name)
         polled = {self._last_polled[1]} if self._last_polled[0] == name else set()
         if self._slices or self._unflushed.keys() - polled:  # `take` flushes its own source.

@@ -21,7 +21,8 @@ class PartialMessage:
         self.method = method
         self.properties = b""
         self.body = bytearray()
-        self.body_size = self.missing_bytes = 0
+        self.body_size = 0
+        self.missing_bytes = 0
         self.held_bytes = len(method)
 
     @property

@@ -38,11 +38,14 @@ NODE_UNACKNOWLEDGED_MAX = 1_000_000
 # A consumer that holds this many messages is watched; see `watch_for_stall`.
 WATCHED_FROM = 10_000
 
-_CHEAP_BYTES_MAX, _BYTES_PER_CONVERTED_BYTE = 1_024, 8
-_DELIVER, _GET_OK = b"\x00\x3c\x00\x3c", b"\x00\x3c\x00\x47"
+_CHEAP_BYTES_MAX = 1_024
+_BYTES_PER_CONVERTED_BYTE = 8
+_DELIVER = b"\x00\x3c\x00\x3c"
+_GET_OK = b"\x00\x3c\x00\x47"
 _TAG = struct.Struct(">Q?")  # the delivery tag and `redelivered`
 # These end one frame and begin the next. A content header begins with class, weight and body size.
-_TO_HEADER, _TO_BODY = struct.Struct(">cBHIHHQ"), struct.Struct(">cBHI")
+_TO_HEADER = struct.Struct(">cBHIHHQ")
+_TO_BODY = struct.Struct(">cBHI")
 
 Delivery = tuple["ChannelConsumer", Any]  # the consumer and the receipt
 
@@ -71,7 +74,8 @@ class ChannelDeliveries(DeliveryLedger[Delivery]):
         self.is_settling = False
         self.last_tag = 0
         self.consumer_prefetch = NO_PREFETCH_LIMIT
-        self.channel_prefetch = self.unacknowledged = 0
+        self.channel_prefetch = 0
+        self.unacknowledged = 0
         self.favoured: ChannelConsumer | None = None
         self._resume = resume
 
@@ -103,7 +107,9 @@ class ChannelConsumer:
         self.is_auto_ack = is_auto_ack
         self.is_exclusive = False
         self.own_timeout_ms: int | None = None
-        self.priority = self.unacknowledged = self.settled = 0
+        self.priority = 0
+        self.unacknowledged = 0
+        self.settled = 0
         self.prefetch = self.first_prefetch = ledger.consumer_prefetch
         self.on_many_held: Callable[[ChannelConsumer], None] | None = None
         self.consumption: Consumption | None = None
@@ -186,7 +192,8 @@ class ChannelConsumer:
         address, properties, body = outgoing(
             record, delivery_count=count if self._shows_count else 0, queue=self._queue_name
         )
-        ledger, number = self._ledger, self._channel.number
+        ledger = self._ledger
+        number = self._channel.number
         tag = ledger.last_tag = ledger.last_tag + 1
         if not self.is_auto_ack:
             ledger.outstanding[tag] = self, receipt
@@ -208,13 +215,15 @@ async def watch_for_stall(
     Any of several limits may be the cause, some of them at the queue's leader. A consumer that is
     merely slow continues, because each settlement makes room.
     """
-    stalled_s, before = 0, (0, 0)
+    stalled_s = 0
+    before = (0, 0)
     while is_watched():
         now = consumer.unacknowledged, consumer.settled
         if now == before and consumer.wanted() and await _has_ready(consumer):
             stalled_s += _CHECK_S
         else:
-            stalled_s, before = 0, now
+            stalled_s = 0
+            before = now
         if stalled_s >= STALLED_S_MAX and is_watched():
             text = (
                 f"consumer '{consumer.tag}' has {consumer.unacknowledged} unacknowledged messages,"

@@ -44,7 +44,8 @@ _PROTOCOL_PREFIX = protocol_data(WireProtocol.AMQP, b"")
 _EXPIRATION = re.compile(rb"[+-]?[0-9]+")
 # The broker appends headers of its own, and the properties add some.
 _TABLE_HEADERS_MAX = HEADERS_MAX - 100
-_MANDATORY, _IMMEDIATE = 1, 2
+_MANDATORY = 1
+_IMMEDIATE = 2
 
 
 class PublishEnvelope(NamedTuple):

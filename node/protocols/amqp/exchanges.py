@@ -39,7 +39,8 @@ class Exchanges:
         self._connection = connection
 
     async def declare(self, method: m.ExchangeDeclare) -> None:
-        context, routing = self._connection.new_context(), self._api.routing
+        context = self._connection.new_context()
+        routing = self._api.routing
         if not (method.passive or method.type in DECLARABLE_TYPES):
             raise precondition_failed(f"unknown exchange type '{method.type}'")
         name = named_exchange(method.exchange)
@@ -60,7 +61,8 @@ class Exchanges:
             await routing.declare_exchange(request, context)
 
     async def delete(self, exchange: str, *, if_unused: bool = False) -> None:
-        name, context = named_exchange(exchange), self._connection.new_context()
+        name = named_exchange(exchange)
+        context = self._connection.new_context()
         what = resource("exchange", name, context.namespace)
         if name.startswith(RESERVED_PREFIX):
             raise access_refused(f"deletion of system {what} not allowed")

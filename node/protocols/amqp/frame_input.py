@@ -42,24 +42,28 @@ class FrameInput(FrameBuffer):
 
     def protocol_header(self) -> bytes | None:
         """Takes the first bytes of the connection, if they have arrived."""
-        data, size = self._data + self._later, len(PROTOCOL_HEADER)
+        data = self._data + self._later
+        size = len(PROTOCOL_HEADER)
         if len(data) < size:
             return None
-        self._data, self._later = data[size:], bytearray()
+        self._data = data[size:]
+        self._later = bytearray()
         return data[:size]
 
     def _take_frames(self, data: bytes, at: int, intake: Intake) -> tuple[int, bool]:
         channels = self.channels
         unpack = FRAME_HEAD.unpack_from
         end = len(data)
-        published, frames_left = 0, self._frames_left
+        published = 0
+        frames_left = self._frames_left
         while at < end and frames_left > 0 and not intake.is_stopped:
             start = at + 7
             if start > end:
                 self._needed = 7
                 break
             kind, number, size = unpack(data, at)
-            size_max, stop = self.payload_bytes_max, start + size
+            size_max = self.payload_bytes_max
+            stop = start + size
             if size > size_max or kind not in _KINDS:
                 what = (
                     f"frame_too_large, {size} > {size_max}" if kind in _KINDS else "unknown_frame"
@@ -69,7 +73,8 @@ class FrameInput(FrameBuffer):
                 self._needed = size + 8
                 break
             frames_left -= 1
-            payload, channel = data[start:stop], channels.get(number)
+            payload = data[start:stop]
+            channel = channels.get(number)
             if (
                 channel is not None
                 and channel.is_direct

@@ -5,7 +5,10 @@ from __future__ import annotations
 import struct
 
 PROTOCOL_HEADER = b"AMQP\x00\x00\x09\x01"
-METHOD_FRAME, HEADER_FRAME, BODY_FRAME, HEARTBEAT_FRAME = 1, 2, 3, 8
+METHOD_FRAME = 1
+HEADER_FRAME = 2
+BODY_FRAME = 3
+HEARTBEAT_FRAME = 8
 FRAME_END = b"\xce"
 FRAME_HEAD = struct.Struct(">BHI")  # type, channel and payload size
 FRAME_OVERHEAD = FRAME_HEAD.size + len(FRAME_END)

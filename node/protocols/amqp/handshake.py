@@ -130,7 +130,8 @@ def _credentials(mechanism: str, response: bytes) -> Credentials | None:
         fields = decode_table(response, _LOGIN_VALUES_MAX)
     except MalformedTable:
         fields = {}
-    user, password = fields.get("LOGIN"), fields.get("PASSWORD")
+    user = fields.get("LOGIN")
+    password = fields.get("PASSWORD")
     if not (isinstance(user, str) and isinstance(password, str)):
         raise RequestRefused("UNAUTHENTICATED", "the AMQPLAIN message is malformed")
     return credentials_of(user, password)

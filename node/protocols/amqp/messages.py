@@ -124,7 +124,8 @@ def _foreign_properties(record: Record) -> bytes:
     if record.HasField("key"):
         table[KEY_HEADER] = text_or_bytes(record.key)
     for header in record.headers:
-        flag, value = _HEADER_PROPERTIES.get(header.name), field_value(header)
+        flag = _HEADER_PROPERTIES.get(header.name)
+        value = field_value(header)
         # Consumers trust the property user_id, which only the AMQP port verifies.
         is_property = flag is not BasicProperty.USER_ID and isinstance(value, str)
         if flag is not None and is_property and len(header.value) <= SHORT_STRING_BYTES_MAX:

@@ -34,7 +34,8 @@ class AmqpMethod:
 
     def __init_subclass__(cls, *, name: str, ids: tuple[int, int]) -> None:
         made: Any = dataclass(kw_only=True)(cls)
-        cls.NAME, cls.IDS = name, ids
+        cls.NAME = name
+        cls.IDS = ids
         cls.FIELDS = tuple((one.name, str(one.type)) for one in fields(made))
         METHODS[ids] = cls
 
@@ -45,7 +46,8 @@ def method_frame(channel: int, method: AmqpMethod) -> bytes:
 
 def encode_method(method: AmqpMethod) -> bytes:
     """Returns the payload of a method frame."""
-    data, bit = bytearray(_IDS.pack(*method.IDS)), 0
+    data = bytearray(_IDS.pack(*method.IDS))
+    bit = 0
     for name, kind in method.FIELDS:
         value = getattr(method, name)
         if kind == "bool":
@@ -83,14 +85,16 @@ def decode_method(payload: bytes) -> AmqpMethod:
 
 def _decode_fields(method: type[AmqpMethod], payload: bytes) -> dict[str, Any]:
     values: dict[str, Any] = {}
-    at, bit = _IDS.size, 0
+    at = _IDS.size
+    bit = 0
     for name, kind in method.FIELDS:
         if kind == "bool":
             at += not bit
             values[name] = bool(payload[at - 1] >> bit & 1)
             bit += 1
             continue
-        start, bit = at, 0
+        start = at
+        bit = 0
         at += _INTEGER_BYTES.get(kind) or (1 if kind == "str" else 4)
         values[name] = number = int.from_bytes(payload[start:at])
         if kind not in _INTEGER_BYTES:

@@ -53,7 +53,8 @@ _LAYOUT = [
 
 def split_properties(raw: bytes) -> PropertyValues:
     """Takes the property flags and the property list of a content header. Raises MalformedTable."""
-    flags, at = int.from_bytes(raw[:2]), 2
+    flags = int.from_bytes(raw[:2])
+    at = 2
     if flags & 0b11:
         raise MalformedTable("the basic class has no such property")
     values = {}
@@ -69,7 +70,8 @@ def split_properties(raw: bytes) -> PropertyValues:
 
 def within_frame(fields: list[bytes]) -> bytes:
     """Omits the fields that do not fit, because properties cannot span frames."""
-    room, kept = _TABLE_BYTES_MAX, []
+    room = _TABLE_BYTES_MAX
+    kept = []
     for field in fields:
         if len(field) <= room:
             room -= len(field)

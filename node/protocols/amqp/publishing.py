@@ -187,7 +187,8 @@ class ChannelPublishing:
         self._publisher.add((message,), tag)
 
     def _return_frames(self, method: bytes, properties: bytes, body: bytes) -> bytes:
-        number, exchange_and_key = self._channel.number, method[6:-1]
+        number = self._channel.number
+        exchange_and_key = method[6:-1]
         content = content_frames(number, properties, body, self._channel.connection.frame_max)
         return frame(METHOD_FRAME, number, _NO_ROUTE + exchange_and_key) + content
 

@@ -117,7 +117,8 @@ class QueueMethods:
         return info.ready_messages, info.consumers
 
     async def purge(self, channel: ChannelLink, method: m.QueuePurge) -> m.QueuePurgeOk:
-        name, context = channel.queue_name(method.queue), channel.connection.new_context()
+        name = channel.queue_name(method.queue)
+        context = channel.connection.new_context()
         request = pb.PurgeQueueRequest(name=name, namespace=context.namespace)
         owner = channel.connection.queue_owner()
         with rabbitmq_texts("queue", name, context.namespace):
@@ -128,7 +129,8 @@ class QueueMethods:
         return m.QueuePurgeOk(message_count=min(response.purged_messages, _COUNT_MAX))
 
     async def delete(self, channel: ChannelLink, method: m.QueueDelete) -> m.QueueDeleteOk:
-        name, context = channel.queue_name(method.queue), channel.connection.new_context()
+        name = channel.queue_name(method.queue)
+        context = channel.connection.new_context()
         request = pb.DeleteQueueRequest(
             name=name,
             namespace=context.namespace,

@@ -66,7 +66,8 @@ def field_value(header: pb.Header) -> FieldValue:
     """Returns text for an untyped value that is UTF-8, such as that of a Kafka header."""
     if not header.HasField("value"):
         return None
-    data, kind = header.value, header.type
+    data = header.value
+    kind = header.type
     if kind == pb.HEADER_TYPE_BOOL and len(data) == 1:
         return data != b"\x00"
     if len(data) == _INT64.size:

@@ -74,14 +74,18 @@ class _TableReader:
             after = at + 4 + _LENGTH.unpack_from(data, at)[0]
             value = self._sized(kind, at + 4, after, depth) if after <= end else None
         elif (layout := _NUMBERS.get(kind)) is not None:
-            value, after = layout.unpack_from(data, at)[0], at + layout.size
+            value = layout.unpack_from(data, at)[0]
+            after = at + layout.size
         elif kind == _VOID:
-            value, after = None, at
+            value = None
+            after = at
         elif kind == _TIME:
-            value, after = EpochSeconds(_TIMESTAMP.unpack_from(data, at)[0]), at + 8
+            value = EpochSeconds(_TIMESTAMP.unpack_from(data, at)[0])
+            after = at + 8
         elif kind == _FRACTION:
             scale, digits = _DECIMAL.unpack_from(data, at)
-            value, after = Decimal(digits).scaleb(-scale), at + _DECIMAL.size
+            value = Decimal(digits).scaleb(-scale)
+            after = at + _DECIMAL.size
         else:
             raise MalformedTable(f"a table has the unknown field type 0x{kind:02x}")
         if after > end:

@@ -17,7 +17,8 @@ from node.protocols.amqp.parts import AmqpParts, ChannelLink
 from node.protocols.amqp.queues import QueueMethods
 
 RETRY_S_MAX = 30.0
-_PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 1.0
+_PAUSE_S_MIN = 0.05
+_PAUSE_S_MAX = 1.0
 
 T = TypeVar("T")
 
@@ -27,7 +28,8 @@ class TopologyMethods:
 
     def __init__(self, parts: AmqpParts) -> None:
         self._parts = parts
-        self._queues, exchanges = QueueMethods(parts), ExchangeMethods(parts)
+        self._queues = QueueMethods(parts)
+        exchanges = ExchangeMethods(parts)
         self._handlers: dict[type[AmqpMethod], Callable[..., Awaitable[AmqpMethod]]] = {
             m.ExchangeDeclare: exchanges.declare,
             m.ExchangeDelete: exchanges.delete,

@@ -21,7 +21,8 @@ from node.protocols.connection.intake import FrameBuffer, Intake
 AMQP_HEADER = b"AMQP\x00\x01\x00\x00"
 SASL_HEADER = b"AMQP\x03\x01\x00\x00"
 HEADER_BYTES = 8  # of a protocol header, and of a frame's
-AMQP_FRAME, SASL_FRAME = 0, 1
+AMQP_FRAME = 0
+SASL_FRAME = 1
 FRAME_BYTES_MIN = 512
 # A connection lets others have a turn when `WORK.values` has grown by this much.
 WORK_PER_TURN = 8_192

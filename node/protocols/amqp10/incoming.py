@@ -26,7 +26,9 @@ from node.protocols.amqp10.wire import SessionWire
 # A link gets credit for about as many messages as its backlog takes without pausing the whole
 # connection, so that a blocked publisher does not hold back the outcomes of consumers.
 _BACKLOG_BYTES_HIGH = 4 << 20
-_CREDIT_MIN, _FIRST_CREDIT, _CREDIT_MAX = 16, 1_024, 4_096
+_CREDIT_MIN = 16
+_FIRST_CREDIT = 1_024
+_CREDIT_MAX = 4_096
 _TAG_BYTES_MAX = 32
 _ENTRY_BYTES = 128  # A message in the backlog takes this much besides its payload.
 

@@ -41,7 +41,8 @@ from node.protocols.amqp10.sections import (
 from quorumq.v1 import records_pb2 as pb
 from quorumq.v1.queues_pb2 import DeathHistory
 
-_BASIC, _JMS = WireProtocol.AMQP.value, WireProtocol.JMS.value
+_BASIC = WireProtocol.AMQP.value
+_JMS = WireProtocol.JMS.value
 _HEADERS_MAX = HEADERS_MAX - 100  # The broker appends headers of its own.
 _OWN_HEADERS = (DEATHS_HEADER, EXCHANGE_HEADER, EXTRA_KEYS_HEADER)
 _PROPERTY_HEADERS = {
@@ -53,7 +54,8 @@ _PROPERTY_HEADERS = {
     "content_encoding": "content-encoding",
     "group_id": GROUP_HEADER,
 }
-_X_EXCHANGE, _X_ROUTING_KEY = Symbol("x-exchange"), Symbol("x-routing-key")
+_X_EXCHANGE = Symbol("x-exchange")
+_X_ROUTING_KEY = Symbol("x-routing-key")
 ADDED_BYTES_MAX = 1_000  # of the annotations that a consumer adds to a dead letter
 _ADDED_MAX = 100
 _NO_PROPERTIES = Properties()

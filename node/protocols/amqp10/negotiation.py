@@ -27,7 +27,9 @@ from node.protocols.connection.server import ServerParts
 
 IDLE_TIMEOUT_MS_MIN = 100
 _VHOST_PREFIX = "vhost:"
-_SASL_OK, _SASL_REFUSED, _SASL_TRY_LATER = 0, 1, 4
+_SASL_OK = 0
+_SASL_REFUSED = 1
+_SASL_TRY_LATER = 4
 
 
 class Negotiation:

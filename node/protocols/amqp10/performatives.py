@@ -9,7 +9,8 @@ from node.protocols.amqp10.composites import U8, U16, U32, U64, Composite, Field
 from node.protocols.amqp10.errors import Amqp10Error
 
 UINT_MAX = 0xFFFF_FFFF
-SENDER, RECEIVER = False, True
+SENDER = False
+RECEIVER = True
 SENDS_UNSETTLED, SENDS_SETTLED, SENDS_MIXED = range(3)
 SETTLES_FIRST, SETTLES_SECOND = range(2)
 _DESCRIPTION_BYTES_MAX = 360  # An error must fit into the smallest frame, of 512 bytes.

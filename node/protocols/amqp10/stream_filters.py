@@ -39,7 +39,9 @@ _FIELDS = {name.replace("_", "-"): f"p.{name}" for name in amqp_sql.PROPERTY_FIE
 _HAS = "has"  # `has.NAME` tells whether an application property exists, even if it is null.
 _DEFAULT_PRIORITY = 4
 # These estimate the cost of converting and parsing a message.
-_MESSAGE_US, _VALUE_US, _BYTES_PER_US = 40, 2, 500
+_MESSAGE_US = 40
+_VALUE_US = 2
+_BYTES_PER_US = 500
 
 _Test = Callable[[Values], bool]
 

@@ -22,7 +22,8 @@ SMALL_REQUEST_BYTES = 64 << 10  # A connection may always have one such request 
 # After this long, a large request that is not a produce gives way to those that wait for memory.
 LINGERING_S = 15.0
 
-INFLATIONS_MAX, USER_INFLATIONS_MAX = 4, 2
+INFLATIONS_MAX = 4
+USER_INFLATIONS_MAX = 2
 
 
 class Inflations:
@@ -57,7 +58,8 @@ class RequestPools:
     """
 
     def __init__(self) -> None:
-        self._producing, self._other = UserShares(PRODUCING_BYTES_MAX), UserShares(OTHER_BYTES_MAX)
+        self._producing = UserShares(PRODUCING_BYTES_MAX)
+        self._other = UserShares(OTHER_BYTES_MAX)
         self._other_since: dict[Requester, float] = {}  # oldest first
         self._waiting: dict[Requester, None] = {}
 

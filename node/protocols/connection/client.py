@@ -35,7 +35,8 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
     closing_log_format: str  # This takes the client's host and the reason.
 
     def __init__(self, server: ProtocolServer, parser: Parser, login_operation: str) -> None:
-        self.server, self.budget = server, server.budget
+        self.server = server
+        self.budget = server.budget
         self.protocol = server.name
         self.since_ms = server.node.wall_ms()
         self._login_operation = login_operation

@@ -44,7 +44,8 @@ def listener_connections_max(open_files_max: int, configured: Mapping[str, int])
     """
     is_equal = any(name.startswith("mqtt") for name in configured)
     names = sorted(configured, key=configured.__getitem__) if is_equal else list(configured)
-    admitted, left = dict(configured), _client_descriptors(open_files_max)
+    admitted = dict(configured)
+    left = _client_descriptors(open_files_max)
     for served, name in enumerate(names):
         shares = len(names) - served + 1 if is_equal else 2
         admitted[name] = min(configured[name], left // shares)

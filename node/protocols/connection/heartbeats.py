@@ -34,7 +34,8 @@ class HeartbeatTimer:
         watches: bool = True,
     ) -> None:
         """A protocol with an interval for each direction uses two timers, with one task each."""
-        self._sends, self._watches = sends, watches
+        self._sends = sends
+        self._watches = watches
         self._connection = connection
         self._frame = frame
         self._interval_s = interval_s
@@ -47,7 +48,8 @@ class HeartbeatTimer:
         self._connection.closed.add_done_callback(lambda _: self._timer.cancel())
 
     def _tick(self) -> None:
-        intake, output = self._connection.intake, self._connection.output
+        intake = self._connection.intake
+        output = self._connection.output
         if self._connection.is_lost:
             return
         self._timer = asyncio.get_running_loop().call_later(self._interval_s / 2, self._tick)

@@ -19,7 +19,8 @@ BACKLOG_BYTES_HIGH = 256 << 10
 # This replaces it while the node holds much input, so that blocked publishers are not evicted.
 SCARCE_BACKLOG_BYTES_HIGH = 8 << 10
 PARTIAL_BYTES_MAX = 64 << 20
-_BACKLOG, _TURN = "backlog", "turn"
+_BACKLOG = "backlog"
+_TURN = "turn"
 
 
 class InputTooLarge(Exception):
@@ -61,8 +62,10 @@ class Intake:
         self._parser = parser
         self._turns = turns
         self._holders: dict[object, None] = {}
-        self._backlog_bytes = self._partial_bytes = 0
-        self._is_ending = self._is_scheduled = False
+        self._backlog_bytes = 0
+        self._partial_bytes = 0
+        self._is_ending = False
+        self._is_scheduled = False
         self._is_counted = True
 
     @property
@@ -77,7 +80,8 @@ class Intake:
         """Advances the connection now, or in its turn if others have kept the event loop busy."""
         if self._turns.is_exhausted:
             self._holders[_TURN] = None
-            self.is_stopped = self._is_scheduled = True
+            self.is_stopped = True
+            self._is_scheduled = True
             self._turns.defer(self._take_turn)
             self.settle()
         else:
@@ -125,7 +129,8 @@ class Intake:
 
     def discard(self) -> None:
         """Drops the input that has not been taken, and all later input."""
-        self.is_discarding = self.is_stopped = True
+        self.is_discarding = True
+        self.is_stopped = True
         self._parser.clear()
 
     def stop_counting(self) -> None:
@@ -228,7 +233,8 @@ class FrameBuffer(ABC):
         if intake.is_stopped or len(self._data) - self._at + len(self._later) < self._needed:
             return False
         if self._later:
-            self._data, self._at = self._data[self._at :] + self._later, 0
+            self._data = self._data[self._at :] + self._later
+            self._at = 0
             self._later = bytearray()
         data = self._data
         self._needed = 0

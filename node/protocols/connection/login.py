@@ -53,7 +53,8 @@ class Login:
         self._turns = server.node.turns
         self._scram: ScramExchange | None = None
         self._held: list[ExitStack] = []
-        self._has_password = self._has_ended = False
+        self._has_password = False
+        self._has_ended = False
 
     @property
     def has_certificate(self) -> bool:
@@ -89,7 +90,8 @@ class Login:
         self.user = context.principal.name
         self.is_complete = True
         if isinstance(credentials, Password):
-            self._has_password, self.user = True, credentials.user
+            self._has_password = True
+            self.user = credentials.user
         if self._has_ended:
             self.end()
 
@@ -125,7 +127,8 @@ class Login:
 
     def detach(self) -> None:
         """Forgets the connection, which has been released."""
-        self.context, self._on_revoked = replace(self.context, origin=Origin), ignore
+        self.context = replace(self.context, origin=Origin)
+        self._on_revoked = ignore
 
     def _context_for(self, credentials: Credentials | None) -> RequestContext:
         return RequestContext(

@@ -55,7 +55,9 @@ class Output:
         self._connection = connection
         self._budget = budget
         self._frames: list[bytes] = []
-        self._size = self._held_bytes = self._charged_bytes = 0
+        self._size = 0
+        self._held_bytes = 0
+        self._charged_bytes = 0
         # These follow frames that are still being encoded, which come first. Each has its size.
         self._later: deque[tuple[Steps[bytes] | bytes, int]] = deque()
         self._later_bytes = 0
@@ -169,7 +171,8 @@ class Output:
             self._connection.resume_output()
 
     def pause(self) -> None:
-        self.is_paused, self.has_room = True, False
+        self.is_paused = True
+        self.has_room = False
 
     def resume(self) -> None:
         self.is_paused = False
@@ -177,18 +180,21 @@ class Output:
         asyncio.get_running_loop().call_soon(self.flush)
 
     def stop_deliveries(self) -> None:
-        self._phase, self.has_room = max(self._phase, _REPLYING), False
+        self._phase = max(self._phase, _REPLYING)
+        self.has_room = False
 
     def close(self) -> None:
         """Closes the socket once the client has been sent everything."""
-        self._phase, self.has_room = max(self._phase, _CLOSING), False
+        self._phase = max(self._phase, _CLOSING)
+        self.has_room = False
         self.flush()
         if not self._later:
             self._transport.close()
 
     def end(self) -> None:
         """Discards what has not been written, and all later output."""
-        self._phase, self.has_room = _ENDED, False
+        self._phase = _ENDED
+        self.has_room = False
         self._frames = []
         self._size = 0
         self._later_bytes = 0

@@ -258,9 +258,11 @@ class PhasedConnection(ClientConnection):
 
     async def _linger(self, within_s: float = inf) -> None:
         """Waits for silence, as closing with unread input resets a socket and can lose output."""
-        received_bytes, rounds = -1, within_s / _QUIET_S
+        received_bytes = -1
+        rounds = within_s / _QUIET_S
         while rounds > 0 and not self.is_lost and received_bytes < self.intake.received_bytes:
-            received_bytes, rounds = self.intake.received_bytes, rounds - 1
+            received_bytes = self.intake.received_bytes
+            rounds = rounds - 1
             await asyncio.sleep(_QUIET_S)
 
     def _on_finished(self, _task: object) -> None:

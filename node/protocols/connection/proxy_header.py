@@ -9,11 +9,13 @@ from typing import NamedTuple
 from node.protocols.connection.networks import unmapped
 
 HEADER_BYTES_MAX = 4_096
-_V1_SIGNATURE, _V2_SIGNATURE = b"PROXY ", b"\r\n\r\n\x00\r\nQUIT\n"
+_V1_SIGNATURE = b"PROXY "
+_V2_SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
 _V1_BYTES_MAX = 107
 _V1_ADDRESSES = re.compile(rb"PROXY TCP([46]) ([\w.:]+) [\w.:]+ ([0-9]{1,5}) [0-9]{1,5}")
 _V2_FIXED_BYTES = 16
-_V2_LOCAL, _V2_PROXY = 0x20, 0x21
+_V2_LOCAL = 0x20
+_V2_PROXY = 0x21
 _V2_ADDRESS_BYTES = {0x11: 4, 0x21: 16}  # TCP over IPv4 and over IPv6
 
 
@@ -72,7 +74,8 @@ def _version_2(data: bytes) -> ProxyHeader | None:
         raise BadProxyHeader(f"its PROXY header has more than {HEADER_BYTES_MAX} bytes")
     if len(data) < size:
         return None
-    width, body = _V2_ADDRESS_BYTES.get(family), data[_V2_FIXED_BYTES:size]
+    width = _V2_ADDRESS_BYTES.get(family)
+    body = data[_V2_FIXED_BYTES:size]
     if command == _V2_LOCAL or width is None:
         return ProxyHeader(size, None)
     if len(body) < 2 * width + 4:

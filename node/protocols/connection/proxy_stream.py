@@ -39,7 +39,8 @@ class ProxyPolicy:
         """Returns None unless the settings enable the PROXY protocol for the listener."""
         if not config.proxy_protocol_networks or listener not in config.proxy_protocol_listeners:
             return None
-        networks, is_optional = config.proxy_protocol_networks, config.proxy_protocol_optional
+        networks = config.proxy_protocol_networks
+        is_optional = config.proxy_protocol_optional
         return cls(listener, networks, is_optional=is_optional)
 
     def log_refusal(self, host: str, why: str) -> None:
@@ -84,7 +85,8 @@ class ProxyStream(asyncio.Protocol, asyncio.Transport):
     def connection_lost(self, error: Exception | None) -> None:
         self._stop_waiting()
         self._protocol.connection_lost(error)
-        self._protocol, self.on_ready = asyncio.Protocol(), lambda: None
+        self._protocol = asyncio.Protocol()
+        self.on_ready = lambda: None
 
     def data_received(self, data: bytes) -> None:
         if self._waiting is None:
@@ -111,7 +113,8 @@ class ProxyStream(asyncio.Protocol, asyncio.Transport):
         self._protocol.resume_writing()
 
     def _begin(self, header: ProxyHeader) -> None:
-        rest, self._received = self._received[header.size :], b""
+        rest = self._received[header.size :]
+        self._received = b""
         self._peer = header.client or self._peer
         self._stop_waiting()
         self.on_ready()

@@ -43,7 +43,8 @@ class ConnectionRegistry:
 
     def add(self, connection: LiveConnection) -> int:
         """Returns the connection's number, which this registry never assigns again."""
-        loop, number = asyncio.get_running_loop(), next(self._ids)
+        loop = asyncio.get_running_loop()
+        number = next(self._ids)
         start = loop.time(), TrafficCounts()
         self._entries[number] = _Entry(connection, start, start)
         if self._timer is None:
@@ -76,7 +77,8 @@ class ConnectionRegistry:
     def _sample(self, due: list[_Entry]) -> None:
         """Samples some of the entries that are due. An empty list begins a new round."""
         loop = asyncio.get_running_loop()
-        due, now = due or list(self._entries.values()), loop.time()
+        due = due or list(self._entries.values())
+        now = loop.time()
         for entry in due[:_SAMPLES_PER_TURN]:
             entry.older, entry.newer = entry.newer, (now, entry.connection.traffic())
         rest = due[_SAMPLES_PER_TURN:]

@@ -135,7 +135,8 @@ class BodyReservations:
         received = reader.received_bytes
         before, checks = self._progress.get(reader, (received, 0))
         if received - before >= LARGE_BODY_BYTES or not reader.is_reading:
-            before, checks = received, 0
+            before = received
+            checks = 0
         self._progress[reader] = before, checks + 1
         if checks >= STALLED_CHECKS:
             reader.abort("it has stalled within a message, and others need the memory")

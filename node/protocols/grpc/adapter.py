@@ -28,7 +28,8 @@ from quorumq.channel import CLUSTER_ID_HEADER, CallFailed, Kind, Method
 # This limits requests without records. It is checked here, because gRPC has only one limit.
 SMALL_REQUEST_BYTES_MAX = 2 << 20
 # A larger request waits for a turn, and above the second size it is counted before it is decoded.
-_QUICK_BYTES_MAX, _UNCOUNTED_BYTES_MAX = 16 << 10, 128 << 10
+_QUICK_BYTES_MAX = 16 << 10
+_UNCOUNTED_BYTES_MAX = 128 << 10
 _BRING_RECORDS = (PRODUCE.path, PRODUCE_STREAM.path, IMPORT_PARTITION.path, IMPORT_INSTANCES.path)
 
 _QUIET_S = 0.05
@@ -113,7 +114,8 @@ class GrpcAdapter:
         return behaviour
 
     def _bidi(self, handler: Handler) -> Callable[..., Any]:
-        method, function = handler.method, handler.function
+        method = handler.method
+        function = handler.function
 
         async def behaviour(requests: AsyncIterator[bytes], context: GrpcCall) -> None:
             try:
@@ -157,7 +159,8 @@ class GrpcAdapter:
         cancels the calls that it has not dispatched, whose callers cannot tell that nothing was
         done."""
         loop = asyncio.get_running_loop()
-        until, seen = loop.time() + within_s, -1
+        until = loop.time() + within_s
+        seen = -1
         while seen != self._begun and loop.time() < until:
             seen = self._begun
             await asyncio.sleep(_QUIET_S)

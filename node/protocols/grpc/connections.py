@@ -19,7 +19,8 @@ from quorumq.v1.connections_pb2 import ConnectionInfo
 
 _SWEEP_EVERY_S = 30.0
 _REFUSAL_S = 0.1  # A refused connection stays open this long, so that its call gets the status.
-_GOODBYE_STEP_S, _GOODBYE_STEPS_MAX = 0.05, 10
+_GOODBYE_STEP_S = 0.05
+_GOODBYE_STEPS_MAX = 10
 
 
 class GrpcConnection(LiveConnection):
@@ -64,7 +65,8 @@ class GrpcConnections:
         self._users: dict[str, str] = {}  # of the peers that hold a slot
         self._known: dict[str, tuple[int, ClientActivity]] = {}  # by gRPC's name of the peer
         self._sweeping = asyncio.Lock()
-        self._sweeps_begun = self._last_sweep = 0
+        self._sweeps_begun = 0
+        self._last_sweep = 0
         self.registry.sweeps.append(self._sweep)
 
     def client_of(self, call: GrpcCall) -> ClientActivity:
@@ -89,7 +91,8 @@ class GrpcConnections:
         if not self._slots.fits(user):
             asyncio.get_running_loop().call_later(_REFUSAL_S, self.sockets.disconnect, peer)
         self._slots.take(user)
-        self._users[peer], self._known[peer][1].claim_slot = user, None
+        self._users[peer] = user
+        self._known[peer][1].claim_slot = None
 
     async def run(self) -> None:
         async for _ in every(_SWEEP_EVERY_S):

@@ -36,7 +36,8 @@ _AMBIGUOUS_START = (
 
 def with_legacy_clients(handlers: Mapping[str, Handler]) -> dict[str, Handler]:
     """Returns the handlers by path, with the affected ones wrapped."""
-    service, wrapped = _LegacyService(handlers), dict(handlers)
+    service = _LegacyService(handlers)
+    wrapped = dict(handlers)
     overrides: list[tuple[str, Callable[[bytes], Any] | None, Callable[..., Any] | None]] = [
         (methods.READ.path, messages.decode_read, service.read),
         (methods.LIST_OFFSETS.path, messages.decode_list_offsets, None),

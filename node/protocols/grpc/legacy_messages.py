@@ -123,7 +123,8 @@ def dual_produce_response(response: wire.ProduceStreamResponse) -> wire.ProduceS
     leader without an endpoint, so the error's text, which has the endpoint's number, is moved.
     """
     dual = wire.ProduceStreamResponse(produced=response.produced)
-    produced, outcome = dual.produced, legacy.LegacyProduceOutcome()
+    produced = dual.produced
+    outcome = legacy.LegacyProduceOutcome()
     if produced.HasField("leader"):
         outcome.leader = produced.leader.SerializeToString()
         produced.ClearField("leader")

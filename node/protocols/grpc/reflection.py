@@ -45,6 +45,7 @@ def _register_v1_descriptor() -> None:
     for method in file.service[0].method:
         method.input_type = method.input_type.replace(file.package, _V1_PACKAGE)
         method.output_type = method.output_type.replace(file.package, _V1_PACKAGE)
-    file.name, file.package = "grpc/reflection/v1/reflection.proto", _V1_PACKAGE
+    file.name = "grpc/reflection/v1/reflection.proto"
+    file.package = _V1_PACKAGE
     file.ClearField("options")
     descriptor_pool.Default().Add(file)  # adding an identical file again has no effect

@@ -105,7 +105,8 @@ class ClientRelay:
         task.add_done_callback(lambda _: stream.abort())
 
     async def _serve(self, client: _RelayEnd, stream: asyncio.Transport) -> None:
-        server, name = _RelayEnd(), f"quorumq-{secrets.token_hex(12)}"
+        server = _RelayEnd()
+        name = f"quorumq-{secrets.token_hex(12)}"
         peer = f"unix-abstract:{name}"
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):

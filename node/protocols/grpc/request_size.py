@@ -30,8 +30,10 @@ def check_request(path: str, request: bytes) -> Steps[None]:
     _, service, name = path.split("/")
     pool: Any = descriptor_pool.Default()
     root = pool.FindServiceByName(service).methods_by_name[name].input_type
-    unread, listed = [(root, memoryview(request))], Counter[int]()
-    seen = weight = 0
+    unread = [(root, memoryview(request))]
+    listed = Counter[int]()
+    seen = 0
+    weight = 0
     while unread:
         message, data = unread.pop()
         known = _message_fields(message)

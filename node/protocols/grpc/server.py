@@ -60,7 +60,9 @@ class GrpcServer:
         wall_ms: Callable[[], int],
     ) -> None:
         """Serves the broker API, once the node has found its cluster. Raises StartupError."""
-        node, config, relay = self._node, self._node.config, self._relay
+        node = self._node
+        config = self._node.config
+        relay = self._relay
         note_starters(asyncio.get_running_loop())
         options = server_options(
             calls_max=config.calls_max,

@@ -88,7 +88,8 @@ class DirectSockets:
 
     def disconnect(self, peer: str) -> None:
         """Shuts the socket down. gRPC then cancels its calls and closes the descriptor."""
-        descriptor, address = self._descriptors.get(peer), address_of(peer)
+        descriptor = self._descriptors.get(peer)
+        address = address_of(peer)
         if descriptor is None or self._client_at(descriptor) != address:
             return
         # A thread of gRPC may reuse the number at any time, but not that of a duplicate.

@@ -34,7 +34,8 @@ class HttpAdapter(HttpServer):
             idle_ms=node.config.http_idle_ms,
             on_count=partial(setattr, node.counters, "http_connections_now"),
         )
-        api, sessions = node.api, BrowserSessions(node)
+        api = node.api
+        sessions = BrowserSessions(node)
         self._tasks = TaskGroup("http", on_failure=node.on_failure)
         self._queues = QueueEndpoints(api, self._tasks)
         self._management = ManagementApi(self)

@@ -49,7 +49,8 @@ class BrowserGuard:
 
     def check_origin(self, headers: Mapping[str, str]) -> None:
         """Defeats request forgery. Programs send neither header, and pages cannot change them."""
-        site, origin = headers.get("Sec-Fetch-Site"), headers.get("Origin")
+        site = headers.get("Sec-Fetch-Site")
+        origin = headers.get("Origin")
         # `same-site` is not enough, because it includes every other port of the host.
         is_own = site in (None, "same-origin", "none")
         if is_own and origin is not None:

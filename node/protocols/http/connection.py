@@ -32,7 +32,8 @@ LINE_BYTES_MAX = 32 << 10  # This fits the offsets of 1,000 partitions.
 HEADER_BYTES_MAX = AUTHORIZATION_BYTES_MAX + 100
 REQUEST_HEADERS_MAX = 64
 PATH_SEGMENTS_MAX = 1_000
-_LINES_MAX, _STEP_BYTES = 500, 8 << 10
+_LINES_MAX = 500
+_STEP_BYTES = 8 << 10
 
 
 class HttpClient(LiveConnection):
@@ -44,7 +45,8 @@ class HttpClient(LiveConnection):
         self.peer = (host, port)
         self.since_ms = since_ms
         self.activity = ClientActivity()
-        self.received_bytes = self.sent_bytes = 0
+        self.received_bytes = 0
+        self.sent_bytes = 0
         self._transport = transport
 
     async def note_request(self, request: web.BaseRequest, context: RequestContext) -> None:

@@ -100,7 +100,9 @@ class MonitoringPort:
             if request.method in ("GET", "HEAD"):
                 status, body = await self._pages(request.path)
             else:
-                status, body, headers["Allow"] = 405, b"only GET and HEAD\n", "GET, HEAD"
+                status = 405
+                body = b"only GET and HEAD\n"
+                headers["Allow"] = "GET, HEAD"
             response = web.Response(status=status, body=body, headers=headers)
             response.force_close()
             return response

@@ -134,7 +134,8 @@ def _read_parameters() -> list[JsonObject]:
 
 
 def _session_operations() -> JsonObject:
-    session, login = schema_reference("BrowserSession"), schema_reference("LoginRequest")
+    session = schema_reference("BrowserSession")
+    login = schema_reference("LoginRequest")
     return {
         "get": _operation("session", "GetSession", "Describes the caller.", None, session),
         "post": _operation("session", "Login", "Sets a session cookie.", login, session),

@@ -73,10 +73,12 @@ class RequestPipeline:
         self._executor.shutdown(wait=False, cancel_futures=True)
 
     async def _serve(self, request: web.Request, handler: _Handler) -> web.StreamResponse:
-        transport, loop = request.transport, asyncio.get_running_loop()
+        transport = request.transport
+        loop = asyncio.get_running_loop()
         if transport is None:
             raise asyncio.CancelledError  # aiohttp does the same for a connection lost later.
-        endpoint, begun_at = self._endpoints.get(request.match_info.route), loop.time()
+        endpoint = self._endpoints.get(request.match_info.route)
+        begun_at = loop.time()
         context = request_context(request, transport)
         transfer = BodyTransfer(self._server.budget, transport)
         await client_of(request).note_request(request, context)
@@ -111,12 +113,14 @@ class RequestPipeline:
     async def _call(
         self, endpoint: JsonEndpoint, exchange: Exchange, transport: asyncio.Transport
     ) -> web.Response:
-        request, body = exchange.request, b""
+        request = exchange.request
+        body = b""
         if endpoint.is_guarded:
             self._server.guard.check_origin(request.headers)
         if request.method == "POST":
             check_content_type(request.headers)
-        within_s, cluster_id = timeout_s(request), request.headers.get(CLUSTER_ID_HEADER)
+        within_s = timeout_s(request)
+        cluster_id = request.headers.get(CLUSTER_ID_HEADER)
         self._counters.calls_now += 1
         try:
             self._server.check_node(cluster_id)

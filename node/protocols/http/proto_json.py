@@ -97,7 +97,8 @@ def fill_message(message: Message, document: object, path: str = "") -> None:
     given: dict[str, str] = {}
     for name, value in json_input.as_object(document, path, known).items():
         if value is not None:
-            field, at = known[name], json_input.field_path(path, name)
+            field = known[name]
+            at = json_input.field_path(path, name)
             slot = (field.containing_oneof or field).name
             if given.setdefault(slot, name) != name:
                 raise bad_request(at, f"cannot be set together with {given[slot]}")

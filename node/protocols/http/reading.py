@@ -24,8 +24,10 @@ from quorumq.v1 import messaging_pb2 as pb
 _LOCATE_SHARE = 0.3
 
 PAGE_PARTITIONS_MAX = 1_000
-PAGE_RECORDS, PAGE_RECORDS_MAX = 100, 1_000
-PAGE_BYTES, PAGE_BYTES_MAX = 1 << 20, 4 << 20
+PAGE_RECORDS = 100
+PAGE_RECORDS_MAX = 1_000
+PAGE_BYTES = 1 << 20
+PAGE_BYTES_MAX = 4 << 20
 # A record of this size is still returned alone. The API skips larger ones and reports them.
 MESSAGE_BYTES_MAX = 9 << 20
 
@@ -86,7 +88,8 @@ def _start(given: dict[str, str]) -> tuple[pb.StartPosition, int]:
     if "start_time_ms" in given:
         time_ms = json_input.as_integer(given["start_time_ms"], "start_time_ms")
         return pb.StartPosition(time_ms=time_ms), 0
-    start, earliest = given.get("start", "earliest"), pb.StartPosition(earliest=pb.Earliest())
+    start = given.get("start", "earliest")
+    earliest = pb.StartPosition(earliest=pb.Earliest())
     if start == "earliest":
         return earliest, 0
     if start == "latest":
@@ -149,7 +152,8 @@ def read_endpoint(api: BrokerApi) -> JsonEndpoint:
 
 
 async def _read(api: BrokerApi, exchange: Exchange) -> JsonReply:
-    context, query = exchange.context, parse_query(exchange.request.query.items())
+    context = exchange.context
+    query = parse_query(exchange.request.query.items())
     topic = context.qualify(json_input.as_text(exchange.request.match_info["topic"], "topic"))
     await api.callers.check_read(pb.ReadRequest(topic=topic), context)
     partitions = query.partitions or await _all_partitions(api, topic, context)

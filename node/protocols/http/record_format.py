@@ -74,7 +74,8 @@ def parse_headers(document: object, path: str) -> list[pb.Header]:
 
 
 def _parse_bytes(fields: JsonObject, name: str, path: str) -> bytes | None:
-    text, encoded = fields.get(name), fields.get(f"{name}_base64")
+    text = fields.get(name)
+    encoded = fields.get(f"{name}_base64")
     if encoded is None:
         return None if text is None else json_input.as_utf8(text, f"{path}.{name}")
     if text is not None:
@@ -85,7 +86,8 @@ def _parse_bytes(fields: JsonObject, name: str, path: str) -> bytes | None:
 def _parse_header(document: object, path: str) -> pb.Header:
     fields = json_input.as_object(document, path, _HEADER_FIELDS)
     name = json_input.as_text(fields.get("name"), f"{path}.name")
-    value, at = fields.get("value"), f"{path}.value"
+    value = fields.get("value")
+    at = f"{path}.value"
     if isinstance(value, list | dict):
         raise bad_request(at, "cannot be an array or an object")
     kind = _IMPLIED_TYPES.get(type(value), "BYTES")

@@ -53,7 +53,8 @@ class HttpServer:
         on_count: Callable[[int], object],
     ) -> None:
         """Browsers may address the port by the hosts of `endpoints`."""
-        self.node, config = node, node.config
+        self.node = node
+        config = node.config
         self._proxies = TrustedProxies.of(config)
         self.listener = Listener(
             self._accept,
@@ -69,7 +70,8 @@ class HttpServer:
         self.budget = TransferBudget()
         self.slots = Slots("connections_max", port.connections_max)
         self.active = ActiveRequests()
-        self.is_draining = self._is_refusing = False
+        self.is_draining = False
+        self._is_refusing = False
 
     def new_connection(self) -> asyncio.Protocol:
         raise NotImplementedError

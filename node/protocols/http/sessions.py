@@ -41,7 +41,8 @@ class BrowserSessions:
         This precedes reading the body, so that unknown callers cannot make the node buffer and
         parse megabytes. Raises RequestRefused.
         """
-        request, mode = exchange.request, self._callers.auth_mode
+        request = exchange.request
+        mode = self._callers.auth_mode
         if mode is AuthMode.DISABLED:
             return
         if "Authorization" not in request.headers and (secret := self._secret(request)):
@@ -50,10 +51,12 @@ class BrowserSessions:
             await self._callers.authenticate(operation, exchange.context)
 
     async def _describe(self, exchange: Exchange) -> JsonReply:
-        request, context = exchange.request, exchange.context
+        request = exchange.request
+        context = exchange.context
         if self._callers.auth_mode is AuthMode.DISABLED:
             return self._reply(context)
-        has_header, secret = "Authorization" in request.headers, self._secret(request)
+        has_header = "Authorization" in request.headers
+        secret = self._secret(request)
         try:
             if secret and not has_header:
                 await self._callers.resume("GetSession", secret, context)

@@ -46,7 +46,8 @@ class KafkaBrokers:
 
     def all(self, *, with_unreachable: bool = True) -> dict[int, BrokerAddress]:
         """Returns the nodes by id, in ascending order."""
-        own_id, own_endpoint = self._node_id, self._advertised
+        own_id = self._node_id
+        own_endpoint = self._advertised
         # The catalog learns this node's address up to a second after it has started.
         found = {own_id: _address(own_id, own_endpoint, "")}
         listeners = self._api.admin.topology.listeners(self.listener)

@@ -126,7 +126,8 @@ def parse_request(frame: bytes | memoryview, routes: Mapping[int, KafkaRoute]) -
 
 def long_body(request: ParsedRequest) -> Steps[Any]:
     """Returns the decoded body of a request that `is_long`. Raises MalformedRequest."""
-    kind, version = request.route.request, request.version
+    kind = request.route.request
+    version = request.version
     decoder = RequestDecoder(request.body, version, is_flexible=kind.flexible_version_q(version))
     try:
         return (yield from decoder.steps(kind._struct, kind))

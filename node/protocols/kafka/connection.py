@@ -85,7 +85,8 @@ class KafkaConnection(PipelinedConnection):
         super().shut_down(within_s)
 
     def _start_frames(self) -> bool:
-        login, elements = self.login, 0
+        login = self.login
+        elements = 0
         while (head := self._frames.head()) is not None:
             if elements > STEP_ELEMENTS:
                 self.intake.yield_turn()
@@ -112,7 +113,8 @@ class KafkaConnection(PipelinedConnection):
                 self.run(Exchange(size), self._serve_bare, bytes(frame))
             else:
                 request = parse_request(frame, self._routes)
-                route, elements = request.route, elements + request.elements
+                route = request.route
+                elements = elements + request.elements
                 # Later requests would overtake one that is still being decoded.
                 overlaps = route.overlaps and not request.is_long
                 exchange = Exchange(size, traffic, overlaps, route.cancels_on_close)
@@ -142,7 +144,8 @@ class KafkaConnection(PipelinedConnection):
             throttle_ms,
             lambda: self.is_congested,
         )
-        error_name, self.activity.name = "", request.client_id[:NAME_LENGTH_MAX]
+        error_name = ""
+        self.activity.name = request.client_id[:NAME_LENGTH_MAX]
         try:
             body = await self._work.run(long_body(request)) if request.is_long else request.body
             response = await self._handler(route)(call, body)
@@ -154,7 +157,8 @@ class KafkaConnection(PipelinedConnection):
                 exchange.reply = await encode_response(request, response, throttle_ms(), self._work)
             exchange.is_last = self._sasl.has_failed
         except Exception as failure:
-            error_name, exchange.is_last = _CLOSED, True
+            error_name = _CLOSED
+            exchange.is_last = True
             is_ours = isinstance(failure, CloseConnection | MalformedRequest)
             self.log_closing(f"{route.name}: {failure if is_ours else refused_of(failure)}")
         finally:

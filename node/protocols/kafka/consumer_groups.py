@@ -37,7 +37,8 @@ from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 
 _ConsumerGroup = wire.ConsumerGroupDescribeResponse.DescribedGroup
 _ShareGroup = wire.ShareGroupDescribeResponse.DescribedGroup
-_CLASSIC_MEMBER, _CONSUMER_MEMBER = 0, 1
+_CLASSIC_MEMBER = 0
+_CONSUMER_MEMBER = 1
 _invalid = partial(GroupRefused, GroupError.INVALID_REQUEST)
 
 
@@ -133,7 +134,8 @@ async def _consumer_heartbeat_of(call: KafkaCall, request: Any) -> GroupHeartbea
 
 
 async def _consumer_member(call: KafkaCall, member: EpochMember) -> Any:
-    profile, kind = member.profile, _ConsumerGroup.Member.Assignment
+    profile = member.profile
+    kind = _ConsumerGroup.Member.Assignment
     await call.pace(5 + len(profile.names) + len(member.assigned) + len(member.target))
     # As in Kafka, a partition counts as assigned until the member has given it up.
     held = {topic: frozenset(numbers) for topic, numbers in member.held.items()}

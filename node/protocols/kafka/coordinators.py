@@ -16,7 +16,8 @@ from node.protocols.kafka.group_errors import FAILURES, group_code
 from node.protocols.kafka.routes import SUCCESS, KafkaCall, KafkaModule, KafkaRoute
 from node.protocols.kafka.transactions import transaction_code
 
-_GROUP_KEY, _TRANSACTION_KEY = 0, 1
+_GROUP_KEY = 0
+_TRANSACTION_KEY = 1
 _FIRST_BATCHED_VERSION = 4
 _TIMEOUT_MS = 5_000
 

@@ -270,7 +270,8 @@ class KafkaFetch(KafkaModule):
     ) -> list[bytes]:
         """Returns the encoded batches of one partition that fit, and advances its offset."""
         batches: list[bytes] = []
-        start, allows_zstd = one.offset, call.version >= _FIRST_ZSTD_VERSION
+        start = one.offset
+        allows_zstd = call.version >= _FIRST_ZSTD_VERSION
         while one.refused is None and one.offset < one.readable_end and room.allows(bytes_max):
             before = one.offset
             try:

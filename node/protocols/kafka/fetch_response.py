@@ -10,12 +10,15 @@ from node.base.work.steps import Steps
 from node.protocols.kafka.batches.batch_format import varint
 from node.protocols.kafka.errors import KafkaCode
 
-_FIRST_LOG_START_VERSION, _FIRST_SESSION_VERSION = 5, 7
-_FIRST_PREFERRED_REPLICA_VERSION, _FIRST_FLEXIBLE_VERSION = 11, 12
+_FIRST_LOG_START_VERSION = 5
+_FIRST_SESSION_VERSION = 7
+_FIRST_PREFERRED_REPLICA_VERSION = 11
+_FIRST_FLEXIBLE_VERSION = 12
 _PARTITION = struct.Struct(">ihqq")
 # A transport writes one large part faster than many small ones.
 _JOINED_BYTES_MAX = 16 << 10
-_QUICK_ROWS, _ROW_US = 1_000, 2
+_QUICK_ROWS = 1_000
+_ROW_US = 2
 
 
 class FetchAnswer(NamedTuple):

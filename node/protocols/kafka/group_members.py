@@ -206,7 +206,8 @@ def owned_partitions(metadata: bytes) -> dict[str, frozenset[int]]:
 
 
 def parse_assignment(data: bytes) -> GroupAssignment:
-    assignment, reader = GroupAssignment(data=data), _Reader(data)
+    assignment = GroupAssignment(data=data)
+    reader = _Reader(data)
     with suppress(struct.error):
         reader.number(_VERSION)
         for topic, partitions in reader.topics(has_partitions=True):
@@ -229,7 +230,8 @@ class _Reader:
     """Raises struct.error at bytes that do not parse."""
 
     def __init__(self, data: bytes) -> None:
-        self._data, self._at = data, 0
+        self._data = data
+        self._at = 0
 
     def number(self, layout: struct.Struct) -> int:
         value: int = layout.unpack_from(self._data, self._at)[0]

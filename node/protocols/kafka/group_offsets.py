@@ -84,7 +84,8 @@ class KafkaGroupOffsets(KafkaModule):
     async def _write(
         self, call: KafkaCall, request: Any, claim: MemberClaim, enlist: Enlist | None = None
     ) -> _Failures:
-        group, offsets = request.group_id, await _offsets_of(call, request)
+        group = request.group_id
+        offsets = await _offsets_of(call, request)
         failures: dict[PartitionName, Failure] = {}
         try:
             for names in _parts(list(offsets)):
@@ -98,12 +99,14 @@ class KafkaGroupOffsets(KafkaModule):
     async def _read(
         self, call: KafkaCall, request: Any, names: Sequence[PartitionName]
     ) -> tuple[dict[PartitionName, CommittedOffset], dict[PartitionName, Failure]]:
-        group, claim = request.group_id, None
+        group = request.group_id
+        claim = None
         if call.version >= _FIRST_EPOCH_VERSION:
             claim = MemberClaim(request.member_id or "", None, request.member_epoch)
         if request.topics is None:
             return await self._groups.fetch_offsets(group, None, call.context, claim)
-        offsets, failures = dict[PartitionName, CommittedOffset](), dict[PartitionName, Failure]()
+        offsets = dict[PartitionName, CommittedOffset]()
+        failures = dict[PartitionName, Failure]()
         for part in _parts(names):
             found, failed = await self._groups.fetch_offsets(group, part, call.context, claim)
             offsets |= found
@@ -131,7 +134,8 @@ class KafkaGroupOffsets(KafkaModule):
             kinds = entry, entry.OffsetFetchResponsePartition
             code, topics = await self._fetch_group(call, request, request.require_stable, kinds)
             return OffsetFetchResponse(error_code=code, topics=topics)
-        group, groups = OffsetFetchResponse.OffsetFetchResponseGroup, []
+        group = OffsetFetchResponse.OffsetFetchResponseGroup
+        groups = []
         entry = group.OffsetFetchResponseTopics
         kinds = entry, entry.OffsetFetchResponsePartitions
         # A group that is named twice is answered once, since each answer can be large.
@@ -153,7 +157,8 @@ class KafkaGroupOffsets(KafkaModule):
             codes = dict(await call.rows((n, group_code(call, why)) for n, why in failures.items()))
             for staged in [name for name, one in offsets.items() if not one.is_stable]:
                 if requires_stable:
-                    offsets[staged], codes[staged] = _NO_OFFSET, KafkaCode.UNSTABLE_OFFSET_COMMIT
+                    offsets[staged] = _NO_OFFSET
+                    codes[staged] = KafkaCode.UNSTABLE_OFFSET_COMMIT
                 elif offsets[staged].offset < 0:
                     del offsets[staged]
         except FAILURES as why:
@@ -216,7 +221,8 @@ async def _offsets_of(call: KafkaCall, request: Any) -> dict[PartitionName, Comm
     def pairs() -> Iterator[tuple[PartitionName, CommittedOffset]]:
         for topic in request.topics:
             for one in topic.partitions:
-                metadata, epoch = one.committed_metadata or "", one.committed_leader_epoch
+                metadata = one.committed_metadata or ""
+                epoch = one.committed_leader_epoch
                 offset = CommittedOffset(one.committed_offset, metadata, leader_epoch=epoch)
                 yield (_full_name(topic.name), one.partition_index), offset
 
@@ -236,7 +242,8 @@ async def _response(kind: Any, call: KafkaCall, request: Any, failures: _Failure
     partition_entry = getattr(topic_entry, f"{kind.__name__}Partition")
     results = []
     for topic in request.topics:
-        name, indexes = _full_name(topic.name), (one.partition_index for one in topic.partitions)
+        name = _full_name(topic.name)
+        indexes = (one.partition_index for one in topic.partitions)
         partitions = await call.rows(
             partition_entry(partition_index=n, error_code=group_code(call, failures.get((name, n))))
             for n in indexes

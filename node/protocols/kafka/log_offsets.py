@@ -24,8 +24,12 @@ from node.protocols.kafka.topic_lookup import find_topic
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 
-LATEST, EARLIEST, MAX_TIMESTAMP = -1, -2, -3
-EARLIEST_LOCAL, LATEST_TIERED, EARLIEST_PENDING_UPLOAD = -4, -5, -6
+LATEST = -1
+EARLIEST = -2
+MAX_TIMESTAMP = -3
+EARLIEST_LOCAL = -4
+LATEST_TIERED = -5
+EARLIEST_PENDING_UPLOAD = -6
 _FIRST_VERSIONS = {
     MAX_TIMESTAMP: 7,
     EARLIEST_LOCAL: 8,
@@ -33,7 +37,8 @@ _FIRST_VERSIONS = {
     EARLIEST_PENDING_UPLOAD: 11,
 }
 _LIST_TIMEOUT_MS = 5_000
-_DELETE_TIMEOUT_MS_MIN, _DELETE_TIMEOUT_MS_MAX = 1_000, 60_000
+_DELETE_TIMEOUT_MS_MIN = 1_000
+_DELETE_TIMEOUT_MS_MAX = 60_000
 _ListedTopic = ListOffsetsResponse.ListOffsetsTopicResponse
 _DeletedTopic = DeleteRecordsResponse.DeleteRecordsTopicResult
 
@@ -120,7 +125,8 @@ class KafkaLogOffsets(KafkaModule):
         return DeleteRecordsResponse(topics=results)
 
     async def _delete_in_partition(self, call: KafkaCall, name: str, wanted: Any) -> Any:
-        partition, offset = wanted.partition_index, wanted.offset
+        partition = wanted.partition_index
+        offset = wanted.offset
         row = partial(_DeletedTopic.DeleteRecordsPartitionResult, partition_index=partition)
         try:
             topic = checked_name(name, partition)

@@ -32,7 +32,8 @@ class RequestDecoder:
 
     def steps(self, struct: Any, kind: Any, *, is_nested: bool = False) -> Steps[Any]:
         """Returns an instance of `kind`, without its tagged fields, which no handler reads."""
-        version, fields = self._version, {}
+        version = self._version
+        fields = {}
         for field in struct.untagged_fields(version):
             if not field.is_array():
                 fields[field.name] = self._value(field)
@@ -46,7 +47,9 @@ class RequestDecoder:
         return kind(version=version, **fields)
 
     def _element(self, array: Any) -> Steps[Any]:
-        inner, check, start = array.array_of, self._check, self._at
+        inner = array.array_of
+        check = self._check
+        start = self._at
         yield _ELEMENT_US
         if not array.is_struct_array():
             return self._value(inner, is_element=True)
@@ -80,7 +83,9 @@ class ResponseEncoder:
         return self._parts
 
     def _struct(self, struct: Any, item: Any) -> Steps[None]:
-        version, is_flexible, out = self._version, self._is_flexible, self._out
+        version = self._version
+        is_flexible = self._is_flexible
+        out = self._out
         for field in struct.untagged_fields(version):
             value = getattr(item, field.name)
             if not (field.is_array() and value):
@@ -96,7 +101,9 @@ class ResponseEncoder:
             struct.tagged_fields(version).encode_into(item, out, version=version)
 
     def _element(self, array: Any, element: Any) -> Steps[None]:
-        inner, version, is_flexible = array.array_of, self._version, self._is_flexible
+        inner = array.array_of
+        version = self._version
+        is_flexible = self._is_flexible
         count = count_elements(element) if array.is_struct_array() else 0
         yield _ELEMENT_US * (1 + min(count, STEP_ELEMENTS))
         if not array.is_struct_array():

@@ -62,7 +62,8 @@ class MetadataRequests(KafkaModule):
 
     def _listed_brokers(self, brokers: KafkaBrokers) -> list[BrokerAddress]:
         """Returns the nodes that are reachable, or were until a moment ago."""
-        now, known = asyncio.get_running_loop().time(), self._listed_until
+        now = asyncio.get_running_loop().time()
+        known = self._listed_until
         self._listed_until = {node_id: until for node_id, until in known.items() if until > now}
         self._listed_until.update(dict.fromkeys(brokers.live(), now + LOST_BROKER_S))
         return [b for b in brokers.all().values() if b.node_id in self._listed_until]
@@ -143,7 +144,8 @@ class MetadataRequests(KafkaModule):
         )
         call.limit_time(_CREATION_MS)
         config = new_configs({}, partitions=self._config.kafka_default_partitions).settings
-        created, refusals = [], {}
+        created = []
+        refusals = {}
         for name in islice(missing, CREATIONS_MAX):
             try:
                 request = pb.CreateTopicRequest(name=topic_name(name), config=config)

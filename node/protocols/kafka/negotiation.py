@@ -108,12 +108,14 @@ class SaslRequests:
         elif request.mechanism not in SASL_MECHANISMS:
             code = call.fail(KafkaCode.UNSUPPORTED_SASL_MECHANISM)
         else:
-            self.mechanism, self.is_bare = request.mechanism, call.version == 0
+            self.mechanism = request.mechanism
+            self.is_bare = call.version == 0
         self.has_failed = bool(code)
         return SaslHandshakeResponse(error_code=code, mechanisms=list(SASL_MECHANISMS))
 
     async def authenticate(self, call: KafkaCall, request: Any) -> Any:
-        code, message = KafkaCode.ILLEGAL_SASL_STATE, "no SASL exchange is in progress"
+        code = KafkaCode.ILLEGAL_SASL_STATE
+        message = "no SASL exchange is in progress"
         if self.mechanism and not self._login.is_complete:
             try:
                 answer = await self.step(request.auth_bytes)
@@ -123,6 +125,7 @@ class SaslRequests:
                 if refused.error.retriable:
                     call.fail(refused)
                     raise CloseConnection(refused.error.message) from None
-                code, message = KafkaCode.SASL_AUTHENTICATION_FAILED, refused.error.message
+                code = KafkaCode.SASL_AUTHENTICATION_FAILED
+                message = refused.error.message
         self.has_failed = True
         return SaslAuthenticateResponse(error_code=call.fail(code), error_message=message)

@@ -41,8 +41,10 @@ from node.v1 import wire_pb2 as wire
 
 # The size of a request accounts for batches that transcoding enlarges by up to this factor.
 _GROWTH_MAX = 4
-_TIMEOUT_MS_MIN, _TIMEOUT_MS_MAX = 1_000, int(HOLD_S * 1000)
-_FIRST_SERVED_VERSION, _FIRST_ZSTD_VERSION = 3, 7
+_TIMEOUT_MS_MIN = 1_000
+_TIMEOUT_MS_MAX = int(HOLD_S * 1000)
+_FIRST_SERVED_VERSION = 3
+_FIRST_ZSTD_VERSION = 7
 # From this version on, a batch adds its partition to its transaction (KIP-890).
 _FIRST_ENLISTING_VERSION = 12
 # Other work gets a turn after this many partitions of a request, however small their batches are.
@@ -80,9 +82,11 @@ class _PendingBatch:
         if isinstance(why, KafkaRefused):
             self.code, self.message = why.code, str(why)
         elif why.reason == "BAD_NAME":
-            self.code, self.message = KafkaCode.UNKNOWN_TOPIC_OR_PARTITION, why.error.message
+            self.code = KafkaCode.UNKNOWN_TOPIC_OR_PARTITION
+            self.message = why.error.message
         else:
-            self.code, self.message = code_of(why), why.error.message
+            self.code = code_of(why)
+            self.message = why.error.message
 
     def name_records(self, faults: dict[int, str]) -> None:
         row = _PartitionResponse.BatchIndexAndErrorMessage
@@ -239,7 +243,8 @@ class KafkaProduce(KafkaModule):
         sequence: SelfFencedSequence | None,
     ) -> asyncio.Future[wire.ProduceResponse]:
         """A batch that has grown keeps its reservation until its partition's budget counts it."""
-        target, user = pending.target, call.context.principal.name
+        target = pending.target
+        user = call.context.principal.name
         assert target is not None
         may_be_large = header.attributes & CODEC_MASK or len(data) > LARGE_BODY_BYTES
         async with self._inflations.reserved(user) if may_be_large else nullcontext():
@@ -277,7 +282,8 @@ class KafkaProduce(KafkaModule):
         self, call: KafkaCall, order: ProduceOrder, pending: _PendingBatch, received_at: float
     ) -> None:
         """Waits for a batch's outcome, and resends the batch if it has met a sequence gap."""
-        key, sequence = pending.key, pending.sequence
+        key = pending.key
+        sequence = pending.sequence
         if pending.answered is not None:
             try:
                 response = await pending.answered

@@ -82,7 +82,8 @@ class ProduceOrder:
             if is_gap(response := await resend(sequence)) and failure.is_retried:
                 raise RequestRefused("OUTCOME_UNKNOWN", "an earlier batch must be retried first")
             return response
-        loop, pause_s = asyncio.get_running_loop(), _FIRST_PAUSE_S
+        loop = asyncio.get_running_loop()
+        pause_s = _FIRST_PAUSE_S
         while is_gap(response := await resend(sequence)):
             if (left_s := received_at + GAP_WAIT_S - loop.time()) <= 0:
                 break

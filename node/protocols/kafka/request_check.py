@@ -18,7 +18,8 @@ STEP_ELEMENTS = 1_000  # Checking and decoding these takes a few milliseconds.
 TAGS_MAX = 100  # of one structure
 _COPIED_BYTES_MAX = 128 << 20
 
-_INT16, _INT32 = Struct(">h"), Struct(">i")
+_INT16 = Struct(">h")
+_INT32 = Struct(">i")
 _SIZES = {"bool": 1, "int8": 1, "int16": 2, "uint16": 2, "int32": 4, "bitfield": 4}
 _SIZES |= {"int64": 8, "float64": 8, "uuid": 16}
 

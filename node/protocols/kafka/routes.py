@@ -68,7 +68,8 @@ class KafkaCall:
 
     async def rows(self, rows: Iterable[T]) -> list[T]:
         """Collects what a generator makes from the elements of a request, at that pace."""
-        source, found = iter(rows), list[T]()
+        source = iter(rows)
+        found = list[T]()
         while True:
             found += (step := list(islice(source, _ROWS_PER_TURN)))
             await self.pace(1 + len(step))

@@ -24,7 +24,8 @@ CATCH_UP_S = 1.0
 NAMES_MAX = 10_000  # A cluster has no more topics than this.
 _NAMES_PER_TURN = 500
 # Kafka treats a timeout of 0 as a request to return early, and still makes the change.
-_TIMEOUT_MS_MIN, _TIMEOUT_MS_MAX = 5_000, 120_000
+_TIMEOUT_MS_MIN = 5_000
+_TIMEOUT_MS_MAX = 120_000
 # In an administrative request, it is the controller that has no leader.
 _ADMIN_CODES = dict.fromkeys(LEADERLESS, KafkaCode.REQUEST_TIMED_OUT)
 _CLUSTER_DENIED = dict.fromkeys(DENIED, KafkaCode.CLUSTER_AUTHORIZATION_FAILED)

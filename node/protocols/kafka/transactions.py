@@ -26,7 +26,9 @@ from node.protocols.kafka.errors import DENIED, KafkaCode, code_of
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 
-_FIRST_FENCED_VERSION, _FIRST_FENCED_INIT_VERSION, _FIRST_BUMPING_VERSION = 2, 4, 5
+_FIRST_FENCED_VERSION = 2
+_FIRST_FENCED_INIT_VERSION = 4
+_FIRST_BUMPING_VERSION = 5
 _STEP_MS = 10_000
 _PARTITIONS_PER_TURN = 100
 _AddedTopic = wire.AddPartitionsToTxnResponse.AddPartitionsToTxnTopicResult
@@ -117,7 +119,8 @@ class KafkaTransactions(KafkaModule):
         self, call: KafkaCall, topics: Any
     ) -> tuple[dict[tuple[str, int], KafkaCode], list[tuple[str, int]]]:
         """Returns the errors by Kafka's names, and the other partitions by their full names."""
-        codes, names = {}, []
+        codes = {}
+        names = []
         call.limit_time(_STEP_MS)
         for topic in topics:
             refusal: KafkaCode | None = None
@@ -155,7 +158,8 @@ class KafkaTransactions(KafkaModule):
         return KafkaCode.NONE
 
     async def _end(self, call: KafkaCall, request: Any) -> Any:
-        raises_epoch, joined = call.version >= _FIRST_BUMPING_VERSION, self._joined.get(call.closed)
+        raises_epoch = call.version >= _FIRST_BUMPING_VERSION
+        joined = self._joined.get(call.closed)
         number = 0
         if not raises_epoch and joined is not None and joined.producer == producer_of(request):
             number = joined.number

@@ -37,7 +37,8 @@ class MqttConnection(PhasedConnection):
     """Serves MQTT over TCP. A subclass can put a layer between the packets and the socket."""
 
     closing_log_format = "closing the MQTT connection of %s: %a"
-    answers_max, unread_bytes_max = RECEIVE_MAX, UNREAD_BYTES_MAX
+    answers_max = RECEIVE_MAX
+    unread_bytes_max = UNREAD_BYTES_MAX
 
     def __init__(self, server: ProtocolServer) -> None:
         self._packets = PacketParser()
@@ -49,7 +50,8 @@ class MqttConnection(PhasedConnection):
         self._keep_alive: KeepAlive | None = None
         self._ping_search: asyncio.TimerHandle | None = None
         self._error: MqttError | None = None
-        self._is_awake = self._is_terminated = False
+        self._is_awake = False
+        self._is_terminated = False
 
     # --- what the conversation and the session use
 
@@ -76,7 +78,8 @@ class MqttConnection(PhasedConnection):
 
     def take_subscribes(self) -> list[Subscribe]:
         """Returns some of the SUBSCRIBE packets that directly follow the current packet."""
-        packets, room = list[Subscribe](), _JOINED_BYTES_MAX
+        packets = list[Subscribe]()
+        room = _JOINED_BYTES_MAX
         while (packet := self._packets.next_subscribe(room)) is not None:
             packets.append(packet)
             room -= self._packets.packet_bytes
@@ -292,7 +295,10 @@ class MqttConnection(PhasedConnection):
     def release(self) -> None:
         """Devices reconnect often, so a connection must not wait for the garbage collector."""
         super().release()
-        self._conversation = self._session = self._keep_alive = self._error = None
+        self._conversation = None
+        self._session = None
+        self._keep_alive = None
+        self._error = None
         for part in (self.login, self.intake, self.output):
             part.detach()
 

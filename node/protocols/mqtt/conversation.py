@@ -63,7 +63,8 @@ class Conversation:
             await self._authenticate(packet)
 
     async def _authenticate(self, packet: Connect | Auth) -> None:
-        connection, method = self._connection, self._method
+        connection = self._connection
+        method = self._method
         if method is None:
             raise protocol_error("CONNECT named no authentication method")
         exchange = self._exchange or handshake.SaslExchange(connection.new_login(), method)
@@ -82,7 +83,8 @@ class Conversation:
         else:
             assert self.session is not None
             connection.login.end()
-            connection.login, self._exchange = exchange.login, None
+            connection.login = exchange.login
+            self._exchange = None
             self.session.client.renew(exchange.login.new_context())
             connection.send(self.encoder.auth(Reason.SUCCESS, method, data))
 

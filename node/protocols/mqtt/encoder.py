@@ -111,7 +111,8 @@ class Encoder:
         message, packet_id, is_duplicate = delivery
         assert message is not None
         first = 0x30 | is_duplicate << 3 | message.qos << 1 | message.retain
-        topic, rest = message.topic, packet_id.to_bytes(2) if message.qos else b""
+        topic = message.topic
+        rest = packet_id.to_bytes(2) if message.qos else b""
         if not self.is_v5:
             return _packet(first, string(topic) + rest + message.payload)
         values = list(_message_properties(message, now_ms))

@@ -19,7 +19,8 @@ RECEIVE_MAX = 1_024  # A client may have this many unacknowledged messages.
 
 def request_of(packet: Connect, level: int, random_bytes: Callable[[int], bytes]) -> ConnectRequest:
     """Assigns a client id if there is none. Raises MqttError."""
-    found, client_id = packet.properties, packet.client_id
+    found = packet.properties
+    client_id = packet.client_id
     is_v5 = level == V5
     if level == V31 and not client_id:
         raise MqttError(Reason.CLIENT_IDENTIFIER_NOT_VALID, "MQTT 3.1 needs a client id")
@@ -29,7 +30,8 @@ def request_of(packet: Connect, level: int, random_bytes: Callable[[int], bytes]
     if len(client_id.encode()) > CLIENT_ID_BYTES_MAX:
         text = f"a client id can have at most {CLIENT_ID_BYTES_MAX} bytes"
         raise MqttError(Reason.CLIENT_IDENTIFIER_NOT_VALID, text)
-    client_id, will = client_id or f"auto{random_bytes(9).hex()}", None
+    client_id = client_id or f"auto{random_bytes(9).hex()}"
+    will = None
     if (stated := packet.will) is not None:
         message = message_in(stated, stated.topic, client_id, 0)
         will = Will(message, stated.properties.get(Property.WILL_DELAY, 0), ttl_ms_of(stated))
@@ -93,7 +95,8 @@ class SaslExchange:
         """Returns the data for the client. The last step completes `login`."""
         if packet.properties.get(Property.AUTHENTICATION_METHOD) != self.method:
             raise protocol_error("the authentication method differs from that of CONNECT")
-        is_first, self._has_begun = not self._has_begun, True
+        is_first = not self._has_begun
+        self._has_begun = True
         expected = Reason.REAUTHENTICATE if is_first else Reason.CONTINUE_AUTHENTICATION
         if isinstance(packet, Auth) and packet.reason != expected:
             raise protocol_error(f"AUTH has the reason 0x{packet.reason:02X}, not 0x{expected:02X}")

@@ -14,7 +14,8 @@ from node.protocols.mqtt.reasons import MqttError, Reason, malformed, protocol_e
 T = TypeVar("T")
 
 # A longer SUBSCRIBE or UNSUBSCRIBE is decoded and executed in parts, so that no step takes long.
-PART_FILTERS_MAX, PART_BYTES = 1_000, 64 << 10
+PART_FILTERS_MAX = 1_000
+PART_BYTES = 64 << 10
 V31, V311, V5 = 3, 4, 5  # the protocol levels
 _BRIDGE = 0x80  # Mosquitto's bridges add this to a level below 5.
 _LEVELS = {b"MQIsdp": (V31, V31 | _BRIDGE), b"MQTT": (V311, V311 | _BRIDGE, V5)}
@@ -120,7 +121,8 @@ _ACKNOWLEDGEMENTS = {0x40: Kind.PUBACK, 0x50: Kind.PUBREC, 0x62: Kind.PUBREL, 0x
 
 def protocol_level(reader: Reader) -> tuple[int, bool]:
     """Reads the beginning of CONNECT. Returns the level, and whether the client is a bridge."""
-    name, level = reader.binary(), reader.byte()
+    name = reader.binary()
+    level = reader.byte()
     if name not in _LEVELS:
         raise malformed("the protocol is not MQTT")
     if level not in _LEVELS[name]:
@@ -139,7 +141,8 @@ def without_unused_flags(first: int) -> int:
 
 def decode_connect(reader: Reader, level: int) -> Connect:
     is_v5 = level == V5
-    flags, keep_alive_s = reader.byte(), reader.short()
+    flags = reader.byte()
+    keep_alive_s = reader.short()
     if level == V31:  # It ignores the reserved flag, and the options of a missing will.
         flags &= 0xFE if flags & 0x04 else 0xC2
     will_qos = flags >> 3 & 3
@@ -150,7 +153,8 @@ def decode_connect(reader: Reader, level: int) -> Connect:
     found = reader.properties(_OF_CONNECT) if is_v5 else {}
     if Property.AUTHENTICATION_DATA in found and Property.AUTHENTICATION_METHOD not in found:
         raise protocol_error("authentication data needs an authentication method")
-    client_id, will = reader.string(), None
+    client_id = reader.string()
+    will = None
     if flags & 0x04:
         of_will = reader.properties(_OF_WILL) if is_v5 else {}
         will = Publish(reader.string(), reader.binary(), will_qos, bool(flags & 0x20), 0, of_will)
@@ -211,7 +215,8 @@ def decode_subscribe(reader: Reader, is_v5: bool, is_bridge: bool) -> Iterator[S
     found = reader.properties((Property.SUBSCRIPTION_ID,)) if is_v5 else {}
 
     def read_request() -> SubscribeRequest:
-        topic_filter, options = reader.string(), reader.byte()
+        topic_filter = reader.string()
+        options = reader.byte()
         if options & (0xC0 if is_v5 else 0xFC):
             raise malformed("a reserved bit of the subscription options is set")
         if options & 3 == 3 or options >> 4 == 3:

@@ -32,7 +32,8 @@ class PacketParser:
         self.level = 0  # This stays 0 until a supported version is known.
         self.bytes_max = CONNECT_BYTES_MAX
         # These describe the packet that is incomplete, or else the one that was returned last.
-        self.first_byte = self.packet_bytes = 0
+        self.first_byte = 0
+        self.packet_bytes = 0
         self._is_bridge = False
         self._parts: Iterator[Subscribe | Unsubscribe] | None = None  # the rest of that packet
         self._buffer = bytearray()
@@ -51,14 +52,16 @@ class PacketParser:
         self._buffer += data
 
     def clear(self) -> None:
-        self._buffer, self._searched = bytearray(), 0
+        self._buffer = bytearray()
+        self._searched = 0
         self._parts = None
 
     def next_packet(self) -> Packet | None:
         """Returns None if the next packet is incomplete. Raises MqttError."""
         if self._parts is not None:
             return self._next_part(self._parts)
-        buffer, self.packet_bytes = self._buffer, 0
+        buffer = self._buffer
+        self.packet_bytes = 0
         if len(buffer) < 2:
             return None
         self.first_byte = first = buffer[0]

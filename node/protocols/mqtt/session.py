@@ -127,7 +127,8 @@ class Session:
     # --- messages from the client
 
     def _publish(self, packet: Publish, size: int) -> Blocking | None:
-        topic, expires_at_ms = packet.topic, 0
+        topic = packet.topic
+        expires_at_ms = 0
         if packet.properties:
             topic = self._aliases.topic_of(packet)
             expires_at_ms = (ttl_ms := ttl_ms_of(packet)) and self._wall_ms() + ttl_ms
@@ -192,7 +193,8 @@ class Session:
             self._connection.advance_soon()
 
     def _send_answers(self) -> None:
-        answers, connection = self.answers, self._connection
+        answers = self.answers
+        connection = self._connection
         while answers:
             outcome, kind, packet_id, size = answers[0]
             if isinstance(outcome, asyncio.Future):

@@ -78,7 +78,8 @@ def translate_permission(
     user: str, namespace: str, *, configure: str = "", write: str = "", read: str = ""
 ) -> TranslatedPermission:
     """Takes RabbitMQ's three regular expressions."""
-    found, gaps = {}, []
+    found = {}
+    gaps = []
     for right, expression in (("configure", configure), ("write", write), ("read", read)):
         if (patterns := patterns_of(expression)) is None:
             problem = f"The {right} pattern {expression} is not a list of names and prefixes."

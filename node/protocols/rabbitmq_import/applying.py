@@ -99,12 +99,14 @@ class TopologyImporter:
             self._fill_report()
 
     async def _topology(self) -> None:
-        routing, planner = self.client.routing, self._planner
+        routing = self.client.routing
+        planner = self._planner
         exchanges = await routing.list_exchanges()
         queues = await self._existing_queues()
         policies = PolicyImporter(self.client.policies, self.plan, self.report, planner)
         await policies.store()  # A policy may choose the replicas of a new queue.
-        new_exchanges, new_queues = [], []
+        new_exchanges = []
+        new_queues = []
         async for exchange in PacedItems(self.plan.exchanges, _ITEMS_PER_TURN):
             item, namespace, config = await policies.with_folded_exchange(exchange)
             info = ExchangeInfo(name=item.name, namespace=namespace, config=config)
@@ -178,7 +180,8 @@ class TopologyImporter:
         return {*current, *(item.name for item, _ in self._planner.changes if item.kind == "user")}
 
     async def _permissions(self, users: set[Hashable]) -> None:
-        security, planner = self.client.security, self._planner
+        security = self.client.security
+        planner = self._planner
         entries = defaultdict(list)
         for entry in await security.list_acls():
             entries[entry.principal].append(entry)
@@ -193,7 +196,8 @@ class TopologyImporter:
             await replace_acls(planner, security, current, permission.entries, _permission_item)
 
     def _fill_report(self) -> None:
-        report, planner = self.report, self._planner
+        report = self.report
+        planner = self._planner
         for kind, count in planner.unchanged.items():
             report.count(kind, "unchanged", count)
         for item, change in planner.changes:

@@ -214,8 +214,10 @@ class ImportPlan:
             self._report.note(item, f"The argument {name} has no effect.", advice)
 
     def _add_binding(self, definition: Definition) -> None:
-        source, target = definition.get("source", str), definition.get("destination", str)
-        kind, key = definition.get("destination_type", str), definition.get("routing_key", str, "")
+        source = definition.get("source", str)
+        target = definition.get("destination", str)
+        kind = definition.get("destination_type", str)
+        key = definition.get("routing_key", str, "")
         if kind not in ("queue", "exchange"):
             raise InvalidDefinitions(
                 f"{definition.place}: destination_type must be queue or exchange"
@@ -250,7 +252,8 @@ class ImportPlan:
             if (planned := planned_policy(item, given, namespace, self._report, compiler)) is None:
                 continue
             kind, _, name = item.name.partition(".")
-            owner, policy = ImportItem(kind, item.vhost, name), planned.policy
+            owner = ImportItem(kind, item.vhost, name)
+            policy = planned.policy
             is_own = (item.name, policy.pattern) == own_policy_identity(kind, name)
             if is_own and owner in self.defined and not policy.is_operator:
                 self.own_policies[owner] = policy

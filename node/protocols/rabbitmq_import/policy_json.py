@@ -90,8 +90,10 @@ EFFECTIVE_KEYS = frozenset((*_NUMBERS, *_NAMES, *_CHOICES, "max-age"))
 
 def policy_of(given: Definition, namespace: str, name: str, *, is_operator: bool) -> pb.Policy:
     """Raises InvalidDefinitions for a malformed policy, and ValueError for an invalid value."""
-    pattern, definition = given.get("pattern", str), given.table("definition")
-    apply_to, priority = given.get("apply-to", str, "all"), given.get("priority", int, 0)
+    pattern = given.get("pattern", str)
+    definition = given.table("definition")
+    apply_to = given.get("apply-to", str, "all")
+    priority = given.get("priority", int, 0)
     if apply_to not in TARGETS:
         raise InvalidDefinitions(f"{given.place}: apply-to cannot be {apply_to!r}")
     matching = given.get("matching", str, "rabbitmq")

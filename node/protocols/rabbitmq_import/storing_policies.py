@@ -94,7 +94,8 @@ class PolicyImporter:
         self, planned: PlannedPolicy, current: pb.Policy | None, change: Change
     ) -> bool:
         """Returns False if the policy is left out."""
-        item, namespace = planned.item, planned.policy.namespace
+        item = planned.item
+        namespace = planned.policy.namespace
         if planned.pattern_fault:
             reason = f"the pattern of {item.name} {planned.pattern_fault}"
             self._fold_reasons.setdefault(namespace, reason)
@@ -120,7 +121,8 @@ class PolicyImporter:
     async def _store(
         self, planned: PlannedPolicy, current: pb.Policy | None, change: Change
     ) -> bool:
-        item, policy = planned.item, planned.policy
+        item = planned.item
+        policy = planned.policy
         if current is not None and changes_only_matching(current, policy):
             checked = await self._kind.store(policy, validate_only=True)
             if checked.impact.may_delete_data:

@@ -71,7 +71,8 @@ class RedisConnection(ClientConnection):
         self._commands = CommandParser()
         super().__init__(server, self._commands, _LOGIN_OPERATION)
         self.session = ClientSession(self, shared)
-        self._table, self._xadd = shared.table, shared.table[b"XADD"]
+        self._table = shared.table
+        self._xadd = shared.table[b"XADD"]
         self._counted = server.counted
         self._replies: deque[asyncio.Future[Reply]] = deque()
         self._running: Command | None = None  # All of `_replies` belong to this command.
@@ -182,7 +183,8 @@ class RedisConnection(ClientConnection):
 
     def _start_commands(self) -> bool:
         """Returns whether input has to wait."""
-        ready, started = self._commands.ready, 0
+        ready = self._commands.ready
+        started = 0
         self._commands.begin_turn()
         while started < _COMMANDS_PER_TURN:
             if self._is_exclusive or not (self.output.has_room or self._may_add_output()):
@@ -199,7 +201,8 @@ class RedisConnection(ClientConnection):
             if len(ready) > 1 and (count := self._start_run()):
                 started += count
                 continue
-            request, started = ready.popleft(), started + _SINGLE_WEIGHT
+            request = ready.popleft()
+            started = started + _SINGLE_WEIGHT
             if not self._start(request):
                 ready.appendleft(request)
                 return True
@@ -413,7 +416,8 @@ class RedisConnection(ClientConnection):
         self._replies.append(future)
 
     def _send_finished(self, _first: asyncio.Future[Reply]) -> None:
-        replies, finished = self._replies, list[Reply]()
+        replies = self._replies
+        finished = list[Reply]()
         assert self._running is not None
         label = self._running.label
         while replies and replies[0].done():
@@ -441,7 +445,8 @@ class RedisConnection(ClientConnection):
         if replies:
             replies[0].add_done_callback(self._send_finished)
         else:
-            self._is_exclusive = self.session.is_blocked = False
+            self._is_exclusive = False
+            self.session.is_blocked = False
             self._running_ids.clear()
             self._commands.held_bytes = 0
             if self.session.subscriber is not None:
@@ -457,7 +462,8 @@ class RedisConnection(ClientConnection):
 
     def _count_error(self, reply: Reply) -> None:
         if isinstance(reply, Exception):
-            code, errors = error_text(reply).partition(" ")[0], self._counted.errors
+            code = error_text(reply).partition(" ")[0]
+            errors = self._counted.errors
             errors[code] = errors.get(code, 0) + 1
 
     def _write(self, parts: Sequence[bytes]) -> None:

@@ -35,13 +35,18 @@ async def _hello(session: ClientSession, args: Sequence[bytes]) -> Reply:
         version = parse_integer(args[0], "ERR Protocol version is not an integer or out of range")
         if version not in (2, 3):
             raise CommandError("NOPROTO unsupported protocol version")
-    login, name, at = None, None, 1
+    login = None
+    name = None
+    at = 1
     while at < len(args):
-        option, left = args[at].lower(), len(args) - at - 1
+        option = args[at].lower()
+        left = len(args) - at - 1
         if option == b"auth" and left >= 2:
-            login, at = args[at + 1 : at + 3], at + 3
+            login = args[at + 1 : at + 3]
+            at = at + 3
         elif option == b"setname" and left:
-            name, at = _printable(args[at + 1], "Client names"), at + 2
+            name = _printable(args[at + 1], "Client names")
+            at = at + 2
         else:
             raise CommandError(f"ERR Syntax error in HELLO option '{quoted(args[at])}'")
     if login is not None:
@@ -168,7 +173,8 @@ async def _list(session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 
 def _description(session: ClientSession) -> str:
-    client, queued = session.client, session.queued
+    client = session.client
+    queued = session.queued
     host, port = client.peer
     tables = session.subscriber.tables if session.subscriber else {}
     flags = "P" * session.is_subscribed + "x" * (queued is not None) + "b" * session.is_blocked

@@ -94,7 +94,8 @@ async def queue_xadd(
 ) -> asyncio.Future[Reply]:
     """Queues any XADD. No later command of the connection may start meanwhile. It `overlaps` if
     earlier XADDs are unanswered."""
-    key, wanted = args[0], parse_xadd(args)
+    key = args[0]
+    wanted = parse_xadd(args)
     if len(session.writers) >= _WRITERS_MAX:
         session.writers.clear()
     if (opened := await _open(session, key, [wanted], creates=wanted.creates)) is None:
@@ -169,7 +170,8 @@ async def add_atomically(
             await asyncio.sleep(0)
     expiries = () if admit_expiries is None else await admit_expiries()
     if additions or acks or expiries:
-        api, context = session.api, session.new_context()
+        api = session.api
+        context = session.new_context()
         added = await api.stream_entries.add_atomically(
             additions, acks, api.transactions, context, expiries
         )

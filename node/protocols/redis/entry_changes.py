@@ -67,7 +67,8 @@ def parse_deletion(args: Sequence[bytes]) -> tuple[RefPolicy, Sequence[bytes]]:
     at = 0
     while at < len(args):
         check_options(at - len(ids))
-        word, at = args[at].lower(), at + 1
+        word = args[at].lower()
+        at = at + 1
         if word in POLICIES and policy is None:
             policy = POLICIES[word]
         elif word == b"ids" and at < len(args):
@@ -76,7 +77,8 @@ def parse_deletion(args: Sequence[bytes]) -> tuple[RefPolicy, Sequence[bytes]]:
                 raise CommandError(error)
             if count > len(args) - at - 1:
                 raise CommandError("ERR The `numids` parameter must match the number of arguments")
-            ids, at = args[at + 1 : at + 1 + count], at + 1 + count
+            ids = args[at + 1 : at + 1 + count]
+            at = at + 1 + count
         else:
             raise CommandError(SYNTAX)
     if not ids:

@@ -28,7 +28,8 @@ from quorumq.v1 import records_pb2 as pb
 
 T = TypeVar("T")
 
-_JSON, _LAYOUT = WireProtocol.REDIS.value + b"J", WireProtocol.REDIS.value + b"L"
+_JSON = WireProtocol.REDIS.value + b"J"
+_LAYOUT = WireProtocol.REDIS.value + b"L"
 _KEY, _VALUE, _HEADER, _INLINE = b"kvhx"
 _LENGTHS = struct.Struct(">II")
 _HEADERS_MAX = HEADERS_MAX - 100  # A dead letter gains some.
@@ -64,7 +65,8 @@ def record_of(fields: Sequence[bytes]) -> bytes:
 
 def fitting_record(fields: Sequence[bytes], bytes_max: int) -> Steps[bytes]:
     """Returns the same record for fields of any size, but avoids JSON that exceeds `bytes_max`."""
-    body, key = bytearray(b"{"), None
+    body = bytearray(b"{")
+    key = None
     for place, field in enumerate(fields):
         if place % 2 == 0 and field == b"value":
             return (yield from _laid_out(fields))
@@ -96,7 +98,9 @@ def records_of(entries: Sequence[Sequence[bytes]]) -> list[bytes]:
         return list(map(record_of, entries))
     if not (text := b"".join(chain.from_iterable(entries))).isascii() or _needs_escape(text):
         return list(map(record_of, entries))
-    template, record, records = _template(2 * len(names)), pb.Record(protocol_data=_JSON), []
+    template = _template(2 * len(names))
+    record = pb.Record(protocol_data=_JSON)
+    records = []
     for fields in entries:
         record.value = template % tuple(fields)
         records.append(record.SerializeToString())
@@ -121,10 +125,12 @@ def fields_of(data: bytes) -> list[bytes]:
 def uniform_fields(records: Sequence[bytes]) -> list[bytes] | None:
     """Returns the fields of all these small records in one list, if they have the same simple form
     and equally many fields. It parses them as one message, which avoids a loop over them."""
-    merged, count = MergedEntries.FromString(_RECORD_END.join([*records, b""])), len(records)
+    merged = MergedEntries.FromString(_RECORD_END.join([*records, b""]))
+    count = len(records)
     if merged.HasField("key") or merged.headers or len(merged.value) != 2 * count:
         return None
-    values, forms = merged.value[::2], merged.protocol_data[:]
+    values = merged.value[::2]
+    forms = merged.protocol_data[:]
     if not all(values) or any(merged.value[1::2]):
         return None
     if forms == [b""] * count:
@@ -137,7 +143,8 @@ def uniform_fields(records: Sequence[bytes]) -> list[bytes] | None:
 
 def converted_fields(data: bytes, convert: Callable[[list[bytes]], T]) -> Steps[list[T]]:
     """Converts the same fields of a record of any size in runs, and never holds all of them."""
-    record, converted = pb.Record.FromString(data), []
+    record = pb.Record.FromString(data)
+    converted = []
     try:
         for run in _field_runs(record):
             converted.append(convert(run))
@@ -150,7 +157,8 @@ def converted_fields(data: bytes, convert: Callable[[list[bytes]], T]) -> Steps[
 
 def _field_runs(record: pb.Record) -> Iterator[list[bytes]]:
     """Raises _Contradiction, possibly after some runs."""
-    form, headers = record.protocol_data, iter(record.headers)
+    form = record.protocol_data
+    headers = iter(record.headers)
     if form == _JSON:
         yield from _json_runs(record.value)
     elif form.startswith(_LAYOUT) and form != _LAYOUT:
@@ -161,7 +169,8 @@ def _field_runs(record: pb.Record) -> Iterator[list[bytes]]:
 
 
 def _plain_fields(record: pb.Record) -> list[bytes]:
-    fields, headers = [b"key", record.key] if record.HasField("key") else [], record.headers
+    fields = [b"key", record.key] if record.HasField("key") else []
+    headers = record.headers
     if record.HasField("value") or not (fields or headers):
         fields += (b"value", record.value)
     return fields + _header_fields(headers) if headers else fields
@@ -203,7 +212,8 @@ def _template(count: int) -> bytes:
 
 def _json_runs(body: bytes) -> Iterator[list[bytes]]:
     """Yields the strings of a JSON text. A parser for any JSON could not be interrupted."""
-    at = count = 0
+    at = 0
+    count = 0
     begun: list[bytes] = []  # the pieces of a string that earlier windows have not closed
     while at < len(body):
         window = body[at : at + _RUN_BYTES]
@@ -215,12 +225,14 @@ def _json_runs(body: bytes) -> Iterator[list[bytes]]:
                 window = window[:cut]
             window = window.replace(b'\\"', b"\1")
         pieces = window.split(b'"')
-        texts, is_open = pieces[not begun :: 2], len(pieces) % 2 == bool(begun)
+        texts = pieces[not begun :: 2]
+        is_open = len(pieces) % 2 == bool(begun)
         if has_escapes and texts:
             texts = _unescaped(texts)
         rest = [texts.pop()] if is_open else []
         if begun and texts:
-            texts[0], begun = b"".join([*begun, texts[0]]), []
+            texts[0] = b"".join([*begun, texts[0]])
+            begun = []
         begun += rest
         count += len(texts)
         yield texts
@@ -240,14 +252,18 @@ def _unescaped(texts: list[bytes]) -> list[bytes]:
 def _laid_out(fields: Sequence[bytes]) -> Steps[bytes]:
     """Returns a record with the layout form `L`, or without a form if the plain order fits."""
     record, layout = pb.Record(value=b""), bytearray()  # A null value would be a tombstone.
-    has_key = has_value = False
-    headers, rest = record.headers, iter(fields)
+    has_key = False
+    has_value = False
+    headers = record.headers
+    rest = iter(fields)
     for count, (name, value) in enumerate(zip(rest, rest, strict=True), 1):
         if name == b"value" and not has_value:
-            record.value, has_value = value, True
+            record.value = value
+            has_value = True
             layout.append(_VALUE)
         elif name == b"key" and not has_key:
-            record.key, has_key = value, True
+            record.key = value
+            has_key = True
             layout.append(_KEY)
         elif len(name) < 256 and len(headers) < _HEADERS_MAX and (text := _header_name(name)):
             is_text = value.isascii() or (yield from is_utf8(value, _TEXT_BYTES))
@@ -276,9 +292,11 @@ def _layout_runs(
     record: pb.Record, form: bytes, headers: Iterator[pb.Header]
 ) -> Iterator[list[bytes]]:
     fields: list[bytes] = []
-    at, seen = len(_LAYOUT), set[int]()
+    at = len(_LAYOUT)
+    seen = set[int]()
     while at < len(form):
-        letter, at = form[at], at + 1
+        letter = form[at]
+        at = at + 1
         if letter == _HEADER and (header := next(headers, None)) is not None:
             fields += (header.name.encode(), _header_text(header))
         elif letter in (_KEY, _VALUE) and letter not in seen:
@@ -298,7 +316,8 @@ def _layout_runs(
 
 
 def _header_text(header: pb.Header) -> bytes:
-    kind, value = header.type, header.value
+    kind = header.type
+    value = header.value
     if kind <= pb.HEADER_TYPE_STRING:
         return value
     if kind == pb.HEADER_TYPE_BOOL and len(value) == 1:

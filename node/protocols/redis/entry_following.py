@@ -90,9 +90,11 @@ def parse_timeout_ms(text: bytes) -> int:
 
 
 def _parse(args: Sequence[bytes]) -> tuple[int, int | None, list[_Followed]]:
-    count, block_ms = 0, None
+    count = 0
+    block_ms = None
     for at in range(0, len(args), 2):
-        word, left = args[at].lower(), len(args) - at - 1
+        word = args[at].lower()
+        left = len(args) - at - 1
         if word == b"streams" and left:
             return count, block_ms, _parse_streams(args[at + 1 :])
         if word == b"count" and left:
@@ -153,7 +155,8 @@ async def _collect(
             entries = await EntryList(room).read(session, stream.key, request, stream.page)
             pairs += [(stream.key, entries.reply())] if entries.count else []
             room -= entries.size
-        stream.page, stream.position = None, b""
+        stream.page = None
+        stream.position = b""
     return room
 
 

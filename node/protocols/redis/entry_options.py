@@ -25,8 +25,10 @@ from node.protocols.redis.handlers import SYNTAX, CommandError, check_options, p
 POLICIES = {b"keepref": RefPolicy.KEEP, b"delref": RefPolicy.DROP, b"acked": RefPolicy.ACKED}
 
 _DEFAULT_LIMIT = 100 * BLOCK_OFFSETS
-_SMALL_ARGUMENTS_MAX, _SMALL_BYTES_MAX = 2_048, 1 << 20
-_PAIRS_PER_STEP, _HASHED_BYTES = 1_024, 512 << 10
+_SMALL_ARGUMENTS_MAX = 2_048
+_SMALL_BYTES_MAX = 1 << 20
+_PAIRS_PER_STEP = 1_024
+_HASHED_BYTES = 512 << 10
 _PLAIN = NewEntry(b"")
 _XADD_ARITY = "ERR wrong number of arguments for 'xadd' command"
 
@@ -37,15 +39,18 @@ class _Options:
     def __init__(self, args: Sequence[bytes], *, is_xadd: bool) -> None:
         self.at = 1
         self.creates = True
-        self.producer = self.message = b""
+        self.producer = b""
+        self.message = b""
         self.threshold: int | None = None
         self._args = args
-        self._is_by_id = self._is_approximate = False
+        self._is_by_id = False
+        self._is_approximate = False
         self._limit: int | None = None
         self._policy: RefPolicy | None = None
         while self.at < len(args):
             check_options(self.at)
-            word, left = args[self.at].lower(), len(args) - self.at - 1
+            word = args[self.at].lower()
+            left = len(args) - self.at - 1
             if self._trim_option(word, left) or (is_xadd and self._add_option(word, left)):
                 self.at += 1
             elif is_xadd:
@@ -138,12 +143,16 @@ def parse_xadd(args: Sequence[bytes]) -> Xadd:
     if is_plain(args):
         return Xadd(_PLAIN, args[2:])
     options = _Options(args, is_xadd=True)
-    text, fields = args[options.at] if options.at < len(args) else b"*", args[options.at + 1 :]
-    mode, operand = IdMode.AUTOMATIC, b""
+    text = args[options.at] if options.at < len(args) else b"*"
+    fields = args[options.at + 1 :]
+    mode = IdMode.AUTOMATIC
+    operand = b""
     if text.endswith(b"-*") and text.count(b"-") == 1:
-        mode, operand = IdMode.NEXT_SEQUENCE, pack_id(parse_id(text[:-2]))
+        mode = IdMode.NEXT_SEQUENCE
+        operand = pack_id(parse_id(text[:-2]))
     elif text != b"*":
-        mode, operand = IdMode.EXPLICIT, pack_id(parse_id(text))
+        mode = IdMode.EXPLICIT
+        operand = pack_id(parse_id(text))
     if options.producer and operand:
         raise _syntax("IDMP/IDMPAUTO can be used only with auto-generated IDs")
     trim = options.trim(is_required=False)

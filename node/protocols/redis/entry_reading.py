@@ -38,7 +38,8 @@ class EntryList:
     """Collects the pages of one stream for a reply. It `is_cut` if they exceed `bytes_max`."""
 
     def __init__(self, bytes_max: int = REPLY_BYTES_MAX) -> None:
-        self.count = self.size = 0
+        self.count = 0
+        self.size = 0
         self.is_cut = False
         self._bytes_max = bytes_max
         self._pages: list[bytes] = []
@@ -74,7 +75,8 @@ class EntryList:
             else:
                 request.first_id = pack_id(last_id + 1)
             await session.await_room()
-            request.count_max, request.wait_ms = count_max and count_max - self.count, 0
+            request.count_max = count_max and count_max - self.count
+            request.wait_ms = 0
             page = await read_page(session, key, request)
         return self
 
@@ -105,7 +107,8 @@ async def read_page(
 ) -> pb.EntryPage | None:
     """Returns None if the key does not exist. A page that is too large to keep without a
     reservation is returned full but empty, and EntryList reads it again."""
-    api, context = session.api.stream_entries, session.new_context()
+    api = session.api.stream_entries
+    context = session.new_context()
     page = await unless_missing(api.read(*session.stream(key), request, context))
     if page is None or session.has_room or page.ByteSize() <= UNRESERVED_PAGE_BYTES_MAX:
         return page
@@ -116,7 +119,8 @@ async def describe(
     session: Session, key: bytes, entries_max: int = 0
 ) -> pb.EntriesDescription | None:
     """Returns None if the key does not exist."""
-    api, context = session.api.stream_entries, session.new_context()
+    api = session.api.stream_entries
+    context = session.new_context()
     return await unless_missing(
         api.describe(*session.stream(key), context, entries_max=entries_max)
     )

@@ -18,15 +18,19 @@ from node.v1.entries_pb2 import EntryPage
 
 _SMALL_BYTES = 8 << 10
 # A run of similar entries within these limits is encoded without a loop in Python.
-_RUN_ENTRIES_MIN, _RUN_ENTRIES_MAX, _RUN_BYTES_MAX = 4, 128, 64 << 10
+_RUN_ENTRIES_MIN = 4
+_RUN_ENTRIES_MAX = 128
+_RUN_BYTES_MAX = 64 << 10
 
 
 def entry_replies(page: EntryPage) -> Steps[list[bytes]]:
     """Returns `[id, [name, value, ...]]` for each entry, encoded."""
-    replies, all_ids = list[bytes](), page_ids(page)
+    replies = list[bytes]()
+    all_ids = page_ids(page)
     for at in range(0, len(all_ids), _RUN_ENTRIES_MAX):
         run = slice(at, at + _RUN_ENTRIES_MAX)
-        ids, records = all_ids[run], page.records[run]
+        ids = all_ids[run]
+        records = page.records[run]
         size = sum(sizes := list(map(len, records)))
         fits = size <= _RUN_BYTES_MAX and max(sizes) <= _SMALL_BYTES
         if fits and len(ids) >= _RUN_ENTRIES_MIN and (fields := uniform_fields(records)):
@@ -40,16 +44,20 @@ def entry_replies(page: EntryPage) -> Steps[list[bytes]]:
 def _uniform_replies(ids: Sequence[int], fields: list[bytes]) -> list[bytes]:
     """Encodes entries with equally many fields. Each reply joins four lines for its head and id,
     and two for each field: its length and its text."""
-    count, texts = len(fields) // len(ids), list(format_ids(ids))
-    length_line, lines = LENGTH_LINES.__getitem__, fields * 2
-    lines[::2], lines[1::2] = map(length_line, map(len, fields)), fields
+    count = len(fields) // len(ids)
+    texts = list(format_ids(ids))
+    length_line = LENGTH_LINES.__getitem__
+    lines = fields * 2
+    lines[::2] = map(length_line, map(len, fields))
+    lines[1::2] = fields
     heads = repeat(b"*2"), map(length_line, map(len, texts)), texts, repeat(b"*%d" % count)
     entries = zip(*heads, *[iter(lines)] * (2 * count), repeat(b""), strict=False)
     return list(map(b"\r\n".join, entries))
 
 
 def _mixed_replies(ids: Sequence[int], records: Sequence[bytes]) -> Steps[list[bytes]]:
-    replies, cost_us = [], 0
+    replies = []
+    cost_us = 0
     for entry_id, record in zip(ids, records, strict=True):
         if len(record) <= _SMALL_BYTES:
             count, parts = len(fields := fields_of(record)), [b""]
@@ -58,7 +66,8 @@ def _mixed_replies(ids: Sequence[int], records: Sequence[bytes]) -> Steps[list[b
             cost_us += 1 + (count >> 1) + (len(record) >> 8)
         else:
             runs = yield from converted_fields(record, _encoded)
-            count, parts = sum(run[0] for run in runs), [b"", *(run[1] for run in runs)]
+            count = sum(run[0] for run in runs)
+            parts = [b"", *(run[1] for run in runs)]
             cost_us += 10 + len(record) // 500
         text = format_id(entry_id)
         parts[0] = b"*2\r\n$%d\r\n%b\r\n*%d\r\n" % (len(text), text, count)

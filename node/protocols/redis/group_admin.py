@@ -29,11 +29,13 @@ _CREATE_ARGS_MAX = 7
 
 
 async def xgroup_create(session: Session, args: Sequence[bytes]) -> Reply:
-    step, key = GroupStep(kind=GroupStep.KIND_CREATE), args[1]
+    step = GroupStep(kind=GroupStep.KIND_CREATE)
+    key = args[1]
     makes_stream = _parse_options(args, step)
     async with nullcontext() if makes_stream else key_checked_first(session, key, _NO_KEY):
         _parse_position(args, step, is_complete=len(args) <= _CREATE_ARGS_MAX)
-    api, ref = session.api.stream_groups, group_ref(session, key, args[2])
+    api = session.api.stream_groups
+    ref = group_ref(session, key, args[2])
     with requiring_group(key, args[2], _NO_KEY):
         try:
             is_new = await api.create(ref, step, session.new_context())
@@ -48,7 +50,8 @@ async def xgroup_create(session: Session, args: Sequence[bytes]) -> Reply:
 
 
 async def xgroup_setid(session: Session, args: Sequence[bytes]) -> Reply:
-    step, ref = GroupStep(kind=GroupStep.KIND_SET_ID), group_ref(session, args[1], args[2])
+    step = GroupStep(kind=GroupStep.KIND_SET_ID)
+    ref = group_ref(session, args[1], args[2])
     _parse_options(args, step)
     with requiring_group(args[1], args[2], _NO_KEY):
         try:
@@ -80,7 +83,8 @@ async def xgroup_consumer(session: Session, args: Sequence[bytes]) -> Reply:
 
 def _parse_options(args: Sequence[bytes], step: GroupStep) -> bool:
     """Returns whether MKSTREAM is among them."""
-    makes_stream, words = False, iter(args[4:])
+    makes_stream = False
+    words = iter(args[4:])
     for word in words:
         if word.lower() == b"mkstream" and step.kind == GroupStep.KIND_CREATE:
             makes_stream = True

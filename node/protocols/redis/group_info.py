@@ -65,7 +65,8 @@ class _Listed(NamedTuple):
 async def xpending(session: Session, args: Sequence[bytes]) -> Reply:
     if len(args) == 2:
         return await _summary(session, args[0], args[1])
-    query, rest = pb.PendingQuery(), args[2:]
+    query = pb.PendingQuery()
+    rest = args[2:]
     if not 3 <= len(rest) <= 6:
         raise CommandError(SYNTAX)
     if rest[0].lower() == b"idle":
@@ -142,12 +143,14 @@ async def _full_group(
     session: Session, ref: GroupRef, info: pb.GroupInfo, count: int
 ) -> dict[bytes, Reply]:
     wanted = max(count, READ_ENTRIES_MAX) if info.pending <= READ_ENTRIES_MAX else count
-    rows, by_consumer = list[bytes](), dict[bytes, list[bytes]]()
+    rows = list[bytes]()
+    by_consumer = dict[bytes, list[bytes]]()
     async for entry in _list(session, ref, pb.PendingQuery(), wanted):
         rows.append(entry.row(max(0, entry.delivered_at_ms)))
         if entry.delivered_at_ms >= 0:
             by_consumer.setdefault(entry.consumer, []).append(entry.consumer_row())
-    consumers, pace = list[Reply](), WorkPace()
+    consumers = list[Reply]()
+    pace = WorkPace()
     for one in info.consumers:
         await pace.spend(5)
         if len(own := by_consumer.get(one.name, [])[:count]) < min(count, one.pending):
@@ -196,7 +199,8 @@ async def _one_group(session: Session, ref: GroupRef) -> tuple[pb.GroupInfo, int
 
 async def _all_groups(session: Session, key: bytes) -> list[tuple[bytes, GroupRef, pb.GroupInfo]]:
     """Returns the groups sorted by name."""
-    api, ref = session.api.stream_groups, GroupRef(*session.stream(key), "")
+    api = session.api.stream_groups
+    ref = GroupRef(*session.stream(key), "")
     with requiring_group(key, b"", NO_SUCH_KEY):
         groups, _ = await api.info(ref, session.new_context(), with_consumers=False)
     found = [(group_name(name), ref._replace(name=name), info) for name, info in groups.items()]
@@ -218,7 +222,9 @@ async def _list(
         query.first.CopyFrom(id_message(first))
         query.count = min(count - found, _PAGE_ENTRIES)
         page = await session.api.stream_groups.pending(ref, query, session.new_context())
-        ids, names, now_ms = list(ids_of(page.entries)), list(page.names), page.now_ms
+        ids = list(ids_of(page.entries))
+        names = list(page.names)
+        now_ms = page.now_ms
         rows = zip(ids, page.consumers, page.delivered_at_ms, page.delivery_counts, strict=True)
         if (found := found + len(ids)) > LISTED_MAX:
             raise CommandError(_TOO_LONG)

@@ -21,7 +21,8 @@ T = TypeVar("T")
 CONSUMER_NAME_BYTES_MAX = 1_000
 IDS_MAX = 100_000  # in one command
 
-_IDS_PER_STEP, _ID_BYTES = 1_000, 40
+_IDS_PER_STEP = 1_000
+_ID_BYTES = 40
 _USUAL_IDS = re.compile(rb"[0-9]{1,19}-[0-9]{1,19}(?: [0-9]{1,19}-[0-9]{1,19})*+")
 
 

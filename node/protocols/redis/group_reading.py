@@ -61,7 +61,8 @@ class _Options:
             )
         if count > STREAMS_MAX:
             raise CommandError(f"ERR a command reads at most {STREAMS_MAX} streams")
-        self.keys, self.positions = args[at + 1 : at + 1 + count], args[at + 1 + count :]
+        self.keys = args[at + 1 : at + 1 + count]
+        self.positions = args[at + 1 + count :]
 
     def _option(self, args: Sequence[bytes]) -> int:
         """Returns the number of values that the first argument has taken."""
@@ -125,7 +126,8 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
 
 def delivered_entries(outcome: StepReply, step: GroupStep) -> Steps[Reply]:
     """Returns the entries of a read or a claim. Only a history lists deleted ones."""
-    result, replies = outcome.result, outcome.encoded or []
+    result = outcome.result
+    replies = outcome.encoded or []
     for page in () if outcome.encoded else outcome.pages:
         replies += yield from entry_replies(page)
     has_claims = step.kind == GroupStep.KIND_READ_NEW and step.HasField("min_idle_ms")
@@ -136,7 +138,8 @@ def delivered_entries(outcome: StepReply, step: GroupStep) -> Steps[Reply]:
     claims = zip(result.idle_ms, result.delivery_counts, strict=True)
     entries: list[Reply] = []
     for entry_id in islice(ids_of(result.entries), outcome.done):
-        reply, claim = by_id.get(entry_id), next(claims, (0, 0))
+        reply = by_id.get(entry_id)
+        claim = next(claims, (0, 0))
         if reply is not None and has_claims:
             parts = b"*4\r\n", reply[_ARRAY_HEAD_BYTES:], b":%d\r\n:%d\r\n" % claim
             entries.append(EncodedParts(parts))

@@ -62,7 +62,8 @@ _DELETION_MODES = {
     RefPolicy.ACKED: GroupStep.MODE_ACKED,
 }
 
-_COUNT, _COUNT_MAX = 100, INTEGER_MAX // 16
+_COUNT = 100
+_COUNT_MAX = INTEGER_MAX // 16
 _BAD_COUNT = "ERR COUNT must be > 0"
 
 
@@ -98,7 +99,9 @@ async def prepare_xacks(
     If that fails with TRANSACTION_ABORTED, another client may have acknowledged one of the entries,
     so they must all be prepared again.
     """
-    counts, errors, pace = [0] * len(commands), dict[int, Reply](), WorkPace()
+    counts = [0] * len(commands)
+    errors = dict[int, Reply]()
+    pace = WorkPace()
     named: dict[GroupRef, dict[int, int]] = {}  # Each id counts for the first command that has it.
     for place, args in enumerate(commands):
         await pace.spend(NAME_US)
@@ -112,7 +115,8 @@ async def prepare_xacks(
         for entry_id in ids_of(entries) if entries else ():
             places.setdefault(entry_id, place)
             await pace.spend(1)
-    api, requests = session.api.stream_groups, list[AckRequest]()
+    api = session.api.stream_groups
+    requests = list[AckRequest]()
     for ref, places in named.items():
         for ids in slices(list(places), _PREPARED_AT_ONCE):
             if prepared := await unless_missing(api.prepare_ack(ref, ids, session.new_context())):
@@ -133,17 +137,21 @@ async def xnack(session: Session, args: Sequence[bytes]) -> Reply:
 def _parse_nack(args: Sequence[bytes]) -> Steps[GroupStep]:
     if (mode := _NACK_MODES.get(args[0].lower())) is None:
         raise CommandError("ERR mode must be SILENT, FAIL, or FATAL")
-    step, at = GroupStep(kind=GroupStep.KIND_NACK, mode=mode), 1
+    step = GroupStep(kind=GroupStep.KIND_NACK, mode=mode)
+    at = 1
     ids: Sequence[bytes] = ()
     while at < len(args):
         check_options(at - len(ids))
-        word, has_value = args[at].lower(), at + 1 < len(args)
+        word = args[at].lower()
+        has_value = at + 1 < len(args)
         if word == b"force":
-            step.force, at = True, at + 1
+            step.force = True
+            at = at + 1
         elif word == b"retrycount" and has_value:
             if (count := parse_integer(args[at + 1])) < 0:
                 raise CommandError("ERR Invalid RETRYCOUNT value, must be >= 0")
-            step.retry_count, at = count, at + 2
+            step.retry_count = count
+            at = at + 2
         elif word == b"ids" and has_value:
             if (count := parse_integer(args[at + 1], _NUMIDS)) < 1:
                 raise CommandError(_NUMIDS)
@@ -167,7 +175,8 @@ async def xclaim(session: Session, args: Sequence[bytes]) -> Reply:
 
 
 async def xautoclaim(session: Session, args: Sequence[bytes]) -> Reply:
-    step, words = _new_step(GroupStep.KIND_AUTO_CLAIM, args, "XAUTOCLAIM"), iter(args[5:])
+    step = _new_step(GroupStep.KIND_AUTO_CLAIM, args, "XAUTOCLAIM")
+    words = iter(args[5:])
     step.id.CopyFrom(id_message(parse_range(args[4], b"+")[0]))
     step.count = _COUNT
     for word in words:
@@ -201,7 +210,8 @@ def _new_step(kind: GroupStep.Kind, args: Sequence[bytes], command: str) -> Grou
 
 
 def _parse_claim(args: Sequence[bytes]) -> Steps[GroupStep]:
-    step, count = _new_step(GroupStep.KIND_CLAIM, args, "XCLAIM"), 0
+    step = _new_step(GroupStep.KIND_CLAIM, args, "XCLAIM")
+    count = 0
     with suppress(CommandError):  # The options begin with the first argument that is no id.
         for entry_id in map(parse_id, islice(args, 4, 4 + IDS_MAX + 1)):
             step.entries.ms.append(entry_id >> 64)

@@ -52,7 +52,8 @@ class Pairs:
     pairs: list[tuple[bytes, object]]
 
 
-OK, NULL_ARRAY = Encoded(b"+OK\r\n"), NullArray()
+OK = Encoded(b"+OK\r\n")
+NULL_ARRAY = NullArray()
 
 # Besides the types above, a reply is bytes, an int, None, a list, a dict or one of the two errors.
 Reply = object

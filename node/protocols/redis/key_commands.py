@@ -94,7 +94,8 @@ def _stream_of(partition_key: bytes) -> bytes:
 
 
 async def _del(session: ClientSession, args: Sequence[bytes]) -> Reply:
-    topics, given = {}, set(args)
+    topics = {}
+    given = set(args)
     for key, topic in zip(args, await find_topics(session, args), strict=True):
         if topic is not None:
             # The reply of KEYS has a stream's added partitions beside its own key.

@@ -49,7 +49,8 @@ class ExpiryChanges:
     def __init__(
         self, session: ClientSession, commands: Sequence[tuple[str, Sequence[bytes]]]
     ) -> None:
-        self._session, self._commands = session, commands
+        self._session = session
+        self._commands = commands
         self._replies: list[Reply] = [0] * len(commands)
         self._rules: dict[bytes, dict[int, ExpiryRule]] = {}  # by key and place
         self._admitted: dict[bytes, AdmittedExpiry | None] = {}
@@ -95,7 +96,8 @@ class ExpiryChanges:
             self._rules.setdefault(args[0], {})[place] = rule
 
     async def _admit(self, key: bytes, rules: dict[int, ExpiryRule]) -> None:
-        session, api = self._session, self._session.api.stream_entries
+        session = self._session
+        api = self._session.api.stream_entries
         # PERSIST has nothing to refuse on a key without a deadline.
         if not any(rule.ms for rule in rules.values()) and await _ttl("pttl", session, [key]) < 0:
             self._admitted[key] = None
@@ -160,7 +162,8 @@ async def _change(name: str, session: ClientSession, args: Sequence[bytes]) -> R
         changes = ExpiryChanges(session, [(name, args)])
         await changes.prepare()
         if admitted := changes.admitted:
-            api, context = session.api, session.new_context()
+            api = session.api
+            context = session.new_context()
             await api.stream_entries.add_atomically((), (), api.transactions, context, admitted)
         return (await changes.replies())[0]
 

@@ -16,7 +16,8 @@ from node.protocols.redis.names import key_of, text_starts
 from node.protocols.redis.session import ClientSession
 
 KEYS_MAX = 100_000  # in one reply
-SCANNED_TOPICS_MIN, SCANNED_TOPICS_MAX = 1_000, 10_000
+SCANNED_TOPICS_MIN = 1_000
+SCANNED_TOPICS_MAX = 10_000
 _CURSOR = re.compile(rb"[0-9]{1,20}")
 
 
@@ -50,8 +51,10 @@ async def _matching(
     session: ClientSession, pattern: bytes, after: str = "", count: float = inf
 ) -> tuple[list[bytes], Topic | None]:
     """Returns the matching keys of `count` topics, and the topic that follows those."""
-    context, pace = await _begin_listing(session), WorkPace()
-    matches, found = compile_pattern(pattern).fullmatch, dict[bytes, None]()
+    context = await _begin_listing(session)
+    pace = WorkPace()
+    matches = compile_pattern(pattern).fullmatch
+    found = dict[bytes, None]()
     starts = text_starts(literal_start(pattern))
     async for rows in session.keys.topics(session.namespace, starts, after):
         if (count := count - 1) < 0 or len(found) > KEYS_MAX:
@@ -65,7 +68,8 @@ async def _matching(
 
 async def count_keys(session: ClientSession, namespace: str, context: RequestContext) -> int:
     """Counts the keys that an admitted caller may see, without waiting for recent changes."""
-    count, pace = session.keys.uncounted(namespace) if context.may_list_all() else 0, WorkPace()
+    count = session.keys.uncounted(namespace) if context.may_list_all() else 0
+    pace = WorkPace()
     numbered: set[bytes] = set()  # An older stream may have the name of a partition.
 
     async def add(topic: Topic) -> int:
@@ -110,7 +114,9 @@ async def _scan(session: ClientSession, args: Sequence[bytes]) -> Reply:
     deleted between two calls, the scan starts over and repeats keys, as Redis may."""
     if not _CURSOR.fullmatch(args[0]) or (cursor := int(args[0])) >> 64:
         raise CommandError("ERR invalid cursor")
-    pattern, count, kind = b"*", 1, b"stream"
+    pattern = b"*"
+    count = 1
+    kind = b"stream"
     for at in range(1, len(args), 2):
         option = args[at].lower() if at + 1 < len(args) else b""
         if option == b"match":

@@ -12,7 +12,8 @@ from node.protocols.redis.handlers import CommandError
 KEY_BYTES_MAX = 1_024
 NAME_US = 100  # Escaping a short name takes far less, and the longest about eight times as much.
 # A name that `escape` would refuse follows one of these marks, as Latin-1 or with its hash.
-_BINARY, _LONG = "\0b", "\0h"
+_BINARY = "\0b"
+_LONG = "\0h"
 
 
 def name_of(key: bytes) -> str:

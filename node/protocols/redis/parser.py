@@ -69,7 +69,8 @@ class CommandParser:
         self._ready_bytes = 0
         # The incomplete command has these arguments of this size, and lacks `_missing` more.
         self._arguments = _MeasuredCommand()
-        self._command_bytes = self._missing = 0
+        self._command_bytes = 0
+        self._missing = 0
 
     @property
     def size(self) -> int:
@@ -104,24 +105,29 @@ class CommandParser:
                 break
             if self._chunks and (self._wanted or left < _WINDOW_BYTES):
                 rest = [self._data[self._at :]] if left else []
-                self._data, self._at = b"".join(rest + self._chunks), 0
+                self._data = b"".join(rest + self._chunks)
+                self._at = 0
                 self._work += self._chunk_bytes >> 9
-                self._chunks, self._chunk_bytes = [], 0
+                self._chunks = []
+                self._chunk_bytes = 0
             self._wanted = 0
             if self._missing or self._exact_bytes > 0 or not (is_trusted and self._split()):
                 start = self._at
                 self._parse_exactly(is_trusted)
                 self._exact_bytes -= self._at - start
         if self._at and (self._wanted or 2 * self._at >= len(self._data)):
-            self._data, self._at = self._data[self._at :], 0
+            self._data = self._data[self._at :]
+            self._at = 0
         return bool(self.ready)
 
     def _split(self) -> bool:
         """Takes whole commands by the fast path, and returns whether there was one."""
         window = self._data[self._at : self._at + _WINDOW_BYTES]
         lines = window.split(b"\r\n")
-        at, complete = 0, len(lines) - 1
-        add, length_line = self.ready.append, LENGTH_LINES.__getitem__
+        at = 0
+        complete = len(lines) - 1
+        add = self.ready.append
+        length_line = LENGTH_LINES.__getitem__
         while (count := _COUNTS.get(lines[at])) and (end := at + 2 * count + 1) <= complete:
             arguments = lines[at + 2 : end : 2]
             if lines[at + 1 : end : 2] != [*map(length_line, map(len, arguments))]:
@@ -150,7 +156,8 @@ class CommandParser:
                 raise ProtocolError("invalid multibulk length")
             if header.value > LOGIN_ARGUMENTS_MAX and not is_trusted:
                 raise ProtocolError("unauthenticated multibulk length")
-            self._missing, self._at = max(0, header.value), header.end
+            self._missing = max(0, header.value)
+            self._at = header.end
         while self._missing:
             if self._work >= _TURN_ARGUMENTS or not self._parse_argument(is_trusted):
                 return
@@ -158,7 +165,8 @@ class CommandParser:
             self.ready.append(self._arguments)
             overhead = _ARGUMENT_OVERHEAD_BYTES * len(self._arguments)
             self._ready_bytes = self._arguments.size = self._command_bytes + overhead
-            self._arguments, self._command_bytes = _MeasuredCommand(), 0
+            self._arguments = _MeasuredCommand()
+            self._command_bytes = 0
 
     def _parse_argument(self, is_trusted: bool) -> bool:
         data = self._data
@@ -225,7 +233,9 @@ def split_inline(line: bytes) -> list[bytes] | None:
     """
     if not _SPECIAL.search(line):
         return line.split()
-    words, line, at = [], line.lstrip(), 0
+    words = []
+    line = line.lstrip()
+    at = 0
     while at < len(line):
         if (match := _WORD.match(line, at)) is None:
             return None

@@ -21,7 +21,9 @@ SUBSCRIBING = frozenset(
 )
 # In RESP2, a subscribed client could not tell the replies to other commands from messages.
 _WHILE_SUBSCRIBED = SUBSCRIBING | {"ping", "quit", "reset"}
-_NAME_US, _PATTERN_US, _PATTERN_BYTE_US = 5, 50, 10
+_NAME_US = 5
+_PATTERN_US = 50
+_PATTERN_BYTE_US = 10
 
 
 def check_allowed(session: ClientSession, command: Command) -> None:
@@ -80,8 +82,10 @@ async def publish_all(
 async def _subscribe(form: Form, session: ClientSession, args: Sequence[bytes]) -> Reply:
     if form is Form.SHARD and not session.may_block:
         raise CommandError("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client")
-    api, subscriber = session.api, session.open_subscriber()
-    space, is_pattern = _space(session, form.space_kind), form is Form.PATTERN
+    api = session.api
+    subscriber = session.open_subscriber()
+    space = _space(session, form.space_kind)
+    is_pattern = form is Form.PATTERN
     new: dict[str, LiveSubscription] = {}
 
     def prepare(name: bytes) -> None:
@@ -108,7 +112,8 @@ async def _subscribe(form: Form, session: ClientSession, args: Sequence[bytes]) 
 
 
 async def _unsubscribe(form: Form, session: ClientSession, args: Sequence[bytes]) -> Reply:
-    subscriber, word = session.open_subscriber(), form.value + b"unsubscribe"
+    subscriber = session.open_subscriber()
+    word = form.value + b"unsubscribe"
 
     def remove(name: str) -> bytes:
         subscriber.remove(form, name)
@@ -139,7 +144,8 @@ async def _channels(kind: SpaceKind, session: ClientSession, args: Sequence[byte
 
 
 async def _numsub(kind: SpaceKind, session: ClientSession, args: Sequence[bytes]) -> Reply:
-    space, names = _space(session, kind), [_text(name) for name in args[1:]]
+    space = _space(session, kind)
+    names = [_text(name) for name in args[1:]]
     counts = await session.api.channels.subscriber_counts(space, names, session.channel_rights)
     return [word for pair in zip(args[1:], counts, strict=True) for word in pair]
 

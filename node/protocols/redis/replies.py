@@ -18,7 +18,8 @@ from node.protocols.redis.handlers import (
 )
 
 CONTAINERS = (list, tuple, dict, Pairs)
-_PARTS_PER_STEP, _COPIED_BYTES_MAX = 1_024, 4_096
+_PARTS_PER_STEP = 1_024
+_COPIED_BYTES_MAX = 4_096
 # Clients choose their exception by the first word.
 _CODES = {
     "PERMISSION_DENIED": "NOPERM",
@@ -71,7 +72,9 @@ def encode(reply: Reply, version: int) -> Sequence[bytes]:
 
 def encoding(reply: Reply, version: int) -> Steps[EncodedParts]:
     """Encodes a reply of any length."""
-    done, parts, is_resp3 = EncodedParts(), list[bytes](), version == 3
+    done = EncodedParts()
+    parts = list[bytes]()
+    is_resp3 = version == 3
     open_containers: list[Iterator[Any]] = [iter((reply,))]
     while open_containers:
         for one in open_containers[-1]:

@@ -29,7 +29,8 @@ RECEIVING_BYTES_MAX = 96 << 20
 # This applies only until a connection has logged in, which its first command usually does.
 UNUSED_S_MAX = 3_600.0
 
-_FIRST, _SECOND = (1, 1), (2, 2)
+_FIRST = (1, 1)
+_SECOND = (2, 2)
 
 _XINFO = (
     Command("xinfo|stream", -3, entry_reading.xinfo_stream, "readonly", _SECOND),

@@ -22,7 +22,8 @@ _CATEGORY_FLAGS = ("readonly", "write", "fast", "blocking", "pubsub")  # The fir
 
 async def _info(session: ClientSession, args: Sequence[bytes]) -> Reply:
     """Needs no other node, because some clients send it on every new connection."""
-    wanted, parts = {name.lower() for name in args} or _ALL_SECTIONS, []
+    wanted = {name.lower() for name in args} or _ALL_SECTIONS
+    parts = []
     for title, section in _SECTIONS.items():
         if title.lower().encode() in wanted or wanted & _ALL_SECTIONS:
             rows = await _keyspace(session) if section is None else section(session)
@@ -58,7 +59,8 @@ def _stats(session: ClientSession) -> Iterator[tuple[str, object]]:
 
 
 async def _keyspace(session: ClientSession) -> Iterable[tuple[str, object]]:
-    context, rows = session.new_context(), []
+    context = session.new_context()
+    rows = []
     for database in range(DATABASES):
         namespace = session.namespace_of(database)
         is_quick = context.may_list_all() or not session.keys.uncounted(namespace)

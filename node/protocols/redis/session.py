@@ -68,7 +68,8 @@ class SharedBySessions:
     """Holds what all connections of a server have in common."""
 
     def __init__(self, table: Mapping[bytes, Command], since_ms: int) -> None:
-        self.table, self.since_ms = table, since_ms
+        self.table = table
+        self.since_ms = since_ms
         self.sessions: dict[ClientSession, None] = {}  # those whose sockets are open
         self.backlogs = Backlogs()
         self.client_ids = itertools.count(1)
@@ -78,7 +79,9 @@ class ClientSession:
     """Implements `handlers.Session`, and adds what the connection and key commands need."""
 
     def __init__(self, client: Client, shared: SharedBySessions) -> None:
-        self.client, self.shared, self.client_id = client, shared, next(shared.client_ids)
+        self.client = client
+        self.shared = shared
+        self.client_id = next(shared.client_ids)
         self.node = client.server.node
         self.api = self.node.api
         self.keys = self.api.admin.stream_keys
@@ -109,7 +112,8 @@ class ClientSession:
     def open_subscriber(self) -> ChannelSubscriber:
         """Its messages wait for the reply to the running command."""
         if self.subscriber is None:
-            api, backlogs = self.api, self.shared.backlogs
+            api = self.api
+            backlogs = self.shared.backlogs
             self.subscriber = ChannelSubscriber(self.client, self, api.channels, api.work, backlogs)
             self.subscriber.is_closed = self not in self.shared.sessions
         self.subscriber.is_holding = True
@@ -197,7 +201,8 @@ class ClientSession:
         """Returns what a key like `orders#1` names, unless a topic has that very name."""
         if (match := _PARTITION_KEY.fullmatch(key)) is None:
             return None
-        name, partition = self.topic_name(match[1]), int(match[2])
+        name = self.topic_name(match[1])
+        partition = int(match[2])
         partitions = self._partitions(name)
         # In Redis, the streams `orders` and `orders#0` have nothing to do with each other.
         if partition >= partitions or (partitions == 1 and self.keys.is_stream(name)):

@@ -20,7 +20,8 @@ from node.protocols.connection.output import Output
 BACKLOG_BYTES_MAX = 32 << 20
 NODE_BACKLOG_BYTES_MAX = 96 << 20
 _ENTRY_BYTES = 256  # This is what each subscriber adds to a waiting message.
-_CHECK_US, _UNSUBSCRIBE_US = 10, 5
+_CHECK_US = 10
+_UNSUBSCRIBE_US = 5
 
 
 class Form(Enum):
@@ -93,7 +94,8 @@ class ChannelSubscriber:
 
     def __post_init__(self) -> None:
         self.tables: dict[Form, dict[str, LiveSubscription]] = {form: {} for form in Form}
-        self.is_holding = self.is_closed = False
+        self.is_holding = False
+        self.is_closed = False
         self.backlog_bytes = 0
         self._backlog: deque[tuple[LiveMessage, LiveSubscription]] = deque()
         self._before_command: int | None = None  # messages that the next command waits for
@@ -221,7 +223,8 @@ class ChannelSubscriber:
         return message, subscription
 
     def _send(self, message: LiveMessage, subscription: LiveSubscription) -> None:
-        session, form = self._session, _form_of(subscription)
+        session = self._session
+        form = _form_of(subscription)
         words = [form.value + b"message", message.topic.encode("latin-1"), message.data]
         if form is Form.PATTERN:
             words.insert(1, subscription.pattern.encode("latin-1"))

@@ -51,7 +51,8 @@ Requests = Sequence[tuple[Command, list[bytes]]]
 
 
 def enqueue(session: ClientSession, command: Command, request: list[bytes]) -> Reply:
-    queued, size = session.queued, size_of(request)
+    queued = session.queued
+    size = size_of(request)
     assert queued is not None
     if len(queued.requests) >= QUEUED_COMMANDS_MAX or queued.size + size > QUEUED_BYTES_MAX:
         limits = f"{QUEUED_COMMANDS_MAX} commands and {QUEUED_BYTES_MAX} bytes"
@@ -127,7 +128,8 @@ async def _run_all(session: ClientSession, requests: Requests) -> Reply:
     done: Iterator[Reply] = iter(())  # for the atomic commands up to `last_done`
     last_done = -1
     replies: list[Reply] = []
-    room, has_written = EXEC_REPLY_BYTES_MAX, False
+    room = EXEC_REPLY_BYTES_MAX
+    has_written = False
     unpublished: list[int] = []  # places
     for at, (command, request) in enumerate(requests):
         if at % _COMMANDS_PER_TURN == _COMMANDS_PER_TURN - 1:
@@ -198,7 +200,8 @@ def _atomic_places(requests: Requests, first: int) -> Steps[list[int]]:
     """
     places = []
     passed = {kind: set[bytes]() for kind in _ATOMIC.values()}  # keys that each cannot pass
-    created, expiries = set[bytes](), 0
+    created = set[bytes]()
+    expiries = 0
     for at in range(first, len(requests)):
         command, request = requests[at]
         keys = command.keys_of(request)

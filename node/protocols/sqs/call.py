@@ -82,7 +82,9 @@ def entries_of(parameters: Parameters, operation: str) -> list[Parameters]:
 def batch_result(entries: Sequence[Parameters], results: Sequence[EntryResult]) -> Parameters:
     """Returns the result of a batch. SDKs retry requests but not entries, so if every entry has
     met a temporary failure, such as a missing leader, this raises it for the whole request."""
-    successful, failed, temporary = [], [], []
+    successful = []
+    failed = []
+    temporary = []
     for entry, result in zip(entries, results, strict=True):
         if not isinstance(result, SqsError):
             successful.append({"Id": entry["Id"], **result})

@@ -119,7 +119,8 @@ class SqsError(Exception):
 
 
 def error_of(refused: RequestRefused) -> SqsError:
-    reason, error = refused.reason, refused.error
+    reason = refused.reason
+    error = refused.error
     if reason in QUEUE_GONE:
         return no_such_queue()
     otherwise = "ServiceUnavailable" if error.retriable else "InternalFailure"

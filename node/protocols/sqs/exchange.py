@@ -63,7 +63,8 @@ def result_response(
     request_id = new_uuid()
     body: bytes | bytearray
     if request.is_json or request.accepts_json:
-        content_type, document = _JSON, result or {}
+        content_type = _JSON
+        document = result or {}
         if not request.is_json:
             content_type = _QUERY_JSON
             document = query_format.json_document(operation, result, request_id)
@@ -84,7 +85,8 @@ def error_response(
     """Renders an error in the request's wire format. The request's body is not needed."""
     if isinstance(error, RequestRefused):
         error = error_of(error)
-    request_id, kind = new_uuid(), error.kind
+    request_id = new_uuid()
+    kind = error.kind
     headers = {"Content-Type": _JSON if request.is_json else _XML, "x-amzn-RequestId": request_id}
     if request.is_json:
         # SDKs take the error code from this header, so that it equals that of the Query protocol.

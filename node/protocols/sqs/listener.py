@@ -82,7 +82,8 @@ class SqsServer(HttpServer):
             idle_ms=config.sqs_idle_ms,
             on_count=partial(setattr, self._counted, "connections"),
         )
-        self._callers, self._counters = node.api.callers, node.counters
+        self._callers = node.api.callers
+        self._counters = node.counters
         self._protocol = SqsProtocol(
             node.api, account=config.sqs_account, region=config.sqs_region, wall_ms=node.wall_ms
         )
@@ -157,7 +158,8 @@ class SqsServer(HttpServer):
         self, request: web.BaseRequest, transport: asyncio.Transport, body: bytes
     ) -> RequestContext:
         """Returns the context of an authenticated caller. Raises RequestRefused or SqsError."""
-        connection, mode = request.protocol, self._callers.auth_mode
+        connection = request.protocol
+        mode = self._callers.auth_mode
         assert isinstance(connection, SqsPortConnection)
         context = RequestContext(
             origin=lambda: request_origin(request, connection.origin(transport)), is_call=True

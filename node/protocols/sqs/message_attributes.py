@@ -144,7 +144,8 @@ def md5_of_attributes(attributes: Attributes) -> str:
     """Returns the digest that SDKs compute to verify attributes."""
     digest = hashlib.md5(usedforsecurity=False)
     for name, attribute in sorted(attributes.items()):
-        kind, size = b"\x02" if attribute.is_binary else b"\x01", len(attribute.value).to_bytes(4)
+        kind = b"\x02" if attribute.is_binary else b"\x01"
+        size = len(attribute.value).to_bytes(4)
         digest.update(_sized(name.encode()) + _sized(attribute.data_type.encode()) + kind + size)
         digest.update(attribute.value)
     return digest.hexdigest()

@@ -178,7 +178,8 @@ def _header_of(attribute: MessageAttribute) -> tuple[pb.HeaderType, bytes, str]:
 
 
 def _read_header(header: pb.Header, stored: StoredMessage, *, is_text: bool) -> None:
-    name, attributes = header.name, stored.message.attributes
+    name = header.name
+    attributes = stored.message.attributes
     if name.startswith(_LETTER_PREFIX):  # Only the broker can set these, and `reason` comes first.
         name = name.removeprefix(_LETTER_PREFIX)
         if name == "reason" or not stored.dead_letters:

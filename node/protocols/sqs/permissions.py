@@ -66,7 +66,8 @@ class QueuePermissions(QueueOperations):
 
 
 def _statement(parameters: Parameters, queue_arn: str) -> Parameters:
-    label, actions = required(parameters, "Label"), required(parameters, "Actions")
+    label = required(parameters, "Label")
+    actions = required(parameters, "Actions")
     accounts = parameters.get("AWSAccountIds", [])
     if not _LABEL.fullmatch(label):
         reason = "Can only include alphanumeric characters, hyphens, or underscores."

@@ -44,7 +44,8 @@ class SqsProtocol:
     ) -> None:
         self._work = api.work
         resolver = QueueResolver(api, account=account, region=region)
-        sender, settler = MessageSender(resolver, wall_ms), MessageSettler(resolver)
+        sender = MessageSender(resolver, wall_ms)
+        settler = MessageSettler(resolver)
         self._receiver = MessageReceiver(resolver)
         # These use this node's copy of the catalog, so they work while the controller is down.
         self._on_messages: dict[str, _Serve] = {
@@ -56,8 +57,10 @@ class SqsProtocol:
             "ChangeMessageVisibility": settler.change_message_visibility,
             "ChangeMessageVisibilityBatch": settler.change_message_visibility_batch,
         }
-        admin, moves = QueueAdministration(resolver), MoveTasks(resolver)
-        listings, tags = QueueListings(resolver), QueueTags(resolver)
+        admin = QueueAdministration(resolver)
+        moves = MoveTasks(resolver)
+        listings = QueueListings(resolver)
+        tags = QueueTags(resolver)
         permissions = QueuePermissions(resolver)
         self._on_queues: dict[str, _Serve] = {
             "CreateQueue": admin.create_queue,

@@ -73,7 +73,8 @@ def parse(operation: str, fields: Fields) -> Parameters:
 
 
 def _unquoted(data: bytes) -> Steps[str]:
-    parts, at = [], 0
+    parts = []
+    at = 0
     try:
         while len(data) - at > STEP_BYTES:
             end = at + STEP_BYTES

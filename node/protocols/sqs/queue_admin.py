@@ -51,7 +51,8 @@ class QueueAdministration(QueueOperations):
             wanted["FifoQueue"] = fifo
         given_tags = tags.merged({}, call.parameters.get("tags", {}), name)
         # Many applications create their queues at every start, which needs no right to change them.
-        queue, is_new = await self._resolver.find(name, call), False
+        queue = await self._resolver.find(name, call)
+        is_new = False
         if queue is None:
             attributes = queue_attributes.merged({}, wanted)
             target = await self._dead_letter_topic(name, is_fifo, wanted, call)
@@ -170,7 +171,8 @@ class QueueAdministration(QueueOperations):
         """Compares two normalized values of an attribute."""
         if name not in queue_attributes.DOCUMENTS or not (one and other):
             return one == other
-        first, second = orjson.loads(one), orjson.loads(other)
+        first = orjson.loads(one)
+        second = orjson.loads(other)
         for policy in (first, second) if name == "RedrivePolicy" else ():
             policy["deadLetterTargetArn"] = self._resolver.name_in(policy["deadLetterTargetArn"])
         return bool(first == second)
@@ -184,7 +186,9 @@ class QueueAdministration(QueueOperations):
             accept_stale=True,
         )
         response = await self._api.admin.describe_subscription(request, call.context)
-        visible = in_flight = delayed = 0
+        visible = 0
+        in_flight = 0
+        delayed = 0
         for partition in response.partitions:
             if partition.HasField("error"):  # A count that is too low could stop an autoscaler.
                 if partition.error.retriable and not is_required:

@@ -139,7 +139,8 @@ def redrive_policy(text: str) -> RedrivePolicy:
         if member not in document:
             reason = f"Redrive policy does not contain mandatory attribute: {member}."
             raise invalid_value("RedrivePolicy", text, reason)
-    arn, count = document["deadLetterTargetArn"], document["maxReceiveCount"]
+    arn = document["deadLetterTargetArn"]
+    count = document["maxReceiveCount"]
     if len(document) > 2:
         reason = "Only deadLetterTargetArn and maxReceiveCount are supported."
     elif not isinstance(arn, str):
@@ -159,7 +160,8 @@ def allowed_sources(text: str) -> list[str] | None:
     if not text:
         return None
     document = _document("RedriveAllowPolicy", text)
-    permission, arns = document.get("redrivePermission"), document.get("sourceQueueArns") or []
+    permission = document.get("redrivePermission")
+    arns = document.get("sourceQueueArns") or []
     if document.keys() - {"redrivePermission", "sourceQueueArns"}:
         reason = "Only redrivePermission and sourceQueueArns are supported."
     elif permission not in ("allowAll", "denyAll", "byQueue"):

@@ -30,7 +30,8 @@ _ANSWER_BYTES_MAX = 20 << 20
 # All nodes use this session for receives with an attempt id, so that any of them can repeat one.
 _ATTEMPTS_SESSION = "sqs"
 # Converting and escaping can take ten times the size of the records, so large answers take turns.
-EXPANDING_MAX, _LARGE_BYTES = 2, 128 << 10
+EXPANDING_MAX = 2
+_LARGE_BYTES = 128 << 10
 _ALIGNED_WAIT_MS_MIN = 10_000
 
 
@@ -115,7 +116,8 @@ class MessageReceiver(QueueOperations):
         queue: SqsQueue,
         call: SqsCall,
     ) -> dict[str, str]:
-        message, sent_at_ms = stored.message, leased.record.timestamp_ms
+        message = stored.message
+        sent_at_ms = leased.record.timestamp_ms
         # SQS resets the time of a message that moves to a FIFO dead-letter queue.
         if not sent_at_ms or (queue.is_fifo and stored.dead_letters):
             sent_at_ms = delivery.append_time_ms

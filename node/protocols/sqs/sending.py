@@ -100,7 +100,8 @@ class MessageSender(QueueOperations):
             message.trace_header = _propagated(call.request.trace_header)
         if call.context.principal is not ANONYMOUS:
             message.sender = call.context.principal.name
-        now_ms, dedup_id = self._wall_ms(), ""
+        now_ms = self._wall_ms()
+        dedup_id = ""
         if queue.is_fifo:
             delay_s = queue.delay_s
             if not message.deduplication_id:

@@ -121,7 +121,8 @@ def spec_of(
 
 def change_of(queue: SqsQueue, changes: Mapping[str, str], dead_letter_topic: str) -> QueueChange:
     """Applies normalized attributes to a queue. Raises SqsError."""
-    sets_redrive, sets_retention = "RedrivePolicy" in changes, "MessageRetentionPeriod" in changes
+    sets_redrive = "RedrivePolicy" in changes
+    sets_retention = "MessageRetentionPeriod" in changes
     return QueueChange(
         attributes=encoded(queue_attributes.merged(queue.stored, changes), queue.tags),
         subscription_config=_redrive_config(changes, dead_letter_topic) if sets_redrive else None,

@@ -97,7 +97,8 @@ class WebSocket:
         if self._socket is None:
             return b""
         # The library would decode and copy the frame several times.
-        first, size = _FINAL | (Opcode.TEXT if is_text else Opcode.BINARY), len(frame)
+        first = _FINAL | (Opcode.TEXT if is_text else Opcode.BINARY)
+        size = len(frame)
         if size < 126:
             return bytes([first, size]) + frame
         marker, width = (126, 2) if size < 1 << 16 else (127, 8)

@@ -54,7 +54,8 @@ class NodeCollector(Collector):
         self._of_replicas = of_replicas
 
     def collect(self) -> Iterator[Metric]:
-        broker, services = self._sources.broker, self._sources.services
+        broker = self._sources.broker
+        services = self._sources.services
         yield from self._node()
         yield from _declared(broker.counters)
         yield from _protocols(broker.counters)
@@ -79,7 +80,8 @@ class NodeCollector(Collector):
             yield from feature_metrics.tls_metrics(self._sources.tls)
 
     def _node(self) -> Iterator[Metric]:
-        sources, cluster = self._sources, self._sources.broker.cluster
+        sources = self._sources
+        cluster = self._sources.broker.cluster
         info = {(sources.node_id, version("quorumq-server")): 1}
         yield gauge(
             "node_info",

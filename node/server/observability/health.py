@@ -80,7 +80,8 @@ class Health:
 
         If it was ready, this waits for `delay_s`, so that load balancers can withdraw it.
         """
-        was_ready, self._draining = self.is_ready, True
+        was_ready = self.is_ready
+        self._draining = True
         await self._set_ready(False)
         if was_ready and delay_s:
             await asyncio.sleep(delay_s)

@@ -23,7 +23,8 @@ _SECRET_WORDS = ("password", "secret", "token", "authorization", "credential", "
 _TEXT_LENGTH_MAX = 2_000
 # This limits messages that differ only in their arguments. A line takes 60 us, and the elections of
 # 10,000 partitions would each write one.
-LIKE_LINES_MAX, LIKE_LINES_S = 100, 10
+LIKE_LINES_MAX = 100
+LIKE_LINES_S = 10
 
 
 def configure(
@@ -120,7 +121,8 @@ class _BurstFilter(logging.Filter):
             return True
         since, count = self._seen.get(record.msg, (record.created, 0))
         if not 0 <= record.created - since < LIKE_LINES_S:
-            since, count = record.created, 0
+            since = record.created
+            count = 0
         self._seen[record.msg] = since, count + 1
         if count + 1 == LIKE_LINES_MAX:
             record.msg += f" (others like this are left out until {LIKE_LINES_S} s have passed)"

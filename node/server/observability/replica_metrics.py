@@ -310,7 +310,8 @@ class _TransactionSums:
     """A topic has series only while a transaction holds back one of its partitions."""
 
     def __init__(self) -> None:
-        self._open = self._oldest_ms = 0
+        self._open = 0
+        self._oldest_ms = 0
         self._withheld: Counter[str] = Counter()
         self._stalled_ms: dict[str, int] = {}
 

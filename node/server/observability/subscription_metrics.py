@@ -178,7 +178,11 @@ class SubscriptionSums:
         self, labels: Labels, readings: list[SubscriptionReading], now_ms: int
     ) -> tuple[int, ...]:
         """Returns the reasons to show a subscription, which include those of every alert."""
-        backlog = age_ms = waiting_letters = unaccounted = removed_at_ms = 0
+        backlog = 0
+        age_ms = 0
+        waiting_letters = 0
+        unaccounted = 0
+        removed_at_ms = 0
         is_consumed = labels in self._members
         for one in readings:
             balance = one.balance or _NO_BALANCE

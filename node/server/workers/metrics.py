@@ -55,7 +55,8 @@ def combine(families: Iterable[Metric]) -> list[Metric]:
     for family in families:
         if family.name not in combined:
             combined[family.name] = Metric(family.name, family.documentation, family.type)
-        samples, merge = combined[family.name].samples, _rule_of(family.name)
+        samples = combined[family.name].samples
+        merge = _rule_of(family.name)
         for sample in family.samples:
             place = places.setdefault((sample.name, *sample.labels.items()), len(samples))
             if place == len(samples):
@@ -113,7 +114,9 @@ class NodePages(Collector):
 
 def worker_metrics(slots: Mapping[int, Slot]) -> Iterator[Metric]:
     """Yields the only metrics that tell workers apart."""
-    ready, restarts, cpu_s = {}, {}, {}
+    ready = {}
+    restarts = {}
+    cpu_s = {}
     for worker, slot in sorted(slots.items()):
         ready[worker] = slot.is_ready
         restarts[worker] = slot.restarts

@@ -105,7 +105,8 @@ async def _read_preamble(connection: socket.socket) -> int:
 
 
 async def _readable(source: socket.socket) -> None:
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
     loop.add_reader(source.fileno(), ready.set)
     try:
         await ready.wait()

@@ -27,7 +27,8 @@ TICK_S = 1.0
 # Silence is counted in the supervisor's ticks, so that a pause of the whole machine is not silence.
 UNREADY_AFTER_TICKS = 5
 HUNG_AFTER_TICKS = 60
-_BACKOFF_S_MIN, _BACKOFF_S_MAX = 0.1, 10.0
+_BACKOFF_S_MIN = 0.1
+_BACKOFF_S_MAX = 10.0
 _STABLE_AFTER_S = 30.0
 
 

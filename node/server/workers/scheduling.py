@@ -16,7 +16,8 @@ import time
 from node.base.system_calls import has_default_scheduling
 
 _INTERVAL_S = 0.5
-_BUSY_FROM_CORES, _BUSY_UNTIL_CORES = 0.6, 0.4
+_BUSY_FROM_CORES = 0.6
+_BUSY_UNTIL_CORES = 0.4
 
 
 async def follow_load() -> None:
@@ -26,7 +27,8 @@ async def follow_load() -> None:
             return
         policy = Policy()
         while True:
-            began, cpu_s = time.monotonic(), time.process_time()
+            began = time.monotonic()
+            cpu_s = time.process_time()
             await asyncio.sleep(_INTERVAL_S)
             policy.adapt((time.process_time() - cpu_s) / (time.monotonic() - began))
 

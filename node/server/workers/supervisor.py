@@ -67,7 +67,8 @@ class Supervisor:
         self._changed = asyncio.Event()  # This is replaced whenever it has been set.
         self._ended_counters: list[Metric] = []
         self._error: startup.StartupError | None = None
-        self._is_stopping = self._is_signalled = False
+        self._is_stopping = False
+        self._is_signalled = False
         self._is_ready = False
         self._is_held_back = False  # The cluster's machine version does not admit workers.
 
@@ -131,7 +132,8 @@ class Supervisor:
 
     async def _keep_running(self, slot: Slot) -> None:
         """Runs a worker again and again, until the node stops or the worker has retired."""
-        worker, loop = slot.config.worker, asyncio.get_running_loop()
+        worker = slot.config.worker
+        loop = asyncio.get_running_loop()
         while not self._is_stopping:
             started_at = loop.time()
             failure = await self._run_once(slot)
@@ -173,7 +175,8 @@ class Supervisor:
 
     def _has_left(self, slot: Slot) -> bool:
         """Returns whether the worker's data is of no more use to the cluster of worker 0."""
-        worker, roster = slot.config.worker, self._roster
+        worker = slot.config.worker
+        roster = self._roster
         if not worker or roster is None:
             return False
         try:
@@ -191,8 +194,10 @@ class Supervisor:
         return False
 
     async def _dispose(self, slot: Slot) -> None:
-        worker, directory = slot.config.worker, slot.config.data_dir
-        identity, roster = read_identity(directory), self._roster
+        worker = slot.config.worker
+        directory = slot.config.data_dir
+        identity = read_identity(directory)
+        roster = self._roster
         assert identity is not None
         assert roster is not None
         if identity.cluster_id in (None, roster.cluster_id):

@@ -26,7 +26,8 @@ from node.server.workers.channel import (
     Status,
 )
 
-_REPORT_INTERVAL_S, _STARTING_REPORT_INTERVAL_S = 0.5, 0.05
+_REPORT_INTERVAL_S = 0.5
+_STARTING_REPORT_INTERVAL_S = 0.05
 
 
 async def work(end: socket.socket) -> int:
@@ -149,7 +150,8 @@ class _SupervisorLink:
     def _roster(self, node: server.Node) -> Roster | None:
         if not (self._is_catalog_current and node.health.is_ready and node.broker and node.folder):
             return None
-        catalog, node_id = node.broker.catalog, self._config.node_id
+        catalog = node.broker.catalog
+        node_id = self._config.node_id
         me = catalog.member(node_id)
         if me is None or me.incarnation != node.folder.incarnation:
             return None

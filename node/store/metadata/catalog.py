@@ -110,7 +110,8 @@ class TopicCatalog(MirrorTables, Catalog):
     def _apply(self, command: CatalogCommand) -> CatalogReply:
         if self.mirrors and (refused := apply_mirrors.refuse_read_only(self, command)):
             return replace(refused, version=self.version)
-        changes, topics = self.shared.changes, self.shared.counters.topics
+        changes = self.shared.changes
+        topics = self.shared.counters.topics
         reply = super()._apply(command)
         is_creation = type(command) in _CREATIONS and self.shared.counters.topics > topics
         self._shared_alterations += self.shared.changes != changes and not is_creation

@@ -417,7 +417,8 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
 
 def _shared_limits(catalog: TopicCatalog, command: t.CreateTopic) -> list[tuple[str, int, int]]:
     """Once there is a shared group, only the quota of the namespace counts the partition."""
-    count, own = catalog.shared.counters.topics + 1, _partition_limits(catalog, command, 1)
+    count = catalog.shared.counters.topics + 1
+    own = _partition_limits(catalog, command, 1)
     limit = "shared_topics", shared_model.SHARED_TOPICS_MAX, count
     return [limit, *(own[2:] if catalog.shared_groups() else own)]
 

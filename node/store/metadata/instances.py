@@ -112,7 +112,8 @@ class Instances:
             return None
 
     def _load(self, group_id: int, is_brief: bool) -> LocalReplica | None:
-        number, host = topic_of_instance(group_id), self.host(group_id)
+        number = topic_of_instance(group_id)
+        host = self.host(group_id)
         topic = self._topic_of(group_id)
         if host is None or host.group.failure is not None or topic is None:
             return None
@@ -163,7 +164,8 @@ class Instances:
     def _check(self, group_id: int) -> None:
         """Unloads the instance if it is idle, and otherwise schedules the next check."""
         loaded = self._loaded[group_id]
-        group, pause_s = loaded.group, loaded.busy_pause_s
+        group = loaded.group
+        pause_s = loaded.busy_pause_s
         loaded.busy_pause_s = 0.0
         if not loaded.is_brief:
             loaded.reserve()
@@ -194,7 +196,8 @@ class Instances:
 
     def _rest_ms(self, loaded: _Loaded) -> float:
         """Returns for how long nothing needs the instance, or 0 if it must stay loaded."""
-        group, store = loaded.group, loaded.group.store
+        group = loaded.group
+        store = loaded.group.store
         # The dispatcher is a listener and the only granter. Any other listener is a waiting reader.
         if group.users or len(store.listeners) > len(store.granters):
             return 0

@@ -42,7 +42,8 @@ class Leaderships:
         if group_id < FIRST_INSTANCE_ID:
             await self._cluster.leader_change(group_id, seen)
         elif self.of(group_id) == seen:
-            changed, waiters = asyncio.Event(), self._waiters.setdefault(group_id, {})
+            changed = asyncio.Event()
+            waiters = self._waiters.setdefault(group_id, {})
             waiters[changed] = None
             try:
                 await changed.wait()

@@ -76,7 +76,8 @@ class Page(Generic[R]):
 
     async def fill(self, scan: Scan[T], select: Callable[[T], Iterable[tuple[str, R]]]) -> None:
         """Adds what `select` returns for each scanned item, until the page is complete."""
-        is_bounded, pace = not is_surveyed(self._catalog), WorkPace()
+        is_bounded = not is_surveyed(self._catalog)
+        pace = WorkPace()
         async for item in scan:
             if is_bounded and self._spent >= SCANNED_NAMES_MAX:
                 self._stopped_at = self._catalog.topic_by_name(scan.after)
@@ -93,7 +94,8 @@ class Page(Generic[R]):
         stop = self._stopped_at
         found = [one for one in self._found if stop is None or one[0] < stop.name]
         found.sort(key=lambda item: item[0])
-        chosen, token = found[: self.size], ""
+        chosen = found[: self.size]
+        token = ""
         last = chosen[-1][0] if chosen else self.after
         if len(found) > self.size:
             token = token_of(last)

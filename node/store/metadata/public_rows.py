@@ -75,7 +75,8 @@ def operation_message(row: Operation) -> pb.Operation:
     )
     if row.kind == OperationKind.REDRIVE:
         wanted = pb.RedriveRequest.FromString(row.arguments)
-        operation.dry_run, operation.discard = wanted.dry_run, wanted.discard
+        operation.dry_run = wanted.dry_run
+        operation.discard = wanted.discard
         operation.subscription = wanted.subscription
         operation.destination_topic = wanted.destination_topic
         operation.records_per_s_max = wanted.records_per_s_max

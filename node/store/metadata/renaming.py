@@ -29,7 +29,8 @@ class RenameTopic(CatalogCommand):
 
 
 def rename_topic(tables: RoutingTables, command: RenameTopic) -> CatalogReply:
-    topic, replaced = tables.topic_by_id(command.topic_id), tables.topic_by_name(command.name)
+    topic = tables.topic_by_id(command.topic_id)
+    replaced = tables.topic_by_name(command.name)
     if topic is not None and (topic.name, topic.settings) == (command.name, command.settings):
         return Done()
     if topic is None or topic.settings_version != command.settings_version:

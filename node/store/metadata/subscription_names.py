@@ -9,7 +9,8 @@ from node.store.metadata.topics.tables import TopicTables
 
 def subscription_name(topic: Topic, row: Subscription) -> str:
     """Uses a part as it is stored if its given form is unknown, or would hide the separator."""
-    short, given = topic.name.partition("/")[2], unescape(row.name)
+    short = topic.name.partition("/")[2]
+    given = unescape(row.name)
     is_clear = given and SEPARATOR not in f":{given}"
     return f"{unescape(short) or short}{SEPARATOR}{given if is_clear else row.name}"
 

@@ -28,7 +28,8 @@ def is_surveyed(catalog: TopicTables, namespace: str | None = None) -> bool:
 
 async def surveyed_shared(catalog: TopicTables) -> list[SharedRows]:
     """Returns all visible shared topics by number, or none. Callers must not change the list."""
-    shared, changes = catalog.shared, catalog.shared.changes
+    shared = catalog.shared
+    changes = catalog.shared.changes
     if not (shared.counters.topics and is_surveyed(catalog)):
         _KNOWN.pop(shared, None)
         return []

@@ -168,11 +168,13 @@ def _rewrite_partition(engine: Engine, batch: WriteBatch, group_id: int) -> Part
     Replaying it unchanged would discard the producer's next batch as a repeat, and shift every
     later offset. Without the producer identity it has its original effect.
     """
-    log, checkpoints = RaftLog(engine, group_id), CheckpointStore(engine, group_id)
+    log = RaftLog(engine, group_id)
+    checkpoints = CheckpointStore(engine, group_id)
     machine = PartitionMachine()
     if (meta := checkpoints.meta()) is not None:
         machine = PartitionMachine.restored(meta.index, checkpoints.segments())
-    checkpoint_index, must_compact = machine.applied_index, False
+    checkpoint_index = machine.applied_index
+    must_compact = False
     for entry in _command_entries(log):
         command: Command = codec.decode(entry.data)
         if isinstance(command, Append) and command.producer is not None and command.dedup_id:

@@ -35,7 +35,8 @@ class Attention:
     def note(self, group_id: int, machine: PartitionMachine, *, is_leader: bool) -> None:
         """Must follow every change of a replica's state or leadership."""
         if machine.positions.owners or machine.redrives.departing:
-            self.supervised[group_id] = self.consumed[group_id] = None
+            self.supervised[group_id] = None
+            self.consumed[group_id] = None
             self.owners_due[group_id] = None
             if machine.redrives.departing:
                 self.redriving[group_id] = None

@@ -253,7 +253,8 @@ def _decode_append(body: pb.Append, stamp: c.Stamp, batch: bytes | memoryview) -
     if append.grants:
         append.grant_terms = tuple(body.grant_terms[:])
     if rules and body.HasField("transaction"):
-        append.transaction, append.commits = _read_transaction(body.transaction), body.commits
+        append.transaction = _read_transaction(body.transaction)
+        append.commits = body.commits
     if body.HasField("kept"):
         append.kept = bits_of(body.kept)
     return append
@@ -395,8 +396,10 @@ def decode_transaction(data: bytes) -> c.TransactionRef:
 
 
 def _fill_transaction(body: pb.TransactionRef, ref: c.TransactionRef) -> None:
-    body.producer_id, body.number = ref.producer_id, ref.number
-    body.started_ms, body.name = ref.started_ms, ref.name
+    body.producer_id = ref.producer_id
+    body.number = ref.number
+    body.started_ms = ref.started_ms
+    body.name = ref.name
 
 
 def _read_transaction(body: pb.TransactionRef) -> c.TransactionRef:
@@ -422,11 +425,13 @@ def _encode_inputs(message: pb.Command, command: c.StageInputs) -> None:
     body.positions.extend(map(position_message, command.positions))
     body.commits = command.commits
     if command.mqtt_receipt:
-        message.machine_version, body.mqtt_receipt = features.MQTT, command.mqtt_receipt
+        message.machine_version = features.MQTT
+        body.mqtt_receipt = command.mqtt_receipt
 
 
 def _decode_inputs(body: pb.StageInputs, stamp: c.Stamp) -> c.StageInputs:
-    acks, positions = tuple(map(acks_of, body.acks)), tuple(map(position_of, body.positions))
+    acks = tuple(map(acks_of, body.acks))
+    positions = tuple(map(position_of, body.positions))
     ref = _read_transaction(body.transaction)
     return c.StageInputs(stamp, ref, acks, positions, body.commits, body.mqtt_receipt)
 

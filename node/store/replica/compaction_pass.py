@@ -67,7 +67,8 @@ class CompactionPass:
 
     async def run(self) -> None:
         """Raises CorruptEntry, CorruptRow, and whatever `submit` raises."""
-        first, outcome = self._first, self._outcome
+        first = self._first
+        outcome = self._outcome
         while True:
             end = await self._map_keys(first)
             await self._sweep(end)
@@ -79,7 +80,8 @@ class CompactionPass:
             if end >= self._end:
                 return
             # Tombstones below `first` have been dealt with, and later ones are too young.
-            first, self._expired_offset = end, 0
+            first = end
+            self._expired_offset = 0
 
     async def _map_keys(self, first: int) -> int:
         """Fills the map from `first` on, and returns the offset that it has reached."""
@@ -98,14 +100,18 @@ class CompactionPass:
 
     async def _sweep(self, end: int) -> None:
         """Proposes the removal of the superseded records and the expired tombstones below `end`."""
-        latest, outcome = self._latest, self._outcome
+        latest = self._latest
+        outcome = self._outcome
         async for row, records in self._keyed(0, end):
-            base_offset, is_shared = row.base_offset, not row_features(row) & ADDRESSED
-            size, count = row_bytes(row), row.record_count
+            base_offset = row.base_offset
+            is_shared = not row_features(row) & ADDRESSED
+            size = row_bytes(row)
+            count = row.record_count
             for place, key, is_tombstone in records:
                 if len(key) >= _DIGEST_BYTES:
                     key = _digest(key)
-                offset, newest = base_offset + place, latest.get(key, 0)
+                offset = base_offset + place
+                newest = latest.get(key, 0)
                 if abs(newest) <= offset and not (
                     is_tombstone and is_shared and offset < self._expired_offset
                 ):
@@ -167,7 +173,8 @@ class CompactionPass:
 
     def _visible(self, row: RecordRow, first: int, end: int) -> int:
         """Returns a bit for each record of the batch from `first` to `end` that readers can see."""
-        machine, base_offset = self._store.machine, row.base_offset
+        machine = self._store.machine
+        base_offset = row.base_offset
         skipped = max(0, first - base_offset)
         bits = machine.stored_bits(base_offset, min(end, row.next_offset) - base_offset)
         if machine.redrives.is_used:

@@ -290,7 +290,8 @@ def save_segments(
         if data is None:
             saved.pop(name, None)
         elif has_page or len(data) > _INLINE_BYTES_MAX or len(saved) > _INLINE_SEGMENTS_MAX:
-            saved[name], has_page = None, True
+            saved[name] = None
+            has_page = True
         else:
             saved[name] = data
         if has_page:

@@ -22,7 +22,8 @@ SEGMENT_BYTES = 16 << 20
 BLOCK_BYTES = 1 << 20
 BLOCK_ROWS_MAX = 4_096
 BLOCKS_MAX = 24  # An Offload stays below 4 KiB, which a replica with a full disk still accepts.
-_STEP_ROWS, _STEP_BYTES = 200, 1 << 20
+_STEP_ROWS = 200
+_STEP_BYTES = 1 << 20
 # A segment takes this share of the local retention, so that objects are not needlessly small.
 _RETENTION_SHARES = 4
 _LATE_MS_MAX = 600_000
@@ -35,8 +36,10 @@ def due_segment(
     segment that is still being uploaded. Raises NotLeader or CorruptRow."""
     if (first := first_movable(store, after)) is None:
         return None
-    base_offset, end = max(store.machine.local_offset, after), _movable_end(store.machine)
-    size, wanted_bytes = store.stored_bytes(base_offset), 0
+    base_offset = max(store.machine.local_offset, after)
+    end = _movable_end(store.machine)
+    size = store.stored_bytes(base_offset)
+    wanted_bytes = 0
     if 0 < local_bytes < size:
         wanted_bytes = max(size - local_bytes, local_bytes // _RETENTION_SHARES)
     cutoff_ms = store.confirmed_ms() - local_ms if local_ms else 0
@@ -54,7 +57,8 @@ def due_segment(
 def first_movable(store: PartitionStore, after: int = 0) -> RecordRow | None:
     """Returns the first local batch from `after` on, unless it must stay. Raises CorruptRow."""
     machine = store.machine
-    offset, end = machine.live_offset(max(machine.local_offset, after)), _movable_end(machine)
+    offset = machine.live_offset(max(machine.local_offset, after))
+    end = _movable_end(machine)
     first = next(store.live_rows(offset), None) if store.can_offload and offset < end else None
     return first if first is not None and first.next_offset <= end else None
 
@@ -84,7 +88,9 @@ class SegmentDraft:
     def fill(self) -> bool:
         """Works for a few milliseconds. Returns whether the segment is complete. Raises
         CorruptEntry or CorruptRow, and may be called again after the repair."""
-        store, machine, size = self._store, self._store.machine, self.size
+        store = self._store
+        machine = self._store.machine
+        size = self.size
         if self.is_obsolete:
             return True
         offset = machine.live_offset(self.next_offset)
@@ -142,7 +148,10 @@ class _Block:
         self.rows: list[RecordRow] = []
         self.values: list[bytes] = []
         self.commands: list[bytes | memoryview] = []
-        self._size = self._features = self._delay_ms = self._deliver_at_ms = 0
+        self._size = 0
+        self._features = 0
+        self._delay_ms = 0
+        self._deliver_at_ms = 0
 
     def has_room(self, row: RecordRow) -> bool:
         """Holes count too, since sizes within a block are interpolated."""
@@ -164,7 +173,8 @@ class _Block:
             self._deliver_at_ms = max((self._deliver_at_ms, *columns.deliver_at_ms))
 
     def summary(self) -> RemoteBlock:
-        first, last = self.rows[0], self.rows[-1]
+        first = self.rows[0]
+        last = self.rows[-1]
         return RemoteBlock(
             base_offset=first.base_offset,
             next_offset=last.next_offset,

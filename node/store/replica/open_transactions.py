@@ -25,14 +25,16 @@ def blocking_transaction(local: LocalReplica) -> pb.PartitionTransaction | None:
 def listed_transactions(local: LocalReplica) -> list[pb.PartitionTransaction]:
     """Describes the oldest ones, always including the one that holds the partition back."""
     transactions = local.store.machine.transactions
-    listed, blocking = list(islice(transactions.open.values(), LISTED_MAX)), transactions.blocking()
+    listed = list(islice(transactions.open.values(), LISTED_MAX))
+    blocking = transactions.blocking()
     if blocking is not None and not any(one is blocking for one in listed):
         listed[-1] = blocking
     return [_describe(local, one) for one in listed]
 
 
 def _describe(local: LocalReplica, transaction: OpenTransaction) -> pb.PartitionTransaction:
-    store, first = local.store, transaction.first_offset
+    store = local.store
+    first = transaction.first_offset
     machine = store.machine
     now_ms = store.stamp().log_time_ms if store.leader_term else machine.log_time_ms
     return pb.PartitionTransaction(

@@ -55,7 +55,8 @@ def read_progress(machine: PartitionMachine, subscription_id: str) -> Progress:
 
 def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPartition:
     """Describes a subscription for clients. Raises CorruptRow."""
-    store, machine = local.store, local.store.machine
+    store = local.store
+    machine = local.store.machine
     counts = read_progress(machine, subscription_id)._asdict()
     oldest_offset = counts.pop("oldest_offset")
     account = account_message(balance_of(machine, subscription_id))

@@ -159,7 +159,8 @@ class RemotePart:
             yield from self._rows_in(self._cache.get(ref), first, self._extent(reader))
 
     def _rows_in(self, piece: Piece, offset: int, extent: _Extent) -> Iterator[RecordRow]:
-        offsets, corrections = piece.offsets, self._machine.time_corrections
+        offsets = piece.offsets
+        corrections = self._machine.time_corrections
         place = piece.place(offset)
         while place < len(offsets):
             base = offsets[place]
@@ -195,14 +196,16 @@ class RemotePart:
     def _read_ahead(self, ref: PieceRef, reader: EngineReader | None) -> None:
         """Fetches the next blocks if the one before has been read recently. It waits until half of
         them are missing, so that one request takes several."""
-        blocks, ends = ref.segment.blocks, self._read_ends
+        blocks = ref.segment.blocks
+        ends = self._read_ends
         start = blocks[ref.block - 1].next_offset if ref.block else ref.segment.base_offset
         is_sequential = start in ends
         if (end := blocks[ref.block].next_offset) not in ends:
             ends.append(end)
         if not is_sequential:
             return
-        ahead, size = [ref], 0
+        ahead = [ref]
+        size = 0
         with suppress(CorruptRow):  # The read that needs the descriptor has it repaired.
             for _, rows, block in islice(self._blocks(end, reader), _AHEAD_BLOCKS_MAX):
                 if (size := size + block.commands_bytes) > self._cache.ahead_bytes:
@@ -235,7 +238,8 @@ class RemotePart:
     ) -> int | None:
         """Searches by a property that all batches have from some batch on."""
         extent = self._extent(None)
-        low, high = extent.first, extent.end
+        low = extent.first
+        high = extent.end
         while low < high:
             middle = (low + high) // 2
             probe = next(self._blocks(middle), None)
@@ -254,13 +258,15 @@ class RemotePart:
     def skip_created_before(self, time_ms: int, offset: int, blocks_max: int) -> tuple[int, bool]:
         """Skips up to `blocks_max` blocks without a record that was created at or after the time.
         Returns the offset reached, and whether all these blocks were skipped."""
-        count, is_corrected = 0, bool(self._machine.time_corrections)
+        count = 0
+        is_corrected = bool(self._machine.time_corrections)
         for _, _, block in islice(self._blocks(offset), blocks_max):
             if block.created_max_ms >= time_ms or (
                 is_corrected and self._times(block)[1] >= time_ms
             ):
                 break
-            offset, count = block.next_offset, count + 1
+            offset = block.next_offset
+            count = count + 1
         return offset, count == blocks_max
 
     # --- summaries, which never miss -------------------------------------------------------------
@@ -280,7 +286,8 @@ class RemotePart:
     def _block_place(self, offset: int, block: RemoteBlock) -> BatchPlace:
         """Describes the part of a block between the holes around an offset."""
         machine = self._machine
-        first, end = max(block.base_offset, machine.first_offset), block.next_offset
+        first = max(block.base_offset, machine.first_offset)
+        end = block.next_offset
         for hole in machine.holes.within(first, end):
             if hole.first_offset > offset:
                 end = hole.first_offset
@@ -341,5 +348,6 @@ def _item(piece: Piece, row: RecordRow) -> bytes | None:
 
 def _bytes_before(block: RemoteBlock, offset: int) -> int:
     """Interpolates the partition's `stored_bytes_ever` at an offset within a block."""
-    size, count = block.end_bytes - block.start_bytes, block.next_offset - block.base_offset
+    size = block.end_bytes - block.start_bytes
+    count = block.next_offset - block.base_offset
     return block.start_bytes + size * (offset - block.base_offset) // count

@@ -43,7 +43,8 @@ def row_columns(row: RecordRow) -> bytes:
 
 def stored_batch(row: RecordRow, entry_data: bytes | memoryview) -> bytes:
     """Returns the row's records from its entry, which may also hold skipped ones."""
-    batch, skipped = codec.batch_of(entry_data), row.columns[_skipped_slice(row)]
+    batch = codec.batch_of(entry_data)
+    skipped = row.columns[_skipped_slice(row)]
     return batch_without(batch, codec.bits_of(skipped)) if skipped else batch
 
 
@@ -61,13 +62,15 @@ def _skipped_slice(row: RecordRow) -> slice:
 
 
 def index_row(appended: RecordsAppended) -> RecordRow:
-    features, columns = appended.features, appended.columns
+    features = appended.features
+    columns = appended.columns
     if appended.ids:
         columns = codec.with_entry_ids(columns, appended.ids)
     if skipped := appended.skipped:
         bits = bytes_of(skipped)
         columns = columns_without(columns, appended.record_count, skipped)
-        features, columns = features | _HAS_SKIPPED, _SKIPPED_BYTES.pack(len(bits)) + bits + columns
+        features = features | _HAS_SKIPPED
+        columns = _SKIPPED_BYTES.pack(len(bits)) + bits + columns
     return RecordRow(
         appended.base_offset,
         appended.index,

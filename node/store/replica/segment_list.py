@@ -77,7 +77,8 @@ class SegmentList:
                 for segment in found:
                     if segment.base_offset >= first:
                         self.pages.put(page_name(segment.next_offset), None)
-                        left, self._recent = left - 1, ()
+                        left = left - 1
+                        self._recent = ()
                 if len(found) == _DROPS_PER_STEP:
                     self.note_removed(found[-1].next_offset, end)
 

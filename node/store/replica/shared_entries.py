@@ -22,7 +22,9 @@ from node.v1.shared_pb2 import (
     InstanceImage,
 )
 
-FOR_INSTANCE, CHANGES, FOR_INSTANCES = 1, 2, 3
+FOR_INSTANCE = 1
+CHANGES = 2
+FOR_INSTANCES = 3
 ADDRESS = struct.Struct("<BQ")  # FOR_INSTANCE, and the topic's number
 _NUMBERED_ENTRIES_MAX = 32_768
 _NUMBERED_COMMANDS_MAX = 131_072

@@ -170,7 +170,9 @@ class SharedStore(PartitionStore):
             for name, value in arguments.items()
             if name not in ("group_id", "is_only_partition")
         }
-        self._recoveries = self._loads = self._saved_bytes = 0
+        self._recoveries = 0
+        self._loads = 0
+        self._saved_bytes = 0
         self._imported_bytes = 0  # of the images since the last checkpoint
         self._loaded: OrderedDict[int, InstanceStore] = OrderedDict()
         self._changed: dict[int, InstanceStore] = {}
@@ -216,7 +218,8 @@ class SharedStore(PartitionStore):
                 data = data[ADDRESS.size :]
                 self.awake[store.number] = None
                 store.applied_bytes += len(data)
-                command, entry.command = entry.command or codec.decode(data), None
+                command = entry.command or codec.decode(data)
+                entry.command = None
                 reference = None
                 if entry.size >= retained_entries.REFERENCED_BYTES_MIN:
                     reference = self._reference(entry, command, place=0, copies=1)
@@ -370,7 +373,8 @@ class SharedStore(PartitionStore):
         stored_bytes_ever: int,
     ) -> None:
         """Updates what parking has logged, given the machine's figures before the command."""
-        number, machine = store.number, store.machine
+        number = store.number
+        machine = store.machine
         records = machine.next_offset - next_offset
         size = machine.stored_bytes_ever - stored_bytes_ever
         if records:
@@ -469,7 +473,8 @@ class SharedStore(PartitionStore):
         state = SharedGroupState.FromString(self.pages.get(STATE) or b"")
         self._saved_bytes = state.saved_bytes
         self._imported_bytes = 0
-        self.awake, self._recoveries = dict.fromkeys(state.awake), state.recoveries
+        self.awake = dict.fromkeys(state.awake)
+        self._recoveries = state.recoveries
         self.sealed = dict(zip(state.sealed, state.seal_terms, strict=True))
         self._loaded = OrderedDict()
         self._changed = {}

@@ -38,7 +38,9 @@ logger = logging.getLogger(__name__)
 
 # Each rewrite shrinks a batch by this share, so all of them write at most three times its size.
 _SAVING_MIN = 0.25
-_STEP_ROWS, _STEP_RECORDS, _STEP_BYTES = 200, 5_000, 1 << 20
+_STEP_ROWS = 200
+_STEP_RECORDS = 5_000
+_STEP_BYTES = 1 << 20
 _INSTANCES_PER_STEP = 64
 _REFERRER_US = 10
 _ROOM_BYTES_MIN = 64 << 20  # a rewrite takes space before RocksDB frees any
@@ -86,7 +88,8 @@ class CompactionSweeper:
     async def _sweep(self, local: LocalReplica) -> None:
         """Reclaims what compaction has removed since the replica's mark, and advances the mark. If
         a batch is still in the Raft tail or the disk is too full, the mark says where to resume."""
-        mark, compacted = local.store.reclaim_mark, local.store.machine.compacted
+        mark = local.store.reclaim_mark
+        compacted = local.store.machine.compacted
         mark.load()
         serial = compacted.serial
         can_resume = mark.offset != OFFSET_MAX and (
@@ -94,7 +97,8 @@ class CompactionSweeper:
         )
         if serial < mark.serial or (serial == mark.serial and not can_resume):
             return  # a lower serial means that the replica is still replaying its log
-        resume_offset, blocked_index = OFFSET_MAX, 0
+        resume_offset = OFFSET_MAX
+        blocked_index = 0
         for offset, end in compacted.changed_ranges(mark.serial, mark.offset):
             while offset < end and not blocked_index:
                 await poll_until(lambda: self._engine.pressure < 1.0, QUICK_RETRY_S)
@@ -117,7 +121,8 @@ class CompactionSweeper:
 
     def _reclaim(self, local: LocalReplica, rows: list[RecordRow], *, may_rewrite: bool) -> int:
         """Deletes or rewrites these batches as far as that is due. Returns the work done."""
-        machine, work = local.store.machine, STORED_BATCH_US
+        machine = local.store.machine
+        work = STORED_BATCH_US
         emptied: list[tuple[list[RecordRow], list[int]]] = [([], [])]  # runs, with their sizes
         rewritten: list[tuple[Entry, int]] = []
         # All is read first, because damage must not leave the log's accounts ahead of the disk.
@@ -138,7 +143,8 @@ class CompactionSweeper:
             if entry is not None and may_rewrite and (data := _without(entry.data, row, removed)):
                 new = Entry.create(index=entry.index, term=entry.term, kind=entry.kind, data=data)
                 rewritten.append((new, entry.size - new.size))
-        batch, log_bytes = self._engine.new_batch(), local.log.log_bytes
+        batch = self._engine.new_batch()
+        log_bytes = local.log.log_bytes
         for new, saved_bytes in rewritten:
             local.log.shrink(batch, new, saved_bytes)
         runs = []
@@ -197,7 +203,8 @@ class CompactionSweeper:
             if local.group.failure is None and shared.machine is own_machine:
                 shared.pages.put(name, None)
             return False
-        serial, swept = store.machine.compacted.serial, shared.pages.get(name) or b""
+        serial = store.machine.compacted.serial
+        swept = shared.pages.get(name) or b""
         changed = store.machine.compacted.changed_ranges(int.from_bytes(swept), OFFSET_MAX)
         for offset, end in list(changed):
             while offset < end:
@@ -252,15 +259,18 @@ def _next_rows(
     store: PartitionStore, offset: int, end: int, tail_index: int
 ) -> tuple[list[RecordRow], RecordRow | None]:
     """Returns the rows of one step, and the row after them if its entry is in the Raft tail."""
-    machine, rows = store.machine, list[RecordRow]()
-    records = size = 0
+    machine = store.machine
+    rows = list[RecordRow]()
+    records = 0
+    size = 0
     for row in islice(store.index.local_rows(max(offset, machine.local_offset)), _STEP_ROWS):
         if row.base_offset >= end or records >= _STEP_RECORDS or size >= _STEP_BYTES:
             break
         if row.entry_index >= tail_index:
             return rows, row
         rows.append(row)
-        records, size = records + row.record_count, size + row_bytes(row)
+        records = records + row.record_count
+        size = size + row_bytes(row)
     return rows, None
 
 

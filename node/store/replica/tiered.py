@@ -35,7 +35,8 @@ class FrozenWithPages:
     """Implements FrozenState for a partition and the pages of its group."""
 
     def __init__(self, own: FrozenState, pages: Iterator[tuple[bytes, bytes | None]]) -> None:
-        self.applied_index, self.live_index = own.applied_index, own.live_index
+        self.applied_index = own.applied_index
+        self.live_index = own.live_index
         self._segments = chain(own.changed_segments(), pages)
 
     def changed_segments(self) -> Iterator[tuple[bytes, bytes | None]]:

@@ -41,7 +41,8 @@ class TimeCorrector:
     async def run(self) -> None:
         while True:
             await wait_at_most(self._interval_s, self._serve_requests())
-            now_ms, led = self._time.now_ms(), self._replicas.led()
+            now_ms = self._time.now_ms()
+            led = self._replicas.led()
             await self._correct_all([one for one in led if not one.store.is_behind(now_ms)])
 
     async def _serve_requests(self) -> None:

@@ -63,7 +63,8 @@ class CatalogPages:
         self._end = self._catalog.numbers.next_topic if self.same_checkpoint else inf
         self._dedicated = {topic.number for topic in self._catalog.owners()}
         self._namespaces = Counter[bytes]()
-        self._subscriptions = self._queue_keys = 0
+        self._subscriptions = 0
+        self._queue_keys = 0
         self._listed_copies: set[bytes] = set()
 
     def mend(self) -> bool:
@@ -118,9 +119,11 @@ class CatalogPages:
 
     def _mend_topic(self, name: bytes) -> None:
         """Deletes the page of an outdated topic, or else counts it and restores its index pages."""
-        rows, pages = self._rows(name), self._pages
+        rows = self._rows(name)
+        pages = self._pages
         assert rows is not None
-        topic, number = rows.topic, rows.topic.number.to_bytes(8)
+        topic = rows.topic
+        number = rows.topic.number.to_bytes(8)
         is_renamed = pages.page(b"#" + number) not in (None, name)
         if is_renamed or self._is_outdated(topic.number, topic.name):
             pages.put(b"t" + name, None)

@@ -69,7 +69,8 @@ class _Cancelled(Exception):
 
 async def prepare(aside: Path, node_id: int, keyring: Keyring | None = None) -> Prepared:
     """Salvages a running node's data in a thread. Raises StartupError."""
-    target, cancelled = aside.parent / SALVAGED, threading.Event()
+    target = aside.parent / SALVAGED
+    cancelled = threading.Event()
     await asyncio.to_thread(shutil.rmtree, target, ignore_errors=True)
     try:
         work = partial(build, aside, target, node_id=node_id, keyring=keyring, cancelled=cancelled)
@@ -220,7 +221,8 @@ async def _build(
 
 
 def _copy(rows: SurvivingRows, engine: Engine, cancelled: threading.Event) -> None:
-    batch, size = engine.new_batch(), 0
+    batch = engine.new_batch()
+    size = 0
     for key, value in rows:
         batch.put(key, value)
         size += len(key) + len(value)
@@ -228,7 +230,8 @@ def _copy(rows: SurvivingRows, engine: Engine, cancelled: threading.Event) -> No
             if cancelled.is_set():
                 raise _Cancelled("the node is stopping")
             engine.write(batch)
-            batch, size = engine.new_batch(), 0
+            batch = engine.new_batch()
+            size = 0
     engine.write(batch)
 
 

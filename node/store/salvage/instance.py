@@ -87,7 +87,9 @@ class StoredInstance:
         self.head = InstanceHead()
         self.checkpoint: CheckpointMeta | None = None
         self.segments: list[tuple[bytes, bytes]] = []
-        self._pages, self._log, self._logged = pages, log, logged
+        self._pages = pages
+        self._log = log
+        self._logged = logged
         self._prefix = pages.prefix + head_name(number)
         self.index = InstanceIndex(self.engine, self._prefix, log.read_entry)
         self._has_lost_segments = False
@@ -103,7 +105,8 @@ class StoredInstance:
             self.segments = stored_segments(self.number, head, pages)
             PartitionMachine.restored(head.applied_index, self.segments)
         except UnknownFormat:
-            self.segments, self._has_lost_segments = [], True
+            self.segments = []
+            self._has_lost_segments = True
             return
         self.head = head
         self.checkpoint = CheckpointMeta(head.applied_index, head.recoveries, Configuration(), 1)
@@ -120,7 +123,8 @@ class StoredInstance:
         if self.unsaved and self.unsaved[0].group_index <= self._log.checkpoint_index:
             return False
         machine = restored(self, FIRST_VERSION)
-        saved_offset, recoveries = machine.next_offset, self.head.recoveries
+        saved_offset = machine.next_offset
+        recoveries = self.head.recoveries
         for index, logged in self._numbered.items():
             for _ in range(logged.recoveries - recoveries):
                 machine.lost_majority()
@@ -174,7 +178,8 @@ class StoredInstance:
             for index, logged in self._numbered.items()
             if index >= first
         )
-        term, by_index = self.head.recoveries, attrgetter("index")
+        term = self.head.recoveries
+        by_index = attrgetter("index")
         for index, same in groupby(merge(copies, commands, key=by_index), by_index):
             found = list(same)
             self._recoveries = term = max(term, found[-1].term)
@@ -217,7 +222,8 @@ class StoredInstance:
         """
         if not self.unsaved:
             return False
-        first, saved = self.unsaved[0].group_index, self._log.checkpoint_index
+        first = self.unsaved[0].group_index
+        saved = self._log.checkpoint_index
         if self._log.lacks_heads and self.checkpoint is None and self.index.last() is None:
             saved = first  # No row shows whether the instance is new.
         return self._log.has_gap(saved if first > saved else self.head.group_index, first)
@@ -248,7 +254,8 @@ class StoredInstance:
         """Returns the indexes at which a run can begin according to the first row of one of its
         batches. Without such a row, it returns the index of the last row between `last` and it."""
         places = {logged: at for at, logged in enumerate(run)}
-        time_ms, before = codec.decode(self._data(run[0])).stamp.wall_time_ms, 0
+        time_ms = codec.decode(self._data(run[0])).stamp.wall_time_ms
+        before = 0
         for row in self.index.rows(0):
             if row.entry_index > self.head.applied_index:
                 found = self._logged_batches.get(_batch_of(row), ())
@@ -268,7 +275,8 @@ class StoredInstance:
         for offset in self._command_offsets():
             if (row := self.index.find(offset)) is not None and row.base_offset <= offset:
                 self._put_rows(lone, previous, saved)
-                previous, lone = row, []
+                previous = row
+                lone = []
             elif (data := self._command(offset)) and isinstance(
                 append := codec.decode(data), c.Append
             ):
@@ -296,7 +304,8 @@ class StoredInstance:
         entry indexes and byte positions are estimated from the neighbouring rows."""
         if not lone:
             return
-        scratch, following = PartitionMachine(FIRST_VERSION), self.index.find(lone[-1][0])
+        scratch = PartitionMachine(FIRST_VERSION)
+        following = self.index.find(lone[-1][0])
         index = previous.entry_index if previous else min(1, lone[0][0])
         end_bytes = saved.stored_bytes_ever if following is None else row_start_bytes(following)
         least = row_start_bytes(previous) + row_bytes(previous) if previous else 0

@@ -28,13 +28,15 @@ def apply_after_gap(
 ) -> c.Outcome:
     """Applies a copy's command as an ordinary one, because the machine would refuse all that follow
     a lost entry. If that was the promotion, the partition's leader repeats it."""
-    table, stamp = machine.mirror, command.stamp
+    table = machine.mirror
+    stamp = command.stamp
     is_mirrored = type(stamp) is c.MirroredStamp
     is_copy = table.role == Role.COPY or (is_mirrored and table.role == Role.ORIGINAL)
     if not is_copy or isinstance(command, c.Promote):
         return machine.apply(index, term, command)
     if table.copy_index:
-        table.copy_index = table.copy_offset = 0
+        table.copy_index = 0
+        table.copy_offset = 0
         machine.stable_offset = machine.transactions.stable_offset(machine.next_offset)
     table.role = Role.ORIGINAL
     if isinstance(command, _STEPS_OF_A_COPY):

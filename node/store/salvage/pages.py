@@ -43,7 +43,8 @@ class StoredPages:
 
     def _mend_epoch(self) -> int:
         """Returns the recorded epoch, unless only a later one has pages."""
-        key, epoch = keys.group_key(self._group_id, keys.PAGE_EPOCH), 0
+        key = keys.group_key(self._group_id, keys.PAGE_EPOCH)
+        epoch = 0
         with contextlib.suppress(ValueError):
             epoch = int.from_bytes(unseal(self._engine.get(key) or b""))
         begin = self._all + epoch.to_bytes(_EPOCH_BYTES)
@@ -58,7 +59,8 @@ class StoredPages:
 
     def _had_checkpoint(self) -> bool:
         """Otherwise a later epoch belongs to an unfinished catch-up."""
-        engine, group_id = self._engine, self._group_id
+        engine = self._engine
+        group_id = self._group_id
         if engine.get(keys.group_key(group_id, keys.CHECKPOINT_META)) is not None:
             return True
         with contextlib.suppress(ValueError):

@@ -81,7 +81,8 @@ def is_whole(stored: StoredReplica, machine_version: int) -> bool:
     """Returns whether every record of the checkpoint is readable, and no later one is known."""
     if not (stored.log and stored.log.last_index):
         return False
-    index, machine = stored.new_index(), restored(stored, machine_version)
+    index = stored.new_index()
+    machine = restored(stored, machine_version)
     if (last := index.last()) is not None and last.entry_index > stored.log.last_index:
         return False
     return not any(missing_records(stored, machine, index))
@@ -121,8 +122,10 @@ def salvage_partition(
     queues: Iterable[Subscription],
 ) -> PartitionLoss:
     """Rebuilds a replica that is not whole. `queues` has its queue subscriptions."""
-    index, loss = stored.new_index(), PartitionLoss()
-    checkpoint, machine = stored.checkpoint, restored(stored, machine_version)
+    index = stored.new_index()
+    loss = PartitionLoss()
+    checkpoint = stored.checkpoint
+    machine = restored(stored, machine_version)
     replay = _Replay(stored, machine, index, loss)
     if checkpoint is not None and any(_unindexed(machine, index)):
         # The checkpoint has records without index rows, which only their entries can restore.
@@ -132,7 +135,8 @@ def salvage_partition(
         if loss.guessed_offsets:  # The checkpoint's acknowledgements would not match them.
             history.machine.entries.expiry = expiry = Expiry()  # Its renewals have left the log.
             expiry.change(machine.entries.expiry.committed_ms, 0)
-            replay, machine = history, history.machine
+            replay = history
+            machine = history.machine
         else:
             loss = PartitionLoss()
             replay = _Replay(stored, machine, index, loss)
@@ -148,7 +152,8 @@ def salvage_partition(
         machine.mirror.lineage = SALVAGED_LINEAGE
     loss.open_transactions = len(machine.transactions.open) if loss.repeats_deliveries else 0
     if not machine.applied_index:
-        loss.is_empty, loss.lost_entries = True, 1
+        loss.is_empty = True
+        loss.lost_entries = 1
         machine.skip(1)
     first = index.find(machine.live_offset(machine.local_offset))
     machine.mark_all_changed()
@@ -301,7 +306,8 @@ class _Replay:
             self._skip_lost(entry.index - 1, machine.next_offset)
             for _ in range(self._stored.recoveries(entry, self._term)):
                 machine.lost_majority()
-            command, self._term = _command(entry), entry.term
+            command = _command(entry)
+            self._term = entry.term
             if not isinstance(command, c.Append):
                 self._apply(entry, command)
             elif not self._has_gap:
@@ -316,7 +322,8 @@ class _Replay:
                 self._append(entry, command, row, next_offset if row is None else row.base_offset)
                 repeat_expiry_rules(machine, command)
             if row is not None and row.entry_index == entry.index:
-                self._restored_rows = self._rejected_batches = 0
+                self._restored_rows = 0
+                self._rejected_batches = 0
                 row = next(rows, None)
         while row is not None:
             self._skip_row(row)
@@ -327,7 +334,8 @@ class _Replay:
 
     def reach_remote_end(self) -> None:
         """Makes the offsets and sizes include the remote records, whose entries are deleted."""
-        machine, block = self.machine, self._last_remote
+        machine = self.machine
+        block = self._last_remote
         if block is None:
             return
         if machine.next_offset < block.next_offset:
@@ -341,7 +349,8 @@ class _Replay:
         machine = self.machine
         if index > machine.applied_index:
             self._loss.lost_entries += index - machine.applied_index
-            self._loss.repeats_deliveries = self._has_gap = True
+            self._loss.repeats_deliveries = True
+            self._has_gap = True
             self._knows_offset = False
             machine.skip(index)
         self._skip_offsets(offset)
@@ -364,7 +373,8 @@ class _Replay:
         is_filled = reached <= offset <= self._live_offset(reached)
         if self._restored_rows and (self._rejected_batches or not is_filled):
             self._loss.guessed_offsets.append((self._restored_from, offset))
-        self._restored_rows = self._rejected_batches = 0
+        self._restored_rows = 0
+        self._rejected_batches = 0
         self._skip_offsets(offset)
         self._knows_offset = True
 
@@ -386,7 +396,8 @@ class _Replay:
 
     def _append(self, entry: Entry, append: c.Append, row: RecordRow | None, end: int) -> None:
         """Stores a batch after a gap. `row` is its own or the next; no row begins below `end`."""
-        machine, append = self.machine, replace(append, grants=())
+        machine = self.machine
+        append = replace(append, grants=())
         if row is not None and row.entry_index == entry.index:
             self._align(row.base_offset)
             if append.record_count != row.record_count:  # Some of its records were repeats.

@@ -54,7 +54,8 @@ class StoredReplica:
         self.log: RaftLog | None = None
         with contextlib.suppress(CorruptCheckpoint, CorruptEntry):
             store = CheckpointStore(engine, group_id)
-            self.segments, self.checkpoint = list(store.segments()), store.meta()
+            self.segments = list(store.segments())
+            self.checkpoint = store.meta()
             log = RaftLog(engine, group_id)
             self.log = log if self._is_continuous(log) else None
         self._layout = LogMeta(segments=self._generations())
@@ -78,9 +79,11 @@ class StoredReplica:
         """The index from which the log had no gaps before it was damaged."""
         if (recorded := self.recorded_first_index) is not None:
             return recorded
-        first = last = 0
+        first = 0
+        last = 0
         for entry in self.entries():
-            first, last = first if entry.index == last + 1 else entry.index, entry.index
+            first = first if entry.index == last + 1 else entry.index
+            last = entry.index
         return first
 
     @cached_property
@@ -97,9 +100,11 @@ class StoredReplica:
     def _generations(self) -> tuple[Segment, ...]:
         """Derives from the keys which generation holds which entries. The later one wins."""
         begin = keys.group_key(self.group_id, keys.ENTRY)
-        end, found = keys.prefix_end(begin), list[Segment]()
+        end = keys.prefix_end(begin)
+        found = list[Segment]()
         while row := next(self.engine.scan(begin, end), None):
-            generation, index = int.from_bytes(row[0][-12:-8]), int.from_bytes(row[0][-8:])
+            generation = int.from_bytes(row[0][-12:-8])
+            index = int.from_bytes(row[0][-8:])
             found = [one for one in found if one.first_index < index]
             found.append(Segment(generation, index if found else 1))
             begin = keys.entry_prefix(self.group_id, generation + 1)
@@ -145,8 +150,10 @@ class StoredReplica:
     def rewrite(self, state: FrozenState, live_index: int, replica_id: int) -> None:
         """Makes `state` the checkpoint of an empty log. Entries from `live_index` on stay as its
         history, and the replica becomes the only voter."""
-        batch, index = self.engine.new_batch(), state.applied_index
-        sizes, term = LogSizes(live_index), self.checkpoint.term if self.checkpoint else 1
+        batch = self.engine.new_batch()
+        index = state.applied_index
+        sizes = LogSizes(live_index)
+        term = self.checkpoint.term if self.checkpoint else 1
         for entry in self.entries():
             term = max(term, entry.term)
             if live_index <= entry.index <= index:
@@ -169,7 +176,8 @@ class StoredReplica:
         ):
             batch.put(keys.group_key(self.group_id, kind), row)
         self.engine.write(batch)
-        batch, checkpoints = self.engine.new_batch(), CheckpointStore(self.engine, self.group_id)
+        batch = self.engine.new_batch()
+        checkpoints = CheckpointStore(self.engine, self.group_id)
         checkpoints.stage(batch, state.changed_segments())
         checkpoints.put(batch, CheckpointMeta(index, term, voters, live_index))
         self.engine.write(batch)
@@ -205,7 +213,8 @@ class StoredSegments:
 
     def missing(self, machine: Partition) -> Iterator[tuple[int, int]]:
         """Yields the ranges of remote records that have no descriptor."""
-        at, end = machine.first_offset, machine.local_offset
+        at = machine.first_offset
+        end = machine.local_offset
         for _, data in self._pages.scan_pages(page_name(at + 1), page_name(end + 1)):
             segment = codec.decode_segment(data)
             if machine.live_offset(at) < segment.base_offset:

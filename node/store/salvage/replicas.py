@@ -68,7 +68,8 @@ class Replicas:
     def repair(self) -> FolderIdentity:
         """Returns the identity under which the node can use the replicas."""
         salvaged = SalvagedCatalog(self._engine, self._report)
-        catalog, me = salvaged.catalog, self._identify(salvaged)
+        catalog = salvaged.catalog
+        me = self._identify(salvaged)
         salvaged.keep_shared_topics()
         self._known_topics_end = 0 if salvaged.is_rebuilt else catalog.numbers.next_topic
         if salvaged.lost_entries and _CATALOG_LOST not in self.findings:
@@ -77,7 +78,8 @@ class Replicas:
                 " rights are lost"
             )
         self._adopt_groups(salvaged, me)
-        pool, incomplete = catalog.shared_groups(), dict[int, StoredSharedGroup]()
+        pool = catalog.shared_groups()
+        incomplete = dict[int, StoredSharedGroup]()
         for group, replica in list(catalog.replicas_on(me.node_id, me.incarnation)):
             if group.group_id == CONTROLLER_GROUP_ID or not self._claim(group, replica.replica_id):
                 continue
@@ -101,12 +103,15 @@ class Replicas:
     def _identify(self, salvaged: SalvagedCatalog) -> Member:
         """Returns the member that this node is, and starts an empty catalog if it is not listed. It
         prefers the database to the identity file, which has no checksum."""
-        known, members = self._known, salvaged.catalog.members()
-        cluster_id, replica_id = known.cluster_id, 0
+        known = self._known
+        members = salvaged.catalog.members()
+        cluster_id = known.cluster_id
+        replica_id = 0
         if (row := self._engine.get(MEMBERSHIP_KEY)) is not None:
             with contextlib.suppress(ValueError):
                 membership = Membership.decode(row)
-                cluster_id, replica_id = membership.cluster_id, membership.controller_replica_id
+                cluster_id = membership.cluster_id
+                replica_id = membership.controller_replica_id
         for member in members:
             is_named = (member.node_id, member.incarnation) == (known.node_id, known.incarnation)
             if member.controller_replica_id == replica_id or is_named:
@@ -133,7 +138,8 @@ class Replicas:
             self.findings.append(f"{name}: {finding}" if name else finding)
 
     def _adopt_groups(self, salvaged: SalvagedCatalog, me: Member) -> None:
-        catalog, engine = salvaged.catalog, self._engine
+        catalog = salvaged.catalog
+        engine = self._engine
         stored = list(self._group_ids(catalog.counters.next_group_id))
         unknown = [group_id for group_id in stored if catalog.group(group_id) is None]
         shared = [group_id for group_id in unknown if is_shared_group(engine, group_id)]
@@ -168,7 +174,8 @@ class Replicas:
     def _adopt_moved(self, salvaged: SalvagedCatalog, group_id: int, me: Member) -> None:
         """Does the same for the group of a topic that has left a shared group. Its id names that
         topic, so it gets the next ordinary one."""
-        engine, new_id = self._engine, salvaged.catalog.counters.next_group_id
+        engine = self._engine
+        new_id = salvaged.catalog.counters.next_group_id
         if self._is_deleted(salvaged, topic_of_instance(group_id)):
             return
         for key, value in engine.scan(*keys.group_bounds(group_id)):
@@ -194,7 +201,8 @@ class Replicas:
         self, salvaged: SalvagedCatalog, group: CatalogGroup, replica_id: int
     ) -> StoredSharedGroup:
         """Rebuilds a shared group if it is damaged, and notes where its latest topics end."""
-        catalog, engine = salvaged.catalog, self._engine
+        catalog = salvaged.catalog
+        engine = self._engine
         shared = StoredSharedGroup(engine, group.group_id, group.machine_version)
         if (is_damaged := not shared.is_whole()) and self._spare:
             self._spare.restore(shared.stored, is_only_replica=len(group.replicas) == 1)
@@ -267,9 +275,12 @@ class Replicas:
     def _repair_partition(
         self, catalog: TopicCatalog, group: CatalogGroup, replica_id: int
     ) -> None:
-        engine, group_id = self._engine, group.group_id
-        stored, version = StoredReplica(engine, group_id), group.machine_version
-        is_damaged, is_alone = not is_whole(stored, version), len(group.replicas) == 1
+        engine = self._engine
+        group_id = group.group_id
+        stored = StoredReplica(engine, group_id)
+        version = group.machine_version
+        is_damaged = not is_whole(stored, version)
+        is_alone = len(group.replicas) == 1
         if is_damaged and self._spare and self._spare.restore(stored, is_only_replica=is_alone):
             stored = StoredReplica(engine, group_id)
             is_damaged = not is_whole(stored, version)

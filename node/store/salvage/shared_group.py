@@ -38,7 +38,8 @@ from node.v1.shared_pb2 import InstanceChanges, InstanceCommands, InstanceHead, 
 def is_shared_group(engine: Engine, group_id: int) -> bool:
     """Recognizes a shared group that the catalog does not list."""
     pages = keys.group_key(group_id, keys.CHECKPOINT_PAGE)
-    rows, name_at = engine.scan(pages, keys.prefix_end(pages)), len(keys.page_prefix(0, 0))
+    rows = engine.scan(pages, keys.prefix_end(pages))
+    name_at = len(keys.page_prefix(0, 0))
     if any(not key.startswith(keys.DESCRIPTOR_PAGE, name_at) for key, _ in rows):
         return True
     return any(decode_entry(one) is not None for one in StoredReplica(engine, group_id).entries())
@@ -84,7 +85,10 @@ class StoredSharedGroup:
         stored = self.stored
         saved = self._checkpoint_index
         gaps = list[int]()
-        last = term = recoveries = saved_recoveries = 0
+        last = 0
+        term = 0
+        recoveries = 0
+        saved_recoveries = 0
         first_index = stored.recorded_first_index or 1  # Earlier entries only hold batches.
         for entry in stored.entries(first_index):
             if entry.index > last + 1:
@@ -94,7 +98,8 @@ class StoredSharedGroup:
                 term = stored.checkpoint.term if stored.checkpoint and is_next else entry.term
             recoveries += is_recovery(entry, term)
             saved_recoveries = recoveries if entry.index <= saved else saved_recoveries
-            last, term = entry.index, entry.term
+            last = entry.index
+            term = entry.term
             if isinstance(command := decode_entry(entry), InstanceCommands):
                 for place, addressed in enumerate(command.commands):
                     located = Logged(last, recoveries, place)
@@ -149,7 +154,8 @@ class StoredSharedGroup:
 
     def is_whole(self) -> bool:
         self._mend_indexes()
-        checkpoint, log = self.stored.checkpoint, self.stored.log
+        checkpoint = self.stored.checkpoint
+        log = self.stored.log
         if self._pages.changes or self.lacks_heads:
             return False
         if not (log and log.last_index):

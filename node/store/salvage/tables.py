@@ -20,12 +20,16 @@ import cramjam
 
 from node.store.salvage.checksums import Damage, block_checksum
 
-DELETION, VALUE, RANGE_DELETION, BLOB = 0x0, 0x1, 0xF, 0x11
+DELETION = 0x0
+VALUE = 0x1
+RANGE_DELETION = 0xF
+BLOB = 0x11
 
 _FOOTER = struct.Struct("<9xII36x")  # the base of the checksums, the size of the metaindex
 _U32 = struct.Struct("<I")
 _TRAILER_BYTES = 5  # the compression type and the checksum
-_PLAIN, _LZ4 = 0, 4
+_PLAIN = 0
+_LZ4 = 4
 _TYPE_BYTE = re.compile(b"[\x00\x04]")
 _DATA_BLOCK_BYTES_MAX = 32 << 10  # The nominal 16 KiB are exceeded by at most one row.
 # EINVAL results from a negative offset, and EBADMSG from a file system's own checksums.
@@ -79,7 +83,8 @@ class Table:
         metaindex = self._block(end - _TRAILER_BYTES - size, size, self._damage)
         handles = {name: _handle(value, 0)[0] for name, value in _pairs(metaindex)}
         index = self._block(*handles[b"rocksdb.index"], self._damage)
-        at, entries_end = 0, _entries_end(index)
+        at = 0
+        entries_end = _entries_end(index)
         while at < entries_end:
             key_bytes, at = varint(index, at + 1)  # Index keys share no prefix.
             handle, at = _handle(index, at + key_bytes)
@@ -117,7 +122,8 @@ def read_blob(directory: Path, version: Version, damage: Damage) -> bytes | None
     """Returns the value that a version of the kind BLOB refers to, or None if it is lost."""
     number, at = varint(version.value, 1)
     (offset, size), _ = _handle(version.value, at)
-    path, key = directory / f"{number:06}.blob", version.key
+    path = directory / f"{number:06}.blob"
+    key = version.key
     # The key and the CRC of both precede the value.
     record = read_at(path, offset - len(key) - _U32.size, _U32.size + len(key) + size)
     data = None
@@ -144,9 +150,12 @@ def read_at(path: Path, offset: int, size: int) -> bytes:
 
 def varint(data: bytes, at: int) -> tuple[int, int]:
     """Returns a number and the position after it. Raises IndexError."""
-    number = shift = 0
+    number = 0
+    shift = 0
     while (byte := data[at]) & 0x80:
-        number, shift, at = number | (byte & 0x7F) << shift, shift + 7, at + 1
+        number = number | (byte & 0x7F) << shift
+        shift = shift + 7
+        at = at + 1
     return number | byte << shift, at + 1
 
 
@@ -184,7 +193,8 @@ def _pairs(content: bytes) -> Iterator[tuple[bytes, bytes]]:
     while at < end:
         shared, at = varint(content, at)
         (own, value_bytes), at = _handle(content, at)
-        key, at = key[:shared] + content[at : at + own], at + own + value_bytes
+        key = key[:shared] + content[at : at + own]
+        at = at + own + value_bytes
         yield key, content[at - value_bytes : at]
     if at != end:
         raise ValueError("the last entry is cut short")

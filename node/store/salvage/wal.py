@@ -72,7 +72,8 @@ def _operations(batch: bytes) -> Iterator[Version]:
     sequence, count = _BATCH.unpack_from(batch)
     at = _BATCH.size
     for number in range(sequence, sequence + count):
-        kind, value = batch[at], b""
+        kind = batch[at]
+        value = b""
         if kind not in (DELETION, VALUE, RANGE_DELETION):
             raise ValueError(f"the write-ahead log has an operation of the unknown type {kind}")
         key, at = _sized(batch, at + 1)

@@ -49,7 +49,8 @@ from node.v1.shared_pb2 import InstanceHead
 logger = logging.getLogger(__name__)
 
 _COPIES_MAX = 4  # at the same time
-_FIRST_PAUSE_S, _PAUSE_S_MAX = 0.01, 0.2
+_FIRST_PAUSE_S = 0.01
+_PAUSE_S_MAX = 0.2
 _DAMAGED_PAUSE_S = 10.0
 # Clients see terms as leader epochs, which must not fall. A node with an older catalog still
 # reports those of the shared group, which may hold further elections.
@@ -193,7 +194,8 @@ class Seed:
         engine = self._engine
         group_id = self._group_id
         size = 0
-        log, checkpoints = RaftLog(engine, group_id), CheckpointStore(engine, group_id)
+        log = RaftLog(engine, group_id)
+        checkpoints = CheckpointStore(engine, group_id)
         head = InstanceHead.FromString(self._page(head_name(self._number)))
         last_index = live_index = head.applied_index + 1  # An empty instance has the index 0.
         source = InstanceIndex(self._snapshot, self._prefix, self._read_entry)

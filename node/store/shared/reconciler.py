@@ -82,7 +82,8 @@ class SharedReconcilers:
         cluster.on_change(self._catalog_changed)
 
     def _leader_changed(self, group_id: int) -> None:
-        reconciler, host = self._reconcilers.get(group_id), self._replicas.get(group_id)
+        reconciler = self._reconcilers.get(group_id)
+        host = self._replicas.get(group_id)
         if reconciler is not None and not reconciler.leads:
             self._reconcilers.pop(group_id).woken.set()
         is_led = host and isinstance(host.store, SharedStore) and host.store.leader_term
@@ -232,7 +233,8 @@ class _Reconciler:
         noticed, notices_end = await self._noticed()
         if not self.leads:
             return
-        store, changes = self._store, InstanceChanges()
+        store = self._store
+        changes = InstanceChanges()
         with suppress(CorruptRow):  # They are woken instead, and loading reports the damage.
             self._open(noticed)
         openings = {store.openings[number]: None for number in noticed if number in store.openings}
@@ -334,7 +336,8 @@ class _Reconciler:
         """Waits until the catalog knows of the group's own recovery, or the lost replicas would
         become founders."""
         for topic in topics:
-            row, real = self._catalog.group(self._host.group_id), self._host.raft.configuration
+            row = self._catalog.group(self._host.group_id)
+            real = self._host.raft.configuration
             is_known = row is not None and set(staying_voters(row)) == set(real.voters)
             if is_known and refuse_move(self._catalog, topic) is None:
                 command = BeginMove(topic_id=topic.topic_id)
@@ -359,7 +362,8 @@ class _Reconciler:
 
     def _load_some(self) -> float | None:
         """Returns how long there is nothing more to load, or None if nothing is due at all."""
-        store, now = self._store, asyncio.get_running_loop().time()
+        store = self._store
+        now = asyncio.get_running_loop().time()
         self._unsettled = {
             n: at for n, at in self._unsettled.items() if n in store.held and now - at < _SETTLE_S
         }
@@ -390,7 +394,8 @@ class _Reconciler:
             if due_at_ms > now_ms or len(due) >= count:
                 wait_s = min(max(0.0, (due_at_ms - now_ms) / 1000), _WAIT_S_MAX)
                 break
-            due[number], self._next_due = None, (due_at_ms, number + 1)
+            due[number] = None
+            self._next_due = (due_at_ms, number + 1)
         if due:
             self._to_load = due | self._to_load
         return wait_s

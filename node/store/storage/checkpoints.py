@@ -133,7 +133,8 @@ class CheckpointStore:
     def pages(
         self, reader: EngineReader, begin: bytes = b"", end: bytes = b""
     ) -> Iterator[tuple[bytes, bytes]]:
-        prefix, end = self.page_key(b"", reader), min(end or keys.PAGE_TREE, keys.PAGE_TREE)
+        prefix = self.page_key(b"", reader)
+        end = min(end or keys.PAGE_TREE, keys.PAGE_TREE)
         pages = self._checked_pages(reader, prefix, min(begin, end), end)
         if self._tree and keys.has_text_pages(begin, end):
             return merge(pages, self._tree_pages(PageTree(reader, prefix), begin, end))
@@ -159,7 +160,8 @@ class CheckpointStore:
                 name = key[len(prefix) :]
                 check_page(name, row)
                 yield PAGE + name, row
-                begin, name = name + b"\0", None
+                begin = name + b"\0"
+                name = None
         except (CorruptRow, ValueError) as error:
             del rows  # The traceback would keep the database locked.
             if name is not None and not _is_repairable(name):
@@ -191,7 +193,8 @@ class CheckpointStore:
             return True
 
     def stage_fetched(self, batch: WriteBatch, fetched: Iterable[tuple[bytes, bytes]]) -> None:
-        segments, prefix = [], self._prefix_of(self._stored_epoch + 1)
+        segments = []
+        prefix = self._prefix_of(self._stored_epoch + 1)
         self.stage(batch, ())
         if not self._is_fetching:
             self._fetched_tree = self._tree_of(self._stored_epoch + 1, is_new=True)
@@ -221,7 +224,8 @@ class CheckpointStore:
             self.abandon(batch)
         for name, data in changed:
             if name.startswith(PAGE):
-                page, row = name[len(PAGE) :], None if data is None else seal(data)
+                page = name[len(PAGE) :]
+                row = None if data is None else seal(data)
                 if self._tree and keys.is_text_page(page):
                     self._put_into(self._tree, page, row)
                 else:
@@ -240,7 +244,8 @@ class CheckpointStore:
                 yield name, self._read(self._engine, self._staged_key(name))
 
     def put(self, batch: WriteBatch, meta: CheckpointMeta) -> None:
-        segments, generation = dict(self._manifest.segments), self._manifest.generation + 1
+        segments = dict(self._manifest.segments)
+        generation = self._manifest.generation + 1
         for name, is_deletion in self._staged.items():
             if (before := segments.pop(name, None)) is not None:
                 batch.delete(keys.segment_key(self._prefix, before, name))
@@ -266,7 +271,8 @@ class CheckpointStore:
         if self._epoch != self._stored_epoch:
             self._delete_pages(batch, self._stored_epoch)
             batch.put(self._epoch_key, seal(self._epoch.to_bytes(4)))
-            self._stored_epoch, self._fetched_bytes = self._epoch, 0
+            self._stored_epoch = self._epoch
+            self._fetched_bytes = 0
         self.put(batch, meta)
 
     def abandon(self, batch: WriteBatch) -> None:
@@ -280,7 +286,8 @@ class CheckpointStore:
         self._fetched_bytes = 0
         if self._staged or self._has_leftovers:
             delete_all(self._engine, batch, self._staged_key(b""), self._end)
-            self._staged, self._has_leftovers = {}, False
+            self._staged = {}
+            self._has_leftovers = False
 
     def drop(self, batch: WriteBatch) -> None:
         delete_all(self._engine, batch, self._prefix, self._end)
@@ -289,9 +296,12 @@ class CheckpointStore:
         pages = keys.group_key(self._group_id, keys.CHECKPOINT_PAGE)
         delete_all(self._engine, batch, pages, keys.prefix_end(pages))
         self._manifest = _Manifest(0, None, {})
-        self._staged, self._has_leftovers = {}, False
-        self._staged_pages, self._is_fetching = {}, False
-        self._epoch = self._stored_epoch = 0
+        self._staged = {}
+        self._has_leftovers = False
+        self._staged_pages = {}
+        self._is_fetching = False
+        self._epoch = 0
+        self._stored_epoch = 0
         self._page_prefix, self._tree = self._prefix_of(0), self._tree_of(0, is_new=True)
 
     def _prefix_of(self, epoch: int) -> bytes:

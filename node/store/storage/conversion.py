@@ -30,7 +30,8 @@ logger = logging.getLogger(__name__)
 _PAUSE_FACTOR = 2  # Sealing takes at most a third of the event loop's time.
 _PRESSURE_MAX = 0.5
 _POLL_S = 0.1
-_RETRY_S, _RETRY_MAX_S = 10.0, 600.0
+_RETRY_S = 10.0
+_RETRY_MAX_S = 600.0
 _SEALING_SHARE = 0.7  # of the progress that is shown
 
 
@@ -103,7 +104,8 @@ class Conversion:
     async def _replace_files(self, *, until_spare_bytes: int | None = None) -> None:
         """Compacts until there is enough space or, in phase 3, until the present files are gone."""
         old = await asyncio.to_thread(self._files)
-        total_bytes, delays = sum(old.values()), 0
+        total_bytes = sum(old.values())
+        delays = 0
         while old and (until_spare_bytes is None or self._spare_bytes() < until_spare_bytes):
             blobs = sorted((one for one in old if one.suffix == ".blob"), key=_number)
             blob_bytes = sum(old[one] for one in blobs)

@@ -22,7 +22,8 @@ from node.store.storage.value_cipher import DATA_KEY_ID
 _COPIES = ("data.key", "data.key.copy")
 _TEMPORARY = "data.key.new"
 KEY_FILES = (*_COPIES, _TEMPORARY)
-_CONVERTING, _ENCRYPTED = "converting", "encrypted"
+_CONVERTING = "converting"
+_ENCRYPTED = "encrypted"
 
 
 @dataclass(frozen=True, slots=True)

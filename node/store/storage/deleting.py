@@ -25,7 +25,8 @@ def delete_all(reader: EngineReader, batch: WriteBatch, begin: bytes, end: bytes
 
 def _few_keys(reader: EngineReader, begin: bytes, end: bytes) -> list[bytes] | None:
     """Returns the keys in the range, or None if there are too many or a row is corrupt."""
-    found, read_bytes = list[bytes](), 0
+    found = list[bytes]()
+    read_bytes = 0
     try:
         for key, value in reader.scan(begin, end):
             found.append(key)

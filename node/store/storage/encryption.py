@@ -66,8 +66,10 @@ class Encryption:
         assert isinstance(folder.engine, SealedEngine)
         assert folder.data_key is not None
         assert folder.keyring is not None
-        self._path, self._engine = folder.path, folder.engine
-        self._data_key, self.keyring = folder.data_key, folder.keyring
+        self._path = folder.path
+        self._engine = folder.engine
+        self._data_key = folder.data_key
+        self.keyring = folder.keyring
         self._source = source
         self._conversion = Conversion(
             folder.engine, folder.path / ENGINE, reserved_bytes=reserved_bytes
@@ -80,7 +82,8 @@ class Encryption:
         self._store_keys()
 
     def status(self) -> EncryptionStatus:
-        survey, conversion = self._survey, self._conversion
+        survey = self._survey
+        conversion = self._conversion
         is_converting = self._data_key.has_clear_text
         problems = (conversion.problem, self._reload_problem, *survey.problems)
         return EncryptionStatus(
@@ -144,7 +147,8 @@ class Encryption:
             return
         if keyring.current != used:
             logger.info("rotating from key %s to key %s", used.id, keyring.current.id)
-        self.keyring, self._reload_problem = keyring, ""
+        self.keyring = keyring
+        self._reload_problem = ""
 
     def _report(self, problem: str, cause: str = "") -> None:
         if problem != self._reload_problem:

@@ -119,8 +119,10 @@ class RocksEngine:
         self._closed = False
         self._snapshots = weakref.WeakSet[PinnedIterator]()
         self._range_tombstones = 0  # written since the last flush that they caused
-        self._pressure = self._pressure_sampled_at = 0.0
-        self._available_bytes, self._space_sampled_at = 0, 0.0
+        self._pressure = 0.0
+        self._pressure_sampled_at = 0.0
+        self._available_bytes = 0
+        self._space_sampled_at = 0.0
         self.recovered_number = mark.number
         self._compactor = Compactor(database, path)
         self._write_behind = WriteBehind(path)
@@ -157,7 +159,8 @@ class RocksEngine:
             raise LostDurableData(f"{missing} is missing")
         settings = settings or EngineSettings()
         kept = _preserve_wal_files(path)
-        mark, cache = _open_mark(mark_path), new_block_cache(settings)
+        mark = _open_mark(mark_path)
+        cache = new_block_cache(settings)
         try:
             _ensure_prefix(path, settings, mark.number)
             database = _open_database(path, settings, partial(open_rocksdb, cache=cache))

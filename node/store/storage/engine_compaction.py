@@ -60,7 +60,8 @@ class Compactor:
         options = rocksdict.CompactOptions()
         options.set_bottommost_level_compaction(rocksdict.BottommostLevelCompaction.force())
         options.set_exclusive_manual_compaction(False)  # automatic compactions continue
-        cutoff, errors_before = self._blob_age_cutoff, self._background_errors()
+        cutoff = self._blob_age_cutoff
+        errors_before = self._background_errors()
         self._compacting = True
         try:
             # Live values are moved out of as many blob files as there is disk space for. A file

@@ -14,7 +14,8 @@ from node.store.storage.value_cipher import ValueCipher
 
 END = b"\xff" * 9  # above all keys
 # One step of a conversion takes about a millisecond.
-_STEP_BYTES, _ROW_COST_BYTES = 256 << 10, 1 << 10
+_STEP_BYTES = 256 << 10
+_ROW_COST_BYTES = 1 << 10
 
 
 class _Batch:

@@ -102,7 +102,8 @@ class FinishedEntries:
                     continue
                 part = _run_bytes_below(first, last, size, below)
                 taken.append((first, below - 1, part))
-                run[0], run[2] = below, size - part
+                run[0] = below
+                run[2] = size - part
             del runs[:done]
         return taken
 

@@ -58,13 +58,23 @@ _log = logging.getLogger(__name__)
 # Format 4 is format 3 with salvaged replicas, which older releases would let vote.
 # Format 5 is format 4 with sealed values, which older releases would take for damage.
 # Format 6 is format 5 with MQTT filters in the page tree, where older releases would miss them.
-FORMAT_VERSION = FORMAT_HIDDEN_FILTERS = 6
+FORMAT_VERSION = 6
+FORMAT_HIDDEN_FILTERS = 6
 FORMAT_ENCRYPTED = 5
 FORMAT_SALVAGED = 4
-_FORMAT_WITHOUT_WORKERS, _FORMAT_WITH_WORKERS = 2, 3
-_LOCK, _IDENTITY, ENGINE, MARK = "lock", "identity.json", "engine", "durable.mark"
-PRESERVED_LOGS, _BALLAST, SET_ASIDE = "logs-before-open", "ballast", "set-aside-"
-SPILL, SALVAGED, REASON, _TEMPORARY = "spill", "salvaged", "reason.txt", ".new"
+_FORMAT_WITHOUT_WORKERS = 2
+_FORMAT_WITH_WORKERS = 3
+_LOCK = "lock"
+_IDENTITY = "identity.json"
+ENGINE = "engine"
+MARK = "durable.mark"
+PRESERVED_LOGS = "logs-before-open"
+_BALLAST = "ballast"
+SET_ASIDE = "set-aside-"
+SPILL = "spill"
+SALVAGED = "salvaged"
+REASON = "reason.txt"
+_TEMPORARY = ".new"
 MIGRATION_TRIAL = "migration-trial"
 _OWN_FILES = (
     *data_key.KEY_FILES,
@@ -252,7 +262,8 @@ class DataFolder:
 
     def restore_ballast(self) -> bool:
         """Recreates the ballast file if there is enough space, and returns whether it exists."""
-        ballast, size = self.path / _BALLAST, self._limits.ballast_bytes
+        ballast = self.path / _BALLAST
+        size = self._limits.ballast_bytes
         if ballast.exists():
             return True
         if not size or self.disk_free_bytes() < self._limits.disk_free_bytes_min + size:
@@ -376,7 +387,8 @@ class DataFolder:
         )
 
     def _ensure_free_space(self, *, is_new: bool) -> None:
-        free, least = self.disk_free_bytes(), self._limits.disk_free_bytes_min
+        free = self.disk_free_bytes()
+        least = self._limits.disk_free_bytes_min
         if is_new:
             if free < least:
                 raise NoDiskRoom(
@@ -476,7 +488,8 @@ def needs_migration(folder: Path) -> bool:
     Opening the engine would modify it, so the two layouts of format 1 are distinguished by the
     durable mark, whose layout changed before the first release.
     """
-    identity, mark = read_identity(folder), folder / MARK
+    identity = read_identity(folder)
+    mark = folder / MARK
     if identity is None or not identity.ready:
         return False
     is_legacy = identity.format_version == 1 and mark.is_file() and has_legacy_layout(mark)

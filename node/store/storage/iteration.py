@@ -39,7 +39,10 @@ class RawIterator(Protocol):
 
 def scan_forward(iterator: RawIterator, begin: bytes, options: object) -> Iterator[Row]:
     """Yields the rows from `begin` up to the bound in `options`, without reading beyond it."""
-    valid, key, value, step = iterator.valid, iterator.key, iterator.value, iterator.next
+    valid = iterator.valid
+    key = iterator.key
+    value = iterator.value
+    step = iterator.next
     iterator.seek(begin)
     while valid():
         yield key(), value()
@@ -51,7 +54,10 @@ def scan_forward(iterator: RawIterator, begin: bytes, options: object) -> Iterat
 
 def scan_backward(iterator: RawIterator, begin: bytes, options: object) -> Iterator[Row]:
     """Yields the rows from the exclusive upper bound in `options` down to `begin`."""
-    valid, key, value, step = iterator.valid, iterator.key, iterator.value, iterator.prev
+    valid = iterator.valid
+    key = iterator.key
+    value = iterator.value
+    step = iterator.prev
     iterator.seek_to_last()
     while valid():
         row = key()

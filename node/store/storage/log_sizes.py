@@ -83,7 +83,8 @@ class LogSizes:
     def delete(self, first: int, last: int, size: int) -> int:
         """Removes the entries from `first` to `last`, of about `size` bytes, and returns the bytes
         subtracted. The blocks between the two end blocks become empty."""
-        begin, end = self._block_of(first), self._block_of(last)
+        begin = self._block_of(first)
+        end = self._block_of(last)
         if end == len(self._blocks):
             return 0
         between = self._blocks[begin + 1 : end]
@@ -99,7 +100,8 @@ class LogSizes:
 
     def between(self, first: int, last: int) -> int:
         """Returns the size of the entries from `first` to `last`."""
-        begin, end = self._block_of(max(first, self.low)), self._block_of(last + 1)
+        begin = self._block_of(max(first, self.low))
+        end = self._block_of(last + 1)
         size = sum(size for _, size in self._blocks[begin:end])
         if begin < len(self._blocks):
             size -= self._bytes_below(begin, max(first, self.low))
@@ -111,7 +113,8 @@ class LogSizes:
         """Removes all bytes counted from `first` to `last`, and returns their number."""
         self._split(first)
         self._split(last + 1)
-        begin, end = self._block_of(first), self._block_of(last + 1)
+        begin = self._block_of(first)
+        end = self._block_of(last + 1)
         size = sum(size for _, size in self._blocks[begin:end])
         if begin and not self._blocks[begin - 1][1]:
             begin -= 1  # Adjacent holes are merged.
@@ -123,7 +126,8 @@ class LogSizes:
         """Replaces what is counted from `first` to `last` by `size` bytes."""
         self._split(first)
         self._split(last + 1)
-        begin, end = self._block_of(first), self._block_of(last + 1)
+        begin = self._block_of(first)
+        end = self._block_of(last + 1)
         self.bytes += size - sum(held for _, held in self._blocks[begin:end])
         self._blocks[begin:end] = [[last, size]]
         # Empty blocks would pile up behind one entry that stays.

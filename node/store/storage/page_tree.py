@@ -121,7 +121,8 @@ class PageTree:
         following: bytes | None = begin
         while following is not None and following < end:
             begin, (leaf, following) = following, self._leaf_of(following)
-            first, last = bisect_left(leaf.names, begin), bisect_left(leaf.names, end)
+            first = bisect_left(leaf.names, begin)
+            last = bisect_left(leaf.names, end)
             yield from zip(leaf.names[first:last], leaf.values[first:last], strict=True)
 
     def put(self, name: bytes, row: bytes | None) -> None:
@@ -134,7 +135,8 @@ class PageTree:
         at = bisect_left(node.names, name)
         place = slice(at, at + (node.names[at : at + 1] == [name]))
         if node.values[place] != (rows := [] if row is None else [row]):
-            node.names[place], node.values[place] = [name] * len(rows), rows
+            node.names[place] = [name] * len(rows)
+            node.values[place] = rows
             self._changed.add(node_id)
 
     def write(self, batch: WriteBatch) -> None:
@@ -152,7 +154,8 @@ class PageTree:
 
     def discard(self) -> None:
         """Forgets the changes since the last `write`."""
-        self._opened, self._changed = {}, set()
+        self._opened = {}
+        self._changed = set()
 
     def take_clear_pages(self, engine: Engine) -> None:
         """Moves the pages that still have text in their keys into the tree."""
@@ -171,7 +174,8 @@ class PageTree:
     def mend(self, engine: Engine) -> bool:
         """Builds the tree anew from its surviving leaves, unless it is whole. Returns whether it
         was. The damaged rows must have been deleted."""
-        begin, end = self._node_prefix, keys.prefix_end(self._node_prefix)
+        begin = self._node_prefix
+        end = keys.prefix_end(self._node_prefix)
         nodes = ((key, _Node.decode(row)) for key, row in engine.scan(begin, end))
         found = sorted((node.serial, node.is_leaf, key) for key, node in nodes)
         try:
@@ -209,7 +213,8 @@ class PageTree:
 
     def _leaf_of(self, name: bytes) -> tuple[_Node, bytes | None]:
         """Returns the leaf for a name, and where the next leaf begins, if there is one."""
-        node, following = self._node(_ROOT), None
+        node = self._node(_ROOT)
+        following = None
         while not node.is_leaf:
             at = node.child_at(name)
             following = node.names[at + 1] if at + 1 < len(node.names) else following
@@ -252,7 +257,8 @@ class PageTree:
             if len(parts := child.split()) == 1:
                 self._store(batch, child_id, child)
                 continue
-            at, is_changed = node.values.index(child_id), True
+            at = node.values.index(child_id)
+            is_changed = True
             if parts:
                 self._store(batch, child_id, parts[0])
                 ids = [self._store(batch, self._new_id(), part) for part in parts[1:]]
@@ -279,7 +285,8 @@ def hide_names(engine: Engine) -> None:
     It must precede every CheckpointStore, and be repeated if it was interrupted. Raises
     LostDurableData if a page is corrupt, or StorageError.
     """
-    begin, end = b"", keys.COMMIT_NUMBER[:8]
+    begin = b""
+    end = keys.COMMIT_NUMBER[:8]
     try:
         while key := next((key for key, _ in engine.scan(begin, end)), None):
             pages = key[:8] + keys.CHECKPOINT_PAGE

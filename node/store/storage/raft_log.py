@@ -90,7 +90,9 @@ class RaftLog:
         self.configurations = [meta.base]
         self._terms = TermRuns()
         self._sizes = LogSizes(meta.first_index)
-        self._staged_from = self.staged_index = self.staged_bytes = 0
+        self._staged_from = 0
+        self.staged_index = 0
+        self.staged_bytes = 0
         self._cache.restart(meta.first_index)
         self._set_prefixes()
 
@@ -156,7 +158,8 @@ class RaftLog:
     # Writing
 
     def append(self, batch: WriteBatch, entries: Sequence[Entry]) -> None:
-        first, last = entries[0].index, entries[-1].index
+        first = entries[0].index
+        last = entries[-1].index
         assert self._meta.first_index <= first <= self.last_index + 1, (
             f"group {self.group_id}: append of {first} to"
             f" [{self._meta.first_index}, {self.last_index}]"
@@ -292,12 +295,15 @@ class RaftLog:
     def unstage(self, batch: WriteBatch) -> None:
         self._delete_range(batch, self._meta.generation + 1, 0, None)
         batch.delete(self._key(keys.STAGED_BYTES))
-        self._staged_from = self.staged_index = self.staged_bytes = 0
+        self._staged_from = 0
+        self.staged_index = 0
+        self.staged_bytes = 0
 
     def switch(self, batch: WriteBatch, meta: CheckpointMeta, applied_index: int) -> None:
         assert applied_index < meta.index, f"checkpoint {meta.index} is not above {applied_index}"
         assert applied_index <= self.last_index, f"applied {applied_index} > {self.last_index}"
-        old, above = self._meta, applied_index + 1
+        old = self._meta
+        above = applied_index + 1
         for segment in old.segments:
             self._delete_range(batch, segment.generation, above, None)
         staged = old.generation + 1
@@ -307,7 +313,9 @@ class RaftLog:
         batch.delete(self._key(keys.STAGED_BYTES))
         kept = tuple(segment for segment in old.segments if segment.first_index < above)
         segments = (*kept, Segment(staged, above if kept else 1))
-        sizes, staged_from, staged_bytes = self._sizes, self._staged_from, self.staged_bytes
+        sizes = self._sizes
+        staged_from = self._staged_from
+        staged_bytes = self.staged_bytes
         held_bytes = sizes.bytes
         sizes.truncate(above)
         sizes.low = min(sizes.low, above)
@@ -371,7 +379,8 @@ class RaftLog:
 
         The staged entries may be most of a partition, so they are verified only when they are read.
         """
-        begin, end = self._staged_prefix, keys.prefix_end(self._staged_prefix)
+        begin = self._staged_prefix
+        end = keys.prefix_end(self._staged_prefix)
         try:
             for key, _ in self._engine.scan(begin, end):
                 self._staged_from = int.from_bytes(key[-8:], "big")
@@ -381,7 +390,9 @@ class RaftLog:
                 self.staged_bytes = int.from_bytes(size, "big")
                 break
         except CorruptRow:
-            self._staged_from = self.staged_index = self.staged_bytes = 0
+            self._staged_from = 0
+            self.staged_index = 0
+            self.staged_bytes = 0
 
     def _load_tail(self) -> Iterator[None]:
         """Verifies every entry of the tail. Raises ValueError at a gap or a bad CRC."""
@@ -407,7 +418,8 @@ class RaftLog:
     def _read_tail(self, low: int, high: int, bytes_max: int) -> list[Entry]:
         """Reads the prefix of [low, high] that fits in `bytes_max`, but at least one entry."""
         found: list[Entry] = []
-        left_bytes, expected = bytes_max, low
+        left_bytes = bytes_max
+        expected = low
         begin, end = (keys.index_key(self._tail_prefix, index) for index in (low, high + 1))
         try:
             for key, row in self._engine.scan(begin, end):
@@ -479,7 +491,8 @@ class RaftLog:
         segments = self._meta.segments
         for at, segment in enumerate(segments):
             end = segments[at + 1].first_index - 1 if at + 1 < len(segments) else last
-            low, high = max(first, segment.first_index), min(last, end)
+            low = max(first, segment.first_index)
+            high = min(last, end)
             if high - low >= POINT_DELETES_MAX:
                 self._delete_range(batch, segment.generation, low, high + 1)
                 continue

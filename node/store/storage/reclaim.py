@@ -35,7 +35,8 @@ _GARBAGE_BYTES_MIN = 1 << 20  # A compaction that frees less is not worth its co
 _RESERVED_BYTES = 8 << 20  # for writes during a compaction, whose failure would stop the node
 DELETED_GROUPS_MAX = 20_000  # remembered for compaction
 # So many deleted pages start a compaction while more follow, and so many once that has ended.
-_DELETED_PAGES_MAX, _DELETED_PAGES_MIN = 50_000, 1_000
+_DELETED_PAGES_MAX = 50_000
+_DELETED_PAGES_MIN = 1_000
 _REWRITTEN_BYTES_PER_PAGE = 512  # Each of them justifies rewriting this much live data.
 _ALL_GROUPS = 0  # stands for all groups; no group has this id
 
@@ -75,12 +76,14 @@ class _Paged:
     needs_compaction: bool = False
 
     def measure(self) -> None:
-        usage, live_bytes = self.usage, self.usage.live_bytes()
+        usage = self.usage
+        live_bytes = self.usage.live_bytes()
         usage.deleted_bytes += max(0, self.live_bytes - live_bytes)
         count = usage.deleted_pages
         least = _DELETED_PAGES_MIN if count == self.deleted_pages else _DELETED_PAGES_MAX
         self.needs_compaction = count >= max(least, live_bytes // _REWRITTEN_BYTES_PER_PAGE)
-        self.live_bytes, self.deleted_pages = live_bytes, count
+        self.live_bytes = live_bytes
+        self.deleted_pages = count
 
 
 @dataclass(eq=False, repr=False)
@@ -151,7 +154,8 @@ class Reclaimer:
             logs[group_id].deleted_bytes = 0
         if group_id in self._paged:
             paged = self._paged[group_id]
-            paged.usage.deleted_bytes = paged.usage.deleted_pages = 0
+            paged.usage.deleted_bytes = 0
+            paged.usage.deleted_pages = 0
             paged.needs_compaction = False
         if not await self._compact(group_id, live, free):
             self._unfinished[group_id] = max(deleted.get(group_id, 0), _GARBAGE_BYTES_MIN), free
@@ -188,7 +192,8 @@ class Reclaimer:
 
     def _is_garbage_due(self, live_bytes: int, *, short: bool) -> bool:
         """Estimates garbage from the log sizes, or from RocksDB's count if data compresses well."""
-        stored, known = self._files.stored_bytes(), self._files.garbage_bytes()
+        stored = self._files.stored_bytes()
+        known = self._files.garbage_bytes()
         garbage = max(stored - live_bytes, known)
         if short:
             return garbage > _GARBAGE_BYTES_MIN
@@ -217,7 +222,8 @@ class Reclaimer:
                 free,
             )
             return False
-        before, budget = self._files.stored_bytes(), self._rewrite_budget(free)
+        before = self._files.stored_bytes()
+        budget = self._rewrite_budget(free)
         bounds = (
             (b"", keys.COMMIT_NUMBER) if group_id == _ALL_GROUPS else keys.group_bounds(group_id)
         )

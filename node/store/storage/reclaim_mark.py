@@ -38,5 +38,7 @@ class ReclaimMark:
                 self.serial, self.offset = _LAYOUT.unpack(self._reader.get(self._key) or b"")
 
     def put(self, batch: WriteBatch, serial: int, offset: int, blocked_index: int) -> None:
-        self.serial, self.offset, self.blocked_index = serial, offset, blocked_index
+        self.serial = serial
+        self.offset = offset
+        self.blocked_index = blocked_index
         batch.put(self._key, _LAYOUT.pack(serial, offset))

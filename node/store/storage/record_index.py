@@ -85,7 +85,8 @@ class RecordIndex:
     def correct_times(self, corrected_ms: Callable[[int, int], int] | None) -> None:
         """Makes reads return `corrected_ms(base offset, stored time)` as a row's append time."""
         self._corrected_ms = corrected_ms
-        self._last_put = self._last_read = None
+        self._last_put = None
+        self._last_read = None
 
     def put(self, batch: WriteBatch, row: RecordRow) -> None:
         if row[0] < self._floor:
@@ -143,13 +144,15 @@ class RecordIndex:
         if last is None or last.append_time_ms < append_time_ms:
             return None
         found = last
-        low, high = 0, last.base_offset
+        low = 0
+        high = last.base_offset
         while low < high:
             middle = (low + high) // 2
             row = self._first_of(self._key(middle))
             assert row is not None, f"no row at or after {middle} of {high}"
             if row.append_time_ms >= append_time_ms:
-                found, high = row, middle
+                found = row
+                high = middle
             else:
                 low = row.base_offset + 1
         return found
@@ -235,7 +238,8 @@ class RecordIndex:
 
 def corrected_row(row: RecordRow, corrected_ms: Callable[[int, int], int]) -> RecordRow:
     """Records without a creation time of their own move with the append time."""
-    stored_ms, bounds = row.append_time_ms, (row.created_min_ms, row.created_max_ms)
+    stored_ms = row.append_time_ms
+    bounds = (row.created_min_ms, row.created_max_ms)
     if (time_ms := corrected_ms(row.base_offset, stored_ms)) == stored_ms:
         return row
     low_ms, high_ms = sorted(time_ms if at_ms == stored_ms else at_ms for at_ms in bounds)

@@ -95,7 +95,8 @@ def _identity(folder: Path) -> FolderIdentity | None:
 
 
 def _describe(aside: Path, keyring: Keyring | None) -> SetAside:
-    sizes, findings = dict[int, int](), None
+    sizes = dict[int, int]()
+    findings = None
     with contextlib.suppress(OSError):
         for file in aside.rglob("*"):
             sizes[file.stat().st_ino] = file.stat().st_size  # Write-ahead logs have two links.

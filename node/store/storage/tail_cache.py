@@ -70,7 +70,8 @@ class TailCache:
 
     def append(self, batch: WriteBatch, entries: Sequence[Entry]) -> None:
         """Appends the entries, replacing any from `entries[0].index` on."""
-        first, budget = entries[0].index, self._budget
+        first = entries[0].index
+        budget = self._budget
         if first != self.next_index:
             self.truncate(first)
             assert first == self.next_index, f"cache ends at {self.next_index}, got {first}"
@@ -115,7 +116,8 @@ class TailCache:
 
     def evict(self, size: int) -> None:
         """Evicts about `size` bytes, oldest first. All entries must be in the engine."""
-        count = freed = 0
+        count = 0
+        freed = 0
         for entry in self._entries:
             if freed >= size:
                 break

@@ -13,7 +13,8 @@ DATA_KEY_ID = b"\xff" * 8 + b"k"  # This row names the key that seals the others
 
 # RocksDB compresses the values below 4 KiB, which it cannot do once they are sealed. Alone, a
 # smaller value gains too little.
-_COMPRESSED_BYTES_MIN, _COMPRESSED_BYTES_END = 256, 4 << 10
+_COMPRESSED_BYTES_MIN = 256
+_COMPRESSED_BYTES_END = 4 << 10
 _NEVER_SEALED = (COMMIT_NUMBER, DATA_KEY_ID)
 
 

@@ -89,10 +89,12 @@ class WriteBehind:
         return None
 
     def _follow(self, file: int) -> None:
-        done = idle_steps = 0
+        done = 0
+        idle_steps = 0
         while idle_steps < _IDLE_STEPS_MAX:
             if (size := os.fstat(file).st_size) > done:
                 self._write_back(file, done, size - done)
-                done, idle_steps = size, 0
+                done = size
+                idle_steps = 0
             idle_steps += 1
             time.sleep(_STEP_S)

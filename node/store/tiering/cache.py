@@ -23,7 +23,8 @@ from node.store.tiering.segment import Piece, PieceRef, described
 
 _PIECE_OVERHEAD_BYTES = 600
 # So many pieces stay whatever their size, because one read may need several at the same time.
-_ROWS_KEPT_MIN, _COMMANDS_KEPT_MIN = 32, 2
+_ROWS_KEPT_MIN = 32
+_COMMANDS_KEPT_MIN = 2
 _ROWS_PER_REQUEST_BYTES = 256 << 10
 _REQUEST_BYTES_MAX = 4 << 20
 _AHEAD_BYTES_MAX = 12 << 20  # per reader
@@ -65,17 +66,21 @@ class RemoteCache:
             None
         )
         self.check_store: Callable[[], Awaitable[object]] | None = None
-        self.requests = self.fetched_bytes = self.failures = 0
+        self.requests = 0
+        self.fetched_bytes = 0
+        self.failures = 0
         self.ahead_bytes = min(_AHEAD_BYTES_MAX, bytes_max // 4)
         self._store = store
         self._tasks = tasks
         self._bytes_max = bytes_max
-        self._rows, self._commands = _Recent(_ROWS_KEPT_MIN), _Recent(_COMMANDS_KEPT_MIN)
+        self._rows = _Recent(_ROWS_KEPT_MIN)
+        self._commands = _Recent(_COMMANDS_KEPT_MIN)
         self._referenced: WeakValueDictionary[_Key, Piece] = WeakValueDictionary()
         self._fetches: dict[_Key, asyncio.Task[_Results]] = {}
         self._wanted_bytes = 0  # of all fetches, including those that wait for room
         self._fetching_bytes = 0
-        self._admission, self._fetch_ended = asyncio.Lock(), asyncio.Event()
+        self._admission = asyncio.Lock()
+        self._fetch_ended = asyncio.Event()
         self._unused: dict[_Key, int] = {}  # the sizes of fetched pieces that nobody has read
         self._unused_bytes = 0
         self._is_down = False
@@ -95,7 +100,8 @@ class RemoteCache:
         """Raises NotCached."""
         if (piece := self.peek(ref)) is None:
             text = f"{described(ref)} has yet to be fetched"
-            start, load = partial(self.request, ref), partial(self._load, ref)
+            start = partial(self.request, ref)
+            load = partial(self._load, ref)
             raise NotCached(text, start, load, is_store_down=self._is_down)
         return piece
 
@@ -121,7 +127,8 @@ class RemoteCache:
 
     def clear(self) -> None:
         self._rows, self._commands = _Recent(_ROWS_KEPT_MIN), _Recent(_COMMANDS_KEPT_MIN)
-        self._unused, self._unused_bytes = {}, 0
+        self._unused = {}
+        self._unused_bytes = 0
 
     async def _load(self, ref: PieceRef) -> Piece:
         if (piece := self.peek(ref)) is not None:
@@ -141,7 +148,8 @@ class RemoteCache:
         """Starts to fetch a piece. Rows are small, so those of the next blocks come with it."""
         if self.has(ref):
             return
-        run, bytes_max = [ref], min(_ROWS_PER_REQUEST_BYTES, self.ahead_bytes)
+        run = [ref]
+        bytes_max = min(_ROWS_PER_REQUEST_BYTES, self.ahead_bytes)
         for block in range(ref.block + 1, len(ref.segment.blocks)) if ref.is_rows else ():
             following = ref._replace(block=block)
             if self.has(following) or not _continues(run, following, bytes_max):
@@ -179,7 +187,8 @@ class RemoteCache:
         return results
 
     async def _read(self, run: Sequence[PieceRef], size: int) -> _Results:
-        first, results = run[0], _Results()
+        first = run[0]
+        results = _Results()
         if self._store is None:
             text = "the records are in a remote store, and this node has no remote_store setting"
             return {ref.key: RemoteUnavailable(text) for ref in run}
@@ -221,7 +230,8 @@ class RemoteCache:
 
     def _make_room(self) -> None:
         """Commands never displace the first quarter of rows, since a search needs many of those."""
-        rows, commands = self._rows, self._commands
+        rows = self._rows
+        commands = self._commands
         while rows.bytes + commands.bytes + self._fetching_bytes > self._bytes_max:
             if len(rows.pieces) > rows.kept_min and rows.bytes > self._bytes_max // 4:
                 rows.evict()

@@ -24,7 +24,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from node.partition.commands import RemoteBlock, RemoteSegment
 from node.store.tiering.errors import RemoteDamaged
 
-_KEY_BYTES, _NONCE_BYTES = 32, 12
+_KEY_BYTES = 32
+_NONCE_BYTES = 12
 _COUNT = struct.Struct("<I")
 
 
@@ -117,7 +118,8 @@ class SegmentBuilder:
     def finish(self, name: str) -> tuple[RemoteSegment, bytes]:
         """Returns the descriptor and the content of the object. It can be called only once."""
         data = b"".join((*self._commands, *self._rows))
-        self._commands, self._rows = [], []
+        self._commands = []
+        self._rows = []
         return RemoteSegment(name, self._key, self._base_offset, tuple(self.blocks)), data
 
     def _sealed(self, number: int, offsets: list[int], items: list[bytes | memoryview]) -> bytes:

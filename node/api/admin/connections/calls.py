@@ -119,7 +119,10 @@ def _redact(
         connection.ClearField("sources")
     for one in consumers:
         if one.topic and not context.may_list(one.topic, one.subscription or None):
-            one.namespace = one.queue = one.topic = one.subscription = ""
+            one.namespace = ""
+            one.queue = ""
+            one.topic = ""
+            one.subscription = ""
 
 
 def _limit_to_own(wanted: pb.ConnectionFilter, context: RequestContext) -> bool:

@@ -59,7 +59,8 @@ class Selection:
     def has_text(self, connection_id: str, connection: LiveConnection) -> bool:
         if not self._text:
             return True
-        activity, address = connection.activity, address_text(*connection.peer)
+        activity = connection.activity
+        address = address_text(*connection.peer)
         return self._occurs_in(
             connection_id, address, connection.user, activity.name, activity.library
         )
@@ -90,7 +91,8 @@ class Selection:
 
     def _has_address(self, host: str, port: int) -> bool:
         if (is_within := self._hosts.get(host)) is None:
-            address, network = _ip_of(host), self._network
+            address = _ip_of(host)
+            network = self._network
             is_within = address is not None and network is not None and address in network
             self._hosts[host] = is_within
         return is_within and self._port in (None, port)

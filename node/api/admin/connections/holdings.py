@@ -94,7 +94,8 @@ class Holdings:
         held: Counter[str] = Counter()
 
         async def ask(group_id: int) -> None:
-            after, last = min(session_ids)[:-1], max(session_ids)
+            after = min(session_ids)[:-1]
+            last = max(session_ids)
             while after < last:
                 request = pb.ListSessionsRequest(
                     subscription=subscription_id, page_size=PAGE_SIZE_MAX, page_token=after
@@ -107,14 +108,16 @@ class Holdings:
         if deadline.left_s():
             await ask_each(self._group_ids(subscription_id), ask)
             for one, delivered in streams.items():
-                one.held, one.counted_at = held[one.request.consumer.session_id], delivered
+                one.held = held[one.request.consumer.session_id]
+                one.counted_at = delivered
 
     async def _count_leases(
         self, place: _Place, leases: list[PulledLease], deadline: Deadline
     ) -> None:
         subscription_id, partition = place
         group_ids = self._group_ids(subscription_id)[partition : partition + 1]
-        after, last = min(one.lease_id for one in leases) - 1, max(one.lease_id for one in leases)
+        after = min(one.lease_id for one in leases) - 1
+        last = max(one.lease_id for one in leases)
         held: dict[int, int] = {}
         while group_ids and after < last:
             if not deadline.left_s():

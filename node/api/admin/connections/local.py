@@ -69,7 +69,8 @@ class LocalConnections:
         return None if connection is None else (int(number), connection)
 
     async def page(self, query: own.ConnectionQuery) -> own.ConnectionPage:
-        selection, names = Selection(query.filter, self.router.catalog), cache(self.queue_name)
+        selection = Selection(query.filter, self.router.catalog)
+        names = cache(self.queue_name)
         await self.table.refresh()
         admitted = [
             (number, one)
@@ -80,7 +81,8 @@ class LocalConnections:
         found = [item async for item in self._matches(query, selection, admitted, names)]
         after = tuple(query.after)
         later = (item for item in found if item[0] > after)
-        page, infos = own.ConnectionPage(total=len(found)), {}
+        page = own.ConnectionPage(total=len(found))
+        infos = {}
         for key, number, one, consumer in nsmallest(query.count, later, key=lambda item: item[0]):
             if number not in infos:
                 infos[number] = self._info(number, one, names)
@@ -121,7 +123,8 @@ class LocalConnections:
         if (found := self.find(request.connection_id)) is None:
             return own.ConnectionEvicted()
         number, one = found
-        holdings, deadline = self.holdings, Deadline(CLOSE_S)
+        holdings = self.holdings
+        deadline = Deadline(CLOSE_S)
         await holdings.count([one.activity])
         info = self._info(number, one, self.queue_name)
         what = f"{one.protocol} connection {info.connection_id} from {address_text(*one.peer)}"
@@ -141,10 +144,13 @@ class LocalConnections:
         admitted: list[tuple[int, LiveConnection]],
         names: QueueNamer,
     ) -> AsyncIterator[_Listed]:
-        node_id, work = self.router.node_id, 0
-        lists_consumers, most_held_first = query.lists_consumers, query.most_held_first
+        node_id = self.router.node_id
+        work = 0
+        lists_consumers = query.lists_consumers
+        most_held_first = query.most_held_first
         for number, one in admitted:
-            connection_id, consumers = f"{self._prefix}{number}", _consumers_of(one, names)
+            connection_id = f"{self._prefix}{number}"
+            consumers = _consumers_of(one, names)
             if lists_consumers:
                 has_text = selection.has_text(connection_id, one)
                 for place, consumer in enumerate(consumers):

@@ -91,7 +91,8 @@ class LiveConnection:
     def consumers(self) -> Iterator[ConsumerState]:
         activity = self.activity
         for stream in activity.streams:
-            request, queue = stream.request, stream.queue
+            request = stream.request
+            queue = stream.queue
             yield ConsumerState(
                 pb.CONSUMER_KIND_PUSH,
                 request.consumer.consumer_name,

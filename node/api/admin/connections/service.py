@@ -71,7 +71,8 @@ class AdminConnections:
         self, request: pb.CloseConnectionRequest, *, by: str, through: ClientActivity
     ) -> pb.CloseConnectionResponse:
         """`by` names the operator in the log, and `through` is the operator's own connection."""
-        connection_id, reason = request.connection_id, request.reason
+        connection_id = request.connection_id
+        reason = request.reason
         if len(reason.encode()) > REASON_BYTES_MAX:
             raise bad_request("reason", f"is longer than {REASON_BYTES_MAX} bytes")
         node_id = self._node_of(connection_id)

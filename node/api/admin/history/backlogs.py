@@ -20,7 +20,8 @@ from node.store.metadata.topics.model import Subscription
 from node.v1 import monitoring_pb2 as own
 
 # A unit of cost takes about 25 µs, so a cluster spends 0.5 % of one core on these samples.
-_PAUSE_S_PER_COST, _PAUSE_S_MAX = 0.005, 300.0
+_PAUSE_S_PER_COST = 0.005
+_PAUSE_S_MAX = 300.0
 _SAMPLE_WAIT_S = 2.0
 _TOTALS = ("backlog_records", "leased_records", "stored_bytes")
 _AGE = "oldest_unsettled_ms"
@@ -76,13 +77,15 @@ class BacklogMeter:
             return
         if taken_at == self._taken_at:
             return
-        point, is_partial = own.HistoryPoint(), sample.totals.unreported_partitions > 0
+        point = own.HistoryPoint()
+        is_partial = sample.totals.unreported_partitions > 0
         for name in _TOTALS:
             value = UNKNOWN if is_partial else getattr(sample.totals, name)
             point.scopes[points.CLUSTER].values[name] = value
         await self._add_subscriptions(point, sample)
         await self._add_rates(point, sample, taken_at)
-        self._point, self._taken_at = point, taken_at
+        self._point = point
+        self._taken_at = taken_at
         self._renew_at = taken_at + min(_PAUSE_S_MAX, sample.cost * _PAUSE_S_PER_COST)
         # A sample that other callers have begun earlier may lack the latest changes.
         self._covered = state if taken_at >= began_at and not sample.has_unread else None
@@ -168,7 +171,8 @@ def _busiest(rates: _Rates, count: int) -> list[_Names]:
 
 def _forget_zeros(point: own.HistoryPoint) -> None:
     """Keeps a repeated sample from claiming that nothing has happened since it was taken."""
-    point.omits_topics = point.omits_subscriptions = True
+    point.omits_topics = True
+    point.omits_subscriptions = True
     point.has_all_rates = False
     totals = point.scopes[points.CLUSTER].values
     for name in _TOTALS:

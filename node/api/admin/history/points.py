@@ -13,7 +13,8 @@ CLUSTER = "cluster"
 NODE, TOPIC, SUBSCRIPTION = "node ", "topic ", "subscription "  # A number follows.
 RATES = "rates "  # of the subscription whose number follows
 # These bound the size of a point, whatever the number of topics and subscriptions.
-TOPICS_MAX = SUBSCRIPTIONS_MAX = 100
+TOPICS_MAX = 100
+SUBSCRIPTIONS_MAX = 100
 
 _RATE_SUFFIX = "_per_s"
 
@@ -25,7 +26,8 @@ class Tier(NamedTuple):
     length: int
 
 
-FINE, COARSE = Tier(10_000, 360), Tier(60_000, 1_440)
+FINE = Tier(10_000, 360)
+COARSE = Tier(60_000, 1_440)
 
 
 def combined(name: str, values: Sequence[float]) -> float:

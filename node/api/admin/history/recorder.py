@@ -29,7 +29,8 @@ logger = logging.getLogger(__name__)
 
 _ACTIVITY = peer_method("history.activity", own.HistorySlots, own.MemberActivity)
 _ANSWER_S = 1.0
-_STANDBY_S, _STANDBY_RANK_MAX = 3.0, 2
+_STANDBY_S = 3.0
+_STANDBY_RANK_MAX = 2
 _FINE_PER_COARSE = COARSE.step_ms // FINE.step_ms
 
 _COUNTERS = (
@@ -87,7 +88,8 @@ class HistoryRecorder:
         members = [one for one in answers if one is not None]
         self._backlogs = self._backlogs or BacklogMeter(self._catalog, self.statistics)
         point = await self._backlogs.read(members)
-        point.step_ms, point.slot = FINE.step_ms, slot
+        point.step_ms = FINE.step_ms
+        point.slot = slot
         point.scopes[CLUSTER].values.update(figures_of(members))
         for node_id, workers in by_node(self._catalog, members).items():
             point.scopes[f"{NODE}{node_id}"].values.update(figures_of(workers))
@@ -133,7 +135,8 @@ class ActivityMeter:
 
 def _difference(now: pb.NodeStatistics, before: pb.NodeStatistics) -> own.MemberActivity:
     activity = own.MemberActivity(node_id=now.node_id)
-    seconds, earlier = max(1, now.uptime_ms - before.uptime_ms) / 1000, _totals(before)
+    seconds = max(1, now.uptime_ms - before.uptime_ms) / 1000
+    earlier = _totals(before)
     for name, total in _totals(now).items():
         activity.sums[f"{name}_per_s"] = (total - earlier.get(name, 0)) / seconds
     for one in now.protocols:
@@ -177,5 +180,6 @@ def _quantile_ms(bounds_s: Iterable[float], counts: Sequence[int], share: float)
     for upper_s, count in zip(bounds_s, counts, strict=False):
         if rank <= count:
             return 1000 * (lower_s + (upper_s - lower_s) * rank / count)
-        lower_s, rank = upper_s, rank - count
+        lower_s = upper_s
+        rank = rank - count
     return 1000 * lower_s

@@ -19,7 +19,8 @@ from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.v1.monitoring_pb2 import HistoryPoint
 from quorumq.v1 import admin_pb2 as pb
 
-RANGE_MS, RANGE_MS_MAX = FINE.step_ms * FINE.length, COARSE.step_ms * COARSE.length
+RANGE_MS = FINE.step_ms * FINE.length
+RANGE_MS_MAX = COARSE.step_ms * COARSE.length
 VALUES_MAX = 360
 
 _FETCH_S = 4.0
@@ -96,7 +97,8 @@ class AdminHistory:
             return _since(row.created_at_ms, partial(_subscription_figures, number=row.number))
         if not call.may_list(topic.name):
             return None
-        sums, scope = self._sums(call, topic.number), f"{points.TOPIC}{topic.number}"
+        sums = self._sums(call, topic.number)
+        scope = f"{points.TOPIC}{topic.number}"
         if not call.may_list(topic.name, ""):  # The right is only on some of its subscriptions.
             return _since(topic.created_at_ms, sums)
 

@@ -23,7 +23,8 @@ logger = logging.getLogger(__name__)
 _PUT = peer_method("history.put", own.HistoryPoints, Empty)
 _GET = peer_method("history.get", own.HistorySlots, own.HistoryPoints)
 _TIERS = {tier.step_ms: tier for tier in (FINE, COARSE)}
-_PAGE_POINTS = _SLOTS_PER_TURN = 50
+_PAGE_POINTS = 50
+_SLOTS_PER_TURN = 50
 _PEER_TIMEOUT_S = 2.0
 _ROOM_BYTES_MIN = 16 << 20
 
@@ -97,7 +98,8 @@ class HistoryStore:
         return Empty()
 
     async def _serve_get(self, request: own.HistorySlots) -> own.HistoryPoints:
-        page, tier = own.HistoryPoints(), _TIERS.get(request.step_ms)
+        page = own.HistoryPoints()
+        tier = _TIERS.get(request.step_ms)
         async for slot in PacedItems(request.slots, _SLOTS_PER_TURN):
             if tier is None or len(page.points) == _PAGE_POINTS:
                 break

@@ -40,7 +40,8 @@ class MqttAdminApi:
     ) -> None:
         self._retained = retained
         self._mappings = mappings
-        query, change = admission.query, admission.change
+        query = admission.query
+        change = admission.change
         self.list_mqtt_sessions = query("ListMqttSessions", sessions.page, AUTHENTICATED)
         self.describe_mqtt_session = query(
             "DescribeMqttSession", sessions.describe, partial(sessions.rule, Action.DESCRIBE)
@@ -75,7 +76,8 @@ class MqttAdminApi:
         if not request.topic_filter:
             raise bad_request("topic_filter", "is required")
         found = await self._retained_page(request, context)
-        namespace, names = request.namespace, [one.topic for one in found.messages]
+        namespace = request.namespace
+        names = [one.topic for one in found.messages]
         await self._retained.delete(namespace, names, Deadline.of(context))
         return pb.DeleteRetainedMessagesResponse(
             deleted_count=len(names),

@@ -30,7 +30,8 @@ LISTED_SUBSCRIPTIONS_MAX = 10
 
 _PAGE_SESSIONS_MAX = 200  # The leader of each has to load it.
 _COUNTS_S = 3.0  # A session without a leader must not hide the others.
-_SESSION_US, _SUBSCRIPTION_US = 50, 3
+_SESSION_US = 50
+_SUBSCRIPTION_US = 3
 
 _SessionRequest = pb.DescribeMqttSessionRequest | pb.DeleteMqttSessionRequest
 
@@ -114,7 +115,8 @@ class SessionAdmin:
         """Leaves out the sessions that have been deleted meanwhile."""
         deadline = Deadline(min(_COUNTS_S, Deadline.of(context).left_s()))
         views = await ask_all(queues, lambda queue: self.sessions.describe(queue, deadline))
-        described, pace = [], WorkPace()
+        described = []
+        pace = WorkPace()
         for queue, view in zip(queues, views, strict=True):
             if not self.catalog.is_deleted(queue.subscription_id):
                 described.append(session := _session(queue, subscriptions_max))

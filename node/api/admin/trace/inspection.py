@@ -76,7 +76,8 @@ class Inspection:
 
     async def run(self, subscription_ids: list[str]) -> own.InspectResponse:
         """Raises CorruptRow or CorruptEntry."""
-        response, machine = own.InspectResponse(), self.local.store.machine
+        response = own.InspectResponse()
+        machine = self.local.store.machine
         if self.offset >= machine.visible_end:
             response.presence = pb.RECORD_PRESENCE_NOT_WRITTEN
             response.notes.append(f"The partition's next offset is {machine.visible_end}.")
@@ -103,7 +104,8 @@ class Inspection:
         return response
 
     def _read(self, response: own.InspectResponse) -> _Stored | None:
-        store, offset = self.local.store, self.offset
+        store = self.local.store
+        offset = self.offset
         row = store.find(offset) if store.machine.live_offset(offset) == offset else None
         if row is None:
             response.presence = pb.RECORD_PRESENCE_DELETED
@@ -119,7 +121,8 @@ class Inspection:
             return None
         place = offset - row.base_offset
         body = records_of(store.batch(row))[place]
-        record, append = records_pb2.Record.FromString(body), provenance.append_of(self.local, row)
+        record = records_pb2.Record.FromString(body)
+        append = provenance.append_of(self.local, row)
         response.append_time_ms = row.append_time_ms
         response.entry_id = shown_id(store, row, offset)
         if store.machine.redrives.present(offset, 1):
@@ -150,10 +153,13 @@ class Inspection:
     def _add_redrive(
         self, response: own.InspectResponse, addressee: str, notes: own.RedriveNotes, place: int
     ) -> None:
-        origin, topic = response.origin, self._catalog.topic(self.local.topic)
-        origin.kind, origin.partition = pb.ORIGIN_KIND_REDRIVE, self.local.partition
+        origin = response.origin
+        topic = self._catalog.topic(self.local.topic)
+        origin.kind = pb.ORIGIN_KIND_REDRIVE
+        origin.partition = self.local.partition
         origin.topic = topic.name if topic else ""
-        machine, rows = self.local.store.machine, self._catalog.queues_of(self.local.topic)
+        machine = self.local.store.machine
+        rows = self._catalog.queues_of(self.local.topic)
         origin.subscription = next((r.name for r in rows if id_in(machine, r) == addressee), "")
         if notes.source_offsets and topic is not None:
             details = notes.details[notes.details_indexes[place]]
@@ -165,9 +171,12 @@ class Inspection:
     def _add_letter(
         self, response: own.InspectResponse, details: own.LetterDetails, offset: int
     ) -> None:
-        origin, topic = response.origin, self._catalog.topic_by_name(details.topic)
-        origin.kind, origin.partition = pb.ORIGIN_KIND_DEAD_LETTER, details.partition
-        origin.topic, origin.subscription = details.topic, details.subscription
+        origin = response.origin
+        topic = self._catalog.topic_by_name(details.topic)
+        origin.kind = pb.ORIGIN_KIND_DEAD_LETTER
+        origin.partition = details.partition
+        origin.topic = details.topic
+        origin.subscription = details.subscription
         if topic is not None and provenance.is_from(details, topic):
             origin.offset = offset
         else:
@@ -215,7 +224,8 @@ class Inspection:
             delivery.notes.append("The MQTT client is offline, and gets it again when it returns.")
 
     async def _member_with_partition(self, row: Subscription) -> str:
-        topic, partition = self._catalog.topic(row.topic), self.local.partition
+        topic = self._catalog.topic(row.topic)
+        partition = self.local.partition
         members = await subscription_members(self.router, topic, row) if topic else []
         return next((one.member_id for one, assigned in members if partition in assigned), "")
 
@@ -255,7 +265,8 @@ class Inspection:
     def _inspect_settled(
         self, inspected: own.Inspected, row: Subscription, queue: Queue, stored: _Stored
     ) -> None:
-        delivery, settings = inspected.delivery, settings_with_policies(self._catalog, row)
+        delivery = inspected.delivery
+        settings = settings_with_policies(self._catalog, row)
         # A restore renumbers log entries and does not keep when a subscription was made or altered.
         topic = self._catalog.topic(self.local.topic)
         is_restored = topic is not None and bool(provenance.former_id(topic))
@@ -290,7 +301,8 @@ class Inspection:
         may_be_filtered: bool,
     ) -> bool:
         """Adds how the record has left the subscription. Returns False if that is unknown."""
-        delivery, machine = inspected.delivery, self.local.store.machine
+        delivery = inspected.delivery
+        machine = self.local.store.machine
         run = explain_removal(delivery, account)
         is_known = run is not None or is_covered(account, self.offset)
         if queue is not None and queue.dead_letters.given_up_records:
@@ -329,7 +341,8 @@ class Inspection:
             delivery.waits.extend(prepared_waits(machine, [row.transaction], what))
         elif isinstance(row, DeadLetters):
             delivery.state = pb.TRACE_STATE_DEAD_LETTERING
-            delivery.dead_letter.reason, delivery.dead_letter.at_ms = row.reason, row.given_up_at_ms
+            delivery.dead_letter.reason = row.reason
+            delivery.dead_letter.at_ms = row.given_up_at_ms
         elif self.offset >= machine.stable_offset:
             delivery.state = pb.TRACE_STATE_WAITING
             delivery.waits.extend(transaction_waits(machine, self.offset))

@@ -39,12 +39,14 @@ async def search(local: LocalReplica, request: own.ScanRequest) -> own.ScanRespo
     scanned = response.range
     scanned.partition = local.partition
     if request.window_only:
-        machine, now_ms = store.machine, store.stamp().log_time_ms
+        machine = store.machine
+        now_ms = store.stamp().log_time_ms
         if known := machine.dedup.find(request.dedup_id.encode(), machine.settings, now_ms):
             response.offsets.append(known.base_offset)
         return response
     end = min(request.position or store.machine.visible_end, store.machine.visible_end)
-    scanned.end_offset, yielded_at = end, 0
+    scanned.end_offset = end
+    yielded_at = 0
     fetcher = Fetcher()
     while (last := _last_before(store.machine, end)) is not None:
         if (row := await fetcher.read(store.find, last)) is None:
@@ -80,7 +82,8 @@ async def _search_batch(
 ) -> int:
     """Examines the offsets from `last` down to `first`, and returns the lowest one it reached."""
     bodies = records_of(batch)
-    machine, by_key = local.store.machine, request.HasField("key")
+    machine = local.store.machine
+    by_key = request.HasField("key")
     wanted = request.key if by_key else request.dedup_id.encode()
     for offset in range(last, first - 1, -1):
         body = bodies[offset - base_offset]
@@ -137,7 +140,8 @@ async def find_letter(
         stored = found[0]
         if mark in stored.batch and _match_letter(local, request, stored, mark, response):
             break
-        position, size = stored.row.next_offset, size + len(stored.batch) + BATCH_COST_BYTES
+        position = stored.row.next_offset
+        size = size + len(stored.batch) + BATCH_COST_BYTES
         if size // _BYTES_PER_TURN > turns:
             turns = size // _BYTES_PER_TURN
             await asyncio.sleep(0)
@@ -164,7 +168,8 @@ def _match_letter(
         if not is_former and found[0].subscription_id not in ("", request.subscription_id):
             continue
         response.details.CopyFrom(found[0])
-        response.dead_letter.partition, response.dead_letter.offset = local.partition, offset
+        response.dead_letter.partition = local.partition
+        response.dead_letter.offset = offset
         response.has_departed = not local.store.machine.redrives.present(offset, 1)
         if not response.has_departed:
             return True
@@ -178,7 +183,8 @@ async def find_copy(
     response = own.LinkResponse()
     batches = 0
     fetcher = Fetcher()
-    latest, first = local.store.machine.redrives.last_returned, request.from_offset
+    latest = local.store.machine.redrives.last_returned
+    first = request.from_offset
     ranges = [(max(first, latest.start), latest.stop), (first, latest.start)]
     if request.is_hinted:
         ranges = [(first, first + 1)]
@@ -189,7 +195,8 @@ async def find_copy(
                 return response
             row = None
             for row in await fetcher.rows(local.store, position, _BATCHES_PER_TURN):
-                position, batches = row.next_offset, batches + 1
+                position = row.next_offset
+                batches = batches + 1
                 if row.base_offset >= end:
                     break
                 if _match_copy(local.store.machine, request, row, response):

@@ -15,7 +15,8 @@ from node.store.metadata.topics.model import Topic
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
-MATCHES, MATCHES_MAX = 5, 20
+MATCHES = 5
+MATCHES_MAX = 20
 RECORDS_PER_PAGE = 200_000
 BYTES_PER_PAGE = 32 << 20
 # Clients accept 4 MiB by default. Beyond this size, subscriptions are omitted.
@@ -121,7 +122,8 @@ class AdminTraces:
         within = Deadline(min(_WINDOWS_S, deadline.left_s() / 3))
 
         async def ask(partition: int) -> own.ScanResponse:
-            group_id, operation = topic.group_ids[partition], self._operations.search
+            group_id = topic.group_ids[partition]
+            operation = self._operations.search
             answer = await ask_briefly(self._router, group_id, operation, request, within)
             if isinstance(answer, RequestRefused):
                 return own.ScanResponse(range={"partition": partition, "error": answer.error})

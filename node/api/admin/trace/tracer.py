@@ -87,7 +87,8 @@ class Tracer:
         """Follows dead letters and copies backwards. Returns the earliest record in each topic."""
         found: dict[int, tuple[Topic, int, int]] = {}
         for _ in range(2 * REDRIVES_MAX):
-            origin, topic = trace.origin, self._catalog.topic_by_name(trace.origin.topic)
+            origin = trace.origin
+            topic = self._catalog.topic_by_name(trace.origin.topic)
             if topic is None or not origin.HasField("offset"):
                 break
             if origin.partition >= topic.partitions:
@@ -138,7 +139,8 @@ class Tracer:
         result = pb.SubscriptionTrace(name=row.name, kind=pb.SubscriptionKind.Name(row.kind))
         partition = trace.partition
         for redrives in range(REDRIVES_MAX + 1):
-            delivery, position = inspected.delivery, None
+            delivery = inspected.delivery
+            position = None
             if partition != trace.partition:
                 delivery.partition = partition
             if row.kind is SubscriptionKind.STREAM:
@@ -230,7 +232,8 @@ class Tracer:
                 places.append((target, request.partition % target.initial_partitions))
         found = own.LinkResponse(has_gaps=bool(names) and not places)
         for target, partition in places[:LINK_PARTITIONS_MAX]:
-            group_id, operation = target.group_ids[partition], self._operations.letter
+            group_id = target.group_ids[partition]
+            operation = self._operations.letter
             answer = await ask_briefly(self._router, group_id, operation, request, self._deadline)
             if isinstance(answer, RequestRefused):
                 why = unavailable(answer)
@@ -298,7 +301,8 @@ class Tracer:
             offset=trace.offset,
             by_dead_letter=True,
         )
-        asked, caveats = list(groups)[:PARTITIONS_PER_PAGE], list[str]()
+        asked = list(groups)[:PARTITIONS_PER_PAGE]
+        caveats = list[str]()
         if not is_surveyed(self._catalog):
             caveats.append("There are too many shared topics to search them for a redriven copy.")
         if len(groups) > len(asked):
@@ -309,10 +313,13 @@ class Tracer:
             asked, lambda group_id: self._find_copy(group_id, request, caveats)
         )
         for group_id, answer in zip(asked, answers, strict=True):
-            details, origin = answer.details, trace.origin
+            details = answer.details
+            origin = trace.origin
             if answer.HasField("details") and is_from(details, groups[group_id]):
-                origin.kind, origin.offset = pb.ORIGIN_KIND_DEAD_LETTER, answer.source_offset
-                origin.topic, origin.partition = groups[group_id].name, details.partition
+                origin.kind = pb.ORIGIN_KIND_DEAD_LETTER
+                origin.offset = answer.source_offset
+                origin.topic = groups[group_id].name
+                origin.partition = details.partition
                 origin.subscription = details.subscription
                 link = origin.topic, origin.partition, origin.offset, origin.subscription
                 partition = groups[group_id].group_ids.index(group_id)
@@ -415,5 +422,6 @@ def _add_dead_letter(delivery: pb.DeliveryTrace, link: own.LinkResponse) -> None
     delivery.attempts.extend(link.details.attempts)
     letter = delivery.dead_letter
     letter.topic = link.dead_letter_topic
-    letter.reason, letter.at_ms = link.details.reason, link.details.at_ms
+    letter.reason = link.details.reason
+    letter.at_ms = link.details.at_ms
     letter.position.CopyFrom(link.dead_letter)

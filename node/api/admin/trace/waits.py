@@ -68,7 +68,9 @@ def queue_waits(
 
 
 def _time_waits(subject: Subject, settings: QueueSettings) -> Iterator[pb.TraceWait]:
-    record, history, stored_ms = subject.record, subject.row.history, subject.append_time_ms
+    record = subject.record
+    history = subject.row.history
+    stored_ms = subject.append_time_ms
     expires_at_ms = record.expires_at_ms or (record.ttl_ms and stored_ms + record.ttl_ms)
     if settings.rules is not None and subject.row_id:
         expires_at_ms = history.expires_at_ms  # This includes the queue's TTL.
@@ -82,14 +84,18 @@ def _time_waits(subject: Subject, settings: QueueSettings) -> Iterator[pb.TraceW
     if not history.delivery_count:  # A row of delayed records has only the earliest of their times.
         due_at_ms = record.deliver_at_ms or (record.delay_ms and stored_ms + record.delay_ms)
     if due_at_ms > subject.now_ms:
-        reason, text = pb.WAIT_REASON_NOT_DUE, "It is not due yet."
+        reason = pb.WAIT_REASON_NOT_DUE
+        text = "It is not due yet."
         if history.failed_attempts:
-            reason, text = pb.WAIT_REASON_RETRY_BACKOFF, "It failed and waits for its retry."
+            reason = pb.WAIT_REASON_RETRY_BACKOFF
+            text = "It failed and waits for its retry."
         yield pb.TraceWait(reason=reason, message=text, until_ms=due_at_ms)
 
 
 def _policy_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait]:
-    backlog, row_id, row = leader.scheduler.backlog, subject.row_id, subject.row
+    backlog = leader.scheduler.backlog
+    row_id = subject.row_id
+    row = subject.row
     is_held = leader.planner.update_hold()
     if is_held or (leader.scheduler.groups.are_held and subject.record.HasField("key")):
         text = (
@@ -114,7 +120,8 @@ def _policy_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWai
 
 
 def _group_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait]:
-    groups, record = leader.scheduler.backlog.groups, subject.record
+    groups = leader.scheduler.backlog.groups
+    record = subject.record
     group = groups.find(crc32(record.key)) if groups and record.HasField("key") else None
     if group is None or leader.scheduler.groups.are_held:
         return

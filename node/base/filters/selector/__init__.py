@@ -34,7 +34,8 @@ __all__ = [
 
 SELECTOR_BYTES_MAX = 8_192
 # Each operand takes about 600 bytes. Small selectors cost less than their consumers do.
-SMALL_OPERANDS_MAX, NODE_OPERANDS_MAX = 100, 400_000
+SMALL_OPERANDS_MAX = 100
+NODE_OPERANDS_MAX = 400_000
 _SHORT_CHARACTERS_MAX = 512
 _COMPILING_US_PER_CHARACTER = 6
 
@@ -104,7 +105,8 @@ def _compiled(text: str) -> Selector:
 
 
 # A compiled selector takes up to 300 bytes per character.
-_recent, _recent_long = lru_cache(maxsize=256)(_compiled), lru_cache(maxsize=8)(_compiled)
+_recent = lru_cache(maxsize=256)(_compiled)
+_recent_long = lru_cache(maxsize=8)(_compiled)
 
 
 def compiling_us(text: str) -> int:

@@ -86,7 +86,8 @@ def are_equal(left: object, right: object) -> bool:
 
 
 def _tokens_of(text: str) -> Iterator[Token]:
-    start = count = 0
+    start = 0
+    count = 0
     while start < len(text):
         if (found := _TOKEN.match(text, start)) is None:
             raise SelectorError(start + 1, f"unexpected {text[start]!r}")

@@ -17,7 +17,8 @@ from node.base.filters.selector.numbers import NUMBER_CHARACTERS_MAX, parse_numb
 
 # These differ between the deliveries of one record.
 _CHANGING = ("JMSXDeliveryCount", "JMSRedelivered")
-_EXACT_DOUBLE_MAX, _LONG_MAX = 1 << 53, 1 << 63
+_EXACT_DOUBLE_MAX = 1 << 53
+_LONG_MAX = 1 << 63
 # Most texts are no finite numbers, which this shows much sooner than parsing them does.
 _MAYBE_FINITE = re.compile(
     r"[\0- ]*+[+-]?+(?:0[xX].*|[\d.]++(?:[eE][+-]?+\d++)?+[fFdD]?+[\0- ]*+)", re.S

@@ -27,7 +27,8 @@ _depth_of: Callable[[Expression], int] = operator.attrgetter("depth")
 _TEXTS = (str, UntypedText)
 _INTEGERS = (JavaInt, int)
 # Beyond the plain cases, operands may have to be converted between numbers and texts.
-_OPERATION_US, _CONCATENATION_US = 5, 25
+_OPERATION_US = 5
+_CONCATENATION_US = 25
 
 
 class Expression(NamedTuple):
@@ -120,7 +121,10 @@ def is_null(operand: Expression) -> Expression:
 
 def equality(left: Expression, right: Expression, converts_strings: bool) -> Expression:
     """As in ActiveMQ, two missing values are equal, and only a missing left one is UNKNOWN."""
-    read_left, read_right, name, constant = left.evaluate, right.evaluate, left.name, right.value
+    read_left = left.evaluate
+    read_right = right.evaluate
+    name = left.name
+    constant = right.value
     if name is not None and name == right.name:
         return _condition(lambda _: True, left)  # Even a byte array equals itself.
     required = equalities_of(name, constant, converts_strings) or equalities_of(
@@ -140,7 +144,8 @@ def equality(left: Expression, right: Expression, converts_strings: bool) -> Exp
         return _condition(with_literal, left, equalities=required)
 
     def evaluate(values: Values) -> bool | None:
-        one, other = read_left(values), read_right(values)
+        one = read_left(values)
+        other = read_right(values)
         if one is None:
             return True if other is None else None
         if _is_long(one) and _is_long(other):
@@ -170,7 +175,8 @@ def _order_test(
     sign: str, right: Expression, converts_strings: bool
 ) -> Callable[[Any, Values], bool | None]:
     """Returns a function that compares an evaluated left operand with `right`."""
-    holds, read_right = ORDERS[sign], right.evaluate
+    holds = ORDERS[sign]
+    read_right = right.evaluate
 
     def test(value: Any, values: Values) -> bool | None:
         if value is None:
@@ -190,7 +196,8 @@ def _order_test(
 
 
 def ordering(sign: str, left: Expression, right: Expression, converts_strings: bool) -> Expression:
-    read, test = left.evaluate, _order_test(sign, right, converts_strings)
+    read = left.evaluate
+    test = _order_test(sign, right, converts_strings)
     return _condition(lambda values: test(read(values), values), left, right)
 
 
@@ -233,7 +240,8 @@ def membership(operand: Expression, texts: frozenset[str]) -> Expression:
 
 
 def like(operand: Expression, pattern: LikePattern) -> Expression:
-    read, matches = operand.evaluate, pattern.matches
+    read = operand.evaluate
+    matches = pattern.matches
 
     def evaluate(values: Values) -> bool | None:
         value = read(values)

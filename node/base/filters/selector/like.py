@@ -57,7 +57,8 @@ class _Piece:
         """Tests all positions at once. Each is a bit of an integer, from the highest down."""
         if len(text) < self.length:
             return -1
-        candidates, occurrences = (1 << len(text)) - (1 << self.length - 1), _occurrences_in(text)
+        candidates = (1 << len(text)) - (1 << self.length - 1)
+        occurrences = _occurrences_in(text)
         for offset, character in enumerate(self._characters):
             if character is not None:
                 candidates &= occurrences(character) << offset
@@ -113,7 +114,8 @@ class LikePattern:
 
     def matches(self, text: str, values: Values | None = None) -> bool:
         """Charges its searches to `values`. Raises EvaluationFailed if the text is too long."""
-        start, last = self._first.length, self._last
+        start = self._first.length
+        last = self._last
         if last is None:
             return len(text) == start and self._first.is_at(text, 0)
         end = len(text) - last.length

@@ -45,7 +45,8 @@ class EvaluationFailed(Exception):
 
 def compare(left: Any, right: Any, converts_strings: bool) -> int | None:
     """Returns -1, 0 or 1, or None if the types make every comparison false."""
-    left_type, right_type = type(left), type(right)
+    left_type = type(left)
+    right_type = type(right)
     if (common := _PROMOTIONS.get((left_type, right_type))) is not None:
         return _compare_numbers(left, right, common)
     if left_type in _TEXTS and right_type in _TEXTS:
@@ -82,7 +83,8 @@ def _compare_texts(left: str, right: str) -> int:
     the first difference."""
     if max(len(left), len(right)) > TEXT_CHARACTERS_MAX:
         raise EvaluationFailed
-    start, end = 0, min(len(left), len(right))
+    start = 0
+    end = min(len(left), len(right))
     while end - start > _ENCODED_CHARACTERS:
         middle = (start + end) // 2
         is_same = left[start:middle] == right[start:middle]
@@ -94,9 +96,11 @@ def _compare_texts(left: str, right: str) -> int:
 
 def _compare_numbers(left: float, right: float, common: type) -> int:
     if common is float:
-        left, right = float(left), float(right)
+        left = float(left)
+        right = float(right)
     elif common is JavaFloat:
-        left, right = numbers.to_float(left), numbers.to_float(right)
+        left = numbers.to_float(left)
+        right = numbers.to_float(right)
     if left < right:
         return -1
     if left > right:
@@ -158,7 +162,8 @@ def _number(value: Any) -> Any:
 
 
 def _calculate(apply: Callable[[Any, Any], Any], left: Any, right: Any) -> object:
-    left, right = _number(left), _number(right)
+    left = _number(left)
+    right = _number(right)
     if isinstance(left, float) or isinstance(right, float):
         return apply(float(left), float(right))
     if type(left) is int or type(right) is int:
@@ -194,12 +199,14 @@ def _text(value: Any) -> str:
 
 def _divide(left: Any, right: Any) -> float:
     """Divides as doubles, also two integers."""
-    dividend, divisor = float(_number(left)), float(_number(right))
+    dividend = float(_number(left))
+    divisor = float(_number(right))
     return dividend / divisor if divisor else dividend * math.copysign(math.inf, divisor)
 
 
 def _remainder(left: Any, right: Any) -> float:
-    dividend, divisor = float(_number(left)), float(_number(right))
+    dividend = float(_number(left))
+    divisor = float(_number(right))
     return math.fmod(dividend, divisor) if divisor and math.isfinite(dividend) else math.nan
 
 

@@ -20,7 +20,8 @@ NESTING_MAX = 50  # of parentheses, signs and NOT
 DEPTH_MAX = 200  # of operators that are applied to each other's results
 SLOW_LIKE_CHARACTERS_MAX = 1_000
 
-_CONVERTS_STRINGS, _ALLOWS_HYPHENS = "convert_string_expressions:", "hyphenated_props:"
+_CONVERTS_STRINGS = "convert_string_expressions:"
+_ALLOWS_HYPHENS = "hyphenated_props:"
 _PREFIXES = re.compile(f"(?:{_CONVERTS_STRINGS}|{_ALLOWS_HYPHENS})*")
 _CONSTANTS = {"TRUE": True, "FALSE": False, "NULL": None}
 _SHOWN_CHARACTERS_MAX = 40
@@ -39,9 +40,11 @@ class TokenReader:
         self._slow_like_characters = 0
 
     def _like(self, left: Expression, sign: Token) -> Expression:
-        text, escape = self._string(), None
+        text = self._string()
+        escape = None
         if self._takes("ESCAPE"):
-            position, escape = self._next.position, self._string()
+            position = self._next.position
+            escape = self._string()
             if len(escape) != 1 or escape > "\uffff":
                 raise SelectorError(position, "ESCAPE takes exactly one character")
         pattern = LikePattern(self._like_text(text, escape, sign), escape)
@@ -181,7 +184,8 @@ class Parser(TokenReader):
 
     def _operand(self) -> Expression:
         """A run of signs becomes one closure, because a selector can have thousands of them."""
-        outer_nesting, negations = self._nesting, 0
+        outer_nesting = self._nesting
+        negations = 0
         while self._next.kind in ("+", "-"):
             negations += self._nest().kind == "-"
         self.operands += 1 + self._nesting - outer_nesting

@@ -7,7 +7,9 @@ from collections.abc import Callable
 Lookup = Callable[[str], object]
 
 # A text is decoded, compared, copied or searched at about these rates in the worst case.
-DECODED_PER_US, COMPARED_PER_US, SEARCH_STEPS_PER_US = 100, 500, 200
+DECODED_PER_US = 100
+COMPARED_PER_US = 500
+SEARCH_STEPS_PER_US = 200
 _SIZED = (str, bytes)
 
 
@@ -22,7 +24,8 @@ class Values(dict[str, object]):
 
     def __init__(self, lookup: Lookup, spent_us: int = 0) -> None:
         """`lookup` returns None for a missing value."""
-        self._lookup, self.spent_us = lookup, spent_us
+        self._lookup = lookup
+        self.spent_us = spent_us
         self._originals: dict[int | str, str] | None = None
 
     def __call__(self, name: str) -> object:

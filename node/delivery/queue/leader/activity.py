@@ -21,7 +21,8 @@ class ActivityMeter:
     """
 
     def __init__(self, context: QueueContext) -> None:
-        self._queue, self._store = context.queue, context.reader.store
+        self._queue = context.queue
+        self._store = context.reader.store
         self._loop = asyncio.get_running_loop()
         self._started_at = self._loop.time()
         self._latest = self._totals()
@@ -41,7 +42,8 @@ class ActivityMeter:
     def report(self) -> pb.QueueActivity:
         """Returns the totals, and their growth per second in about the last WINDOW_S."""
         self.observe()
-        now, latest = self._loop.time(), self._latest
+        now = self._loop.time()
+        latest = self._latest
         # A step counts if most of it is in the window.
         since = now - WINDOW_S - _STEP_S / 2
         before = next((totals for at, totals in self._steps or () if at > since), latest)

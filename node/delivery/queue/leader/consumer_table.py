@@ -101,13 +101,15 @@ class ConsumerTable:
 
     def sessions_of(self, caller: str) -> list[int]:
         """Returns the open sessions of the pulls whose ids begin with `caller`, up to the slash."""
-        numbers, pulls = self._queue.session_numbers, self._pulls.get(caller, {})
+        numbers = self._queue.session_numbers
+        pulls = self._pulls.get(caller, {})
         for ended in [one for one in pulls if one not in numbers and one not in self._by_id]:
             del pulls[ended]
         return [numbers[session_id] for session_id in pulls if session_id in numbers]
 
     def _index_pulls(self) -> None:
-        self._pulls, self._pulls_added = {}, 0
+        self._pulls = {}
+        self._pulls_added = 0
         for session_id in (*self._queue.session_numbers, *self._by_id):
             self._add_pull(session_id)
 
@@ -144,7 +146,8 @@ class ConsumerTable:
         Their numbers are predictable, because only turns open sessions, in the order of `opening`,
         and no other turn is in flight. The pulls receive the leases when they are bound.
         """
-        sessions, number = self._queue.sessions, self._queue.next_session
+        sessions = self._queue.sessions
+        number = self._queue.next_session
         pulls: list[tuple[AttachedConsumer, ConsumerPhase]] = []
         if not self.active_session_id and len(sessions) + len(self.opening) <= SESSIONS_MAX:
             for one in self.opening:
@@ -153,7 +156,8 @@ class ConsumerTable:
                 # A run of one key must wait until this turn has classified the newest records.
                 if not (one.session.session_timeout_ms or one.session.key_runs or one.detached):
                     pulls.append((one, one.phase))
-                    one.number, one.phase = number, SERVED
+                    one.number = number
+                    one.phase = SERVED
                     self.selector.update(one)
                 number += 1
         try:
@@ -211,7 +215,8 @@ class ConsumerTable:
     def _takeover_session_id(self) -> str:
         """Chooses among the sessions that take over. One stays active until it has neither a
         consumer nor records."""
-        numbers, held_by = self._queue.session_numbers, self._queue.held_by
+        numbers = self._queue.session_numbers
+        held_by = self._queue.held_by
         current = self._by_id.get(self._takeover_id)
         if current is not None and current.proposed_records:
             return self._takeover_id
@@ -224,7 +229,8 @@ class ConsumerTable:
 
     def _single_active_session_id(self) -> str:
         """Keeps the active session while it has a consumer, and otherwise chooses the oldest."""
-        queue, is_consumer = self._queue, self.presence.is_consumer
+        queue = self._queue
+        is_consumer = self.presence.is_consumer
         number = queue.session_numbers.get(self.active_session_id, 0)
         if not (number and is_consumer(number)):
             candidates = list(filter(is_consumer, queue.sessions))
@@ -270,7 +276,8 @@ class ConsumerTable:
 
     def sync_from_state(self, applied_index: int) -> None:
         """Updates how many records the consumers hold, where that may have changed."""
-        in_flight, held_by = self.selector.in_flight, self._queue.held_by
+        in_flight = self.selector.in_flight
+        held_by = self._queue.held_by
         for consumer in list(in_flight):
             consumer.sync(applied_index, held_by.get(consumer.number, 0), self._queue.leases)
             if not consumer.is_in_flight:

@@ -43,16 +43,21 @@ class LateSettlements:
     def __init__(self, queue: Queue) -> None:
         self._queue = queue
         self._blocks: dict[int, dict[int, None]] = {}  # row ids by block; some rows are gone
-        self._indexed_below = self._indexed_rows = 0
+        self._indexed_below = 0
+        self._indexed_rows = 0
 
     def reset(self) -> None:
         """Discards the index, because records may be about to join existing rows."""
-        self._blocks, self._indexed_below, self._indexed_rows = {}, 0, 0
+        self._blocks = {}
+        self._indexed_below = 0
+        self._indexed_rows = 0
 
     def redirect(self, batch: SettlementBatch) -> dict[int, int]:
         """Rewrites late acknowledgements and extensions. Returns the acknowledged bits by waiting
         row."""
-        queue, settled, acknowledged = self._queue, batch.settled, dict[int, int]()
+        queue = self._queue
+        settled = batch.settled
+        acknowledged = dict[int, int]()
         for at in range(0, len(settled), 3):
             row_id, first, count = settled[at : at + 3]
             row_id = settled[at] = self.current_row(row_id, first, count)
@@ -136,7 +141,8 @@ class LeaseReclaims:
     def find(self, batch: SettlementBatch) -> list[Reclaim]:
         """Returns the extensions that ask to reclaim a record that now waits or is a dead
         letter."""
-        found, offsets = [], _single_offsets(batch)
+        found = []
+        offsets = _single_offsets(batch)
         for entry in batch.reclaims:
             lease_id, lease_ms = batch.extended[2 * entry : 2 * entry + 2]
             if (offset := offsets.get(entry)) is None:

@@ -63,7 +63,8 @@ class LeaderLink:
         self._reports: dict[int, pb.SupplyReport] = {}  # only the latest one is worth sending
         self._responses: deque[pb.ConsumeLinkResponse] = deque()
         self._woken = asyncio.Event()
-        self._burst_messages = self._pending_acks = 0
+        self._burst_messages = 0
+        self._pending_acks = 0
         self._was_renewed = False  # The last acknowledgement got its next lease without an entry.
 
     async def write(self, request: pb.ConsumeLinkRequest) -> None:
@@ -330,7 +331,9 @@ class AttachedPartition:
         return None
 
     def _delivery(self, lease_id: int, lease: Lease, stored: RecordRow) -> pb.ConsumeLinkResponse:
-        consumer, replica, reader = self.consumer, self.leader.local.store, self.leader.reader
+        consumer = self.consumer
+        replica = self.leader.local.store
+        reader = self.leader.reader
         response = pb.ConsumeLinkResponse()
         delivery, history = response.delivery, lease.history  # A constructor would copy it.
         if lease.expires_at_ms and replica.leader_term:
@@ -340,13 +343,13 @@ class AttachedPartition:
         base_offset, batch = leased_batch(lease, leased, stored, reader, consumer.limits)
         if history.delivery_count == 1:
             replica.count_delivery(stored)
-        delivery.partition, delivery.lease_id = consumer.partition, lease_id
+        delivery.partition = consumer.partition
+        delivery.lease_id = lease_id
         delivery.base_offset, delivery.next_offset = base_offset, leased[-1][1] + 1
-        delivery.append_time_ms, delivery.batch = stored.append_time_ms, batch
-        delivery.leader_epoch, delivery.topic_id = (
-            self.leader.local.group.term,
-            self.leader.topic_id,
-        )
+        delivery.append_time_ms = stored.append_time_ms
+        delivery.batch = batch
+        delivery.leader_epoch = self.leader.local.group.term
+        delivery.topic_id = self.leader.topic_id
         for first, last in leased:
             delivery.ranges.add(
                 first=first,

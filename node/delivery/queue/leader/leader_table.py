@@ -129,7 +129,8 @@ class LeaderTable:
         if self.catalog_version != (version := self.node.catalog_version()):
             self.catalog_version = version
             for number, leader in self.by_number.items():
-                settings, known = leader.settings(), self._settings[number]
+                settings = leader.settings()
+                known = self._settings[number]
                 if settings is not known and settings != known:
                     self._configure(number, settings)
 
@@ -204,7 +205,8 @@ class TickRequests:
             self._ring()
         elif at < self._timer_at:
             self._cancel()
-            self._timer, self._timer_at = loop.call_at(at, self._ring), at
+            self._timer = loop.call_at(at, self._ring)
+            self._timer_at = at
 
     def end(self) -> None:
         """Requests a last tick, at which the registry removes or replaces the dispatcher."""
@@ -220,4 +222,5 @@ class TickRequests:
     def _cancel(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-            self._timer, self._timer_at = None, inf
+            self._timer = None
+            self._timer_at = inf

@@ -31,7 +31,8 @@ _DEAD_LETTER_GRACE_MS = 500
 _CLAIM_MS = 3_000
 # An idle queue is marked after this time or a quarter of its expiry, so that regular polls cause
 # few writes. The first mark comes sooner, in case leaders change more often than that.
-_MARK_AFTER_MS, _FIRST_MARK_AFTER_MS = 60_000, 1_000
+_MARK_AFTER_MS = 60_000
+_FIRST_MARK_AFTER_MS = 1_000
 
 
 class Usage(Enum):
@@ -64,7 +65,8 @@ class QueueLifetime(LeaderPart):
         self._idle_ms = self._inherited_idle_ms()  # None until the first tick after a use
         self._counts_rest = False  # An expiry was running when the latest rest began.
         self._unused_at_offset = 0
-        self._claimed_ms = self._arrivals_at_claim = 0
+        self._claimed_ms = 0
+        self._arrivals_at_claim = 0
         self._delayed_row = 0  # The latest search has found this row,
         self._searched_state = (0, 0)  # or none while the queue was in this state.
 
@@ -77,7 +79,8 @@ class QueueLifetime(LeaderPart):
     def _inherited_idle_ms(self) -> int | None:
         """Returns the idle time that an earlier leader has marked. It is capped to leave time
         for clients that could not reach the queue during the election."""
-        rules, idle_ms = self._rules(), self._mark.idle_ms()
+        rules = self._rules()
+        idle_ms = self._mark.idle_ms()
         if idle_ms is None or rules is None or not rules.idle_expiry_ms:
             return None
         period_ms = rules.idle_expiry_ms
@@ -130,7 +133,8 @@ class QueueLifetime(LeaderPart):
 
     def rest(self) -> float:
         """Begins a rest. Returns for how long the queue needs no tick, unless it changes."""
-        rules, self._counts_rest = self._rules(), False
+        rules = self._rules()
+        self._counts_rest = False
         if self.usage == Usage.ABANDONED:
             return 0
         if rules is None or not is_only_partition(self._store):
@@ -147,7 +151,8 @@ class QueueLifetime(LeaderPart):
             return 0
         if self._idle_ms is None:
             return inf if self.awaits_delayed() else 0  # The due time wakes the queue.
-        next_ms, self._counts_rest = rules.idle_expiry_ms, True
+        next_ms = rules.idle_expiry_ms
+        self._counts_rest = True
         if not self._mark.is_set:
             next_ms = min(next_ms, self._mark_at_ms(rules.idle_expiry_ms))
         return next_ms - self._idle_ms
@@ -291,7 +296,8 @@ class QueueIdleMark:
     def _removal_ended(self, future: asyncio.Future[object]) -> None:
         self._removal = None
         if not future.cancelled() and future.exception() is None:
-            self.is_set = self.is_outdated = False
+            self.is_set = False
+            self.is_outdated = False
 
     def _propose(self, idle_ms: int | None) -> asyncio.Future[object]:
         stamp = self._local.store.stamp()

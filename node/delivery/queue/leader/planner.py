@@ -151,7 +151,8 @@ class LeasePlanner(LeaderPart):
     def expects_supply(self, append: Append) -> bool:
         """Returns whether a new pull would probably be leased records of a proposed Append, and
         no earlier ones are on offer."""
-        settings, consumers = self._settings(), self._consumers
+        settings = self._settings()
+        consumers = self._consumers
         if append.features & _NOT_FOR_ANY_PULL or append.transaction:
             return False
         return (
@@ -165,7 +166,8 @@ class LeasePlanner(LeaderPart):
         """Takes back what is leased ahead. Shared sessions keep it unless the queue promises strict
         priorities or a length, and need more than a tick to begin again."""
         self._reserves.give_back_all()
-        rules, now = settings.rules, asyncio.get_running_loop().time()
+        rules = settings.rules
+        now = asyncio.get_running_loop().time()
         if rules and (rules.priority_max or rules.has_length_limit) and now >= self._recall_at:
             self._recall_at = now + TICK_S / 2
             for consumer in self._consumers.shared:
@@ -222,9 +224,13 @@ class LeasePlanner(LeaderPart):
         self._report_supply()
         position = self._store.machine.stable_offset, self._queue.withdrawals
         self._planned_at = None if requeues else position
-        turn.granted, turn.selected, turn.ahead = plan.granted, plan.selected, plan.ahead
+        turn.granted = plan.granted
+        turn.selected = plan.selected
+        turn.ahead = plan.ahead
         turn.grant_terms = plan.grant_terms
-        turn.sorted, turn.dropped, turn.evicted = tuple(plan.sorted), plan.dropped, plan.evicted
+        turn.sorted = tuple(plan.sorted)
+        turn.dropped = plan.dropped
+        turn.evicted = plan.evicted
         turn.dropped_reason = EXPIRED if plan.dropped and settings.gives_up_expired else ""
         turn.evicted_reason = _eviction_reason(settings) if plan.evicted else ""
 
@@ -258,12 +264,15 @@ class LeasePlanner(LeaderPart):
         )
 
     def _report_supply(self) -> None:
-        supply, suspects = self._scheduler.supply, self._scheduler.ready_suspects
+        supply = self._scheduler.supply
+        suspects = self._scheduler.ready_suspects
         if suspects and not supply.records and not self._consumers.has_pooled:
             supply = supply._replace(records=suspects)  # wakes long polls
         awaits_store = self._scheduler.plan.miss is not None
         if self._needed.failure is not None:
-            supply, suspects, awaits_store = Supply(), 0, False
+            supply = Supply()
+            suspects = 0
+            awaits_store = False
         self._supply.update(supply, suspects, awaits_store=awaits_store)
         has_supply = supply.records > 0 or supply.is_partial
         self._consumers.notify_backlog(

@@ -139,7 +139,8 @@ class DispatcherRegistry:
         catalog = self._router.catalog
         if (due := due_opening(catalog, local)) and due.subscription_id == subscription_id:
             raise _NotOpenYet("NO_LEADER", "the queue was just created, and is not ready yet")
-        topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
+        topic = catalog.topic(local.topic)
+        row = catalog.subscription_by_id(subscription_id)
         if topic and row and topic.was_added_after(local.partition, row):
             raise RequestRefused("NO_LEADER", "the partition was just added, and is not ready yet")
 
@@ -209,8 +210,10 @@ class DispatcherRegistry:
         It calls `on_abandoned` on every tick for a declared queue that is to be deleted.
         """
         router = self._router
-        catalog, tick_due = router.catalog, router.attention.tick_due
-        edits = policy_changes = 0
+        catalog = router.catalog
+        tick_due = router.attention.tick_due
+        edits = 0
+        policy_changes = 0
         async for elapsed_ms in every(_TICK_S):
             self.timeouts.advance(elapsed_ms)
             for group_id in tick_due:
@@ -221,7 +224,8 @@ class DispatcherRegistry:
             tick_due.clear()
             # After a change of policies, the name of every queue has to be matched again.
             per_turn = 1_000 if policy_changes == catalog.policy_changes else MATCHED_PER_TURN
-            edits, policy_changes = catalog.edits, catalog.policy_changes
+            edits = catalog.edits
+            policy_changes = catalog.policy_changes
             async for local in PacedItems(due, per_turn):
                 is_served = self._has_served_queues(local) and local.group.is_leader
                 if is_served and not self._is_empty_session(local):

@@ -158,7 +158,8 @@ class LeaseReserves(LeaderPart):
         leader of an earlier release would send an inherited one beyond the window."""
         if consumer.is_shared or consumer.priority or not consumer.session.session_timeout_ms:
             return False
-        session, settings = consumer.session, self._settings()
+        session = consumer.session
+        settings = self._settings()
         if consumer.selector or self._scheduler.backlog.groups is not None:
             return False  # A reserve is filled with whichever records are next.
         lease_ms = session.lease_ms if session.HasField("lease_ms") else settings.lease_ms
@@ -172,7 +173,8 @@ class LeaseReserves(LeaderPart):
 
         The last ones may be the reserve of an earlier leader, so they wait for credit again.
         """
-        leases, reserve = self._queue.leases, self._reserves.get(number)
+        leases = self._queue.leases
+        reserve = self._reserves.get(number)
         last_id = consumer.request.last_lease_id
         missed = [one for one in self._queue.leases_of[number] if one > last_id]
         if reserve is not None and reserve.is_in_use:
@@ -231,7 +233,8 @@ class LeaseReserves(LeaderPart):
     def _tick(self) -> None:
         """Resizes each reserve, gives back the unused ones, and forgets the empty ones."""
         for number, reserve in list(self._reserves.items()):
-            consumer, had_acks = self._consumer_of(reserve), reserve.ahead.acks > 0
+            consumer = self._consumer_of(reserve)
+            had_acks = reserve.ahead.acks > 0
             is_wanted = consumer is not None and self._is_wanted(consumer)
             reserve.tick(RESERVE_RECORDS_MAX if is_wanted else 0)
             reserve.inherited_ticks = max(0, reserve.inherited_ticks - 1) if reserve.leases else 0
@@ -293,7 +296,9 @@ class LeaseReserves(LeaderPart):
         """Takes the reserved leases from the new rows, and returns the others."""
         if not self._filling:
             return row_ids
-        others, leases, reserves = [], self._queue.leases, self._reserves
+        others = []
+        leases = self._queue.leases
+        reserves = self._reserves
         for row_id in row_ids:
             lease = leases.get(row_id)
             reserve = None if lease is None else reserves.get(lease.session)
@@ -305,8 +310,10 @@ class LeaseReserves(LeaderPart):
 
     def turn_ended(self, *, is_applied: bool) -> None:
         """Completes a turn. The leases of an applied one must have been collected."""
-        filled, released = self._filling, self._releasing if is_applied else []
-        self._filling, self._releasing = [], []
+        filled = self._filling
+        released = self._releasing if is_applied else []
+        self._filling = []
+        self._releasing = []
         for reserve in filled:
             reserve.proposed.clear()
         for reserve in released:

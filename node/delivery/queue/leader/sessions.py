@@ -179,7 +179,9 @@ class QueueSessions(LeaderPart):
 
     def add_to(self, turn: QueueTurn, batch: SettlementBatch) -> None:
         """Adds openings, closings and presence to a turn that already has its expired leases."""
-        queue, presence, closing = self._queue, self._consumers.presence, self.closings.pending
+        queue = self._queue
+        presence = self._consumers.presence
+        closing = self.closings.pending
         self.note_affected((*turn.expired, *batch.leases()))
         if opening := self._consumers.opening:
             for consumer in opening:
@@ -211,7 +213,8 @@ class QueueSessions(LeaderPart):
     def _disconnected(self, lease_ids: Iterable[int]) -> tuple[int, ...]:
         """Returns the sessions that hold these leases and have lost their Consume stream."""
         numbers = dict.fromkeys(self._queue.leases[lease_id].session for lease_id in lease_ids)
-        sessions, get = ((n, self._queue.sessions[n]) for n in numbers), self._consumers.get
+        sessions = ((n, self._queue.sessions[n]) for n in numbers)
+        get = self._consumers.get
         return tuple(n for n, one in sessions if one.timeout_ms and get(one.session_id) is None)
 
     def turn_ended(self) -> None:
@@ -241,7 +244,8 @@ class QueueSessions(LeaderPart):
 
     def _review(self, consumer: AttachedConsumer) -> None:
         """Updates, binds or rejects a consumer according to its session's applied state."""
-        queue, session = self._queue, consumer.session
+        queue = self._queue
+        session = consumer.session
         if consumer.number:
             if consumer.number in queue.sessions:
                 held = queue.held_by[consumer.number]
@@ -277,7 +281,8 @@ class QueueSessions(LeaderPart):
 
     def _held_bytes(self, consumer: AttachedConsumer, number: int, held: int) -> int:
         """Estimates the size of `held` records of the session from its first leases."""
-        records = size = 0
+        records = 0
+        size = 0
         for lease_id in islice(self._queue.leases_of[number], _LEASES_SAMPLED):
             lease = self._queue.leases[lease_id]
             records += lease.bits.bit_count()

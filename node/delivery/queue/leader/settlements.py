@@ -102,7 +102,9 @@ class QueueSettlements(LeaderPart):
         A turn is applied column by column, so the settlement of a whole lease could overtake an
         earlier one of some of its records. Such calls go into separate turns.
         """
-        waiting, count, settlements = self._waiting, 0, 0
+        waiting = self._waiting
+        count = 0
+        settlements = 0
         has_whole_leases = any(call.has_whole_leases for call in waiting)
         leases: set[int] = set()
         while count < len(waiting) and settlements < _SETTLEMENTS_PER_TURN:
@@ -131,7 +133,9 @@ class QueueSettlements(LeaderPart):
         releases_fail = settings.delays_every_retry and settings.count_every_delivery
         spared = {*batch.undelivered, *batch.interrupted} if releases_fail else set()
         for at in range(0, len(returned), 5):
-            lease_id, has_failed, delay = returned[at], returned[at + 3], returned[at + 4]
+            lease_id = returned[at]
+            has_failed = returned[at + 3]
+            delay = returned[at + 4]
             has_failed |= releases_fail and at // 5 not in spared
             delay_ms = delay - 1  # A request adds 1, so that 0 can ask for the backoff.
             if not delay:
@@ -153,7 +157,8 @@ class QueueSettlements(LeaderPart):
         if batch.extended:
             turn.lease_total_ms_max = settings.lease_total_ms_max
         if batch.undelivered:
-            turn.undelivered, turn.purged_below = tuple(batch.undelivered), self.purged_below
+            turn.undelivered = tuple(batch.undelivered)
+            turn.purged_below = self.purged_below
         turn.interrupted = tuple(batch.interrupted)
         if batch.reclaimed:
             turn.reclaimed = self.reclaims.column(batch.reclaimed, backlog.key_order)
@@ -186,7 +191,8 @@ class QueueSettlements(LeaderPart):
                 call.result.set_result(bytes(call.outcomes))
 
     def turn_failed(self) -> None:
-        self._waiting, self._in_flight = [*self._in_flight, *self._waiting], ()
+        self._waiting = [*self._in_flight, *self._waiting]
+        self._in_flight = ()
 
     def end(self, error: Exception) -> None:
         self._error = error
@@ -194,7 +200,8 @@ class QueueSettlements(LeaderPart):
         for call in (*self._in_flight, *self._waiting):
             if not call.result.done():
                 call.result.set_exception(error)
-        self._in_flight, self._waiting = (), []
+        self._in_flight = ()
+        self._waiting = []
 
 
 class AckBatcher:
@@ -211,7 +218,8 @@ class AckBatcher:
         self.linger = Timer()
 
     def add(self, session: int) -> None:
-        loop, acked_at = asyncio.get_running_loop(), self._acked_at
+        loop = asyncio.get_running_loop()
+        acked_at = self._acked_at
         now = acked_at[session] = loop.time()
         acked_at.move_to_end(session)
         while next(iter(acked_at.values())) < now - _BUSY_S:

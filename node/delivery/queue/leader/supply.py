@@ -50,14 +50,17 @@ class SupplyReporter(LeaderPart):
         self.pulls: set[AttachedConsumer] = set()  # being served now
         self._report = pb.SupplyReport()
         self._terms = 0, 0, ""  # the priority, the consumer priority and the session as reported
-        self._granted_at_report = self._granted_at_tick = 0
+        self._granted_at_report = 0
+        self._granted_at_tick = 0
         self._stalled_ms = 0
         self._updated = asyncio.Event()
         self._waits: list[_Wait] = []  # sorted by `since_ms`
         # Woken callers are expected to raise the queue's `delivered_records` to this, by then.
-        self._claimed_up_to, self._claimed_until = 0, 0.0
+        self._claimed_up_to = 0
+        self._claimed_until = 0.0
         self._timer = Timer()
-        self._is_review_due = self._has_ended = False
+        self._is_review_due = False
+        self._has_ended = False
 
     @property
     def is_taken(self) -> bool:
@@ -125,9 +128,11 @@ class SupplyReporter(LeaderPart):
 
     def _review(self) -> None:
         """Wakes as many callers of `wait_for_records` as there are records for, oldest first."""
-        loop, delivered = asyncio.get_running_loop(), self._queue.delivered_records
+        loop = asyncio.get_running_loop()
+        delivered = self._queue.delivered_records
         self._is_review_due = False
-        now, again_s = loop.time(), inf
+        now = loop.time()
+        again_s = inf
         claimed = max(0, self._claimed_up_to - delivered) if now < self._claimed_until else 0
         for wait in [one for one in self._waits if not one.woken.done()]:
             # Counting may need the leader's clock, which raises NotLeader after its term.
@@ -136,7 +141,8 @@ class SupplyReporter(LeaderPart):
             if left or self._has_ended:
                 wait.woken.set_result(None)
                 if wait.records:
-                    claimed, self._claimed_until = claimed + min(left, wait.records), now + _CLAIM_S
+                    claimed = claimed + min(left, wait.records)
+                    self._claimed_until = now + _CLAIM_S
             else:
                 again_s = min(again_s, change_s, self._claimed_until - now if claimed else inf)
         self._claimed_up_to = delivered + claimed
@@ -148,7 +154,8 @@ class SupplyReporter(LeaderPart):
         self.current = supply
         if not awaits_store:  # The callers would ask for one turn after another meanwhile.
             self._updated.set()
-        records, reported = supply.records, self._report.records
+        records = supply.records
+        reported = self._report.records
         if not (records or reported or suspects or self._report.suspects):
             return
         selector = self._consumers.selector
@@ -158,7 +165,8 @@ class SupplyReporter(LeaderPart):
         is_similar &= suspects.bit_length() == self._report.suspects.bit_length()
         if terms == self._terms and is_similar:
             return
-        self._terms, self._granted_at_report = terms, selector.granted_records
+        self._terms = terms
+        self._granted_at_report = selector.granted_records
         self._report = pb.SupplyReport(
             records=records,
             priority=terms[0],

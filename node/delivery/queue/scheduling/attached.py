@@ -259,7 +259,8 @@ class AttachedConsumer(ConsumerProfile):
             self._state.held_bytes = max(size, self._state.held_bytes - self._renewal.size)
             self._report()
         if not (self._renewal.records and self._renewal.size):
-            self._renewal.records = self._renewal.size = 0
+            self._renewal.records = 0
+            self._renewal.size = 0
         if records > renewed_records or size > renewed_bytes:
             self._spend(records - renewed_records, size - renewed_bytes)
 
@@ -333,7 +334,9 @@ class AttachedConsumer(ConsumerProfile):
 
     def _end_renewal(self) -> None:
         is_unspent = self._renewal.records > 0
-        self._renewal.index = self._renewal.records = self._renewal.size = 0
+        self._renewal.index = 0
+        self._renewal.records = 0
+        self._renewal.size = 0
         if is_unspent:
             self.credit_changed(self)
 
@@ -346,7 +349,8 @@ class AttachedConsumer(ConsumerProfile):
         self.credit_changed(self)
 
     def end_isolation(self) -> None:
-        self._state.isolation, self.isolation.awaits_suspect = 0, False
+        self._state.isolation = 0
+        self.isolation.awaits_suspect = False
         self._report()
         self.credit_changed(self)
 
@@ -368,7 +372,8 @@ class AttachedConsumer(ConsumerProfile):
         self.number = number
         if self.phase is not DETACHED:
             self.phase = STANDBY if is_standby else SERVED
-        self._state.held_records, self._state.held_bytes = held_records, held_bytes
+        self._state.held_records = held_records
+        self._state.held_bytes = held_bytes
         self._report()
         self.credit_changed(self)
 
@@ -378,7 +383,8 @@ class AttachedConsumer(ConsumerProfile):
 
     def detach(self, why: RequestRefused) -> None:
         """Ends delivery from this partition."""
-        self.phase, self.detached = DETACHED, why
+        self.phase = DETACHED
+        self.detached = why
         self.unsent.clear()
         self.credit_changed(self)
         self._changed(self)

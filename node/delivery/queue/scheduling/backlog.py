@@ -108,7 +108,8 @@ class BacklogIndex:
     @property
     def next_at_ms(self) -> int | None:
         """The wall time at which the next row is due or expires."""
-        due_ms, expiry_ms = self.delay.next_at_ms, self.expiry.next_at_ms
+        due_ms = self.delay.next_at_ms
+        expiry_ms = self.expiry.next_at_ms
         return min(due_ms, expiry_ms) if due_ms and expiry_ms else due_ms or expiry_ms
 
     @property
@@ -119,7 +120,8 @@ class BacklogIndex:
     @property
     def due_records(self) -> int:
         """How many waiting records are due and not expired, whichever consumer they wait for."""
-        queue, retries = self._queue, self.delay.due_retries
+        queue = self._queue
+        retries = self.delay.due_retries
         expired = (
             row_id
             for row_id in self.expiry.expired_rows
@@ -319,7 +321,9 @@ class OversizedRecords:
         """Releases all records, so that a new consumer receives them or a notice about them."""
         for row_id in self._exceeded:
             self._invalidate(row_id)
-        self._withheld, self._withheld_bits, self._exceeded = {}, {}, {}
+        self._withheld = {}
+        self._withheld_bits = {}
+        self._exceeded = {}
 
     def _release(self, row_id: int, place: int) -> None:
         tried = self._exceeded[row_id][place]

@@ -29,8 +29,10 @@ from quorumq.v1.records_pb2 import Record, RecordBatch
 CACHE_BYTES_MAX = 32 << 20
 HEADERS_US = 3  # to search the headers of a record
 _SEARCHED_RECORDS_MAX = 1_000
-_ROWS_BYTES_MAX, _ROW_OVERHEAD_BYTES = 8 << 20, 400
-_BATCH_OVERHEAD_BYTES, _RECORD_OVERHEAD_BYTES = 2_000, 150
+_ROWS_BYTES_MAX = 8 << 20
+_ROW_OVERHEAD_BYTES = 400
+_BATCH_OVERHEAD_BYTES = 2_000
+_RECORD_OVERHEAD_BYTES = 150
 _CUTTER_RECORD_BYTES = 48  # an array slot, with room for the array's growth
 _PARSED_RECORDS_MAX = 20_000
 _SEEK_BATCHES = 8  # a seek in the record index costs about as much as this many steps
@@ -77,7 +79,8 @@ class BatchCache:
 
     def add_row(self, owner: object, row: RecordRow) -> None:
         if self._rows_bytes > _ROWS_BYTES_MAX:  # rows are too cheap to be worth an LRU order
-            self._rows, self._rows_bytes = {}, 0
+            self._rows = {}
+            self._rows_bytes = 0
         offsets, rows = self._rows.setdefault(owner, ([], []))
         at = bisect_right(offsets, row.base_offset)
         if not at or offsets[at - 1] != row.base_offset:
@@ -240,9 +243,11 @@ class BatchReader:
         Returns the bits that match `pattern` and the place reached, which is below `end` if one
         time slice was not enough.
         """
-        trie, records = self.subjects, self.records(stored)
+        trie = self.subjects
+        records = self.records(stored)
         batch = self._cache.get(self._owner, stored.base_offset)
-        matches, has_time = batch.matches, self.budget.time_slice()
+        matches = batch.matches
+        has_time = self.budget.time_slice()
         if (
             matches is None
             or matches.generation < trie.generation_of(pattern)
@@ -261,7 +266,8 @@ class BatchReader:
             if not has_time():
                 break
         self._cache.grow(batch, (len(matches.bits) - known) * (64 + stored.record_count // 8))
-        bits, end = matches.bits.get(pattern, 0), min(end, matches.end)
+        bits = matches.bits.get(pattern, 0)
+        end = min(end, matches.end)
         for place in offsets_of(0, matches.undecided & run_bits(first, end - first)):
             subject = records[place].subject
             bits |= matches_subject(pattern, subject) << place

@@ -69,7 +69,8 @@ class BatchSizes:
             sizes = record_sizes(self._reader.batch(stored))
             self.read_bytes += sum(sizes)
             self._measured = stored.base_offset, sizes
-        left, place = limits.message_bytes_max - ENVELOPE_BYTES, offset - stored.base_offset
+        left = limits.message_bytes_max - ENVELOPE_BYTES
+        place = offset - stored.base_offset
         for number in range(count):
             left -= self._measured[1][place + number] + limits.receipt_bytes
             if left < 0:
@@ -104,7 +105,8 @@ def leased_batch(
 ) -> tuple[int, bytes]:
     """Returns the base offset and the batch to send. That is the whole stored batch if at least
     half of its records are leased, and otherwise only the lease's `runs` of offsets."""
-    base_offset, is_whole = row.base_offset, 2 * lease.bits.bit_count() >= row.record_count
+    base_offset = row.base_offset
+    is_whole = 2 * lease.bits.bit_count() >= row.record_count
     batch = reader.batch(row) if is_whole else b""
     if is_whole and row_features(row) & COMPRESSED and not limits.accepts_zstd:
         batch = decompressed(batch)

@@ -138,7 +138,8 @@ class Classifier:
 
     def track(self, row_id: int, row: Waiting) -> None:
         """Notes a new row, which later records may join."""
-        history, waiting = row.history, self._queue.waiting
+        history = row.history
+        waiting = self._queue.waiting
         if history.delivery_count:
             return
         due_at_ms = _DEFERRED.due_at_ms if row.due_at_ms and self._defers else row.due_at_ms
@@ -189,7 +190,8 @@ class Classifier:
 
     def _skip_plain_blocks(self, has_time: Callable[[], bool]) -> bool:
         """Scans offloaded batches by their summaries. Returns False if the time has run out."""
-        offset, store = max(self._scanned_to, self._queue.cursor), self._reader.store
+        offset = max(self._scanned_to, self._queue.cursor)
+        store = self._reader.store
         for block in remote_blocks(store, offset) if offset < store.machine.local_offset else ():
             if block.features & (SCHEDULED | ADDRESSED):
                 break
@@ -226,7 +228,8 @@ class Classifier:
 
     def confirm_plain_ahead(self) -> bool:
         """Scans ahead. Returns True if every offset from the cursor on holds a ready record."""
-        queue, end = self._queue, self._reader.store.machine.stable_offset
+        queue = self._queue
+        end = self._reader.store.machine.stable_offset
         if queue.backlog_records(end) - queue.waiting_records < end - queue.cursor:
             return False  # Some were cancelled or compacted.
         if queue.cursor == end:
@@ -269,12 +272,15 @@ class Classifier:
         Consumers were ready for the first `promised` records, so those do not expire on the way.
         """
         self._promised = promised
-        position, has_time = self._queue.cursor, self._reader.budget.time_slice()
-        found, machine = [Classification(position)], self._reader.store.machine
+        position = self._queue.cursor
+        has_time = self._reader.budget.time_slice()
+        found = [Classification(position)]
+        machine = self._reader.store.machine
         for stored in until_miss(self._needed_from(position)):
             position = max(position, stored.base_offset)  # the cursor skips holes too
             while (position := machine.compacted.skip(position)) < stored.next_offset:
-                last, count = found[-1], min(stored.next_offset - position, ROW_OFFSETS_MAX)
+                last = found[-1]
+                count = min(stored.next_offset - position, ROW_OFFSETS_MAX)
                 gap = position - last.first - last.count
                 if (gap and not machine.compacted) or last.count + gap + count > ROW_OFFSETS_MAX:
                     found.append(last := Classification(position))
@@ -294,8 +300,10 @@ class Classifier:
 
     def classify_unread(self, now_ms: int) -> list[Sorting]:
         """Classifies the offloaded block at the cursor, if its summary shows that it is plain."""
-        queue, store = self._queue, self._reader.store
-        first, machine = queue.cursor, store.machine
+        queue = self._queue
+        store = self._reader.store
+        first = queue.cursor
+        machine = store.machine
         block = next(remote_blocks(store, first), None)
         differing = (SCHEDULED if priority_max(self._settings) else _TIMES) | ADDRESSED
         if block is None or block.base_offset > first or block.features & differing:
@@ -337,7 +345,8 @@ class Classifier:
 
         They join none of `leased_rows`, since a range leased in this turn could include them.
         """
-        row, has_time = self._queue.waiting[row_id], self._reader.budget.time_slice()
+        row = self._queue.waiting[row_id]
+        has_time = self._reader.budget.time_slice()
         found = Classification(row.base_offset, bits.bit_length())
         for stored, share in until_miss(self._shares(row, bits)):
             if row_features(stored) & _ATTRIBUTES or self._has_own_attributes:
@@ -348,12 +357,15 @@ class Classifier:
             if not has_time():
                 break
         sorting = self._sorting(found, now_ms, leased_rows)
-        sorting.source, sorting.source_due_at_ms = row_id, row.due_at_ms if bits else rest_due_ms
+        sorting.source = row_id
+        sorting.source_due_at_ms = row.due_at_ms if bits else rest_due_ms
         return sorting
 
     def _filter(self, stored: RecordRow, first: int, count: int) -> tuple[int, int]:
         """Returns the wanted bits from place `first` on, and how many records were examined."""
-        reader, settings, wanted = self._reader, self._settings, run_bits(0, count)
+        reader = self._reader
+        settings = self._settings
+        wanted = run_bits(0, count)
         if row_features(stored) & ADDRESSED:  # a redriven batch bypasses its subscription's filters
             named = reader.columns(stored).subscription_id
             is_own = reader.store.machine.mirror.addressee(named) == self._queue.subscription_id
@@ -367,7 +379,8 @@ class Classifier:
         if wanted and settings.filter:
             wanted, count = self._apply_filter(stored, first, wanted, count)
         if wanted and settings.selector:
-            records, has_time = reader.records(stored), reader.budget.time_slice()
+            records = reader.records(stored)
+            has_time = reader.budget.time_slice()
             if self._selector is None or self._selector.text != settings.selector:
                 self._selector = compile_selector(settings.selector)
                 reader.budget.spend(compiling_us(settings.selector))
@@ -391,9 +404,11 @@ class Classifier:
         self, stored: RecordRow, first: int, wanted: int, count: int
     ) -> tuple[int, int]:
         """Narrows the result of `_filter`. A costly record may need several time slices."""
-        text, budget = self._settings.filter, self._reader.budget
+        text = self._settings.filter
+        budget = self._reader.budget
         records = self._reader.records(stored)
-        passes, has_time = record_filter(text), budget.time_slice()
+        passes = record_filter(text)
+        has_time = budget.time_slice()
         cost_us = HEADERS_US + len(text) // _FILTER_CHARACTERS_PER_US
         for place in offsets_of(0, wanted):
             key = stored.base_offset + first + place, text
@@ -430,7 +445,8 @@ class Classifier:
             self._add_plain(found, bits)
             return
         shift = found.first - stored.base_offset
-        places, columns = offsets_of(shift, bits), self._reader.columns(stored)
+        places = offsets_of(shift, bits)
+        columns = self._reader.columns(stored)
         self._reader.budget.spend(RECORD_US * len(places))
         due = wall_times_ms(stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, places)
         if self._defers and (future := [due_ms for due_ms in due if due_ms > now_ms]):
@@ -453,7 +469,8 @@ class Classifier:
             found.add(SchedulingKey(*key), group_bits)
 
     def _priorities(self, columns: Columns, places: Sequence[int]) -> Sequence[int]:
-        priorities, most = columns.priorities, priority_max(self._settings)
+        priorities = columns.priorities
+        most = priority_max(self._settings)
         if not (priorities and most):
             return bytes(len(places))
         if self._settings.high_priority_from:
@@ -486,7 +503,8 @@ class Classifier:
             group = RecordGroup(bits, key.priority, key.due_at_ms, key.expires_at_ms)
             group.tenant = key.tenant
             if key == _DEFERRED:
-                group.due_at_ms, group.is_deferred = found.deferred_until_ms, True
+                group.due_at_ms = found.deferred_until_ms
+                group.is_deferred = True
             # A row with a shared due time may have a timetable by now, which is not read again.
             if not 0 < key.due_at_ms <= now_ms:
                 row_id = self._open_row(key, found)
@@ -496,7 +514,8 @@ class Classifier:
 
     def _open_row(self, key: SchedulingKey, found: Classification) -> int:
         """Returns a row with this key whose span can include the records, or 0."""
-        block, lowest = found.first // ROW_OFFSETS_MAX, found.first + found.count - ROW_OFFSETS_MAX
+        block = found.first // ROW_OFFSETS_MAX
+        lowest = found.first + found.count - ROW_OFFSETS_MAX
         for row_id in (self._open_rows.get((key, at), 0) for at in (block, block - 1)):
             row = self._queue.waiting.get(row_id)
             if row is not None and lowest <= row.base_offset <= found.first:

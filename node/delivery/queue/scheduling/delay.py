@@ -186,10 +186,12 @@ class DelayPolicy:
 
     def _read(self, timetable: _Timetable, row: Waiting, has_time: Callable[[], bool]) -> bool:
         """Adds the records that the timetable lacks. Returns whether it is complete."""
-        end, entries = timetable.end, list[int]()
+        end = timetable.end
+        entries = list[int]()
         for stored, bits in until_miss(self._reader.split(row.base_offset, row.bits >> end << end)):
             shift = row.base_offset - stored.base_offset
-            places, columns = offsets_of(shift, bits), self._reader.columns(stored)
+            places = offsets_of(shift, bits)
+            columns = self._reader.columns(stored)
             times = wall_times_ms(
                 stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, places
             )

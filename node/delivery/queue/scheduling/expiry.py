@@ -21,7 +21,8 @@ from node.v1.command_pb2 import Columns
 
 _RETRY_MS = 1_000
 _STALE_MAX = 1_000
-_TICK_MS_MAX, _TICKS_PER_TTL = 256, 32
+_TICK_MS_MAX = 256
+_TICKS_PER_TTL = 32
 
 
 def declared_expiries_ms(
@@ -34,7 +35,8 @@ def declared_expiries_ms(
     """
 
     def expiry_ms(at_ms: int, after_ms: int, due_ms: int) -> int:
-        own_ms, queue_ms = at_ms - appended_ms if at_ms else after_ms or None, queue_ttl_ms
+        own_ms = at_ms - appended_ms if at_ms else after_ms or None
+        queue_ms = queue_ttl_ms
         if queue_ms is not None and due_ms > appended_ms:
             queue_ms = due_ms - appended_ms + max(queue_ms, DELAYED_TTL_MS_MIN)
         ttl_ms = min((ms for ms in (own_ms, queue_ms) if ms is not None), default=None)
@@ -47,7 +49,8 @@ def declared_expiries_ms(
         tick_ms = min(_TICK_MS_MAX, 1 << max(0, (ttl_ms // _TICKS_PER_TTL).bit_length() - 1))
         return -(-(appended_ms + ttl_ms) // tick_ms) * tick_ms
 
-    at, after = columns.expires_at_ms, columns.ttl_ms
+    at = columns.expires_at_ms
+    after = columns.ttl_ms
     due = wall_times_ms(appended_ms, columns.deliver_at_ms, columns.delay_ms, places)
     own = [
         (at[place] if at else 0, after[place] if after else 0, due_ms)
@@ -104,7 +107,8 @@ class ExpiryPolicy:
             self._budget.spend(ROW_US)
             _, row_id = heappop(self._timers)
             if row_id in self._timer_of:
-                self.expired_rows[row_id] = self._to_drop[row_id] = None
+                self.expired_rows[row_id] = None
+                self._to_drop[row_id] = None
                 self._invalidate(row_id)
 
     def rows_to_drop(self, records_max: int, *, confirmed_ms: int, newer_from: int) -> list[int]:
@@ -114,7 +118,9 @@ class ExpiryPolicy:
         That does not apply from the offset `newer_from` on, which was appended after their jump,
         unless the expiry is closer to the time before the jump and thus comes from the producer.
         """
-        rows, spared, has_time = [], [], self._budget.time_slice()
+        rows = []
+        spared = []
+        has_time = self._budget.time_slice()
         while self._spared and self._spared[0][0] <= confirmed_ms and has_time():
             self._budget.spend(ROW_US)
             if (row_id := heappop(self._spared)[1]) in self.expired_rows:

@@ -84,7 +84,8 @@ class SuspectIsolation:
         for consumer in self._free:
             while suspects and not (consumer.proposed_records or leases.is_full):
                 row_id, bits, _ = suspects.next()
-                row, place = self._queue.waiting[row_id], first_bit(bits)
+                row = self._queue.waiting[row_id]
+                place = first_bit(bits)
                 if leases.capacity <= 0 or not backlog.expiry.eligible(row_id, row):
                     return
                 if not backlog.oversized.has_exceeded(row_id, place, consumer.limits):
@@ -109,7 +110,8 @@ class SuspectIsolation:
             self.waived_below = max(self.waived_below, self._queue.next_id)
             self._stalled_since_ms = 0
         self._has_suspects = suspects > 0
-        working, volunteers = self._release(now_ms), self._consumers.take_volunteers()
+        working = self._release(now_ms)
+        volunteers = self._consumers.take_volunteers()
         if not (self.is_active and len(self._consumers)):
             self._stalled_since_ms = 0
         if not suspects:
@@ -143,7 +145,8 @@ class SuspectIsolation:
 
     def _release(self, now_ms: int) -> int:
         """Ends needless and fruitless isolations. Returns how many others are making progress."""
-        working, patience_ms = 0, self._patience_ms
+        working = 0
+        patience_ms = self._patience_ms
         for consumer, since_ms in list(self._since_ms.items()):
             is_overdue = now_ms - since_ms >= patience_ms
             is_needed = self._has_suspects and consumer.is_pooled
@@ -163,7 +166,8 @@ class SuspectIsolation:
 
     def _isolate(self, now_ms: int, count: int) -> None:
         self._search_at_ms = now_ms + _SEARCH_INTERVAL_MS
-        exempt, held_by = self._exempt_until_ms, self._queue.held_by
+        exempt = self._exempt_until_ms
+        held_by = self._queue.held_by
 
         def preference(one: AttachedConsumer) -> tuple[int, int, bool, str]:
             # The session id makes the leaders of all partitions prefer the same consumers.

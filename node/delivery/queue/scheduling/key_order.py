@@ -58,7 +58,8 @@ class _IndexedLease:
 
     def keyed(self, bits: int) -> list[tuple[int, int]]:
         """Returns the offset and key of each of these records that has a key."""
-        offsets, keys = offsets_of(self.base_offset, bits), self.keys
+        offsets = offsets_of(self.base_offset, bits)
+        keys = self.keys
         return [(offset, key) for offset in offsets if (key := keys.get(offset)) is not None]
 
 
@@ -151,7 +152,8 @@ class KeyOrderPolicy:
         key = self._rows[head_row_id].head_keys.get(head)
         if key is None:
             return
-        heap, held_from = self._groups[key], min(self._held.get(key, ()), default=None)
+        heap = self._groups[key]
+        held_from = min(self._held.get(key, ()), default=None)
         # The key's heap is traversed in order without changing it. Each entry of the frontier is a
         # group and the position of its first child in that heap, or 0 once they have been added.
         frontier = [(*heap[0], 1)]
@@ -184,7 +186,8 @@ class KeyOrderPolicy:
                 return  # any key may still turn out to be leased
             self._index_lease(self.new_leases[0])
             self.new_leases.popleft()
-        held, former = self._held, self._former_heads.items()
+        held = self._held
+        former = self._former_heads.items()
         self._changed_keys += [key for offset, key in former if offset not in held.get(key, ())]
         self._former_heads.clear()
         self._release_settled(settled)
@@ -195,7 +198,8 @@ class KeyOrderPolicy:
         if self._new_rows:
             horizon = min(horizon, self._new_rows[0][0])
         self._horizon = horizon
-        changed, has_time = self._changed_keys, budget.time_slice()
+        changed = self._changed_keys
+        has_time = budget.time_slice()
         while self._postponed and self._postponed[0][0] < horizon:
             changed.append(heappop(self._postponed)[1])
         while changed and has_time():
@@ -207,7 +211,8 @@ class KeyOrderPolicy:
 
     def _sweep(self) -> None:
         """Frees stale groups for one time slice. Those of a blocked key never reach the top."""
-        budget, rows = self._reader.budget, self._rows
+        budget = self._reader.budget
+        rows = self._rows
         self._unswept_keys, has_time = self._unswept_keys or list(self._groups), budget.time_slice()
         while self._unswept_keys and has_time():
             key = self._unswept_keys.pop()
@@ -220,7 +225,8 @@ class KeyOrderPolicy:
 
     def _sync_leases(self) -> None:
         """Unblocks the keys of records that have left their leases."""
-        leases, prepared = self._queue.leases, self._queue.prepared
+        leases = self._queue.leases
+        prepared = self._queue.prepared
         self._reader.budget.spend(len(self._leases) // 8)
         for lease_id, indexed in list(self._leases.items()):
             lease = leases.get(lease_id) or prepared.get(lease_id)
@@ -239,14 +245,16 @@ class KeyOrderPolicy:
         """Releases the keys of acknowledgements that the state machine is certain to accept."""
         numbers = iter(settled)
         for lease_id, first, count in zip(numbers, numbers, numbers, strict=True):
-            indexed, lease = self._leases.get(lease_id), self._queue.leases.get(lease_id)
+            indexed = self._leases.get(lease_id)
+            lease = self._queue.leases.get(lease_id)
             if indexed is not None and lease is not None:
                 bits = within(lease, first, count) if count else lease.bits
                 if bits.bit_count() >= count:
                     self._release(indexed, bits & indexed.bits)
 
     def _release(self, lease: _IndexedLease, bits: int) -> None:
-        held, keyed = self._held, lease.keyed(bits)
+        held = self._held
+        keyed = lease.keyed(bits)
         lease.bits ^= bits
         for offset, key in keyed:
             del held[key][offset]
@@ -300,7 +308,8 @@ class KeyOrderPolicy:
 
     def _index(self, row_id: int, records: Iterable[tuple[int, int | None]]) -> None:
         """Adds records of a row, each an offset and a key, to the groups of their keys."""
-        indexed, groups = self._rows[row_id], self._groups
+        indexed = self._rows[row_id]
+        groups = self._groups
         for offset, key in records:
             if key is None:
                 indexed.keyless_bits |= 1 << offset - indexed.base_offset
@@ -331,7 +340,9 @@ class KeyOrderPolicy:
 
     def _find_heads(self, keys: Iterable[int], horizon: int) -> None:
         """Makes the first record of each key its head, if the index is complete up to there."""
-        waiting, groups, held = self._queue.waiting, self._groups, self._held
+        waiting = self._queue.waiting
+        groups = self._groups
+        held = self._held
         changed_rows: dict[int, None] = {}
         for key in keys:
             if (heap := groups.get(key)) is None:

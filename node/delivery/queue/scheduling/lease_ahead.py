@@ -22,11 +22,13 @@ AHEAD_RECORDS_MAX = 1_024
 # Below this rate a Raft round per message costs little.
 _ACKS_PER_TICK_MIN = 4
 # Slow Raft rounds keep the rate low, so this many prompt reactions in a row also show speed.
-PROMPT_STREAK, PROMPT_S = 8, 0.02
+PROMPT_STREAK = 8
+PROMPT_S = 0.02
 # With a shorter one, records would often expire while they are leased ahead.
 _TTL_MS_MIN = 1_000
 # Leased records do not count toward a length limit, so it must be far above what is leased ahead.
-_LENGTH_MIN, _LENGTH_BYTES_MIN = 4 * AHEAD_RECORDS_MAX, 16 << 20
+_LENGTH_MIN = 4 * AHEAD_RECORDS_MAX
+_LENGTH_BYTES_MIN = 16 << 20
 
 
 class LeaseAhead:
@@ -62,14 +64,17 @@ class LeaseAhead:
 
     def stop(self) -> None:
         """Leases nothing ahead until the rate has been measured again."""
-        self.records = self.acks = self._acks_before = 0
+        self.records = 0
+        self.acks = 0
+        self._acks_before = 0
 
 
 class WaitingTime:
     """Notices when leased records wait too long. `taken` counts those that have stopped waiting."""
 
     def __init__(self) -> None:
-        self.taken = self._taken_at_tick = 0
+        self.taken = 0
+        self._taken_at_tick = 0
         self._arrived_at_ticks = 0, 0  # the totals of arrivals at the last two ticks
 
     def tick(self, waiting: int) -> bool:
@@ -123,7 +128,8 @@ def waits_until_ms(
     """
     if settings.failed_attempts_max and any(one.delivery_count > 1 for one in delivery.ranges):
         return 0
-    appended_ms, rules = delivery.append_time_ms, settings.rules
+    appended_ms = delivery.append_time_ms
+    rules = settings.rules
     times = [
         appended_ms + one.ttl_ms if one.ttl_ms else one.expires_at_ms
         for one in records
@@ -154,7 +160,8 @@ class AheadRecalls:
             self.request()
 
     def request(self) -> None:
-        self._is_due, self._priority_min = True, sys.maxsize
+        self._is_due = True
+        self._priority_min = sys.maxsize
 
     def take(self) -> bool:
         """Returns whether a recall has become due since the last call."""

@@ -111,7 +111,8 @@ class LengthLimit:
 
     def exceeds(self, backlog: BacklogIndex, rules: QueueRules, *, divisor: int = 1) -> bool:
         """Returns whether the queue may be longer than this fraction of its limit."""
-        records_max, bytes_max = rules.length_max, rules.length_bytes_max
+        records_max = rules.length_max
+        bytes_max = rules.length_bytes_max
         if records_max is not None and divisor * self.ready_records(backlog) > records_max:
             return True
         return bytes_max is not None and divisor * self._bytes.total > bytes_max
@@ -126,7 +127,8 @@ class LengthLimit:
         can_classify: bool,
     ) -> list[Eviction]:
         """Takes the excess from the head of the queue. The turn already removes `leaving`."""
-        records = size = 0
+        records = 0
+        size = 0
         leaving = [gone for gone in leaving if backlog.is_due(self._queue.waiting[gone.source])]
         if rules.length_max is not None:
             records = backlog.due_records if can_classify else self.ready_records(backlog)
@@ -138,7 +140,8 @@ class LengthLimit:
         if records <= 0 and size <= 0:
             return []
         evictions: list[Eviction] = []
-        ready, has_time = backlog.evictable, self._reader.budget.time_slice()
+        ready = backlog.evictable
+        has_time = self._reader.budget.time_slice()
         assert ready is not None
         for gone in leaving:
             ready.withhold(gone.source, gone.bits)
@@ -155,7 +158,8 @@ class LengthLimit:
             ready.take(row_id, bits)
             backlog.withhold(row_id, bits)
             evictions.append(Eviction(row_id, bits))
-            records, records_max = records - count, records_max - count
+            records = records - count
+            records_max = records_max - count
         return evictions
 
     def admit(
@@ -169,7 +173,9 @@ class LengthLimit:
         can_classify: bool,
     ) -> Overflow | bool:
         """Decides on an Append to be proposed at `index`. False means that it must wait."""
-        admitted, store, rules = self._admitted, self._reader.store, settings.rules
+        admitted = self._admitted
+        store = self._reader.store
+        rules = settings.rules
         assert rules is not None
         while admitted and admitted[0].entry <= store.machine.applied_index:
             admitted.popleft()
@@ -239,7 +245,8 @@ class LengthLimit:
     def _ready_places(self, append: Append, settings: QueueSettings) -> list[int] | None:
         """Returns the places of the records that will be ready when they are stored, or None if
         the time slice has ended first. The next call for the same batch continues."""
-        key, budget = (len(append.batch), crc32(append.batch)), self._reader.budget
+        key = (len(append.batch), crc32(append.batch))
+        budget = self._reader.budget
         if (search := self._searches.pop(key, None)) is None or search.settings != settings:
             places = list[int]()
             search = _Search(settings, _find_ready(append, settings, places), places)
@@ -257,7 +264,8 @@ class LengthLimit:
         """Returns None if records of these sizes fit behind the `waiting` ones. That count is
         negative if consumers have credit to spare."""
         room = sys.maxsize if rules.length_max is None else rules.length_max - waiting
-        fitting, refused = max(0, min(room, len(sizes))), len(sizes)
+        fitting = max(0, min(room, len(sizes)))
+        refused = len(sizes)
         if rules.length_bytes_max is not None and fitting:
             room_bytes = rules.length_bytes_max
             if waiting > 0:
@@ -286,7 +294,8 @@ def _with_room_for_one(rules: QueueRules, body_bytes: int) -> QueueRules:
 
 
 def _find_ready(append: Append, settings: QueueSettings, places: list[int]) -> Iterator[int]:
-    now_ms, pattern = append.stamp.wall_time_ms, settings.subject_filter
+    now_ms = append.stamp.wall_time_ms
+    pattern = settings.subject_filter
     for place, record in enumerate(records_in(append)):
         if (
             (record.deliver_at_ms or now_ms + record.delay_ms) <= now_ms

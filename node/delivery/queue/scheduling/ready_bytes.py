@@ -39,7 +39,8 @@ class ReadyBytes:
         self.in_rows = 0
         # The batches from the cursor on: base offset, and the running sums of their sizes.
         self._ahead: deque[tuple[int, array[int]]] = deque()
-        self._ahead_bytes = self._scanned_to = 0
+        self._ahead_bytes = 0
+        self._scanned_to = 0
 
     @property
     def total(self) -> int:
@@ -74,9 +75,13 @@ class ReadyBytes:
 
     def _sync_ahead(self) -> bool:
         """Measures the batches from the cursor on. Returns False if the time slice ends first."""
-        queue, reader, ahead = self._queue, self._reader, self._ahead
+        queue = self._queue
+        reader = self._reader
+        ahead = self._ahead
         if self._seeks != queue.seeks:
-            self._seeks, self._ahead_bytes, self._scanned_to = queue.seeks, 0, 0
+            self._seeks = queue.seeks
+            self._ahead_bytes = 0
+            self._scanned_to = 0
             ahead.clear()
         while ahead and ahead[0][0] + len(ahead[0][1]) - 1 <= queue.cursor:
             self._ahead_bytes -= ahead.popleft()[1][-1]
@@ -126,7 +131,8 @@ class ReadyBytes:
         unread &= ~run_bits(0, skipped)
         try:
             for stored, share in self._reader.split(row.base_offset, unread):
-                records, shift = self._reader.records(stored), row.base_offset - stored.base_offset
+                records = self._reader.records(stored)
+                shift = row.base_offset - stored.base_offset
                 for first, last in runs(0, share):
                     places = range(first + shift, last + shift + 1)
                     added = array("I", (len(records[place].value) for place in places))
@@ -154,10 +160,12 @@ class UnstableBytes:
 
     def sync_from_state(self) -> bool:
         """Works for a time slice, and returns whether it is done. Raises as BatchReader does."""
-        reader, batches = self._reader, self._batches
+        reader = self._reader
+        batches = self._batches
         machine = reader.store.machine
         if self._removals != machine.transactions.removals:
-            self._removals, self.total = machine.transactions.removals, 0
+            self._removals = machine.transactions.removals
+            self.total = 0
             batches.clear()
         while batches and batches[0][0] <= machine.stable_offset:
             self.total -= batches.popleft()[1]

@@ -85,7 +85,8 @@ class ReadyRows:
         if not bits:
             self.remove(row_id)
             return
-        priority, tenant = row.history.priority, row.history.tenant & self._tenant_mask
+        priority = row.history.priority
+        tenant = row.history.tenant & self._tenant_mask
         _, before = self._rows.get(row_id, (row, 0))
         self._rows[row_id] = row, bits
         self._count(priority, bits.bit_count() - before.bit_count())
@@ -100,7 +101,8 @@ class ReadyRows:
         if row_id not in self._rows:
             return
         row, bits = self._rows.pop(row_id)
-        priority, tenant = row.history.priority, row.history.tenant & self._tenant_mask
+        priority = row.history.priority
+        tenant = row.history.tenant & self._tenant_mask
         self._count(priority, -bits.bit_count())
         self._tenants[tenant].remove(row_id, priority)
         if not self._tenants[tenant]:
@@ -209,7 +211,8 @@ class PriorityPolicy:
         self._ranks: dict[int, dict[int, int]] = {}
         self._heaps: dict[int, list[tuple[int, int]]] = {}
         self._is_overtaking = False
-        self._overtakes = self._overtaking_records = 0
+        self._overtakes = 0
+        self._overtaking_records = 0
 
     def __bool__(self) -> bool:
         return bool(self._ranks)
@@ -261,7 +264,9 @@ class PriorityPolicy:
     def in_strict_order(self) -> Iterator[tuple[int, int, int]]:
         """Yields the negated priority, the rank and the id of each row, as far as it is read."""
         for priority in sorted(self._heaps, reverse=True):
-            heap, ranks, last = self._heaps[priority], self._ranks[priority], None
+            heap = self._heaps[priority]
+            ranks = self._ranks[priority]
+            last = None
             frontier = [(self._first(priority), 0)]  # entries of the heap, with their positions
             while frontier:
                 entry, at = heappop(frontier)
@@ -277,10 +282,12 @@ class PriorityPolicy:
             self._overtakes += 1
             self._overtaking_records += records
         else:
-            self._overtakes = self._overtaking_records = 0
+            self._overtakes = 0
+            self._overtaking_records = 0
 
     def _first(self, priority: int) -> tuple[int, int]:
-        heap, ranks = self._heaps[priority], self._ranks[priority]
+        heap = self._heaps[priority]
+        ranks = self._ranks[priority]
         while ranks.get(heap[0][1]) != heap[0][0]:
             heappop(heap)
         return heap[0]

@@ -18,7 +18,8 @@ RESERVE_RECORDS_MAX = 64
 _ACKS_PER_TICK_MIN = 2
 ACK_LINGER_S = 0.03
 _UNANSWERED_MAX = 24  # The Python client stops at 32.
-_RETRY_S_MIN, _RETRY_S_MAX = 0.2, 10.0
+_RETRY_S_MIN = 0.2
+_RETRY_S_MAX = 10.0
 _OVERLAP_S = 0.2
 
 
@@ -33,7 +34,8 @@ class AckPipeline:
 
     def __init__(self) -> None:
         self._depth = _UNANSWERED_MAX
-        self._acked_at = self._retry_at = 0.0
+        self._acked_at = 0.0
+        self._retry_at = 0.0
         self._retry_s = _RETRY_S_MIN
         self._job_s = 0.0  # between the last two acknowledgements, if no answer came between them
         self._peak, self._peak_until = 0, 0.0  # the most that were recently unanswered
@@ -43,7 +45,8 @@ class AckPipeline:
         self._job_s = now - self._acked_at if unanswered > 1 else 0.0
         self._acked_at = now
         if unanswered >= self._peak or now >= self._peak_until:
-            self._peak, self._peak_until = unanswered, now + _OVERLAP_S
+            self._peak = unanswered
+            self._peak_until = now + _OVERLAP_S
         if now >= self._retry_at or unanswered > self._depth:
             self._depth = _UNANSWERED_MAX
         return unanswered < min(self._depth, _UNANSWERED_MAX)
@@ -97,7 +100,8 @@ class Reserve:
     def tick(self, records_max: int) -> None:
         """Sizes it for one and a half ticks. It must last while acknowledgements linger and for
         the Raft round that refills it, but records that wait for two ticks are given back."""
-        acks, before = self.ahead.acks, self._acks_before
+        acks = self.ahead.acks
+        before = self._acks_before
         self.ahead.tick(records_max)
         self._paced = min(3 * (acks + before) // 4, 3 * self.ahead.records, records_max)
         self._acks_before = acks
@@ -124,7 +128,8 @@ def count_acknowledged(
 
     It leaves out the bits that `counted` has for a lease, and adds the others there.
     """
-    records, numbers = 0, iter(settled)
+    records = 0
+    numbers = iter(settled)
     for lease_id, first, count in zip(numbers, numbers, numbers, strict=True):
         lease = leases.get(lease_id)
         if lease is None or lease.session != session:

@@ -272,7 +272,8 @@ class LeaseScheduler:
     def _review_ttl(self, now_ms: int) -> bool:
         """Applies a changed TTL. Returns whether that takes this turn, which then leases
         nothing."""
-        review, machine = self.backlog.ttl_review, self._store.machine
+        review = self.backlog.ttl_review
+        machine = self._store.machine
         if not review or machine.machine_version < features.POLICIES or not self._can_sort_rows():
             return False
         self.plan.has_more_work = True
@@ -294,7 +295,8 @@ class LeaseScheduler:
 
     def _available_records(self) -> int:
         """Returns how many records the consumers have to share."""
-        queue, machine = self._queue, self._store.machine
+        queue = self._queue
+        machine = self._store.machine
         records = machine.stable_offset - queue.cursor + self._appends.records
         if machine.compacted:
             records -= machine.compacted.count(queue.cursor, machine.stable_offset)
@@ -306,7 +308,8 @@ class LeaseScheduler:
         """Copies the leases into the plan, and charges their cost to the work budget."""
         plan = self.plan
         plan.granted, plan.selected = tuple(leases.granted), tuple(leases.selected)
-        plan.grant_terms, plan.capacity = tuple(leases.grant_terms), leases.capacity
+        plan.grant_terms = tuple(leases.grant_terms)
+        plan.capacity = leases.capacity
         self.recalls.leased(leases.priority_min)
         leased = leases.consumers.granted_records - plan.granted_before
         self._promised = max(0, self._promised - leased)
@@ -318,7 +321,8 @@ class LeaseScheduler:
 
     def turn_ended(self) -> None:
         """Has the backlog read the rows again that the plan may have changed."""
-        plan, mark_changed = self.plan, self.backlog.mark_changed
+        plan = self.plan
+        mark_changed = self.backlog.mark_changed
         for row_id in (*plan.leased_rows, *plan.dropped):
             mark_changed(row_id)
         for sorting in plan.sorted:
@@ -336,7 +340,8 @@ class LeaseScheduler:
                 return False
         except NotCached as miss:
             # Producers do not wait for the store while the size of whole batches is in the limit.
-            self.wanted, rules = miss, settings.rules
+            self.wanted = miss
+            rules = settings.rules
             stored_bytes = self._store.stored_bytes(self._queue.done_below) + len(append.batch)
             if stored_bytes > (rules.length_bytes_max or 0):
                 return False
@@ -378,7 +383,8 @@ class LeaseScheduler:
         self, consumers: ConsumerSelector, append: Append, terms: LeaseTerms | None, index: int
     ) -> list[int]:
         """Notes the Append as pending, and leases its records if no older ones wait."""
-        appends, budget = self._appends, self._reader.budget
+        appends = self._appends
+        budget = self._reader.budget
         appends.prune(self._store.machine.applied_index, index)
         size: int | None = len(append.batch)
         if append.features & COMPRESSED:
@@ -406,7 +412,8 @@ class LeaseScheduler:
             self.isolation.waive()
             self.recalls.request()
         if (epoch := self._current_epoch()) != self._epoch:
-            outdated, waived_below = self.backlog, self.isolation.waived_below
+            outdated = self.backlog
+            waived_below = self.isolation.waived_below
             self._epoch = epoch
             self.backlog = BacklogIndex(self._queue, self._reader, groups, waived_below)
             self.targeting.follow(self.backlog)
@@ -432,7 +439,8 @@ class LeaseScheduler:
         self, leases: LeaseBuilder, settings: QueueSettings, settled: Sequence[int]
     ) -> None:
         """Lets a queue near its limit lease records in place of those that the turn settles."""
-        queue, leaving = self._queue, dict[int, int]()
+        queue = self._queue
+        leaving = dict[int, int]()
         is_paused = queue.is_backpressured or self.is_held
         if settled and 2 * leases.capacity < settings.leased_records_max and not is_paused:
             for lease_id, first, count in zip(*[iter(settled)] * 3, strict=True):
@@ -448,7 +456,9 @@ class LeaseScheduler:
         """Plans the steps of a turn, in this order: expired rows, the length limit, ready rows,
         promotions, the records at the cursor, and those of Appends in flight. Suspects come
         before or after the other records."""
-        queue, backlog, plan = self._queue, self.backlog, self.plan
+        queue = self._queue
+        backlog = self.backlog
+        plan = self.plan
         end = self._store.machine.stable_offset
         if backlog.expiry.expired_rows:
             plan.dropped = self._rows_to_drop(now_ms, settings)
@@ -479,7 +489,8 @@ class LeaseScheduler:
     def _review_priorities(self, now_ms: int, *, is_used: bool) -> bool:
         """Has the plain records classified if they must overtake rows, which otherwise go first.
         Returns whether the whole backlog has been scanned."""
-        classifier, end = self.backlog.classifier, self._store.machine.stable_offset
+        classifier = self.backlog.classifier
+        end = self._store.machine.stable_offset
         priorities = self.backlog.ready.records_by_priority
         if priorities:
             self.recalls.offered(max(priorities))
@@ -519,7 +530,8 @@ class LeaseScheduler:
         """Returns the expired rows, except those that only a jump of the clocks may have
         expired."""
         store = self._store
-        confirmed_ms, newer_from = store.confirmed_ms(), store.machine.stable_offset
+        confirmed_ms = store.confirmed_ms()
+        newer_from = store.machine.stable_offset
         if 0 < confirmed_ms < now_ms:
             margin_ms = min(_UNSAVED_MS_MAX, (now_ms - confirmed_ms) // 2)
             newer_from = store.offset_appended_at(confirmed_ms + margin_ms + 1)
@@ -532,7 +544,8 @@ class LeaseScheduler:
         """Evicts what exceeds the queue's length. Returns whether rows may be leased."""
         if (rules := settings.rules) is None:
             return True
-        backlog, plan = self.backlog, self.plan
+        backlog = self.backlog
+        plan = self.plan
         is_head_needed = leases.is_open or rules.drops_head or self.targeting.needs_turns
         if rules.has_length_limit and self._length.exceeds(backlog, rules, divisor=2):
             self.recalls.request()
@@ -570,13 +583,17 @@ class LeaseScheduler:
         self, settings: QueueSettings, leases: LeaseBuilder, now_ms: int
     ) -> None:
         """Uses a turn that a miss has left empty to evict what is certain to exceed the length."""
-        rules, backlog, plan = settings.rules, self.backlog, self.plan
+        rules = settings.rules
+        backlog = self.backlog
+        plan = self.plan
         if rules is None or not rules.drops_head:
             return
         if leases.count or plan.sorted or plan.removes_records:
             plan.has_more_work = bool(plan.sorted or plan.removes_records)
             return
-        queue, machine, classifier = self._queue, self._store.machine, backlog.classifier
+        queue = self._queue
+        machine = self._store.machine
+        classifier = backlog.classifier
         length = self._length.local or LengthLimit(queue, self._reader, is_local=True)
         self._length.local = length
         with suppress(CorruptRow, CorruptEntry):  # An ordinary turn finds any damage again.
@@ -594,7 +611,10 @@ class LeaseScheduler:
                 plan.has_more_work = bool(plan.sorted)
 
     def _evict(self, length: LengthLimit, settings: QueueSettings, leased: list[Eviction]) -> None:
-        queue, backlog, plan, rules = self._queue, self.backlog, self.plan, settings.rules
+        queue = self._queue
+        backlog = self.backlog
+        plan = self.plan
+        rules = settings.rules
         assert rules is not None
         leaving = [*leased, *starmap(Eviction, plan.late_acks.items())]
         room = sys.maxsize
@@ -611,7 +631,8 @@ class LeaseScheduler:
 
         Records that arrive during the wait do not prolong it, or a busy queue would never deliver.
         """
-        cursor, classifier = self._queue.cursor, self.backlog.classifier
+        cursor = self._queue.cursor
+        classifier = self.backlog.classifier
         may_differ = not is_scanned or classifier.is_needed_at(cursor)
         if is_head_needed and may_differ and not self._wait.end_offset:
             self._wait.end_offset = self._store.machine.stable_offset
@@ -636,11 +657,14 @@ class LeaseScheduler:
 
     def _lease_in_order(self, leases: LeaseBuilder, rounds: int) -> bool:
         """Serves consumers that may receive any record. Returns False if it had to stop early."""
-        backlog, ready, stored = self.backlog, self.backlog.ready, None
+        backlog = self.backlog
+        ready = self.backlog.ready
+        stored = None
         while ready and leases.is_open and rounds:
             rounds -= 1
             row_id, bits, records_max = ready.next()
-            row, place = self._queue.waiting[row_id], first_bit(bits)
+            row = self._queue.waiting[row_id]
+            place = first_bit(bits)
             if not backlog.expiry.eligible(row_id, row):
                 self.plan.is_partial = True  # more rows expired than one time slice could remove
                 return False
@@ -739,7 +763,8 @@ class LeaseScheduler:
                 bits ^= leased
 
     def _promote(self, now_ms: int) -> None:
-        backlog, plan = self.backlog, self.plan
+        backlog = self.backlog
+        plan = self.plan
         if backlog.delay.overdue_from is None or not self._can_sort_rows():
             return
         for due in backlog.delay.release(self._reader.budget.time_slice()):
@@ -751,9 +776,12 @@ class LeaseScheduler:
 
         The state machine applies classifications before leases, so a turn does only one of them.
         """
-        queue, classifier, plan = self._queue, self.backlog.classifier, self.plan
+        queue = self._queue
+        classifier = self.backlog.classifier
+        plan = self.plan
         machine = self._store.machine
-        position, end = queue.cursor, machine.stable_offset
+        position = queue.cursor
+        end = machine.stable_offset
         terms = LeaseTerms(classifier.plain_priority)
         if queue.row_count >= QUEUE_ROWS_MAX:
             return position
@@ -813,7 +841,8 @@ class LeaseScheduler:
     def _can_promote(self) -> bool:
         """Returns whether there is room for the rows of due records. It allows more than
         `_can_classify`, so that new records cannot starve them."""
-        queue, backlog = self._queue, self.backlog
+        queue = self._queue
+        backlog = self.backlog
         if backlog.key_order is not None and backlog.key_order.is_full:
             return False
         if backlog.ready and not self.targeting.is_selecting:
@@ -823,7 +852,8 @@ class LeaseScheduler:
 
     def _supply(self, settings: QueueSettings) -> Supply:
         """Returns the records of the highest priority that the plan has left for further credit."""
-        plan, ready = self.plan, self.backlog.ready
+        plan = self.plan
+        ready = self.backlog.ready
         if plan.damage is not None:
             return Supply()
         if plan.miss is not None:  # Credit stays here for the records that are being fetched.

@@ -56,12 +56,14 @@ def terms_of(append: Append, priority: int, settings: QueueSettings) -> LeaseTer
     they are all due, unexpired and alike."""
     if append.features & (FEATURES["delay"] | ADDRESSED) or _may_have_tenants(append, settings):
         return None
-    rules, now_ms = settings.rules, append.stamp.wall_time_ms
+    rules = settings.rules
+    now_ms = append.stamp.wall_time_ms
     queue_ttl_ms = None if rules is None else rules.message_ttl_ms
     if queue_ttl_ms is None and not append.features & FEATURES["ttl"]:
         return LeaseTerms(priority) if priority else NO_TERMS
     columns = Columns.FromString(append.columns)
-    at_ms, after_ms = columns.expires_at_ms, columns.ttl_ms
+    at_ms = columns.expires_at_ms
+    after_ms = columns.ttl_ms
     if len(set(at_ms)) > 1 or len(set(after_ms)) > 1 or (at_ms and at_ms[0] <= now_ms):
         return None
     if rules is None:

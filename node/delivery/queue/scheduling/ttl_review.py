@@ -192,7 +192,9 @@ class TtlReview:
             columns = self._reader.columns(stored)
             records = [1 << place - shift for place in places]
         else:  # No record has a delay or TTL of its own, so the first one stands for all.
-            places, columns, records = [0], Columns(), [bits]
+            places = [0]
+            columns = Columns()
+            records = [bits]
         self._reader.budget.spend(RECORD_US * len(places))
         ttl_ms = None if self._rules is None else self._rules.ttl_ms_of(stored.append_time_ms)
         times = declared_expiries_ms(stored.append_time_ms, columns, places, ttl_ms)
@@ -201,7 +203,8 @@ class TtlReview:
 
 def _has_changed(old_ms: int, new_ms: int, scope: _Scope) -> bool:
     """Returns whether records must move from one expiry to another. 0 means never."""
-    old, new = old_ms or inf, new_ms or inf
+    old = old_ms or inf
+    new = new_ms or inf
     return new < old - _SLACK_MS or (scope is _Scope.EXACT and new > old + _SLACK_MS)
 
 

@@ -221,7 +221,8 @@ class DemandPool:
                 while waiter in self._keys and self._offer(waiter, among=1):
                     pass
         for key in sorted(self._groups, key=lambda key: -key[0]):
-            group, turn = self._groups[key], self._turn
+            group = self._groups[key]
+            turn = self._turn
             while group and self._offer(next(iter(group)), among=len(group)):
                 pass
             if group and turn != self._turn:  # groups of one priority take turns at being first

@@ -446,7 +446,8 @@ class QueueFetcher:
         `is_interrupted`, the node is stopping, and the releases are no failed attempts."""
         if self._probing is not None:
             self._probing.cancel()
-        holding, self._holding = list(self._holding), {}
+        holding = list(self._holding)
+        self._holding = {}
 
         async def release(source: FetchSource) -> None:
             taken = [(run, Disposal.RELEASE) for run in source.held]

@@ -14,8 +14,10 @@ from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
 
 _REJECTED = "the consumer rejected the record"
-_RUNS_PER_STEP, _RUN_US = 1_000, 3
-_FIRST, _LAST = itemgetter(0), itemgetter(1)
+_RUNS_PER_STEP = 1_000
+_RUN_US = 3
+_FIRST = itemgetter(0)
+_LAST = itemgetter(1)
 
 
 class Disposal(Enum):
@@ -70,7 +72,8 @@ class HeldRuns:
     def add(self, run: HeldRun) -> None:
         """Adds a run in place of any earlier leases of its records."""
         start, end = self._span(run.first, run.last)
-        runs, added = self._runs, [run]
+        runs = self._runs
+        added = [run]
         if start < end and runs[start].first < run.first:
             added.insert(0, runs[start]._replace(last=run.first - 1))
         if start < end and runs[end - 1].last > run.last:
@@ -94,7 +97,8 @@ class HeldRuns:
         held, it removes nothing and returns None."""
         start, end = self._span(settlements[0].first, settlements[-1].last)
         pending = self._runs[start:end][::-1]  # a stack, with the lowest offsets on top
-        kept, taken = list[HeldRun](), Taken()
+        kept = list[HeldRun]()
+        taken = Taken()
         for count, (first, last, disposal) in enumerate(settlements, 1):
             missing = last - first + 1
             while pending and pending[-1].first <= last:

@@ -148,7 +148,8 @@ class PollRegistrar:
         self._fill(partition)
 
     def _fill(self, partition: int) -> None:
-        line, registered = self._lines[partition], self._registered[partition]
+        line = self._lines[partition]
+        registered = self._registered[partition]
         while line and len(registered) < _REGISTERED_MAX and partition in self._reporting:
             poll, until = line.popitem(last=False)
             if (wait_s := until - asyncio.get_running_loop().time()) >= _WAIT_S_MIN:

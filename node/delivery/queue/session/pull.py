@@ -215,7 +215,8 @@ class PullService:
             and len(search.partitions) == 1
             and self.router.catalog.counters.machine_version >= features.LEASE_OPTIONS
         )
-        loop, subscription_id = asyncio.get_running_loop(), search.probe.subscription_id
+        loop = asyncio.get_running_loop()
+        subscription_id = search.probe.subscription_id
         # A report on a record that was just stored must have time to arrive.
         may_rely = search.relies_on_reports and until - loop.time() > 2 * _LATE_S
         if not may_rely or self.pools.take_probe(subscription_id, search.partitions):
@@ -236,7 +237,8 @@ class PullService:
     def _may_register(self, request: own.PullPartitionRequest) -> bool:
         """Returns whether the pull may also wait at the leader. A short lease could expire
         there, and count as an attempt, before the leader releases it."""
-        consumer, version = request.consumer, self.router.catalog.counters.machine_version
+        consumer = request.consumer
+        version = self.router.catalog.counters.machine_version
         is_long = consumer.lease_ms >= 2_000 * COLLECT_S
         return is_long and not consumer.selector and version >= features.GRANT_TERMS
 
@@ -329,7 +331,8 @@ class PullService:
         self, search: _Search, poll: LongPoll, partition: int, until: float
     ) -> None:
         """Polls a leader that measures idleness, searches for a selector, or sends no reports."""
-        probe, loop = own.PullLookRequest(), asyncio.get_running_loop()
+        probe = own.PullLookRequest()
+        loop = asyncio.get_running_loop()
         probe.MergeFrom(search.probe)
         group_id = search.topic.group_ids[partition]
         while search.waits_at_leaders or partition in search.unreported:
@@ -344,7 +347,8 @@ class PullService:
     async def _find(self, search: _Search) -> list[int]:
         """Returns the partitions where the request already holds records, or else those that have
         some, most urgent first. Raises RequestRefused if no partition answers."""
-        operation, deadline = self._renew if search.probe.caller else self._probe, search.deadline
+        operation = self._renew if search.probe.caller else self._probe
+        deadline = search.deadline
         partitions = search.partitions  # A growth replaces the list.
         group_ids = [search.topic.group_ids[partition] for partition in partitions]
         while True:
@@ -399,11 +403,13 @@ class PullService:
     ) -> own.PullLookResponse:
         """Durably extends the leases of the caller's sessions, and then serves the probe."""
         _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
-        queue, settle = leader.queue, own.SettleRequest()
+        queue = leader.queue
+        settle = own.SettleRequest()
         until_ms = local.store.stamp().log_time_ms + request.lease_ms
         for number in leader.consumers.sessions_of(request.caller):
             for lease_id in queue.leases_of[number]:
-                lease, entry = queue.leases[lease_id], len(settle.extended) // 2
+                lease = queue.leases[lease_id]
+                entry = len(settle.extended) // 2
                 if bits := overdue(lease, until_ms - 1):
                     # Records that were extended further keep their deadlines.
                     for first, last in runs(lease.base_offset, bits) if bits != lease.bits else ():
@@ -421,7 +427,8 @@ class PullService:
         """Releases the leases of the caller's other sessions, and then serves the probe. The
         consumer has survived whatever ended them, so no attempt fails."""
         _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
-        queue, leases = leader.queue, list[int]()
+        queue = leader.queue
+        leases = list[int]()
         for number in leader.consumers.sessions_of(request.caller):
             if not queue.sessions[number].session_id.startswith(request.session_id):
                 leases += queue.leases_of[number]
@@ -488,7 +495,8 @@ class PullService:
     ) -> None:
         """Adds the leases that fit into one message, and releases the others. They may not all fit,
         because a partly leased batch may be sent whole."""
-        leader, consumer = attached.leader, attached.consumer
+        leader = attached.leader
+        consumer = attached.consumer
         bytes_left = consumer.limits.message_bytes_max
         while consumer.unsent:
             if (response := await attached.next_response(self.router.repair)) is None:
@@ -599,7 +607,8 @@ async def _probe_selectively(
     leader: QueueLeader, request: own.PullLookRequest
 ) -> own.PullLookResponse:
     """Waits for a match. Without `wait_ms`, it waits only briefly for the search to end."""
-    targeting, consumer = leader.scheduler.targeting, request.selective
+    targeting = leader.scheduler.targeting
+    consumer = request.selective
     await leader.planner.refresh_hold()
     with targeting.searching(consumer.selector, limits_of(consumer)) as scan:
 
@@ -628,7 +637,8 @@ async def _probe_selectively(
 async def _refresh_supply(leader: QueueLeader) -> None:
     """Lets the leader classify new and due records, which it does only lazily for an idle queue."""
     await leader.planner.refresh_hold()
-    supply, due_ms = leader.supply, leader.next_due_ms(leader.local.store.stamp())
+    supply = leader.supply
+    due_ms = leader.next_due_ms(leader.local.store.stamp())
     if supply.current.records and not (leader.is_idle or supply.current.is_partial):
         return
     expiry = leader.lease_expiry

@@ -67,7 +67,8 @@ class DemandPools:
 
         One poll per interval probes anyway, because reports leave out oversized records.
         """
-        feed, now = self._feeds.get(subscription_id), asyncio.get_running_loop().time()
+        feed = self._feeds.get(subscription_id)
+        now = asyncio.get_running_loop().time()
         if feed is None or not feed.pool.is_drained(partitions):
             return True
         if is_due := now >= feed.next_probe_at:

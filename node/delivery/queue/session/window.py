@@ -30,7 +30,8 @@ class PartitionCredit:
     confirmed_isolation: int = 0
 
     def set_totals(self, records: int, size: int) -> None:
-        self.records, self.size = records, size
+        self.records = records
+        self.size = size
         unused = records - self.state.given_records, size - self.state.given_bytes
         self.unused_records, self.unused_size = unused if min(unused) > 0 else (0, 0)
 
@@ -53,7 +54,10 @@ class CreditWindow:
         self._isolations = 0  # leaders that have reduced the window to one record
         self._unreported = set(self.may_hold)
         self._lost: dict[int, PartitionCredit] = {}
-        self._held_records = self._held_size = self._unused_records = self._unused_size = 0
+        self._held_records = 0
+        self._held_size = 0
+        self._unused_records = 0
+        self._unused_size = 0
 
     @property
     def free_records(self) -> int:
@@ -102,7 +106,8 @@ class CreditWindow:
 
     def allow(self, partition: int, records: int) -> int:
         """Sends up to `records` of free credit to a leader, and returns how much was sent."""
-        credit, free_records = self.credits[partition], self.free_records
+        credit = self.credits[partition]
+        free_records = self.free_records
         records = min(records, free_records)
         if records <= 0 or credit.is_recalling:
             return 0

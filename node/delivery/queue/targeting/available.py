@@ -50,9 +50,11 @@ class AvailableRows:
             self.remove(row_id)
             return
         gained = bits & ~self.bits.get(row_id, 0)
-        self.rows[row_id], self.bits[row_id] = row, bits
+        self.rows[row_id] = row
+        self.bits[row_id] = bits
         if gained:
-            end, priority = row.base_offset + bits.bit_length(), row.history.priority
+            end = row.base_offset + bits.bit_length()
+            priority = row.history.priority
             self.end = max(self.end, end)
             self.ends[priority] = max(self.ends.get(priority, 0), end)
             first = row.base_offset + first_bit(bits)
@@ -86,7 +88,8 @@ class AvailableRows:
     def bits_in(self, block: int) -> int:
         """Returns the places of a block's records, and perhaps of some that have left since."""
         if (bits := self.block_bits.get(block)) is None:
-            bits, first = 0, block * BLOCK_OFFSETS
+            bits = 0
+            first = block * BLOCK_OFFSETS
             for row_id in self._blocks[block]:
                 shift = self.rows[row_id].base_offset - first
                 bits |= self.bits[row_id] << shift if shift > 0 else self.bits[row_id] >> -shift
@@ -162,7 +165,8 @@ class Lane:
 
     def head(self) -> Head | None:
         """Returns the first visible record."""
-        heap, available = self._heap, self._available
+        heap = self._heap
+        available = self._available
         while heap:
             _, offset, row_id = heap[0]
             if self._queued.get(row_id) != offset:

@@ -19,11 +19,15 @@ from node.partition.offset_bits import bits_at
 IDENTIFIERS_MAX = 8
 BYTES_MAX = 32 << 20
 
-_COLUMN_BYTES, _RECORD_BYTES = 1_000, 6
-_FINGERPRINT_US, _CONSTANT_US = 3, 12
-_SEARCHED_PER_US, _COMPARED_PER_US = 400, 8
+_COLUMN_BYTES = 1_000
+_RECORD_BYTES = 6
+_FINGERPRINT_US = 3
+_CONSTANT_US = 12
+_SEARCHED_PER_US = 400
+_COMPARED_PER_US = 8
 _FEW_FINGERPRINTS = 16
-_STALE_RECORDS_MAX, _STALE_BYTES_MAX = 100, 64 << 10
+_STALE_RECORDS_MAX = 100
+_STALE_BYTES_MAX = 64 << 10
 
 
 @dataclass(slots=True)
@@ -79,7 +83,8 @@ class EqualityIndex:
     def trim(self, records: int) -> None:
         """Does the same for the whole index, for a queue that does not track its blocks."""
         if self.size_bytes > len(self.columns) * (4 * _RECORD_BYTES * records + _STALE_BYTES_MAX):
-            self.columns, self.size_bytes = {name: {} for name in self.columns}, 0
+            self.columns = {name: {} for name in self.columns}
+            self.size_bytes = 0
 
 
 class IndexedSelector:
@@ -95,7 +100,8 @@ class IndexedSelector:
         for name in self._wanted:
             index.use(name)
         # These hold the latest result of `excluded`, and the part of each column that it covers.
-        self._block = self._excluded = 0
+        self._block = 0
+        self._excluded = 0
         self._searched: dict[str, tuple[_Column, int]] = {}
 
     def selects(self, block: int, place: int, values: Values) -> bool:
@@ -109,7 +115,9 @@ class IndexedSelector:
     def excluded(self, block: int) -> int:
         """Returns the places of a block whose records are known not to match, as bits."""
         if block != self._block:
-            self._block, self._excluded, self._searched = block, 0, {}
+            self._block = block
+            self._excluded = 0
+            self._searched = {}
         undecided = []
         for name, wanted in self._wanted.items():
             if (column := self._index.columns.get(name, {}).get(block)) is None:

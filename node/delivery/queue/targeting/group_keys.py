@@ -52,7 +52,8 @@ class GroupKeys:
 
     def at(self, stored: RecordRow, places: Sequence[int]) -> Sequence[int | None]:
         """Returns the crc32 of the group at each ascending place of a batch that has groups."""
-        reader, by_key = self._reader, self.settings.message_groups
+        reader = self._reader
+        by_key = self.settings.message_groups
         if not row_features(stored) & GROUPED:
             return reader.keys(stored, places) if by_key else [None] * len(places)
         reader.budget.spend(HEADERS_US * len(places))

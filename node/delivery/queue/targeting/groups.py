@@ -34,7 +34,8 @@ DIVERTED_BYTES_MAX = 32 << 20
 _EXAMINE_US = 30  # to find the next records of a consumer
 _ENTRY_BYTES = 200  # for one group's records in one row, besides their bits
 # Records beyond a consumer's credit are examined in steps that grow while it may take none.
-_AHEAD_MIN, _AHEAD_MAX = 32, 1_024
+_AHEAD_MIN = 32
+_AHEAD_MAX = 1_024
 # A lease begins one new group, and another for every so many that its session has already.
 _GROUPS_PER_NEW_ONE = 8
 
@@ -238,7 +239,8 @@ class MessageGroups:
 
         The `returning` leases may give records back in this turn, which later ones must not pass.
         """
-        queue, budget = self.queue, self.reader.budget
+        queue = self.queue
+        budget = self.reader.budget
         has_time = budget.time_slice()
         while self.carried:
             if not has_time():
@@ -319,7 +321,8 @@ class MessageGroups:
 
     def _by_key(self, stored: RecordRow, base_offset: int, bits: int) -> dict[int, int]:
         shift = base_offset - stored.base_offset
-        places, by_key = offsets_of(shift, bits), dict[int, int]()
+        places = offsets_of(shift, bits)
+        by_key = dict[int, int]()
         for place, key in zip(places, self.keys.at(stored, places), strict=True):
             if key is not None:
                 by_key[key] = by_key.get(key, 0) | 1 << place - shift

@@ -33,7 +33,8 @@ def records_from(
 ) -> list[NewRecord] | None:
     """Prepares the few available records from this offset on for many scans. Returns None if they
     are too large for one time slice, or offloaded."""
-    found, has_time = [], reader.budget.time_slice()
+    found = []
+    has_time = reader.budget.time_slice()
     while offset < available.end:
         end, row_ids = available.block_from(offset)
         for row_id in row_ids:
@@ -71,7 +72,8 @@ class SelectorScan:
         self.restart(available)
 
     def restart(self, available: AvailableRows) -> None:
-        self.position = self.evaluations = 0
+        self.position = 0
+        self.evaluations = 0
         self.matches = Lane(available, self._mask)
         self.unexamined = Lane(available)
         self._available = available
@@ -93,7 +95,8 @@ class SelectorScan:
         """Returns whether no record that has yet to be evaluated comes before this one."""
         if (unexamined := self.unexamined.head()) is not None and unexamined < head:
             return False
-        position, priority = self.position, -head[0]
+        position = self.position
+        priority = -head[0]
         return position >= self._available.end or all(
             end <= position for other, end in self._available.ends.items() if other > priority
         )
@@ -115,7 +118,9 @@ class SelectorScan:
     def catch_up(self, records: Sequence[NewRecord], reader: BatchReader) -> list[int]:
         """Evaluates `records_from` the position for one step, and leaves the others unexamined.
         Returns the rows in which it has found matches."""
-        selects, found, spent_us = self._compiled(reader).selector.selects, [], 0
+        selects = self._compiled(reader).selector.selects
+        found = []
+        spent_us = 0
         self.position = self._available.end
         for row_id, bit, values in records:
             if spent_us >= _STEP_US:
@@ -132,15 +137,19 @@ class SelectorScan:
         if (head := self.unexamined.head()) is None:
             self._enter_block(reader)
             return
-        available, budget, selector = self._available, reader.budget, self._compiled(reader)
+        available = self._available
+        budget = reader.budget
+        selector = self._compiled(reader)
         row_id = head[2]
-        row, until_us = available.rows[row_id], budget.spent_us + _STEP_US
+        row = available.rows[row_id]
+        until_us = budget.spent_us + _STEP_US
         # Other scans may have read these records since this one has entered their block.
         block, place = available.locate(head[1])
         if excluded := selector.excluded(block):
             self.unexamined.discard(row_id, _moved(excluded, head[1] - place, row))
             budget.spend(ROW_US)
-        examined = found = 0
+        examined = 0
+        found = 0
         offered = lowest(self.unexamined.visible(row_id), _STEP_US // _RECORD_US)
         for place, record in until_miss(_records_of(row, offered, reader)):
             values = selector_lookup(record, row.history.delivery_count + 1)
@@ -158,7 +167,8 @@ class SelectorScan:
 
     def _enter_block(self, reader: BatchReader) -> None:
         """Moves past the next block, and leaves those of its records unexamined that may match."""
-        available, start = self._available, self.position
+        available = self._available
+        start = self.position
         self.position, row_ids = available.block_from(start)
         block, place = available.locate(self.position - 1)
         reader.budget.spend(ROW_US)
@@ -193,6 +203,7 @@ def _moved(bits: int, base_offset: int, row: Waiting) -> int:
 def _records_of(row: Waiting, bits: int, reader: BatchReader) -> Iterator[tuple[int, Record]]:
     """Yields records with their places in the row."""
     for stored, share in reader.split(row.base_offset, bits):
-        records, shift = reader.records(stored), row.base_offset - stored.base_offset
+        records = reader.records(stored)
+        shift = row.base_offset - stored.base_offset
         for place in offsets_of(0, share):
             yield place, records[place + shift]

@@ -43,12 +43,15 @@ from node.partition.queues.rows import Waiting, below
 SELECTORS_MAX = 1_024
 _SHARED_OFFSETS_MAX = 64
 # Pulls and short-lived consumers come back, so an unused scan goes on and is then kept a while.
-_RUNS_ON_S, _KEPT_S = 5.0, 60.0
+_RUNS_ON_S = 5.0
+_KEPT_S = 60.0
 # Selectors for one reply never come back, so only a few scans are kept, and no short ones.
-_KEPT_MAX, _KEPT_EVALUATIONS_MIN = 64, 1_000
+_KEPT_MAX = 64
+_KEPT_EVALUATIONS_MIN = 1_000
 # New groups wait this long for the consumers of shared sessions to get their own, and then for
 # their credit, which travels separately.
-_MOVE_S, _CREDIT_S = 1.0, 0.02
+_MOVE_S = 1.0
+_CREDIT_S = 0.02
 
 _ScanKey = tuple[str, ReceiveLimits]
 
@@ -228,7 +231,9 @@ class Targeting:
             self.moving = []
         if self._scanned_at is None:
             return
-        now, self._running, kept = asyncio.get_running_loop().time(), [], 0
+        now = asyncio.get_running_loop().time()
+        self._running = []
+        kept = 0
         self.reader.budget.spend(len(self.scans))
         for key, scan in list(reversed(self.scans.items())):
             if scan.consumers or scan.callers:
@@ -251,7 +256,9 @@ class Targeting:
 
     def search(self) -> None:
         """Advances the scans for one time slice, in turns."""
-        has_time, reader, end = self.reader.budget.time_slice(), self.reader, self._available.end
+        has_time = self.reader.budget.time_slice()
+        reader = self.reader
+        end = self._available.end
         start, self._searched_to = self._searched_to, end
         # Most scans are at the end, and share the few records that have come since the last turn.
         if 0 < end - start <= _SHARED_OFFSETS_MAX and len(self._running) > 1:
@@ -263,7 +270,8 @@ class Targeting:
         busy = deque(scan for scan in self._running if scan.has_work)
         busy.rotate(-self._steps)
         while busy and has_time():
-            scan, self._steps = busy.popleft(), self._steps + 1
+            scan = busy.popleft()
+            self._steps = self._steps + 1
             self._announce(scan, scan.step(reader))
             if scan.has_work:
                 busy.append(scan)
@@ -284,8 +292,11 @@ class Targeting:
         `lease_ready` serves the selector's current consumer in a queue without groups, and returns
         whether it may be called again.
         """
-        selector, groups, ready = leases.consumers, self.groups, self.backlog.ready
-        has_time, shares = self.reader.budget.time_slice(), dict[SelectorScan, int]()
+        selector = leases.consumers
+        groups = self.groups
+        ready = self.backlog.ready
+        has_time = self.reader.budget.time_slice()
+        shares = dict[SelectorScan, int]()
         diversions = 0 if groups is None else groups.diverted.additions
         priority_min = selector.priority_min if ready else 0
         turns = [
@@ -424,7 +435,8 @@ class Targeting:
         self, consumer: AttachedConsumer, unselective: ConsumerSelector, groups: MessageGroups
     ) -> AttachedConsumer:
         """Chooses the owner of a new group among the consumers that could take the same record."""
-        chosen, fewest = consumer, groups.count(consumer.number)
+        chosen = consumer
+        fewest = groups.count(consumer.number)
         scan = self._scan_of.get(consumer.number)
         for one in () if not fewest else unselective if scan is None else scan.consumers:
             self.reader.budget.spend(1)
@@ -434,12 +446,15 @@ class Targeting:
                 and (one.priority, one.limits) == (consumer.priority, consumer.limits)
                 and self.is_owner(one.number)
             ):
-                chosen, fewest = one, count
+                chosen = one
+                fewest = count
         return chosen
 
     def _offer(self, consumer: AttachedConsumer, head: Head, row: Waiting) -> int:
         """Returns the records of the head's row that come before those of all other rows."""
-        lanes, row_id, bits = self._lanes(consumer), head[2], 0
+        lanes = self._lanes(consumer)
+        row_id = head[2]
+        bits = 0
         for lane in lanes:
             bits |= lane.visible(row_id)
         bounds = [lane.head_besides(row_id) for lane in lanes]
@@ -454,7 +469,8 @@ class Targeting:
         self, consumer: AttachedConsumer, leases: LeaseBuilder, row_id: int, place: int
     ) -> None:
         """Deals with a record that is too large for the consumer."""
-        row, backlog = self._available.rows[row_id], self.backlog
+        row = self._available.rows[row_id]
+        backlog = self.backlog
         scan = self._scan_of.get(consumer.number)
         offset = row.base_offset + place
         stored = self.reader.find(offset)

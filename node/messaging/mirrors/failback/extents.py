@@ -49,7 +49,8 @@ class Extents:
         await local.group.read_index()
         if query.resets_cursor and query.mirror in local.store.machine.mirror.cursors:
             await propose(local, MoveCursor(UNSTAMPED, query.mirror))
-        machine, table = local.store.machine, local.store.machine.mirror
+        machine = local.store.machine
+        table = local.store.machine.mirror
         extent = pb.PartitionExtent(
             first_offset=machine.first_offset,
             next_offset=machine.next_offset,
@@ -58,13 +59,15 @@ class Extents:
             lineage=table.lineage,
         )
         if isinstance(local.store, SharedStore) and (cursor := table.cursors.get(query.mirror)):
-            extent.lineage, extent.source_index = cursor.lineage, cursor.index
+            extent.lineage = cursor.lineage
+            extent.source_index = cursor.index
         elif table.lineage and not table.copy_index:
             extent.source_index = table.source_index
         return extent
 
     async def _of_topic(self, topic: Topic | None) -> pb.TopicExtents:
-        group_ids, router = topic.group_ids if topic else (), self._context.router
+        group_ids = topic.group_ids if topic else ()
+        router = self._context.router
         answers = await router.ask_all(group_ids, self._query, pb.ExtentQuery(), Deadline(_ASK_S))
         return pb.TopicExtents(
             partitions=(
@@ -102,12 +105,14 @@ class Extents:
         self, topic: Topic, here: pb.TopicExtents, there: pb.TopicExtents, source_id: str
     ) -> str:
         """Describes the offsets of a topic that its fork lacks, or may lack."""
-        own, unsure = list[str](), list[str]()
+        own = list[str]()
+        unsure = list[str]()
         pairs = zip_longest(here.partitions, there.partitions, fillvalue=pb.PartitionExtent())
         for partition, (group_id, (local, fork)) in enumerate(
             zip(topic.group_ids, pairs, strict=False)
         ):
-            first, end = local.first_offset, local.next_offset
+            first = local.first_offset
+            end = local.next_offset
             is_fork = fork.forked_topic_id == topic.topic_id
             if error := local.error or fork.error:
                 unsure.append(f"partition {partition} ({error})")

@@ -124,7 +124,8 @@ class Replacement:
 
     async def _set_copies_aside(self, *, are_all: bool) -> None:
         """Sets aside all copies, or those that have diverged from the source."""
-        catalog, diverged = self._catalog, dict[str, None]()
+        catalog = self._catalog
+        diverged = dict[str, None]()
 
         async def check(place: tuple[Topic, int]) -> None:
             topic, partition = place

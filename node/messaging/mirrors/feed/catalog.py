@@ -73,7 +73,8 @@ class CatalogFeed:
         self._catalog = context.catalog
 
     async def attach(self, request: pb.AttachRequest, call: Call) -> pb.AttachResponse:
-        catalog, deadline = self._catalog, Deadline.of(call)
+        catalog = self._catalog
+        deadline = Deadline.of(call)
         checked_selection(request.config)
         if not is_short_name(request.name):
             raise bad_request("name", "must have 1 to 200 characters of A-Za-z0-9._-")
@@ -123,7 +124,8 @@ class CatalogFeed:
     async def read_catalog(
         self, request: pb.ReadCatalogRequest, call: Call
     ) -> pb.ReadCatalogResponse:
-        catalog, deadline = self._catalog, Deadline.of(call)
+        catalog = self._catalog
+        deadline = Deadline.of(call)
         if len(request.keys) > KEYS_MAX:
             raise bad_request("keys", f"at most {KEYS_MAX} are allowed")
         await self._context.access.current(deadline)
@@ -158,7 +160,8 @@ class CatalogFeed:
             response.lacks_changes = True
             return
         end = after + await rows.add_some(changed, reports_absence=True)
-        response.has_more, response.changes = end < response.changes, end
+        response.has_more = end < response.changes
+        response.changes = end
 
     async def _add_listed(
         self, at: pb.ScanPosition, rows: SelectedRows, response: pb.ReadCatalogResponse
@@ -219,7 +222,8 @@ class SelectedRows:
     async def verify(self, row_keys: Iterable[str]) -> None:
         """Reports every absence, but includes the other rows only while there is room."""
         for count, key in enumerate(row_keys, 1):
-            size, listed = self._size, len(self._response.rows)
+            size = self._size
+            listed = len(self._response.rows)
             try:
                 self.add(key, reports_absence=True)
             except (ValueError, TypeError, AttributeError) as error:

@@ -29,7 +29,9 @@ from node.v1 import mirror_feed_pb2 as pb
 from node.v1.shared_pb2 import InstanceCommands
 
 _WAIT_S = 300.0  # This also ends the pulls that a standby has abandoned.
-_ENTRIES_MAX, _BYTES_MAX, PROBED_MAX = 1_000, 4 << 20, 256
+_ENTRIES_MAX = 1_000
+_BYTES_MAX = 4 << 20
+PROBED_MAX = 256
 # It stands for an entry that changes no state, so that the standby's indexes have no gaps.
 _NO_CHANGE = codec.encode(AwaitPlaces(UNSTAMPED))
 # These, and those of a mirror, have filled the partition from elsewhere. A standby has to copy it.
@@ -87,7 +89,8 @@ class LogFeed:
     def _describe(self, local: LocalReplica, pull: pb.Pull) -> pb.Pulled:
         """Returns a result without entries. Its lineage identifies the history of the log, and ends
         with a hyphen if the standby has more entries than this log."""
-        machine, topic = local.store.machine, self._catalog.topic(local.topic)
+        machine = local.store.machine
+        topic = self._catalog.topic(local.topic)
         is_shorter = pull.after > machine.applied_index
         created_at_ms = topic.created_at_ms if topic else 0  # A recovered catalog may reuse ids.
         result = pb.Pulled(
@@ -161,7 +164,8 @@ class _Page:
 
     def _add_shared(self, entries: Sequence[Entry], indexes: Iterator[int], bytes_max: int) -> None:
         """Adds each command by itself, so the limits apply to these instead of the entries."""
-        count = size = 0
+        count = 0
+        size = 0
         for entry in entries:
             self._result.index = entry.index
             if isinstance(message := decode_entry(entry), InstanceCommands):
@@ -208,8 +212,10 @@ class _Page:
 
     def _add(self, index: int, data: bytes | memoryview) -> pb.PulledEntry:
         """Adds an entry. One without data makes the standby copy the partition instead."""
-        header, result = codec.header_of(data), self._result
-        kind, added = header.WhichOneof("kind"), result.entries.add(index=index)
+        header = codec.header_of(data)
+        result = self._result
+        kind = header.WhichOneof("kind")
+        added = result.entries.add(index=index)
         if kind in _IMPORTS or codec.is_mirrored(data):
             return added
         if header.wall_time_ms and not result.age_ms:

@@ -38,7 +38,8 @@ class FeedStreams:
         *,
         forwards: bool = True,
     ) -> None:
-        results, is_due = deque[pb.Pulled](), asyncio.Event()
+        results = deque[pb.Pulled]()
+        is_due = asyncio.Event()
 
         async def answer(pull: pb.Pull) -> None:
             ticket = pull.ticket
@@ -61,14 +62,16 @@ class FeedStreams:
 
     def _check(self, pulls: int) -> None:
         """An isolated node ends the stream, so that the standby tries another one."""
-        router, members = self._context.router, self._context.catalog.members()
+        router = self._context.router
+        members = self._context.catalog.members()
         if 2 * sum(router.reaches(member.node_id) for member in members) < len(members):
             raise RequestRefused("NO_LEADER", "this node cannot reach most of its cluster")
         if pulls > _PULLS_MAX:
             raise RequestRefused("THROTTLED", f"more than {_PULLS_MAX} pulls are waiting")
 
     async def _answer(self, pull: pb.Pull, forwards: bool) -> pb.Pulled:
-        router, deadline = self._context.router, Deadline(HOLD_S)
+        router = self._context.router
+        deadline = Deadline(HOLD_S)
         if (group_id := self._group_id(pull)) is None:
             await self._context.access.current(deadline)
             if (group_id := self._group_id(pull)) is None:
@@ -107,7 +110,8 @@ async def _send_all(
 ) -> None:
     while True:
         await is_due.wait()
-        response, size = pb.FollowResponse(), 0
+        response = pb.FollowResponse()
+        size = 0
         while results and (not size or size + results[0].ByteSize() <= _RESPONSE_BYTES):
             size += results[0].ByteSize()
             response.results.append(results.popleft())

@@ -44,7 +44,8 @@ class CapturePulls:
 
     async def answer(self, pull: pb.Pull) -> pb.Pulled:
         """Raises SourceError."""
-        place, now_ms = (pull.topic_id, pull.partition), self._run.context.now_ms
+        place = (pull.topic_id, pull.partition)
+        now_ms = self._run.context.now_ms
         if not pull.HasField("after"):
             # A copy is under way, and the follower has no position until that is complete.
             if place in self._requested or place not in self._unreported:
@@ -60,9 +61,11 @@ class CapturePulls:
             found = _Copy(now_ms(), await self._digest(pull))
             result = await self._describe(pull)
             if place not in self._copied or self._copied[place].digest != found.digest:
-                self._requested[place], result.lacks_entries = found, True
+                self._requested[place] = found
+                result.lacks_entries = True
                 return result
-            self._copied[place], result.is_final = found, pull.final_version > 0
+            self._copied[place] = found
+            result.is_final = pull.final_version > 0
         if not result.is_final:  # The follower then shows the time since the check as its lag.
             result.end_index = result.index + 1
             result.age_ms = max(1, now_ms() - self._copied[place].checked_at_ms)

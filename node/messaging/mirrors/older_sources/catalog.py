@@ -57,7 +57,8 @@ class ExportedCatalog:
     async def _select(
         self, pages: list[tuple[str, backup_pb2.BackupCatalog]]
     ) -> pb.ReadCatalogResponse:
-        catalog, listed = TopicCatalog(), list[str]()
+        catalog = TopicCatalog()
+        listed = list[str]()
         for table, page in pages:
             for row in map(CATALOG_CODEC.row_of, getattr(page, table)):
                 catalog.put(row)

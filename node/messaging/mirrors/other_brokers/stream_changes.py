@@ -31,7 +31,8 @@ from node.v1 import stream_copy_pb2 as pb
 from node.v1.entries_pb2 import EntryPage
 
 _SETTLED_MAX, _CONSUMERS_MAX = 1_000, 500  # in one command
-_SEARCH_US, _STEP_US = 200, 20
+_SEARCH_US = 200
+_STEP_US = 20
 _UNCHANGED = pb.CopiedStream.OUTCOME_UNSPECIFIED
 _CHANGED = pb.CopiedStream.OUTCOME_CHANGED
 # One command may not hold the whole difference, so the driver sends the same part again.
@@ -118,7 +119,8 @@ async def _deleted_ranges(store: PartitionStore, source: pb.SourceIds) -> list[i
     pace = WorkPace()
     offset = index.offset_after(store, unpack_id(source.first_id) - 1)
     end = index.offset_after(store, unpack_id(source.last_id))
-    removed, room = list[int](), deleted_at_once(len(machine.queues))
+    removed = list[int]()
+    room = deleted_at_once(len(machine.queues))
     fetcher = Fetcher()
     while room and (offset := machine.live_offset(offset)) < end:
         if (row := await fetcher.read(store.find, offset)) is None:
@@ -143,7 +145,8 @@ async def _group_change(
 ) -> tuple[pb.GroupCopy | None, pb.CopiedStream.Outcome]:
     """Compares one page of a group's pending entries and, with the last page, its position and
     consumers. The change is None if they are equal. Raises _Diverged."""
-    wanted, queue = source.group, store.machine.queues.get(source.group.subscription_id)
+    wanted = source.group
+    queue = store.machine.queues.get(source.group.subscription_id)
     if queue is None or (group := queue.group) is None:
         change = pb.GroupCopy(subscription_id=wanted.subscription_id)
         return change, _PARTIAL
@@ -153,7 +156,8 @@ async def _group_change(
         entries_read=group.entries_read,
         position=queue.cursor,
     )
-    rows, known = {unpack_id(one.id): one for one in wanted.pending}, dict[int, Pending]()
+    rows = {unpack_id(one.id): one for one in wanted.pending}
+    known = dict[int, Pending]()
     for entry in group.pending.scan(unpack_id(source.first_id), unpack_id(source.last_id)):
         if entry.id in rows:
             known[entry.id] = entry
@@ -198,7 +202,8 @@ async def _add_pending(
     search = _RisingSearch(store)
     pace = WorkPace()
     settled = set(change.settled_offsets)
-    previous, fetcher = _offset_before(group, unpack_id(source.first_id)), Fetcher()
+    previous = _offset_before(group, unpack_id(source.first_id))
+    fetcher = Fetcher()
     for row in source.group.pending:
         if (entry := known.get(entry_id := unpack_id(row.id))) is not None:
             offset = entry.offset
@@ -206,7 +211,8 @@ async def _add_pending(
             await pace.spend(_SEARCH_US if entry_id > search.reach else _STEP_US)
             offset, is_stored = await fetcher.read(search.offset_from, entry_id)
             if not is_stored:
-                end, live = offset, index.last_live_offset(store.machine, offset)
+                end = offset
+                live = index.last_live_offset(store.machine, offset)
                 offset = max(previous, -1 if live is None else live) + 1
                 if offset >= end or (group.pending.at_offset(offset) and offset not in settled):
                     raise _Diverged(f"the deleted entry {id_text(entry_id)} has become pending")
@@ -230,7 +236,8 @@ class _RisingSearch:
         store = self._store
         if entry_id > self.reach:
             self._base_offset, row = index.row_from(store, entry_id)
-            self._ids, self.reach = (), ID_MAX
+            self._ids = ()
+            self.reach = ID_MAX
             if row is not None:
                 self._base_offset, self._ids = row.base_offset, index.row_ids(store, row)
                 self.reach = self._ids[len(self._ids) - 1]
@@ -264,7 +271,8 @@ def _is_same_delivery(
 def _add_consumers(group: StreamGroup, source: pb.SourceGroup, change: pb.GroupCopy) -> bool:
     """Adds the changed and deleted consumers. Returns whether more has changed than the times of
     reads that found nothing."""
-    busy, has_changed = group.pending.by_consumer, False
+    busy = group.pending.by_consumer
+    has_changed = False
     deleted = (
         one.name for one in _deleted_consumers(group, source.group) if one.number not in busy
     )

@@ -73,7 +73,8 @@ class StreamCopyLeader:
     def _topic(self, local: LocalReplica, request: pb.CopyStreamRequest) -> Topic:
         """Returns the partition's topic, if the request is from the mirror's current revision."""
         catalog = self._context.catalog
-        row, topic = catalog.mirrors.get(request.mirror), catalog.topic(local.topic)
+        row = catalog.mirrors.get(request.mirror)
+        topic = catalog.topic(local.topic)
         if row is None or topic is None or row.revision < request.revision:
             raise LeaderNotReady("the leader is catching up with the catalog")
         if row.revision > request.revision or topic.mirror != row.number:
@@ -84,7 +85,8 @@ class StreamCopyLeader:
         self, local: LocalReplica, topic: Topic, request: pb.CopyStreamRequest, copy: pb.StreamCopy
     ) -> Command:
         """Returns the command for the next step, which is an Append if there are new entries."""
-        context, entries = self._context, request.entries
+        context = self._context
+        entries = request.entries
         change = EntryChange(writer=COPY_WRITER, number=request.step + 1, copy=copy)
         if not entries.batch:
             return ChangeEntries(_stamp(local), change.SerializeToString())

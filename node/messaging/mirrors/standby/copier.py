@@ -83,7 +83,8 @@ class PartitionCopier:
 
     async def _begin(self, end: int) -> PartitionImporter:
         """Begins or resumes a copy of a source whose records end at `end`."""
-        topic, store = self.run.context.catalog.topic(self.local.topic), self.local.store
+        topic = self.run.context.catalog.topic(self.local.topic)
+        store = self.local.store
         await self.writer.command(self.local, _beginning(self.run, topic, self.lineage))
         await self.writer.flush()
         note_gap = self.note_gap if store.machine.mirror.is_continued else None

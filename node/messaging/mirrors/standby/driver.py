@@ -79,7 +79,8 @@ class StandbyDriver:
         async with SourceLink(run, self._connect) as link:
             is_older = (await _identified(run, link)).machine_version < features.MIRRORS
             async for response in _listing(run, link, is_older=is_older):
-                items, conflicts = list[MirrorPlanItem](), dict[str, MirrorPlanItem]()
+                items = list[MirrorPlanItem]()
+                conflicts = dict[str, MirrorPlanItem]()
                 for one in (one for one in response.rows if one.key not in listed):
                     listed[one.key] = row = CATALOG_CODEC.decode_segment(one.row)[0]
                     items.append(item := _item(one.key, row))
@@ -97,7 +98,8 @@ class StandbyDriver:
                 return row.topic_id in holders if isinstance(row, Topic) else key in listed
 
             def keeps_user(name: str) -> bool:
-                own, theirs = catalog.users.get(name), listed.get(keys.key("user", name))
+                own = catalog.users.get(name)
+                theirs = listed.get(keys.key("user", name))
                 return bool(own and theirs and own.created_at_ms != theirs.created_at_ms)
 
             selections = [] if is_older else await taken_over(run, link)
@@ -282,7 +284,8 @@ class _CatalogCopier:
                 "a forced recovery of the source's controller may have lost topics or other changes"
             )
             raise SourceError(f"{text}; {_REMEDY}")
-        position.changes, position.endpoints[:] = response.changes, response.endpoints
+        position.changes = response.changes
+        position.endpoints[:] = response.endpoints
         if response.lacks_changes:
             self._begin_listing()
         elif request.HasField("scan_after"):
@@ -311,7 +314,8 @@ class _CatalogCopier:
             position.verified_key = ""
         position.scan_after.CopyFrom(pb.ScanPosition())
         position.scan_after.SetInParent()
-        position.rescans, position.needs_survey = self._run.row.rescans, True
+        position.rescans = self._run.row.rescans
+        position.needs_survey = True
 
     async def _copy_older(self) -> None:
         """Polls a source that has no feed of changes. Returns only in a planned promotion."""
@@ -327,7 +331,8 @@ class _CatalogCopier:
             current = await exported.read()
             if current is not last:
                 last = current
-                known, present = list[str](), {one.key: one.row for one in last.rows}
+                known = list[str]()
+                present = {one.key: one.row for one in last.rows}
                 while page := _next_keys(run, known[-1] if known else ""):
                     known += page
                     await asyncio.sleep(0)
@@ -336,7 +341,8 @@ class _CatalogCopier:
                 rows += [MirroredRow(key=r.key, row=r.row, topic_id=r.topic_id) for r in changed]
                 await run.copy_rows(_ordered(rows), None, last.next_producer_id)
                 copied = present
-            run.whole.problem, run.whole.behind_since_ms = "", asked_at_ms
+            run.whole.problem = ""
+            run.whole.behind_since_ms = asked_at_ms
             await self._end_round()
             if run.is_draining:
                 return
@@ -423,7 +429,8 @@ def _item(key: str, row: object, blocker: str = "") -> MirrorPlanItem:
 
 
 def _has_lost_changes(position: pb.StandbyPosition, response: pb.ReadCatalogResponse) -> bool:
-    known, now = position.changes, response.changes
+    known = position.changes
+    now = response.changes
     return known > 0 and (now < known or now // RECOVERY_CHANGES != known // RECOVERY_CHANGES)
 
 
@@ -438,7 +445,8 @@ def _ordered(rows: list[MirroredRow]) -> list[MirroredRow]:
 
 def _next_keys(run: MirrorRun, after: str) -> list[str]:
     """Returns the next keys of the rows that have been copied or refused."""
-    pages, number = run.context.catalog.mirror_pages, run.row.number
+    pages = run.context.catalog.mirror_pages
+    number = run.row.number
     names = (
         n for kind in (COPIED, PROBLEM) for n, _ in pages(number, kind, KEYS_MAX, after.encode())
     )

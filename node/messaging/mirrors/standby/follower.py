@@ -38,9 +38,11 @@ from node.v1 import mirror_feed_pb2 as pb
 logger = logging.getLogger(__name__)
 
 _PULLED_BYTES = 32 << 20  # for all logs of a mirror on one node
-_PULL_BYTES_MIN, _PULL_BYTES_MAX = 16 << 10, 2 << 20
+_PULL_BYTES_MIN = 16 << 10
+_PULL_BYTES_MAX = 2 << 20
 _COPIES_AT_ONCE = 8
-_CATALOG_WAIT_S, _PAUSED_S = 2.0, 10.0
+_CATALOG_WAIT_S = 2.0
+_PAUSED_S = 10.0
 _PAUSED_PULLS_PER_S = 20  # for all logs of a mirror on one node
 _QUIET_FAILURES = 3  # An election at either end causes a few, and is no problem.
 _ENDING_MS = 10_000  # for the transactions of a source that has handed over
@@ -76,7 +78,8 @@ class Follower:
     ) -> None:
         """Takes the time up to which the stored state is known to be complete, or 0."""
         self._following = following
-        self._run, self._link = following.run, following.link
+        self._run = following.run
+        self._link = following.link
         self._context = following.run.context
         self._host = host
         self._failures = 0
@@ -168,7 +171,8 @@ class Follower:
     def _request(self, *, at_once: bool, bytes_max: int = 0) -> pb.Pull:
         """Returns the next pull, with this follower's share of the memory. Unless it is `at_once`,
         the source answers only when it has a new entry."""
-        following, request = self._following, self._position()
+        following = self._following
+        request = self._position()
         sharing = len(following.behind) if self in following.behind else following.count
         share = min(_PULLED_BYTES // sharing, self._run.config.bytes_per_s or _PULL_BYTES_MAX)
         request.bytes_max = bytes_max or min(max(share, _PULL_BYTES_MIN), _PULL_BYTES_MAX)
@@ -191,12 +195,14 @@ class Follower:
         """Raises Diverged if the source's lineage has changed meanwhile."""
         request = self._request(at_once=True)
         request.ClearField("after")
-        request.lineage, request.final_version = lineage, 0
+        request.lineage = lineage
+        request.final_version = 0
         await self._ask(request)
 
     def _note(self, result: pb.Pulled) -> None:
         """Shows the lag before the result is applied."""
-        progress, now_ms = self._progress, self._context.now_ms()
+        progress = self._progress
+        now_ms = self._context.now_ms()
         progress.lag_records = self._lag_records(result)
         is_paused = self._run.row.phase is MirrorPhase.PAUSED
         is_behind = result.entries or result.lacks_entries or result.index < result.end_index
@@ -216,7 +222,8 @@ class Follower:
     async def _note_applied(self, result: pb.Pulled, outdated_since_ms: int | None = None) -> None:
         """Shows the progress after a result is applied. `outdated_since_ms` is the time of the
         result, if the source may have got far ahead since."""
-        progress, self._failures = self._progress, 0
+        progress = self._progress
+        self._failures = 0
         self._show_stored()
         progress.problem, progress.lag_records = "", self._lag_records(result)
         self._first_end_index = self._first_end_index or result.end_index
@@ -272,7 +279,8 @@ class Follower:
 
     async def _copy_of(self, source_id: str, changes: int, partition: int = 0) -> Topic | None:
         """Returns None if there is none after so many changes of the source. Raises NotYet."""
-        catalog, run = self._context.catalog, self._run
+        catalog = self._context.catalog
+        run = self._run
 
         def find() -> Topic | None:
             topic = catalog.copied_topic(run.row.number, source_id)
@@ -306,9 +314,11 @@ class PartitionFollower(Follower):
         return request
 
     def _show_stored(self) -> None:
-        machine, progress = self._host.store.machine, self._progress
+        machine = self._host.store.machine
+        progress = self._progress
         table = machine.mirror
-        progress.next_offset, progress.copied_at_ms = machine.next_offset, table.copied_at_ms
+        progress.next_offset = machine.next_offset
+        progress.copied_at_ms = table.copied_at_ms
         progress.is_copying = table.copy_index > 0 or not table.lineage
         progress.notice = missed_notice(table.missed_records)
 
@@ -343,13 +353,15 @@ class PartitionFollower(Follower):
     async def _copy(self, writer: MirrorWriter, result: pb.Pulled) -> None:
         confirm = partial(self._confirm, result.lineage)
         copier = PartitionCopier(self._run, self._link, writer, self._host, result.lineage, confirm)
-        progress, listeners = self._progress, self._host.store.apply_listeners
+        progress = self._progress
+        listeners = self._host.store.apply_listeners
 
         def show() -> None:
             progress.lag_records = self._lag_records(result)
             progress.next_offset = self._host.store.machine.next_offset
 
-        progress.is_copying, progress.problem = True, ""
+        progress.is_copying = True
+        progress.problem = ""
         listeners.append(show)
         try:
             async with self._following.copies:

@@ -85,7 +85,8 @@ class Followers:
         return work
 
     async def _serve(self, row: StoredMirror, final_version: int) -> None:
-        run, catalog = MirrorRun(self._tools, row), self._context.catalog
+        run = MirrorRun(self._tools, row)
+        catalog = self._context.catalog
         latest = self._latest.get(row.number, {})
         async with SourceLink(run, self._connect) as link:
             following = Following(run, link, self._places, final_version, latest)
@@ -96,7 +97,8 @@ class Followers:
 
     def _groups(self, following: Following) -> _Work:
         """Returns a follower for each Raft group of the mirror that this node leads."""
-        catalog, mirror = self._context.catalog, following.run.row.number
+        catalog = self._context.catalog
+        mirror = following.run.row.number
         work: _Work = {}
         for local in self._context.router.led():
             key = local.group_id, local.store.leader_term

@@ -63,7 +63,8 @@ class SharedFollower(Follower):
 
     def _unchecked(self, count_max: int) -> list[int]:
         """Returns the numbers of the next topics to check. An empty result is cached."""
-        slot, after = self._host.partition, self._cursor.checked_topic
+        slot = self._host.partition
+        after = self._cursor.checked_topic
         if self._checked_at == (place := (self._run.current.step, after)):
             return []
         if not (found := self._context.catalog.shared_copies(self._mirror, slot, count_max, after)):
@@ -76,7 +77,8 @@ class SharedFollower(Follower):
         return None
 
     def _show_stored(self) -> None:
-        cursor, since_ms = self._cursor, self._unchecked_since_ms()
+        cursor = self._cursor
+        since_ms = self._unchecked_since_ms()
         is_first_copy = since_ms == self._run.row.created_at_ms
         self._progress.is_copying = cursor.checks_all or is_first_copy or not cursor.lineage
         if since_ms is not None:
@@ -136,8 +138,10 @@ class SharedFollower(Follower):
 
     async def _pull_unless_added(self, request: pb.Pull) -> pb.Pulled | None:
         """Returns None if a topic is added meanwhile, which may have had its entries long ago."""
-        pulled, listeners = self._link.pull(request), self._context.catalog_listeners
-        changed, step = asyncio.Event(), self._run.current.step
+        pulled = self._link.pull(request)
+        listeners = self._context.catalog_listeners
+        changed = asyncio.Event()
+        step = self._run.current.step
         pulled.add_done_callback(lambda _: changed.set())
         listeners.append(changed.set)
         try:
@@ -156,7 +160,8 @@ class SharedFollower(Follower):
 
     async def _move(self, writer: MirrorWriter, cursor: MoveCursor) -> None:
         """Sets the cursor, and stores it unless only its index has advanced a little."""
-        stored, self._cursor = self._stored_cursor(), cursor
+        stored = self._stored_cursor()
+        self._cursor = cursor
         self._show_stored()
         is_near = cursor.index - stored.index < _CURSOR_ENTRIES
         if not is_near or replace(cursor, index=stored.index) != stored:

@@ -45,7 +45,9 @@ BATCH_MESSAGES_MAX = 500  # The dedup window of a session has to be larger.
 _LAZY_COMMIT_S = 1.0
 _RETRY_S_MAX = 5.0
 # These are the estimated costs of skipping a record, of matching a filter, and of converting one.
-_SKIP_US, _MATCH_US, _MESSAGE_US = 3, 5, 30
+_SKIP_US = 3
+_MATCH_US = 5
+_MESSAGE_US = 30
 
 _FAILURES = RequestRefused, RaftRefused, ProposalLost, ProposalOutcomeUnknown
 
@@ -77,9 +79,11 @@ class _Forwarder:
         self._directory = directory
         self._local = local
         self._namespace = target.namespace
-        self._topic_id, self._subscription_id = target.row.topic_id, target.row.subscription_id
+        self._topic_id = target.row.topic_id
+        self._subscription_id = target.row.subscription_id
         self._changed = asyncio.Event()
-        self._pace, self._fetcher = WorkPace(), Fetcher()
+        self._pace = WorkPace()
+        self._fetcher = Fetcher()
         self._committed: Position | None = None
         self._commit_due = Deadline(0)
         self._offset = 0  # Everything below it is published or skipped, apart from `_outgoing`.
@@ -89,7 +93,8 @@ class _Forwarder:
         self._unread_end = 0
 
     async def run(self) -> NoReturn:
-        local, failures = self._local, 0
+        local = self._local
+        failures = 0
         local.store.listeners.append(self._changed.set)  # This keeps an instance loaded.
         local.store.apply_listeners.append(self._changed.set)  # A seek notifies only these.
         try:
@@ -131,7 +136,8 @@ class _Forwarder:
 
     async def _resume(self) -> None:
         """Continues at the stored position, which may be new or have been moved by an operator."""
-        context, local = self._context, self._local
+        context = self._context
+        local = self._local
         topic = context.router.catalog.topic(local.topic)
         row = context.router.catalog.subscription_by_id(self._subscription_id)
         if topic and row and local.store.machine.positions.get(self._subscription_id) is None:
@@ -158,7 +164,8 @@ class _Forwarder:
         name = zlib.crc32(target.row.name.encode())  # Unlike ids, a restore or a mirror keeps it.
         prefix = f"m{name:x}:{self._local.partition}:{_era(position)}:"
         for found in self._unread:
-            self._offset, cost_us = found.offset + 1, _SKIP_US
+            self._offset = found.offset + 1
+            cost_us = _SKIP_US
             if not found.record.protocol_data.startswith(MQTT_PROTOCOL):
                 cost_us += _MATCH_US * len(target.filters)
                 if (message := self._message(target, found)) is not None:
@@ -280,7 +287,8 @@ class OutboundMappings:
             task.cancel()
 
     def _led(self) -> Iterator[tuple[LocalReplica, TargetMappings]]:
-        catalog, self._watched = self._router.catalog, set()
+        catalog = self._router.catalog
+        self._watched = set()
         for topic_id, target in self._directory.outbound().items():
             topic = catalog.topic_by_id(topic_id)
             if topic is None or read_only_refusal(catalog, topic.number) is not None:

@@ -118,9 +118,11 @@ class MappingService:
                     one.topic = topic.name
                 one = found.setdefault(identity(one), one)
                 one.kafka_key_hash |= mapped.has_kafka_hash
-                one.swap_dots, direction = mapped.swaps_dots, pb.MQTT_DIRECTION_IN
+                one.swap_dots = mapped.swaps_dots
+                direction = pb.MQTT_DIRECTION_IN
                 if target.row.kind == MQTT_OUTBOUND_KIND and topic is not None:
-                    one.qos, one.outbound_topic = mapped.qos, topic.name
+                    one.qos = mapped.qos
+                    one.outbound_topic = topic.name
                     direction = pb.MQTT_DIRECTION_OUT
                 one.direction = pb.MQTT_DIRECTION_BOTH if one.direction else direction
         return found
@@ -182,9 +184,11 @@ class MappingService:
     def _creation(
         self, kind: str, mapping: pb.MqttMapping, first: MappedFilter, request_id: int
     ) -> CatalogCommand:
-        namespace, exchange = mapping.namespace, mapping.exchange
+        namespace = mapping.namespace
+        exchange = mapping.exchange
         if exchange:
-            name, outbox = escape(f"exchange:{exchange}"), f"{namespace}/{_outbox_name(exchange)}"
+            name = escape(f"exchange:{exchange}")
+            outbox = f"{namespace}/{_outbox_name(exchange)}"
             topic = self._catalog.topic_by_name(outbox) if kind == MQTT_OUTBOUND_KIND else None
         else:
             topic = require_topic(self._catalog, mapping.topic, None)
@@ -218,7 +222,8 @@ class MappingService:
 
     async def _remove(self, target: TargetMappings, call: Call) -> None:
         """Deletes an object without filters, by deleting what it belongs to if it is outbound."""
-        row, catalog = target.row, self._catalog
+        row = target.row
+        catalog = self._catalog
         if not row.subscription_id or (topic := catalog.topic_by_id(row.topic_id)) is None:
 
             def find() -> StoredObject | None:

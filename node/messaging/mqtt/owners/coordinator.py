@@ -100,7 +100,8 @@ class CoordinatorTerm:
         self._due: list[tuple[int, int]] = []  # a heap of times and epochs, some of them cancelled
         self._orphans: list[_Claim] = []  # claims whose lease has ended
         self._large_bytes = 0
-        self._has_leases, self._is_loaded = asyncio.Event(), asyncio.Event()
+        self._has_leases = asyncio.Event()
+        self._is_loaded = asyncio.Event()
         self._has_work = asyncio.Event()
 
     async def run(self) -> None:
@@ -286,7 +287,9 @@ class CoordinatorTerm:
         return not all(may_take(change.owner, entry.owner) for entry in others)
 
     def _add(self, lease_id: int, change: pb.MqttClaimChange) -> bool:
-        key, epoch, delay_ms = change.key, self.rows.next_epoch(), change.will_delay_ms
+        key = change.key
+        epoch = self.rows.next_epoch()
+        delay_ms = change.will_delay_ms
         entry = _Claim(
             key, epoch, lease_id, change.serial, change.clean_start, change.will, delay_ms
         )
@@ -378,7 +381,8 @@ class CoordinatorTerm:
     def _abandon(self, entry: _Claim) -> None:
         """Arranges to close the session of a lost connection. This has a row of its own, so that it
         delays neither the will nor the next claim."""
-        number, row = self.rows.next_epoch(), pb.MqttClaimRow(abandoned_epoch=entry.epoch)
+        number = self.rows.next_epoch()
+        row = pb.MqttClaimRow(abandoned_epoch=entry.epoch)
         self.rows.put(entry.key, number, row.SerializeToString())
         self.rows.then(partial(self._start, self._close_session, entry.key, number, entry.epoch))
 
@@ -400,7 +404,8 @@ class CoordinatorTerm:
     def _make_will_due(self, entry: _Claim) -> None:
         """The decision is logged first, so that no later leader can cancel a published will."""
         self._delayed.pop(entry.epoch, None)
-        entry.due_at_ms, entry.blocks = 0, True
+        entry.due_at_ms = 0
+        entry.blocks = True
         self._save(entry)
         self.rows.then(partial(self._start, self._publish_will, entry, False))
 

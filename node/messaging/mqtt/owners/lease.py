@@ -97,7 +97,8 @@ class Claim:
             self.lease.forget(change, was_sent=state is not _State.UNSENT)
 
     def _lose(self, loss: Loss) -> None:
-        self._state, self.loss = _State.LOST, loss
+        self._state = _State.LOST
+        self.loss = loss
         self.on_lost(loss)
 
 
@@ -123,7 +124,8 @@ class NodeLease:
         self._used_at = self._loop.time()
         self._lapse: asyncio.TimerHandle | None = None
         self._has_begun = asyncio.Event()
-        self._serial = self._sequence = 0
+        self._serial = 0
+        self._sequence = 0
         self._claims: dict[int, Claim] = {}  # by serial
         self._grants: dict[int, asyncio.Future[Exception | None]] = {}  # by serial
         self._changes = Coalescer[None, pb.MqttClaimChange](tasks, "send claims", self._send)
@@ -177,7 +179,8 @@ class NodeLease:
         """Closes the connections. The coordinator publishes their wills when it notices."""
         if self.has_ended:
             return
-        self.has_ended, self._valid_until = True, -math.inf
+        self.has_ended = True
+        self._valid_until = -math.inf
         self._has_begun.set()
         if self._lapse is not None:
             self._lapse.cancel()
@@ -210,7 +213,8 @@ class NodeLease:
             self.end()
 
     async def _renew(self) -> None:
-        asked_at, request = self._loop.time(), self._renewal
+        asked_at = self._loop.time()
+        request = self._renewal
         response = await self._router.ask(
             self._group_id, self._operations.renew, request, Deadline(_RENEWAL_S)
         )
@@ -218,7 +222,8 @@ class NodeLease:
         if self.has_ended or not response.tenure or (request.tenure and not self.is_valid):
             self._cut_off()
             return
-        request.tenure, request.term = response.tenure, response.term
+        request.tenure = response.tenure
+        request.term = response.term
         request.position = response.position
         self._valid_until = asked_at + LEASE_S
         if self._lapse is not None:

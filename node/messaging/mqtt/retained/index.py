@@ -14,7 +14,8 @@ ENTRY_BYTES = 21  # besides the name
 
 _CHUNK_NAMES_MAX = 64
 _END = b"\0"  # No topic name contains it.
-_AFTER_SLASH, _AFTER_ALL = b"0", b"\xff"
+_AFTER_SLASH = b"0"
+_AFTER_ALL = b"\xff"
 _first = attrgetter("first")
 
 
@@ -46,14 +47,16 @@ class RetainedIndex:
     """Holds an entry for each name. Names are valid MQTT topics in UTF-8."""
 
     def __init__(self) -> None:
-        self.count = self.size_bytes = 0
+        self.count = 0
+        self.size_bytes = 0
         self._chunks = [_Chunk(b"")]
 
     def put(self, name: bytes, offset: int, expires_at_ms: int, record_bytes: int) -> None:
         chunk = self._chunks[number := self._number_of(name)]
         if (at := chunk.names.find(_END + name + _END)) >= 0:
             place = chunk.names.count(_END, 0, at)
-            chunk.offsets[place], chunk.expiries[place] = offset, expires_at_ms
+            chunk.offsets[place] = offset
+            chunk.expiries[place] = expires_at_ms
             chunk.sizes[place] = record_bytes
             return
         names = chunk.listed()

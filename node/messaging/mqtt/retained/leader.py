@@ -28,10 +28,14 @@ INDEX_BYTES_MAX = 64 << 20  # of one namespace
 IDLE_S = 600.0
 
 # These bound one page: its names, its size, and its reads of up to 8 MiB of batches each.
-_SCANNED_MAX, _PAGE_BYTES, _READS_MAX = 5_000, 1 << 20, 16
+_SCANNED_MAX = 5_000
+_PAGE_BYTES = 1 << 20
+_READS_MAX = 16
 _SWEPT_MAX = 1_000  # names for each page, while the index is full
 # These are the estimated costs of a page, of applying or returning a record, and of a match.
-_PAGE_US, _RECORD_US, _MATCH_US = 100, 15, 6
+_PAGE_US = 100
+_RECORD_US = 15
+_MATCH_US = 6
 
 
 class _IndexedTopic:
@@ -63,7 +67,8 @@ class _IndexedTopic:
             return page
 
     async def _catch_up(self) -> None:
-        end, now_ms = self.local.store.machine.stable_offset, self._now_ms()
+        end = self.local.store.machine.stable_offset
+        now_ms = self._now_ms()
         while True:
             for offset, record, expires_at_ms in self._unapplied:
                 size = record.ByteSize()
@@ -101,7 +106,8 @@ class _IndexedTopic:
     async def _records(self, entries: list[IndexEntry]) -> dict[bytes, bytes] | None:
         """Reads in the order of offsets, which opens each batch once. Returns None if the records
         are spread over too many large batches for one page."""
-        offsets, records = sorted(entry.offset for entry in entries), dict[bytes, bytes]()
+        offsets = sorted(entry.offset for entry in entries)
+        records = dict[bytes, bytes]()
         for _ in range(_READS_MAX):
             found = EntryPage()
             del offsets[: await fill_at(found, self.local.store, offsets)]
@@ -114,10 +120,12 @@ class _IndexedTopic:
 
     async def _matching(self, request: ReadRetainedRequest) -> tuple[list[IndexEntry], bytes]:
         """Also returns the last name that it has examined, unless no later one can match."""
-        topic_filter, now_ms = request.topic_filter, self._now_ms()
+        topic_filter = request.topic_filter
+        now_ms = self._now_ms()
         found: list[IndexEntry] = []
         expired: list[bytes] = []
-        last, size = b"", 0
+        last = b""
+        size = 0
         for number, entry in enumerate(_candidates(self._index, request)):
             if number == _SCANNED_MAX or len(found) >= request.count_max or size >= _PAGE_BYTES:
                 break
@@ -136,7 +144,8 @@ class _IndexedTopic:
 
     def _sweep(self) -> None:
         """Frees the room of some expired messages, which no subscription may ever ask for."""
-        entries, now_ms = list(islice(self._index.entries(self._swept), _SWEPT_MAX)), self._now_ms()
+        entries = list(islice(self._index.entries(self._swept), _SWEPT_MAX))
+        now_ms = self._now_ms()
         self._swept = entries[-1].name if len(entries) == _SWEPT_MAX else b""
         for entry in entries:
             if 0 < entry.expires_at_ms <= now_ms:
@@ -178,7 +187,8 @@ class RetainedLeader:
     async def _read(self, local: LocalReplica, request: ReadRetainedRequest) -> RetainedPage:
         await local.group.read_index()
         # An acknowledged message may lie in or behind the transaction of a publish at QoS 2.
-        machine, end = local.store.machine, local.store.machine.visible_end
+        machine = local.store.machine
+        end = local.store.machine.visible_end
         if not await await_transactions(local.store, lambda: machine.stable_offset < end):
             raise LeaderNotReady("a transaction holds back retained messages")
         topic = self._topics.get(local.group_id)

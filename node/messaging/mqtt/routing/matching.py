@@ -23,10 +23,12 @@ from node.store.metadata.routing.filter_index import FilterKind, Subscriber
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind, StoredExchange
 
 SLICE_QUEUES = 1_000
-_QUEUE_US, _SCAN_US = 30, 100
+_QUEUE_US = 30
+_SCAN_US = 100
 _ITEMS_PER_SLICE = 10  # for the slice itself
 _NAMES_MAX = 4_096
-_ALL_KINDS, _AT_QOS_0 = (FilterKind.SESSION, FilterKind.SHARE), (FilterKind.SHARE,)
+_ALL_KINDS = (FilterKind.SESSION, FilterKind.SHARE)
+_AT_QOS_0 = (FilterKind.SHARE,)
 
 _Filters = tuple[tuple[FilterKind, str], ...]
 _Match = tuple[Subscriber, ...]  # the subscriptions of one queue
@@ -90,7 +92,8 @@ def _routes(namespace: str, matches: Iterable[_Match]) -> dict[_Variant, Route]:
         if qos := max((one.qos for one in match), default=0):
             identifiers = tuple(sorted({one.identifier for one in match if one.identifier}))
             variant = _Variant(qos, any(one.retain_as_published for one in match), identifiers)
-            key, topic_id = match[0].queue_key, match[0].topic_id
+            key = match[0].queue_key
+            topic_id = match[0].topic_id
             queues.setdefault(variant, []).append(RoutedQueue(key, key, topic_id=topic_id))
     exchange = StoredExchange(namespace=namespace, name=DEFAULT_EXCHANGE, kind=ExchangeKind.DIRECT)
     return {variant: Route(exchange, some) for variant, some in queues.items()}
@@ -136,7 +139,8 @@ class SubscriptionMatcher:
 
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
-        self._version = self._cached_items = 0
+        self._version = 0
+        self._cached_items = 0
         self._slices: dict[tuple[str, _Filters], Slice] = {}
         # The same by namespace, topic name, and whether the QoS is above 0.
         self._by_name: dict[tuple[str, str, bool], Slice] = {}
@@ -152,7 +156,8 @@ class SubscriptionMatcher:
 
     def match(self, namespace: str, message: MqttMessage) -> Steps[tuple[Slice, Audience | None]]:
         """Returns the first slice, and the source of the others if it is not the last."""
-        catalog, matched = self._catalog, list[tuple[FilterKind, str]]()
+        catalog = self._catalog
+        matched = list[tuple[FilterKind, str]]()
         searched_version = catalog.version
         for kind in _ALL_KINDS if message.qos else _AT_QOS_0:
             found: list[str] = []
@@ -164,7 +169,8 @@ class SubscriptionMatcher:
             self._cached_items = 0
             self._slices = {}
             self._by_name = {}
-        key, version = (namespace, tuple(matched)), catalog.version
+        key = (namespace, tuple(matched))
+        version = catalog.version
         if (first := self._slices.get(key)) is not None:
             if searched_version == version:
                 if len(self._by_name) >= _NAMES_MAX:

@@ -108,7 +108,8 @@ class SharedSubscriptions:
     ) -> ShareMember:
         """Returns when every node routes to the share. Raises RequestRefused."""
         name = share_name(shared_filter)
-        key, spec = f"{namespace}/{escape(name)}", _spec(split_shared(shared_filter)[1])
+        key = f"{namespace}/{escape(name)}"
+        spec = _spec(split_shared(shared_filter)[1])
         attempts = 0
         while True:
             await self._queues.declare(key, name, spec, call, owner=None, check=self._check)

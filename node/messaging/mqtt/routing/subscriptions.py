@@ -86,7 +86,8 @@ class SessionSubscriptions:
                 after = usage.changed(one.filter, filters.get(one.filter), encoded)
                 refusals[place] = None if after == usage else self._refusal(after)
                 if refusals[place] is None:
-                    usage, filters[one.filter] = after, encoded
+                    usage = after
+                    filters[one.filter] = encoded
 
         for portion in portions(one.filter for one in wanted):
             await self._change(queue, partial(change, portion), fence, call)

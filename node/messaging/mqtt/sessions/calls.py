@@ -40,7 +40,8 @@ from node.store.replica.shared_entries import InstanceCommand
 from node.store.replica.shared_store import SharedStore
 from node.v1 import mqtt_sessions_pb2 as pb
 
-_LANES, _REQUESTS_PER_LANE = 61, 8
+_LANES = 61
+_REQUESTS_PER_LANE = 8
 
 
 class SessionCalls:

@@ -62,7 +62,8 @@ class RecordFeed:
         self._is_behind = True
 
     def close(self) -> None:
-        self._is_open, self.arrived = False, ignore
+        self._is_open = False
+        self.arrived = ignore
         self.records.clear()
         self.free(self._bytes)
 
@@ -88,7 +89,8 @@ class RecordFeed:
             return
         is_node_full = bool(self.records or self._is_behind) and self.context.read_ahead.is_scarce
         if is_node_full and self.records and not room:
-            self._next, self._is_behind = self.records[0][0], True
+            self._next = self.records[0][0]
+            self._is_behind = True
             self.free(sum(buffered_size(record) for _, record in self.records))
             self.records.clear()
         is_wanted = self._bytes < BUFFER_BYTES_MAX // 2 and (room or not is_node_full)
@@ -109,7 +111,8 @@ class RecordFeed:
             self.context.read_ahead.counters.read_ahead_bytes_now += size
 
     async def _fetch(self, records_max: int) -> None:
-        router, operation = self.context.router, self.context.calls.fetch
+        router = self.context.router
+        operation = self.context.calls.fetch
         try:
             async with self.context.turn(self.group_id):
                 if not self._is_open:

@@ -153,7 +153,8 @@ class InFlightWindow:
 
     def stop(self) -> None:
         """Records that were held for sending, but not sent, count as repeats next time."""
-        self._is_sending, self._waiting = False, None
+        self._is_sending = False
+        self._waiting = None
         self._flights.clear()
         self.feed.close()
         self._end_catch_up()
@@ -312,7 +313,8 @@ class InFlightWindow:
     def _send(self, flight: _InFlight, message: MqttMessage, now_ms: int) -> None:
         if flight.step is not _Step.READY:
             return  # The client has acknowledged it without waiting for the repeat.
-        offset, qos = flight.offset, message.qos
+        offset = flight.offset
+        qos = message.qos
         packet_id = flight.packet_id
         is_expired = not flight.is_repeat and message.has_expired(now_ms)
         is_duplicate = qos > 0 and (
@@ -373,7 +375,8 @@ class CatchUp:
         self.release(self._unplaced + sum(count for _, count in self._placed))
 
     async def _place(self) -> None:
-        context, group_id = self.context, self.group_id
+        context = self.context
+        group_id = self.group_id
         while count := self._unplaced:
             try:
                 async with context.turn(group_id):

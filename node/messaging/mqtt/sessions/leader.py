@@ -42,7 +42,8 @@ CHECK_S = 6 * 3600.0
 _FIRST_CHECK_S = 0.25  # after a load, unless a push has answered that by then
 _UNREACHED_MS = 10_000  # A session is parked this long while its node does not answer.
 _PUSH_S = 3.0
-_PUSH_SESSIONS_MAX, _PUSH_BYTES_MAX = 128, 1 << 20
+_PUSH_SESSIONS_MAX = 128
+_PUSH_BYTES_MAX = 1 << 20
 _TIMER_S_MAX = 60.0
 
 RECORDS_MAX = 1_000  # of one read, which also ends after about TURN_BYTES
@@ -163,7 +164,8 @@ class SessionLeader:
     # --- the sessions that are led here ----------------------------------------------------------
 
     def _find(self, group_id: int) -> _LedSession | None:
-        local, led = self._router.led_here(group_id, loads=False), self._led.get(group_id)
+        local = self._router.led_here(group_id, loads=False)
+        led = self._led.get(group_id)
         if led is not None and (led.local is not local or led.term != local.store.leader_term):
             self._forget(led)
             led = None
@@ -246,7 +248,8 @@ class SessionLeader:
             if led.timer_at <= at:
                 return
             led.timer.cancel()
-        led.timer, led.timer_at = self._loop.call_at(at, self._timer_fired, led), at
+        led.timer = self._loop.call_at(at, self._timer_fired, led)
+        led.timer_at = at
 
     def _timer_fired(self, led: _LedSession) -> None:
         led.timer = None
@@ -346,7 +349,8 @@ class SessionLeader:
         return request, sent
 
     def _unsent_records(self, led: _LedSession) -> pb.MqttRecords:
-        local, first = led.local, led.sent_end
+        local = led.local
+        first = led.sent_end
         if not led.is_paused:
             with suppress(StorageError):  # A fetch repairs the damage, or waits for the store.
                 return read_records(local, first, RECORDS_MAX)
@@ -372,7 +376,8 @@ class SessionLeader:
 def read_records(local: LocalReplica, first: int, records_max: int) -> pb.MqttRecords:
     """Reads a session's unsettled records from an offset on. Raises StorageError."""
     machine = local.store.machine
-    state, end = machine.mqtt.state, machine.stable_offset
+    state = machine.mqtt.state
+    end = machine.stable_offset
     found = pb.MqttRecords(group_id=local.group_id, epoch=state.epoch, first=first, end=end)
     queue = machine.queues.get(state.subscription_id)
     if queue is None or (begin := _first_unsettled(queue, first)) >= end:
@@ -399,7 +404,8 @@ def _first_unsettled(queue: Queue, offset: int) -> int:
 
 
 def _add_unsettled(found: pb.MqttRecords, queue: Queue, delivery: Delivery) -> None:
-    batch, base = OpaqueRecordBatch.FromString(delivery.batch), delivery.base_offset
+    batch = OpaqueRecordBatch.FromString(delivery.batch)
+    base = delivery.base_offset
     records = batch.records.records
     if base >= queue.cursor and not (queue.cancelled or batch.offset_deltas):
         found.offsets.extend(range(base, base + len(records)))

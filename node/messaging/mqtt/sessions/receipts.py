@@ -43,7 +43,8 @@ from quorumq.v1.records_pb2 import Record
 
 TRANSACTION_QUEUES_MAX = 256
 _TRANSACTIONS_MAX = 64  # that a node runs at a time
-_BATCH_MESSAGES_MAX, _BATCH_BYTES_MAX = 1_000, 4 << 20
+_BATCH_MESSAGES_MAX = 1_000
+_BATCH_BYTES_MAX = 4 << 20
 _PATIENCE_S = 60.0
 _PRINCIPAL = "$mqtt"
 _PASSING_CAUSES = (
@@ -79,14 +80,16 @@ class ReceiptStore:
     async def store_deduplicated(self, messages: Sequence[RoutedMessage]) -> None:
         """Stores a slice at a time, each with a deadline of its own. A queue that refuses its copy
         does not keep it from the others."""
-        part, count = list[RoutedMessage](), 0
+        part = list[RoutedMessage]()
+        count = 0
         for place, message in enumerate(messages, 1):
             part.append(message)
             count += len(message.route.topic_ids)
             if count >= SLICE_QUEUES or place == len(messages):
                 deadline = Deadline(_PATIENCE_S)
                 await retry(partial(self._store_slice, part, deadline), deadline, on=RequestRefused)
-                part, count = [], 0
+                part = []
+                count = 0
 
     async def _store_slice(self, messages: Sequence[RoutedMessage], deadline: Deadline) -> None:
         for failure in await self._copies.store(messages, deadline):
@@ -103,7 +106,8 @@ class ReceiptStore:
             end=transactions.TRANSACTION_END_COMMIT,
             timeout_ms=int(2_000 * _PATIENCE_S),
         )
-        caller, is_in_doubt = Caller(session_key(_PRINCIPAL, row)), False
+        caller = Caller(session_key(_PRINCIPAL, row))
+        is_in_doubt = False
         while True:
             try:
                 response = await self._steps.transact(
@@ -171,7 +175,8 @@ class Inbox:
         self._store = store
         self._writer = writer
         self._topic_id = topic_id
-        self._epoch, self._count = state.epoch, state.received_count
+        self._epoch = state.epoch
+        self._count = state.received_count
         self._received = set(state.received)
         self._inherited = set(state.received if state.is_inherited else ())
         self._pending: dict[int, asyncio.Future[None]] = {}  # by packet id
@@ -343,7 +348,8 @@ def _split_off_sessions(
     messages: Sequence[RoutedMessage], dedup_id: str
 ) -> tuple[list[RoutedMessage], list[RoutedMessage]]:
     """Returns the copies for sessions, which get the dedup id, and the others."""
-    sessions, others = [], []
+    sessions = []
+    others = []
     for route, data, _ in messages:
         if queues := list(filter(_is_session, route.destinations)):
             # A client that gives up a message may use its packet id for another one.

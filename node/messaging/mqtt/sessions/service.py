@@ -124,7 +124,8 @@ class PersistentSessions:
         Returns None if no session is resumed and none needs to outlive the connection.
         """
         await self._router.ensure_cluster_version(features.MQTT)
-        key, deadline = session_key(namespace, client_id), Deadline(OPEN_S)
+        key = session_key(namespace, client_id)
+        deadline = Deadline(OPEN_S)
         opening = pb.MqttOpening(
             node_id=self._router.node_id, user=user, expiry_s=expiry_s, clean_start=clean_start
         )
@@ -181,7 +182,8 @@ class PersistentSessions:
     async def _queue_for(
         self, key: str, client_id: str, owner: str, *, creates: bool
     ) -> NamedQueue | None:
-        declarations, call = self._declarations, BrokerCall()
+        declarations = self._declarations
+        call = BrokerCall()
         if creates and declarations.directory.get(key) is None:
             spec = session_spec(client_id, owner if self.users.records_owners else None)
             await declarations.declare(key, queue_name(client_id), spec, call, counts_next=True)
@@ -202,7 +204,8 @@ class PersistentSessions:
         deadline: Deadline,
     ) -> PersistentSession | None:
         """Returns None if the session has ended."""
-        group_id, epoch = self._group_id(queue), change.epoch
+        group_id = self._group_id(queue)
+        epoch = change.epoch
         session = PersistentSession(
             self._context,
             queue,

@@ -63,7 +63,8 @@ class PersistentSession:
 
     async def enqueue(self, messages: Sequence[MqttMessage]) -> None:
         """Stores messages for this session alone, before later live ones. Raises RequestRefused."""
-        queue, records = self.queue, list(map(record_of, messages))
+        queue = self.queue
+        records = list(map(record_of, messages))
         encoded = [record.SerializeToString() for record in records]
         await self.context.publisher.room(self.context.router.catalog.topic_by_id(queue.topic_id))
         for outcome in await self.context.publisher.publish(
@@ -95,7 +96,8 @@ class PersistentSession:
     def resume(self, status: pb.MqttSessionStatus) -> None:
         """Continues from the state that the opening has returned."""
         state = status.state
-        self.is_present, self._expiry_s = state.is_resumed, state.expiry_s
+        self.is_present = state.is_resumed
+        self._expiry_s = state.expiry_s
         self.unclean_epoch = state.doubtful_epoch
         self._inbox_state = pb.MqttSessionState(
             received=state.received,
@@ -113,7 +115,8 @@ class PersistentSession:
     def inbox(self) -> Inbox:
         if self._inbox is None:
             state = pb.MqttSessionState.FromString(self._inbox_state)
-            state.epoch, self._inbox_state = self.epoch, b""
+            state.epoch = self.epoch
+            self._inbox_state = b""
             self._inbox = Inbox(
                 self.context, self.receipts, self._writer, self.queue.topic_id, state
             )

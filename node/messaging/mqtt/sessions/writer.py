@@ -142,7 +142,8 @@ class ProgressWriter:
     async def _run(self) -> None:
         try:
             while self._is_due and (report := self._next) is not None and not self.has_ended:
-                self._next, self._is_due = None, False
+                self._next = None
+                self._is_due = False
                 if self._timer is not None:
                     self._timer.cancel()
                     self._timer = None

@@ -52,7 +52,9 @@ _KEPT_BYTES_MAX = 64 << 10
 _SPARED_CURSORS = 4
 _TRUNCATED_PER_TURN = 16
 # These estimate the cost of a delivery, and bound the work of one step.
-_RECORD_US, _HEADER_US, _STEP_US = 25, 2, 2_500
+_RECORD_US = 25
+_HEADER_US = 2
+_STEP_US = 2_500
 
 
 class TopicReader:
@@ -139,7 +141,8 @@ class TopicReaders:
             asyncio.get_running_loop().call_soon(self._turn)
 
     def _turn(self) -> None:
-        self._is_turn_due, spent_us = False, 0
+        self._is_turn_due = False
+        spent_us = 0
         while self._busy and spent_us < _TURN_US:
             spent_us += self._busy.popitem(last=False)[0].work()
         if self.holding:

@@ -260,11 +260,13 @@ class QueueDeclarations:
         topic = self._catalog.topic_by_name(topic_name)
         named = None if topic else named_subscription(self._catalog, namespace_of(key), name)
         if named is not None and not spec.is_stream and spec.may_name(named[0].name):
-            topic, subscription = named[0], named[1].name
+            topic = named[0]
+            subscription = named[1].name
             topic_name = topic.name
         elif topic and spec.spare_topic and settings_of(topic).retention_keeps_backlog:
             # A subscription called `queue` would be a second queue, with the spare topic's name.
-            topic_name, subscription = spec.spare_topic, _SPARE_SUBSCRIPTION
+            topic_name = spec.spare_topic
+            subscription = _SPARE_SUBSCRIPTION
             topic = self._catalog.topic_by_name(topic_name)
         row = self._catalog.subscription_by_name(topic.number, subscription) if topic else None
         if topic is not None and (row is None or spec.is_stream):

@@ -121,7 +121,8 @@ class ReplicatedQueue:
 
     def settings(self) -> pb.QueueInfo:
         """Describes the queue without its counts."""
-        config, catalog = self._row.subscription_config, self._services.router.catalog
+        config = self._row.subscription_config
+        catalog = self._services.router.catalog
         info = pb.QueueInfo(
             name=self.name,
             namespace=namespace_of(self.key),

@@ -114,7 +114,8 @@ class QueueViews:
     async def _count(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
         if self._is_read_only(local) and not (request.is_poll or request.session_id):
             await local.group.read_index()
-            catalog, find = self.router.catalog, self.dispatchers.queue_leader
+            catalog = self.router.catalog
+            find = self.dispatchers.queue_leader
             queue, _ = view_queue(catalog, find, local, request.subscription_id)
             return _stored_counts(local, queue)
         leader = await self._leader(local, request.subscription_id)
@@ -162,7 +163,8 @@ class QueueViews:
         return pb.PurgeQueueResponse(purged_messages=reply.passed_records)
 
     def delete_abandoned(self, local: LocalReplica, leader: QueueLeader) -> None:
-        name, delete = leader.queue.subscription_id, partial(self._delete, local)
+        name = leader.queue.subscription_id
+        delete = partial(self._delete, local)
         self._deletions.start(name, lambda: reap("queue", {name: leader}, delete))
 
     async def _delete(self, local: LocalReplica, leader: QueueLeader) -> None:
@@ -246,7 +248,8 @@ def _leased_to(leader: QueueLeader, consumer: AttachedConsumer) -> int:
 
 async def _may_find_match(leader: QueueLeader, consumer: AttachedConsumer) -> bool:
     """Waits briefly for the scan of the consumer's selector to find a record or to see them all."""
-    targeting, leased = leader.scheduler.targeting, _leased_to(leader, consumer)
+    targeting = leader.scheduler.targeting
+    leased = _leased_to(leader, consumer)
     with suppress(TimeoutError), targeting.searching(consumer.selector, consumer.limits) as scan:
         async with asyncio.timeout(_CATCH_UP_S):
             while not (scan.has_match or leader.has_ended):

@@ -96,7 +96,9 @@ class ReadyMessages:
     """
 
     def __init__(self) -> None:
-        self.body_bytes = self._count = self._stale = 0
+        self.body_bytes = 0
+        self._count = 0
+        self._stale = 0
         self.on_push: Callable[[int, ReadyEntry], None] | None = None
         self._heap: list[tuple[int, ReadyEntry]] = []
         self._arrivals: dict[int, int] = {}  # by priority
@@ -167,7 +169,8 @@ class ReadyMessages:
     def split(self, run: SpilledRun, place: int) -> HeldMessage:
         """Gives one message of a loaded run its own entry, and those behind it another run."""
         assert run.page.entries is not None
-        index, end = run.index + place - run.place, run.index + run.count
+        index = run.index + place - run.place
+        end = run.index + run.count
         _, body_bytes, expires_at = run.page.entries[index]
         message = HeldMessage(b"", place, body_bytes, expires_at, run.page, index, is_ready=True)
         rest = SpilledRun(run.page, index + 1, place + 1, end - index - 1)
@@ -189,7 +192,8 @@ class ReadyMessages:
         self.body_bytes -= message.body_bytes
         self._stale += 1
         if 2 * self._stale > len(self._heap) + _STALE_MAX:
-            self._heap, self._stale = sorted((one.place, one) for one in self._live()), 0
+            self._heap = sorted((one.place, one) for one in self._live())
+            self._stale = 0
 
     def push(self, message: HeldMessage) -> None:
         self._count += 1

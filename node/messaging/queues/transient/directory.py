@@ -27,7 +27,8 @@ REPLY_PREFIX = "amq.rabbitmq.reply-to."
 TEMPORARY_SCHEMES = ("temp-queue://", "temp-topic://")  # of ActiveMQ's temporary destinations
 
 # The lengths differ, so that no reply address can name an exclusive queue.
-_QUEUE_TOKEN_BYTES, _REPLY_TOKEN_BYTES = 12, 16
+_QUEUE_TOKEN_BYTES = 12
+_REPLY_TOKEN_BYTES = 16
 _REPLY_ADDRESS = re.compile(re.escape(REPLY_PREFIX) + r"([0-9]{1,10})\.([0-9a-f]{32})")
 
 

@@ -60,5 +60,6 @@ class TransientEvents:
 
 
 def _deletion(target: TransientTarget, ending: Ending) -> StoredEvent:
-    resource, detail = queue_resource(target.key), _DETAILS[ending]
+    resource = queue_resource(target.key)
+    detail = _DETAILS[ending]
     return StoredEvent(ending.value, resource, target.storage_id, detail=detail, deleted=True)

@@ -75,10 +75,12 @@ class TransientLink(OrderedLink[_Copy, pb.TransientForwardRequest, pb.TransientF
         self, batch: Sequence[_Copy], token: bytes, sequence: int
     ) -> pb.TransientForwardRequest:
         request = pb.TransientForwardRequest(sender_token=token, sequence=sequence)
-        previous = transaction = None
+        previous = None
+        transaction = None
         for copy in batch:
             if copy.data is not previous or copy.transaction != transaction:
-                previous, transaction = copy.data, copy.transaction
+                previous = copy.data
+                transaction = copy.transaction
                 tokens = request.messages.add(record=previous, transaction=transaction).tokens
             tokens.append(copy.target.token)
         return request
@@ -130,9 +132,11 @@ class ForwardingReceiver:
     def _accept(self, request: pb.TransientForwardRequest) -> pb.TransientForwardResponse:
         if (first := self._answers.repeated(request.sender_token, request.sequence)) is not None:
             return first
-        response, position = pb.TransientForwardResponse(), 0
+        response = pb.TransientForwardResponse()
+        position = 0
         for message in request.messages:
-            data, transaction = message.record, message.transaction
+            data = message.record
+            transaction = message.transaction
             for token in message.tokens:
                 if (refused := self._enqueue(token, data, transaction)) is not None:
                     response.refusals[position].CopyFrom(refused.error)

@@ -27,7 +27,8 @@ PREPARED_BYTES_MAX = 256 << 20
 # The node that serves a transaction has this long to report its outcome.
 _REPORT_S = 1.0
 _ATTEMPT_S = 2.0
-_COPIES_PER_TURN, _BYTES_PER_TURN = 500, 4 << 20
+_COPIES_PER_TURN = 500
+_BYTES_PER_TURN = 4 << 20
 
 
 @dataclass(slots=True)

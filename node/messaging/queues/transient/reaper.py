@@ -90,7 +90,8 @@ class TransientReaper:
             targets = self.directory.all()
             dead = set(filter(self.is_dead, {target.node_id for target in targets}))
             # A leader that was cut off itself until a moment ago needs time to hear the others.
-            gone, suspects = dead & suspects, dead
+            gone = dead & suspects
+            suspects = dead
             for node_id in sorted(gone):
                 logger.warning("deleting the exclusive queues of node %d, which is gone", node_id)
             abandoned = [target for target in targets if target.node_id in gone]

@@ -283,7 +283,8 @@ class TransientQueues:
         if len(self._declared.queues) + self._declared.pending >= NODE_QUEUES_MAX:
             text = f"this node has {NODE_QUEUES_MAX} exclusive queues, the maximum"
             raise RequestRefused("QUOTA", text, limit=("transient_queues", NODE_QUEUES_MAX))
-        node_id, token = self._cluster.node_id, directory.new_token()
+        node_id = self._cluster.node_id
+        token = directory.new_token()
         target = TransientTarget(
             name=name,
             key=key,

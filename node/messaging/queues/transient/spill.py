@@ -79,7 +79,9 @@ class SpillStore:
         self._counters = counters
         self._tasks = tasks
         self._numbers = count()
-        self._open, self._unwritten, self._cached = _PageSet(), _PageSet(), _PageSet()
+        self._open = _PageSet()
+        self._unwritten = _PageSet()
+        self._cached = _PageSet()
         self._wanted: dict[SpillPage, Callable[[], None]] = {}
         self._garbage: list[int] = []
         self._paused: list[Callable[[], None]] = []
@@ -176,7 +178,8 @@ class SpillStore:
         used_bytes = self._counters.transient_spilled_bytes_now + size
         room_bytes = self._files.room_bytes - self._open.size - self._unwritten.size - size
         if account.used_bytes + size > self.queue_bytes_max:
-            text, limit = "the queue is full", ("transient_queue_bytes", self.queue_bytes_max)
+            text = "the queue is full"
+            limit = ("transient_queue_bytes", self.queue_bytes_max)
         elif used_bytes > self.node_bytes_max:
             text = "the exclusive queues of the queue's node are full"
             limit = "transient_node_bytes", self.node_bytes_max
@@ -240,7 +243,8 @@ class SpillStore:
             return
         self._is_stalled = False
         if self._unwritten.discard(page):
-            page.has_file, page.entries = True, None
+            page.has_file = True
+            page.entries = None
         else:
             self._garbage.append(page.number)
 

@@ -97,7 +97,8 @@ class TargetedConsumers:
         was_active = self._active() is self._consumers[receiver]
         consumer = self._consumers.pop(receiver)
         self._turns.remove(consumer)
-        consumer.entries, consumer.runs = None, set()
+        consumer.entries = None
+        consumer.runs = set()
         if was_active and consumer.takes_over and consumer.unsettled:
             self._leaving = consumer
         self._release_groups(lambda owner: owner is consumer)
@@ -225,7 +226,8 @@ class TargetedConsumers:
             consumer.runs = {one for _, one in entries if isinstance(one, SpilledRun)}
             self._work.spend(len(entries) // 16)
         self._equalities.trim(len(self._ready))
-        block, excluded = None, 0
+        block = None
+        excluded = 0
         while entries and not self.is_out_of_time:
             place, entry = entries[0]
             page = entry.page

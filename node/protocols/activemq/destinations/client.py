@@ -128,7 +128,8 @@ class Client:
 
         Raises ACKNOWLEDGEMENT_LOST if one of those settlements came too late.
         """
-        sent, settled = self._sender.progress.so_far(), self._settlements.flush()
+        sent = self._sender.progress.so_far()
+        settled = self._settlements.flush()
         return sent if settled is None else _flushed(sent, settled)
 
     async def prepare_producer(self, destination: Destination) -> None:
@@ -218,7 +219,8 @@ class Client:
             yield from subscription.states()
 
     def _durable(self, options: SubscribeOptions, selector: Selector | None) -> Subscriber:
-        members, name = members_of(options.destination), options.durable_name
+        members = members_of(options.destination)
+        name = options.durable_name
         if any(member.kind is not Kind.TOPIC or member.is_advisory for member in members):
             text = "only a topic can have a durable subscriber, and no temporary or advisory one"
             raise DestinationError(Problem.INVALID_DESTINATION, text)

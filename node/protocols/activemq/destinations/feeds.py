@@ -145,7 +145,8 @@ class Feed:
         self._skipped: list[tuple[Any, bool]] = []  # receipts, and whether they have expired
 
     def attached(self, consumption: Attachment) -> None:
-        self._consumption, self.source = consumption, consumption.source
+        self._consumption = consumption
+        self.source = consumption.source
 
     def can_reject(self) -> bool:
         """Returns False during an upgrade, if the queue's leader might drop a rejected message."""

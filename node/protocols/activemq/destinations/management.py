@@ -27,7 +27,8 @@ from quorumq.v1.queues_pb2 import ListQueuesRequest
 from quorumq.v1.records_pb2 import Record
 
 _ACTION = "AMQ_SCHEDULER_ACTION"
-_START, _END = "ACTION_START_TIME", "ACTION_END_TIME"
+_START = "ACTION_START_TIME"
+_END = "ACTION_END_TIME"
 
 
 class _Job(NamedTuple):
@@ -44,7 +45,8 @@ async def manage(
     request: Message, parts: ClientParts, send: Callable[[Message], Awaitable[None]]
 ) -> None:
     """Ignores an unknown action, as ActiveMQ does. Raises DestinationError and RequestRefused."""
-    action, job_id = request.properties.get(_ACTION), request.properties.get(JOB_ID)
+    action = request.properties.get(_ACTION)
+    job_id = request.properties.get(JOB_ID)
     if action == "REMOVE" and isinstance(job_id, str):
         await _remove(job_id, parts)
     elif action == "REMOVEALL":
@@ -81,7 +83,8 @@ async def _remove(job_id: str, parts: ClientParts) -> None:
 
 
 async def _jobs_within(request: Message, parts: ClientParts) -> AsyncIterator[_Job]:
-    start, end = integer_property(request, _START), integer_property(request, _END)
+    start = integer_property(request, _START)
+    end = integer_property(request, _END)
     for jobs in (_schedules(parts), _delayed_messages(parts, None)):
         async for job in jobs:
             if start is None or end is None or start <= job.due_at_ms <= end:
@@ -89,7 +92,8 @@ async def _jobs_within(request: Message, parts: ClientParts) -> AsyncIterator[_J
 
 
 async def _schedules(parts: ClientParts) -> AsyncIterator[_Job]:
-    api, request = parts.api.schedules, schedules_pb2.ListSchedulesRequest(with_records=True)
+    api = parts.api.schedules
+    request = schedules_pb2.ListSchedulesRequest(with_records=True)
     async for page in parts.pages(api.list_schedules, request):
         for one in page.schedules:
             destination = _topic_named(one.topic)
@@ -130,7 +134,8 @@ def _topic_named(full_name: str) -> Destination:
 
 
 async def _queues_with_delays(parts: ClientParts) -> AsyncIterator[NamedQueue]:
-    api, request = parts.api.destinations, ListQueuesRequest(with_counts=True)
+    api = parts.api.destinations
+    request = ListQueuesRequest(with_counts=True)
     async for page in parts.pages(parts.api.queues.list_queues, request):
         for info in page.queues:
             may_have_some = info.delayed_messages or not info.HasField("delayed_messages")

@@ -28,8 +28,10 @@ from node.protocols.amqp10.conversion import stored
 from quorumq.v1.records_pb2 import Record
 
 JOB_ID = "scheduledJobId"
-DELAY, PERIOD = "AMQ_SCHEDULED_DELAY", "AMQ_SCHEDULED_PERIOD"
-REPEAT, CRON = "AMQ_SCHEDULED_REPEAT", "AMQ_SCHEDULED_CRON"
+DELAY = "AMQ_SCHEDULED_DELAY"
+PERIOD = "AMQ_SCHEDULED_PERIOD"
+REPEAT = "AMQ_SCHEDULED_REPEAT"
+CRON = "AMQ_SCHEDULED_CRON"
 REPORT_TYPE = "Advisory"  # of the messages that describe a job to a browsing client
 TEXT_TYPES = ("text/", "application/json", "application/xml")
 
@@ -60,7 +62,8 @@ class _Details(NamedTuple):
 
 def record_of(message: Message, destination: Destination) -> Record:
     """Returns the copy for one destination of the message. Raises DestinationError."""
-    properties, nested = message.properties, []
+    properties = message.properties
+    nested = []
     if properties:
         nested = [name for name, value in properties.items() if type(value) is Nested]
     original = message.original_destination
@@ -113,7 +116,8 @@ def message_of(record: Record, destination: Destination, *, is_due: bool = True)
     The id is empty unless the record has one. A scheduled message that `is_due` loses its timing.
     """
     fields = read_fields(record)
-    data, properties = fields.adapter_data, fields.properties
+    data = fields.adapter_data
+    properties = fields.properties
     details = (_cached_details if len(data) <= _CACHED_BYTES_MAX else _parsed_details)(data)
     body = record.value
     message = Message(
@@ -170,13 +174,15 @@ def _describe_occurrence(message: Message, record: Record) -> None:
     if is_recurring and isinstance(number, int) and number > 0:
         message.message_id = generated_id(str(job), 0, number)
     if record.ttl_ms and isinstance(due_ms, int) and 0 < due_ms <= NUMBER_MAX:
-        message.timestamp_ms, message.expires_at_ms = due_ms, due_ms + record.ttl_ms
+        message.timestamp_ms = due_ms
+        message.expires_at_ms = due_ms + record.ttl_ms
 
 
 def _describe_death(message: Message, record: Record, details: _Details) -> None:
     if (history := deaths_of(record)) is None:
         return
-    properties, death = message.properties, history.deaths[0]
+    properties = message.properties
+    death = history.deaths[0]
     del properties[DEATHS_HEADER]
     if death.queue.startswith(_TEMPORARY_PREFIX):
         message.original_destination = parse_destination(death.queue)

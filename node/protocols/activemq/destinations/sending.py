@@ -39,7 +39,9 @@ from quorumq.v1.schedules_pb2 import CreateScheduleRequest
 SendListener = Callable[[DestinationError | None], None]
 
 # These bound the copies of one turn. Each copy and each property is as costly as this many bytes.
-_COPIED_BYTES_MAX, _COPY_BYTES, _PROPERTY_BYTES = 4 << 20, 16 << 10, 1 << 10
+_COPIED_BYTES_MAX = 4 << 20
+_COPY_BYTES = 16 << 10
+_PROPERTY_BYTES = 1 << 10
 
 
 class Send(NamedTuple):
@@ -85,7 +87,8 @@ class Sender:
 
     def send(self, send: Send) -> Awaitable[None] | None:
         """The caller must await a result that is not None before its next message."""
-        publisher, message = self._publisher, send.message
+        publisher = self._publisher
+        message = send.message
         if publisher is None or not (publisher.batch or publisher.has_room):
             return self._send_slowly(send)
         try:
@@ -111,7 +114,8 @@ class Sender:
 
     async def commit(self, transaction: Transaction, acks: list[AckRequest]) -> None:
         """Stores a transaction's messages, schedules and acknowledgements, or none of them."""
-        parts, messages = self._parts, transaction.buffer.messages
+        parts = self._parts
+        messages = transaction.buffer.messages
         if not (messages or acks or transaction.schedules):
             return
         publisher = await self.publisher()

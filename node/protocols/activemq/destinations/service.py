@@ -36,7 +36,8 @@ class Destinations:
     ) -> Client:
         """Serves a connection that has logged in. Its id is unique in the cluster, except that a
         client which fails over keeps it. After `on_lost`, the adapter must close the connection."""
-        context, api = new_context(), self._api
+        context = new_context()
+        api = self._api
         owner = api.queues.new_owner(
             lambda why: on_lost(DestinationError(Problem.UNAVAILABLE, why))
         )

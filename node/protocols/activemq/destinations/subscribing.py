@@ -160,7 +160,8 @@ class FeedAttacher:
                 yield _FeedTarget(queue, Destination(Kind.TOPIC, name), name in durable.topics)
 
     def _of(self, member: Destination) -> Iterator[_FeedTarget]:
-        namespace, directory = self.parts.namespace, self._directory
+        namespace = self.parts.namespace
+        directory = self._directory
         if member.kind is Kind.TOPIC and member.is_pattern:
             for name, topic in directory.topics(namespace, member.name):
                 yield _FeedTarget(topic, Destination(Kind.TOPIC, name), False)
@@ -221,7 +222,8 @@ class FeedAttacher:
         self._last_old_topic = last_topic
 
     async def _attach(self, wanted: _FeedTarget, context: RequestContext) -> None:
-        feed, storage = Feed(self.subscription, _origin(wanted), self.parts), wanted.storage
+        feed = Feed(self.subscription, _origin(wanted), self.parts)
+        storage = wanted.storage
         if isinstance(storage, NamedQueue) and storage.is_stream:
             consumption = await self.parts.api.consuming.consume(
                 self._api.handle(storage),
@@ -262,7 +264,8 @@ class FeedAttacher:
             self.subscription.on_stop.append(partial(topic.unsubscribe, queue))
         origin = FeedOrigin(queue.storage_id, member, True, queue=str(member))
         feed = Feed(self.subscription, origin, self.parts)
-        feed.checks_expiry, feed.keeps_rejected = True, lambda: member.is_topic
+        feed.checks_expiry = True
+        feed.keeps_rejected = lambda: member.is_topic
         consumption = await self.parts.api.consuming.consume(
             queue,
             feed,

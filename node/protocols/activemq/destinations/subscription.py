@@ -32,7 +32,8 @@ from node.protocols.activemq.destinations.transactions import Held, OpenTransact
 from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
 UNACKNOWLEDGED_MAX = 100_000
-_DRAIN_S, _DRAIN_ATTEMPTS = 0.25, 8
+_DRAIN_S = 0.25
+_DRAIN_ATTEMPTS = 8
 _FIRST_DELIVERY_S = 1.0
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND")
 
@@ -248,7 +249,8 @@ class Subscription:
         limit = UNACKNOWLEDGED_MAX
         if self.prefetch is not None and not self.options.is_auto_ack:
             limit = min(limit, self.prefetch)
-        room, wanted = limit - len(self._ledger.outstanding), self.receiver.room()
+        room = limit - len(self._ledger.outstanding)
+        wanted = self.receiver.room()
         if wanted < room:  # This runs for each message, and min() takes longer.
             room = wanted
         return room if room > 0 else 0

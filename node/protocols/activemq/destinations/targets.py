@@ -65,16 +65,20 @@ class SendTargets:
     def __init__(self, api: DestinationApi, work: PacedWork) -> None:
         self._work = work
         self._api = api
-        self._version, self._is_cut_off = 0, False
+        self._version = 0
+        self._is_cut_off = False
         # What a pattern stands for depends on the caller, who is then part of the key.
         self._cached: dict[tuple[str, Destination, Principal | None], tuple[Copy, ...]] = {}
 
     def known(self, destination: Destination, context: RequestContext) -> tuple[Copy, ...] | None:
         """Returns the copies by this node's catalog, or None if the caller has to use `open`."""
-        api, namespace, cached = self._api, context.namespace, self._cached
+        api = self._api
+        namespace = context.namespace
+        cached = self._cached
         is_stale = self._version != api.version or self._is_cut_off != api.barrier.is_cut_off
         if is_stale or len(cached) > _CACHED_MAX:
-            self._version, self._is_cut_off = api.version, api.barrier.is_cut_off
+            self._version = api.version
+            self._is_cut_off = api.barrier.is_cut_off
             cached.clear()
         if self._is_cut_off and any(one.is_pattern for one in members_of(destination)):
             return None  # It may match destinations that this node does not know.
@@ -124,7 +128,8 @@ class SendTargets:
         *,
         is_open: bool,
     ) -> tuple[Copy, ...] | None:
-        namespace, copies = context.namespace, []
+        namespace = context.namespace
+        copies = []
         for member in members:
             if (copy := self._copy(namespace, member, is_open=is_open)) is None:
                 return None
@@ -190,7 +195,8 @@ class SendTargets:
         if member.kind is Kind.TOPIC:
             await self._api.open_topic(member.name, context)
             return
-        name, subscriber = self._queue_name(context.namespace, member), virtual_subscriber(member)
+        name = self._queue_name(context.namespace, member)
+        subscriber = virtual_subscriber(member)
         await self._api.open_queue(name, context, None if subscriber else new_queue)
         if subscriber is not None:
             with ignoring("PERMISSION_DENIED"):  # In that case, its first consumer subscribes.

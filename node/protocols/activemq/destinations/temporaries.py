@@ -84,7 +84,8 @@ class TemporaryWatch:
         self._listeners.pop(key, None)
         if not self._listeners and self._stop is not None:
             self._stop()
-            self._stop, self._names = None, {}
+            self._stop = None
+            self._names = {}
 
     def _compare(self) -> None:
         names = self._api.directory.temporary_names(self._namespace)

@@ -77,7 +77,8 @@ class TemporaryAdvisories:
         message = Message(_TOPICS[destination.kind], None, BodyType.NONE, type="Advisory")
         message.is_persistent = False
         name = f"ID:quorumq-advisory-{self._link.since_ms}:0:0:{self._sequence}"
-        message_id, change = wire_identity(name, 0), _change_bytes(destination, exists)
+        message_id = wire_identity(name, 0)
+        change = _change_bytes(destination, exists)
         steps = dispatch_steps(self._consumer, message, message_id, 0, 0, structure=change)
         self._link.output.send(completed(steps))
 

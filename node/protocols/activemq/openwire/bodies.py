@@ -25,9 +25,11 @@ BODY_TYPES = {
 }
 # This is the `extra` of a message whose opaque body is compressed. It is stored.
 _COMPRESSED = b"z"
-_TEXT, _BYTES = BodyType.TEXT, BodyType.BYTES
+_TEXT = BodyType.TEXT
+_BYTES = BodyType.BYTES
 _QUICK_BYTES = 1_024
-_INFLATED_PIECE_BYTES, _INFLATING_US = 64 << 10, 250
+_INFLATED_PIECE_BYTES = 64 << 10
+_INFLATING_US = 250
 
 
 def is_quick(message: Message, content: bytes, is_compressed: bool) -> bool:
@@ -44,7 +46,8 @@ def set_body(message: Message, content: bytes, is_compressed: bool) -> None:
     elif is_compressed and message.body_type in (_TEXT, _BYTES):
         completed(body_steps(message, content, is_compressed))
     else:
-        message.body, message.extra = content, _COMPRESSED if is_compressed else b""
+        message.body = content
+        message.extra = _COMPRESSED if is_compressed else b""
 
 
 def body_steps(message: Message, content: bytes, is_compressed: bool) -> Steps[None]:
@@ -87,7 +90,8 @@ def is_compressed_body(message: Message) -> bool:
 
 
 def _has_text(content: bytes) -> bool:
-    size, following = int.from_bytes(content[:4], signed=True), max(len(content) - 4, 0)
+    size = int.from_bytes(content[:4], signed=True)
+    following = max(len(content) - 4, 0)
     if size >= 0 and size != following:
         raise bad_message(f"a text of {size} bytes is announced, but {following} follow")
     return size >= 0
@@ -102,7 +106,8 @@ def _standard(text: bytes) -> bytes:
 
 def _inflated_bytes(content: bytes) -> Steps[bytes]:
     """The size comes first. The client may have compressed the unused end of its buffer too."""
-    size, inflated = int.from_bytes(content[:4]), b"".join((yield from _inflated(content, 4)))
+    size = int.from_bytes(content[:4])
+    inflated = b"".join((yield from _inflated(content, 4)))
     if size > len(inflated):
         raise bad_message(f"a body of {size} bytes is announced, but it has {len(inflated)}")
     return inflated[:size]
@@ -115,7 +120,8 @@ def _inflated(data: bytes, start: int = 0) -> Steps[list[bytes]]:
     size = 0
     while True:
         if not (compressed := inflater.unconsumed_tail):
-            compressed, start = data[start : start + PIECE_BYTES], start + PIECE_BYTES
+            compressed = data[start : start + PIECE_BYTES]
+            start = start + PIECE_BYTES
         try:
             pieces.append(piece := inflater.decompress(compressed, _INFLATED_PIECE_BYTES))
         except zlib.error:

@@ -16,7 +16,8 @@ Magic = Annotated[bytes, "magic"]
 
 MAGIC = b"ActiveMQ"
 # These stand for a sequence number in RemoveInfo.
-NONE_DELIVERED, DELIVERED_UNKNOWN = -1, -2
+NONE_DELIVERED = -1
+DELIVERED_UNKNOWN = -2
 
 
 class AckType(IntEnum):

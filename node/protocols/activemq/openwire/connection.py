@@ -54,7 +54,8 @@ _EVICTION_S = 2.0
 _CONCURRENT_MAX = 1_000
 _TRANSPORT_BYTES_HIGH = 64 << 10
 _COMMAND_WORK = 4
-_BLOCKING, _CONCURRENT = "blocking", "concurrent"
+_BLOCKING = "blocking"
+_CONCURRENT = "concurrent"
 _KEEP_ALIVE = encode_frame(c.KeepAliveInfo())
 _ACK = c.MessageAck.TYPE
 

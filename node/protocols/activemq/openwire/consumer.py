@@ -42,9 +42,11 @@ class WireConsumer:
         held: HeldMessages,
         advisories: Iterable[TemporaryAdvisories],
     ) -> None:
-        self.info, self.held = info, held
+        self.info = info
+        self.held = held
         self.set_prefetch(info.prefetch)
-        self._link, self._advisories = link, advisories
+        self._link = link
+        self._advisories = advisories
         self._id = write_nested(info.consumer)
         self._groups: OrderedDict[bytes, bool] = OrderedDict()
         self._is_pulling = False
@@ -101,7 +103,8 @@ class WireConsumer:
         """Returns JMSXGroupFirstForConsumer. A negative sequence number closes the group."""
         if message.destination.is_topic or self.info.is_browser:
             return False
-        key, groups = (message.destination, (message.group_id or "")[:UTF_BYTES_MAX]), self._groups
+        key = (message.destination, (message.group_id or "")[:UTF_BYTES_MAX])
+        groups = self._groups
         digest = hashlib.blake2b(repr(key).encode(), digest_size=8).digest()  # Ids may be long.
         is_known = groups.pop(digest, False)
         if message.group_sequence >= 0:
@@ -126,7 +129,8 @@ class WireConsumer:
         if message.reply_to is not None and message.reply_to.is_temporary:
             for advisories in self._advisories:
                 advisories.presume(message.reply_to)
-        message_id, link = wire_identity(message.message_id, tag), self._link
+        message_id = wire_identity(message.message_id, tag)
+        link = self._link
         self.held.add(tag, message_id[1])
         link.activity.delivered += 1
         is_first = message.group_id is not None and self._begins_group(message)

@@ -85,7 +85,8 @@ class Consuming:
 
     async def _open(self, info: c.OpenConsumer) -> WireConsumer | None:
         """Accepts a consumer that exists, which a client repeats if it fails over meanwhile."""
-        key, destination = _key_of(info.consumer), required_destination(info.destination)
+        key = _key_of(info.consumer)
+        destination = required_destination(info.destination)
         if info.is_network or info.bridge_filter is not None:
             raise unsupported("networks of brokers")
         if key in self.consumers or key in self._advisories:

@@ -25,7 +25,8 @@ class Conversation:
     """
 
     def __init__(self, link: Link, client: Client, peer: Peer) -> None:
-        self.client, self.peer = client, peer
+        self.client = client
+        self.peer = peer
         self.transactions = Transactions(link, client, peer)
         self.producing = Producing(link, client, peer, self.transactions)
         self.consuming = Consuming(link, client, peer, self.transactions, self._claim_client_id)

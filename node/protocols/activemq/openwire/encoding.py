@@ -12,13 +12,19 @@ from typing import Any
 from node.protocols.activemq.openwire.errors import MalformedFrame
 from node.protocols.activemq.openwire.java_text import decode_java, encode_java
 
-BOOL, BYTE, SHORT, USHORT = Struct(">?"), Struct(">b"), Struct(">h"), Struct(">H")
-INT, LONG = Struct(">i"), Struct(">q")
+BOOL = Struct(">?")
+BYTE = Struct(">b")
+SHORT = Struct(">h")
+USHORT = Struct(">H")
+INT = Struct(">i")
+LONG = Struct(">q")
 NULL = b"\0"
 UTF_BYTES_MAX = 0xFFFF
 # These bound the work for one frame. The first counts the strings that are not standard UTF-8.
-JAVA_BYTES_MAX, STRUCTURES_MAX = 64 << 10, 1_000
-_PRESENT_TEXT, _PRESENT_BYTES = Struct(">?H"), Struct(">?i")
+JAVA_BYTES_MAX = 64 << 10
+STRUCTURES_MAX = 1_000
+_PRESENT_TEXT = Struct(">?H")
+_PRESENT_BYTES = Struct(">?i")
 
 
 class WireReader:
@@ -27,11 +33,14 @@ class WireReader:
     __slots__ = ("at", "data", "java_bytes_left", "structures_left")
 
     def __init__(self, data: bytes, at: int = 0) -> None:
-        self.data, self.at = data, at
-        self.java_bytes_left, self.structures_left = JAVA_BYTES_MAX, STRUCTURES_MAX
+        self.data = data
+        self.at = at
+        self.java_bytes_left = JAVA_BYTES_MAX
+        self.structures_left = STRUCTURES_MAX
 
     def take(self, size: int) -> bytes:
-        start, end = self.at, self.at + size
+        start = self.at
+        end = self.at + size
         if size < 0 or end > len(self.data):
             raise MalformedFrame("a value extends beyond its frame")
         self.at = end

@@ -32,7 +32,8 @@ class FrameInput(FrameBuffer):
         super().__init__()
         self.is_trusted = False  # Larger frames are allowed after the login.
         self.work_left = _WORK_PER_TURN  # A handler subtracts from this after costly work.
-        self._take, self._refuse = take, refuse
+        self._take = take
+        self._refuse = refuse
         self._reserved = 0  # the memory that the port has reserved for the incomplete frame
 
     def _take_frames(self, data: bytes, at: int, intake: Intake) -> tuple[int, bool]:
@@ -53,7 +54,8 @@ class FrameInput(FrameBuffer):
                 if end - start < _SKIPPED_HEAD_BYTES:
                     self._needed = 4 + _SKIPPED_HEAD_BYTES
                     break
-                at, self._skipping = min(stop, end), max(stop - end, 0)
+                at = min(stop, end)
+                self._skipping = max(stop - end, 0)
                 self._refuse(data[start : start + _SKIPPED_HEAD_BYTES], size)
                 continue
             if stop > end:

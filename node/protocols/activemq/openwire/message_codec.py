@@ -43,10 +43,13 @@ from node.protocols.activemq.openwire.primitive_maps import map_pieces
 
 COMMAND_HEAD = Struct(">xi?")  # the type, the command's id, and whether it wants a response
 _HEAD_AT = COMMAND_HEAD.size
-_HEADS_MAX, _HEAD_BYTES_MAX, _HEAD_SIZES_MAX = 128, 1_024, 4
+_HEADS_MAX = 128
+_HEAD_BYTES_MAX = 1_024
+_HEAD_SIZES_MAX = 4
 _DELIVERY = Struct(">?qb")  # persistence, expiration and priority
 _LONG_MAX = (1 << 63) - 1
-_ID_START, _PRODUCER_START = b"\x01\x6e", b"\x01\x7b\x01"
+_ID_START = b"\x01\x6e"
+_PRODUCER_START = b"\x01\x7b\x01"
 _WIRE_TYPES = {body_type: bytes([1, number]) for number, body_type in BODY_TYPES.items()}
 # The fields from `structure` on have this size if none of them is present, and most never are.
 _PLAIN_TAIL_BYTES = 37
@@ -74,7 +77,8 @@ class HeadCache(Generic[H]):
             if (head := self._heads.get(frame[_HEAD_AT:end])) is not None and end <= len(frame):
                 return head, end
         reader = WireReader(frame, _HEAD_AT)
-        head, end = self._decode(reader), reader.at
+        head = self._decode(reader)
+        end = reader.at
         if end <= _HEAD_BYTES_MAX:
             if len(self._heads) >= _HEADS_MAX:
                 self._heads.clear()
@@ -125,7 +129,8 @@ def read_message(
         else:
             read_nested(reader, c.TransactionId)
             message.group_id, message.group_sequence = reader.text(), reader.number(INT)
-            message.correlation_id, at = reader.text(), reader.at
+            message.correlation_id = reader.text()
+            at = reader.at
         delivery = _DELIVERY.unpack_from(frame, at)
         message.is_persistent, message.expires_at_ms, message.priority = delivery
         if frame[at + 10]:
@@ -140,7 +145,8 @@ def read_message(
             message.type = reader.utf()
     except (struct.error, IndexError):
         raise MalformedFrame("a message ends early") from None
-    content, properties = reader.byte_array(), reader.byte_array()
+    content = reader.byte_array()
+    properties = reader.byte_array()
     if len(frame) - reader.at == _PLAIN_TAIL_BYTES:
         nested, is_compressed, path, user, cluster = _PLAIN_TAIL.unpack_from(frame, reader.at)
         if not (nested or path or user or cluster):
@@ -207,7 +213,8 @@ def dispatch_steps(
         properties = _byte_array((yield from map_pieces(message.properties)))
     text, identity = message_id
     count = INT.pack(redeliveries)
-    original, reply_to = message.original_destination, message.reply_to
+    original = message.original_destination
+    reply_to = message.reply_to
     group_id, correlation_id = message.group_id, message.correlation_id
     rest = b"".join(
         (

@@ -13,11 +13,13 @@ from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.errors import MalformedFrame
 from node.protocols.activemq.openwire.primitive_maps import read_map, write_map
 
-VERSION_MIN, VERSION_MAX = 10, 12
+VERSION_MIN = 10
+VERSION_MAX = 12
 # The client refuses to send or to receive a larger frame. This is the value in ActiveMQ's own
 # configuration. The node skips a message that is below it but too large to store.
 ANNOUNCED_FRAME_BYTES_MAX = 100 << 20
-INACTIVITY_MS_MIN, INACTIVITY_MS_MAX = 200, 30_000
+INACTIVITY_MS_MIN = 200
+INACTIVITY_MS_MAX = 30_000
 _JAKARTA_SINCE = 6
 
 

@@ -39,7 +39,13 @@ PROPERTIES_BYTES_MAX = 1 << 20
 VALUES_MAX = 10_000  # This includes the elements of nested maps and lists.
 NESTING_MAX = 16
 
-_NULL, _CHAR, _STRING, _BYTES, _MAP, _LIST, _BIG_STRING = 0, 3, 9, 10, 11, 12, 13
+_NULL = 0
+_CHAR = 3
+_STRING = 9
+_BYTES = 10
+_MAP = 11
+_LIST = 12
+_BIG_STRING = 13
 _NUMBERS: dict[int, tuple[Struct, type]] = {
     1: (BOOL, bool),
     2: (BYTE, JavaByte),
@@ -51,7 +57,9 @@ _NUMBERS: dict[int, tuple[Struct, type]] = {
 }
 _TAGS = {kind: (bytes([tag]), layout) for tag, (layout, kind) in _NUMBERS.items()}
 _SHORT_STRING_BYTES_MAX = 8_190
-_STEP_BYTES, _STEP_US, _VALUE_US_MAX = 2_048, 500, 30_000
+_STEP_BYTES = 2_048
+_STEP_US = 500
+_VALUE_US_MAX = 30_000
 
 
 class _MapReader(WireReader):
@@ -120,7 +128,8 @@ def read_body(data: bytes, *, is_map: bool) -> object:
 
     Raises MalformedFrame.
     """
-    reader, values = _MapReader(data), list[object]()
+    reader = _MapReader(data)
+    values = list[object]()
     while reader.at < len(data) and not (is_map and values) and len(values) < VALUES_MAX:
         values.append(reader.expanded(_MAP if is_map else reader.take(1)[0]))
     if not values or reader.at < len(data):
@@ -172,7 +181,8 @@ def map_steps(data: bytes) -> Steps[dict[str, PropertyValue]]:
     """Leaves a nested map or list encoded. Raises MalformedFrame."""
     if len(data) > PROPERTIES_BYTES_MAX:
         raise MalformedFrame(f"a map exceeds {PROPERTIES_BYTES_MAX} bytes")
-    reader, counted = _MapReader(data), 0
+    reader = _MapReader(data)
+    counted = 0
     values: dict[str, PropertyValue] = {}
     for _ in range(reader.count()):
         name = reader.utf()
@@ -207,9 +217,11 @@ def write_map(values: Mapping[str, PropertyValue]) -> bytes:
 
 
 def map_pieces(values: Mapping[str, PropertyValue]) -> Steps[list[bytes]]:
-    parts, spent_us = [INT.pack(len(values))], 0
+    parts = [INT.pack(len(values))]
+    spent_us = 0
     for name, value in values.items():
-        encoded, data = utf_bytes(name), _value_bytes(value)
+        encoded = utf_bytes(name)
+        data = _value_bytes(value)
         parts += USHORT.pack(len(encoded)), encoded, data
         spent_us += 2 + len(encoded) // 16 + len(data) // (1 if type(value) is Nested else 200)
         if spent_us >= _STEP_US:

@@ -58,7 +58,8 @@ class Answer:
 
     def finish(self, error: Failure | None = None) -> None:
         if not self.is_done:
-            self.is_done, self.error = True, error
+            self.is_done = True
+            self.error = error
             self._answers.send_finished()
 
     @property
@@ -76,7 +77,8 @@ class Answers:
         self._connection = connection
         self._tasks = tasks
         self._waiting: deque[Answer] = deque()
-        self._settlements = self._durable_settlements = 0
+        self._settlements = 0
+        self._durable_settlements = 0
         self._flushing: asyncio.Task[None] | None = None
         self._has_ended = False
         # The receipt of DISCONNECT is left to the connection, which first closes its session.
@@ -104,7 +106,8 @@ class Answers:
             self._flushing.cancel()
 
     def send_finished(self) -> None:
-        waiting, connection = self._waiting, self._connection
+        waiting = self._waiting
+        connection = self._connection
         while waiting and (answer := waiting[0]).is_done:
             if answer.error is None and answer.settlements > self._durable_settlements:
                 self._flushing = self._flushing or self._tasks.start(self._flush(), name="flush")
@@ -135,7 +138,8 @@ class Answers:
                 failure_of(failure), self._waiting[0].receipt, is_fatal=True
             )
         else:
-            self._flushing, self._durable_settlements = None, settlements
+            self._flushing = None
+            self._durable_settlements = settlements
             self.send_finished()
 
 

@@ -35,14 +35,16 @@ from quorumq.channel import CLUSTER_ID_HEADER
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
 UNREAD_BYTES_MAX = 1 << 20
-_HEADERS_PER_STEP, _SEARCHED_PER_STEP = 8, 512
+_HEADERS_PER_STEP = 8
+_SEARCHED_PER_STEP = 512
 
 
 class StompConnection(PhasedConnection):
     """Serves STOMP over TCP. A subclass can put a layer between the frames and the socket."""
 
     closing_log_format = "closing the STOMP connection of %s: %a"
-    answers_max, unread_bytes_max = WAITING_MAX, UNREAD_BYTES_MAX
+    answers_max = WAITING_MAX
+    unread_bytes_max = UNREAD_BYTES_MAX
 
     def __init__(self, server: ProtocolServer, destinations: Destinations) -> None:
         self._frames = FrameParser()
@@ -77,7 +79,8 @@ class StompConnection(PhasedConnection):
 
     def send_error(self, error: Failure, receipt: str | None, *, is_fatal: bool) -> None:
         code = error.problem.name if isinstance(error, DestinationError) else "PROTOCOL_ERROR"
-        errors, text = self.server.counted.errors, str(error)
+        errors = self.server.counted.errors
+        text = str(error)
         errors[code] = errors.get(code, 0) + 1
         body = text.encode(errors="replace")
         headers = {"message": text, "content-type": "text/plain", "content-length": str(len(body))}
@@ -165,8 +168,10 @@ class StompConnection(PhasedConnection):
     async def _connect(self, frame: Frame, answer: Answer) -> None:
         if frame.command not in ("CONNECT", "STOMP"):
             raise FatalError("Not connected.")
-        version, heartbeats = handshake.version_of(frame), handshake.heartbeats_of(frame)
-        node, client_id = self.server.node, frame.name("client-id")
+        version = handshake.version_of(frame)
+        heartbeats = handshake.heartbeats_of(frame)
+        node = self.server.node
+        client_id = frame.name("client-id")
         connection_id = f"ID:stomp-{node.random_bytes(12).hex()}:1"
         try:
             await self.login.complete(handshake.credentials_in(frame))
@@ -185,7 +190,8 @@ class StompConnection(PhasedConnection):
         session = client_id or connection_id
         headers = handshake.connected_headers(frame, version, heartbeats, session, node.version)
         self.send_frame("CONNECTED", headers | {CLUSTER_ID_HEADER: node.cluster_id()})
-        self._frames.version, self._frames.is_trusted = version, True
+        self._frames.version = version
+        self._frames.is_trusted = True
         self._begin_heartbeats(heartbeats)
         self.on_logged_in()
         answer.receipt = None

@@ -22,7 +22,10 @@ from node.protocols.activemq.stomp.messages import headers_of, queue_settings
 from node.protocols.activemq.stomp.names import DestinationNames
 
 # These are ActiveMQ's defaults.
-QUEUE_PREFETCH, TOPIC_PREFETCH, DURABLE_PREFETCH, BROWSER_PREFETCH = 1_000, 32_767, 100, 500
+QUEUE_PREFETCH = 1_000
+TOPIC_PREFETCH = 32_767
+DURABLE_PREFETCH = 100
+BROWSER_PREFETCH = 500
 # All headers of a STOMP message are text, which this prefix lets a selector compare with numbers.
 _CONVERTING = "convert_string_expressions:"
 _SUBSCRIBER_QUEUE_HEADERS = (
@@ -133,7 +136,8 @@ def _selector(text: str) -> str:
     try:
         admit_selector(_CONVERTING + text)
     except SelectorError as error:
-        position, problem = max(error.position - len(_CONVERTING), 1), str(error).partition(": ")[2]
+        position = max(error.position - len(_CONVERTING), 1)
+        problem = str(error).partition(": ")[2]
         raise StompError(f"the selector is invalid at character {position}: {problem}") from None
     return _CONVERTING + text
 

@@ -105,7 +105,8 @@ def frame_steps(command: str, headers: SentHeaders, body: bytes, version: Versio
     length = sum(map(len, headers)) + sum(map(len, headers.values()))
     if length + _HEADER_WEIGHT * len(headers) <= _PIECE_LENGTH:
         return encode_frame(command, headers, body, version)
-    pieces, length = [command.encode()], 0
+    pieces = [command.encode()]
+    length = 0
     for name, value in headers.items():
         for separator, text, tables in ((b"\n", name, _NAME_TABLES), (b":", value, _VALUE_TABLES)):
             pieces.append(separator)

@@ -40,7 +40,8 @@ def heartbeats_of(frame: Frame) -> Heartbeats:
 
 
 def credentials_in(frame: Frame) -> Credentials | None:
-    user, password = frame.headers.get("login", ""), frame.headers.get("passcode", "")
+    user = frame.headers.get("login", "")
+    password = frame.headers.get("passcode", "")
     return credentials_of(user, password) if user or password else None
 
 

@@ -54,7 +54,8 @@ class DestinationNames:
                 raise StompError(f"a destination's name exceeds {NAME_LENGTH_MAX} characters")
             destination = Destination(kind, f"{self._connection_id}:{len(self._temporaries) + 1}")
             await client.create_temporary(destination)
-            self._temporaries[name], self._own_names[destination] = destination, name
+            self._temporaries[name] = destination
+            self._own_names[destination] = name
 
     def parse(self, text: str) -> Destination:
         """Takes a name without a known prefix for a queue, as ActiveMQ does."""

@@ -61,7 +61,8 @@ class FrameParser:
         """
         if (frame := self._frame or self._take_head()) is None:
             return None
-        buffer, end = self._buffer, self.body_length
+        buffer = self._buffer
+        end = self.body_length
         if end is None:
             limit = self._body_bytes_max()
             if (end := buffer.find(self.body_end, self._scanned, limit + len(self.body_end))) < 0:
@@ -104,7 +105,8 @@ class FrameParser:
         has_body = frame.command in ("SEND", "MESSAGE")
         if has_body and (text := frame.headers.get("content-length")) is not None:
             self.body_length = self._parse_length(text)
-        self._scanned, self._frame = 0, frame
+        self._scanned = 0
+        self._frame = frame
         return frame
 
     def _parse_head(self, head: str) -> Frame:

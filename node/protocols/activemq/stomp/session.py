@@ -70,7 +70,8 @@ class Session:
     # --- sending
 
     def _send(self, frame: Frame, answer: Answer) -> Blocking:
-        names, transaction = self._names, self._transaction_of(frame)
+        names = self._names
+        transaction = self._transaction_of(frame)
         missing = names.missing_temporaries(frame.require("destination"))
         if missing := missing + names.missing_temporaries(frame.headers.get("reply-to", "")):
             return self._create_and_send(frame, answer, missing)
@@ -98,7 +99,8 @@ class Session:
 
     async def _subscribe(self, frame: Frame, answer: Answer) -> None:
         """As in ActiveMQ, several subscriptions may have the same id."""
-        names, version = self._names, self.connection.version
+        names = self._names
+        version = self.connection.version
         if version is not Version.V1_0:
             frame.require("id")
         text = frame.require("destination")
@@ -148,7 +150,8 @@ class Session:
     def _ack(self, frame: Frame, answer: Answer) -> None:
         transaction = self._transaction_of(frame)
         consumer, tag = self._delivery_of(frame)
-        subscription, cumulative = consumer.subscription, consumer.is_cumulative
+        subscription = consumer.subscription
+        cumulative = consumer.is_cumulative
         if not subscription.settle(tag, cumulative=cumulative, transaction=transaction):
             raise self._unexpected(frame)
         answer.finish()
@@ -178,7 +181,8 @@ class Session:
             if found and (consumer := self._consumers.get(int(found[1]))):
                 return consumer, int(found[2])
             raise self._unexpected(frame)
-        message_id, wanted = frame.require("message-id"), frame.headers.get("subscription")
+        message_id = frame.require("message-id")
+        wanted = frame.headers.get("subscription")
         if version is Version.V1_1:
             frame.require("subscription")
         for consumer in self._consumers.values():

@@ -36,7 +36,8 @@ from node.protocols.amqp10.termini import (
 
 _CAPABILITIES = ("amqp:local-transactions", "amqp:multi-txns-per-ssn", "amqp:multi-ssns-per-txn")
 _WAITING_MAX = 16  # Further requests of a link make its connection wait.
-_RETIREMENT_US, _RECEIPT_US = 50, 2
+_RETIREMENT_US = 50
+_RECEIPT_US = 2
 
 
 class LocalTransaction:

@@ -36,7 +36,8 @@ from node.protocols.amqp10.sections import Header, Message, Properties, Section,
 
 ORIGIN_BYTES = 8
 CONVERTED_BYTES_MAX = 256 << 10  # A larger map or stream reaches the other protocol as bytes.
-DELIVERY_TIME, DELIVERY_DELAY = "x-opt-delivery-time", "x-opt-delivery-delay"
+DELIVERY_TIME = "x-opt-delivery-time"
+DELIVERY_DELAY = "x-opt-delivery-delay"
 # These annotations stand for properties of ActiveMQ's scheduler.
 RECURRENCE = {
     "x-opt-delivery-period": PERIOD,

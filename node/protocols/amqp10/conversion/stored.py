@@ -24,12 +24,14 @@ from node.protocols.amqp10.sections import Message, Section, parse_message
 from quorumq.v1.records_pb2 import Record
 
 PROTOCOL = WireProtocol.AMQP10.value
-ENCODED_FORM, COPIED_FORM = b"\x00\x00", b"\x00\x01"
+ENCODED_FORM = b"\x00\x00"
+COPIED_FORM = b"\x00\x01"
 DATA_FORMS = (b"\x75\xa0", b"\x75\xb0")
 TEXT_FORMS = (b"\x77\xa1", b"\x77\xb1")
 CACHED_BYTES_MAX = 256
 # These annotations hold the position of a destination's kind in JMS_KINDS.
-TO_KIND, REPLY_KIND = Symbol("x-opt-jms-dest"), Symbol("x-opt-jms-reply-to")
+TO_KIND = Symbol("x-opt-jms-dest")
+REPLY_KIND = Symbol("x-opt-jms-reply-to")
 JMS_KINDS = (Kind.QUEUE, Kind.TOPIC, Kind.TEMPORARY_QUEUE, Kind.TEMPORARY_TOPIC)
 
 _CONTENT_FORMS = (*DATA_FORMS, *TEXT_FORMS, b"\x77\xa0", b"\x77\xb0")

@@ -113,7 +113,8 @@ class ManagementCall:
         request = ListQueuesRequest(**self.scope)
         if not self.has_many_queues:
             return await self.all_pages(self.api.queues.list_queues, request, "queues")
-        request.name_contains, request.page_size = containing, PAGE_SIZE_MAX
+        request.name_contains = containing
+        request.page_size = PAGE_SIZE_MAX
         found: list[QueueInfo] = []
         while containing and len(found) <= QUEUES_MAX:
             page = await self.api.queues.list_queues(request, self.context)

@@ -59,7 +59,8 @@ async def export(call: ManagementCall) -> JsonReply:
     """Leaves out exclusive queues with their bindings, and everything about users."""
     queues = [queue for queue in await call.queues() if queue.topic]
     exchanges = [one for one in await all_exchanges(call) if not one.predeclared]
-    bindings, policies = await stored_bindings(call), await call.policies()
+    bindings = await stored_bindings(call)
+    policies = await call.policies()
     hosts = await find_hosts(call)
     head = {"rabbit_version": RABBITMQ_VERSION, **versions(call)}
 
@@ -163,7 +164,9 @@ async def _parsed(call: ManagementCall) -> DefinitionsFile:
 
 
 async def _planned(call: ManagementCall, file: DefinitionsFile, report: ImportReport) -> ImportPlan:
-    body, size, vhost = call.exchange.body, call.exchange.body_bytes, call.path.get("vhost")
+    body = call.exchange.body
+    size = call.exchange.body_bytes
+    vhost = call.path.get("vhost")
     with_users = vhost is None and any(body.get(section) for section in _ACCESS_SECTIONS)
     if with_users:  # A caller who may not manage users is refused before anything changes.
         await call.api.security.list_users(ListUsersRequest(), call.context)

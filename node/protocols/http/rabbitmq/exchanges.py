@@ -44,7 +44,8 @@ async def get_exchange(call: ManagementCall) -> JsonReply:
 
 
 async def declare_exchange(call: ManagementCall) -> JsonReply:
-    name, kind = call.path["name"], call.text("type")
+    name = call.path["name"]
+    kind = call.text("type")
     if kind not in DECLARABLE_TYPES:
         raise precondition_failed(f"unknown exchange type '{kind}'")
     if name.startswith(RESERVED_PREFIX) and name not in PREDECLARED:
@@ -63,7 +64,8 @@ async def declare_exchange(call: ManagementCall) -> JsonReply:
 
 
 async def delete_exchange(call: ManagementCall) -> JsonReply:
-    name, if_unused = call.path["name"], call.is_set("if-unused")
+    name = call.path["name"]
+    if_unused = call.is_set("if-unused")
     what = resource("exchange", name, call.namespace)
     if name.startswith(RESERVED_PREFIX):
         raise access_refused(f"deletion of system {what} not allowed")
@@ -83,7 +85,8 @@ async def _with_policies(call: ManagementCall, infos: list[pb.ExchangeInfo]) -> 
     stored = await call.policies()
 
     def render() -> list[JsonObject]:
-        policies, items = ExchangePolicies(stored), [*map(exchange_item, infos)]
+        policies = ExchangePolicies(stored)
+        items = [*map(exchange_item, infos)]
         for info, item in zip(infos, items, strict=True):
             policy, operator = policies.of(info.namespace, info.name)
             if policy or operator:

@@ -43,7 +43,8 @@ async def check_quorum_critical(call: ManagementCall) -> JsonReply:
     """Fails if a partition or the nodes as a whole would lose their majority without this node."""
     if len(nodes := (await cluster_view(call)).nodes) == 1:
         return _passed(reason="single node cluster")
-    topology, own = call.api.admin.topology, call.server.node.config.machine_id
+    topology = call.api.admin.topology
+    own = call.server.node.config.machine_id
     critical = []
     topics = await topology.all_topics(call.context) + topology.stand_ins()
     for count, topic in enumerate(topics, 1):
@@ -96,7 +97,8 @@ async def check_certificate(call: ManagementCall) -> JsonReply:
 
 async def check_connection_limit(call: ManagementCall) -> JsonReply:
     node = call.server.node
-    amqp, limit = node.counters.protocols.get("amqp"), node.config.amqp_connections_max
+    amqp = node.counters.protocols.get("amqp")
+    limit = node.config.amqp_connections_max
     if amqp is not None and amqp.connections >= limit:
         return _failed(f"this node has reached its limit of {limit} AMQP connections")
     return _passed()

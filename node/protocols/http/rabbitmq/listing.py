@@ -12,7 +12,8 @@ from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq.call import ITEM_BYTES, ManagementCall
 
-PAGE_SIZE, PAGE_SIZE_MAX = 100, 500
+PAGE_SIZE = 100
+PAGE_SIZE_MAX = 500
 COLUMNS_MAX = 100
 
 # This adds the costly fields to the items that it is given.
@@ -28,8 +29,10 @@ async def listed(
     As in RabbitMQ, `name` filters only a paged list. The items have `vhost` and `name` if they
     have any, and are sorted by those unless the request has `sort`.
     """
-    query, columns = call.query, _columns_of(call)
-    page, total = query.get("page"), len(items)
+    query = call.query
+    columns = _columns_of(call)
+    page = query.get("page")
+    total = len(items)
     size = json_input.as_integer(query.get("page_size", PAGE_SIZE), "page_size", 1, PAGE_SIZE_MAX)
     number = 0 if page is None else json_input.as_integer(page, "page", 1)
     if number and (name := query.get("name")):
@@ -69,7 +72,8 @@ def single(call: ManagementCall, item: JsonObject, *, size: int = 0) -> JsonRepl
 
 def wants(call: ManagementCall, fields: Iterable[str]) -> bool:
     """Returns whether the response shows or is sorted by any of these top-level fields."""
-    columns, sort = _columns_of(call), call.query.get("sort", "").partition(".")[0]
+    columns = _columns_of(call)
+    sort = call.query.get("sort", "").partition(".")[0]
     return not columns or any(field in columns or field == sort for field in fields)
 
 

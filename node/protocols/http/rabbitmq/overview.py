@@ -98,7 +98,8 @@ async def who_am_i(call: ManagementCall) -> JsonReply:
 
 
 async def _overview_totals(call: ManagementCall) -> JsonObject:
-    connections, is_counted = await all_connections(call), not call.has_many_queues
+    connections = await all_connections(call)
+    is_counted = not call.has_many_queues
     queues = await call.queues() if is_counted else []
     uncounted = await add_sampled_counts(call, queues) or not is_counted
     rates = [connection.rates for connection in connections]

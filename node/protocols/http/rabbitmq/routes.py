@@ -161,7 +161,8 @@ class ManagementApi:
         return JsonEndpoint(request.method, "", _OPERATION, handle, credentials=self._credentials)
 
     def error_reply(self, request: web.Request, refused: RequestRefused) -> JsonReply:
-        status, headers = http_status(refused), error_headers(refused.error)
+        status = http_status(refused)
+        headers = error_headers(refused.error)
         if status == 409:  # RabbitMQ reports conflicts as bad requests.
             status = 400
         # .NET sends no password until it is asked. A browser would show a dialog and remember it.

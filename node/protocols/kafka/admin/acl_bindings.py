@@ -26,12 +26,16 @@ from node.protocols.kafka.errors import invalid_request
 from node.protocols.kafka.names import kafka_name, topic_name
 
 ANY = 1  # In a filter, this matches every resource type, pattern type, operation or permission.
-MATCH, LITERAL, PREFIXED = 2, 3, 4
-DENY, ALLOW = 2, 3
+MATCH = 2
+LITERAL = 3
+PREFIXED = 4
+DENY = 2
+ALLOW = 3
 WILDCARD = "*"
 
 _CLUSTER_NAME = "kafka-cluster"
-_ESCAPED_UNDERSCORE, _ESCAPED_SUFFIX = ".5F", ".esc"
+_ESCAPED_UNDERSCORE = ".5F"
+_ESCAPED_SUFFIX = ".esc"
 
 
 class Resource(IntEnum):
@@ -162,7 +166,8 @@ def rule_of(binding: Binding) -> AclRule:
         raise invalid_request(f"the operations that a {kind} ACL can have are {names}")
     try:
         action = actions[Operation(binding.operation)]
-        principal, topic = _principal(binding.principal), _pattern(binding)
+        principal = _principal(binding.principal)
+        topic = _pattern(binding)
         is_deny = binding.permission_type == DENY
         rule = AclRule(
             principal=principal, action=action, topic=topic, subscription="", is_deny=is_deny
@@ -182,11 +187,14 @@ def binding_of(rule: AclRule) -> Binding | None:
     if rule.subscription:
         return None
     name: str | None
-    kind, is_prefix = Resource.TOPIC, rule.topic.endswith(WILDCARD)
+    kind = Resource.TOPIC
+    is_prefix = rule.topic.endswith(WILDCARD)
     if not rule.topic and rule.action in _ACTIONS[Resource.CLUSTER].values():
-        kind, name = Resource.CLUSTER, _CLUSTER_NAME
+        kind = Resource.CLUSTER
+        name = _CLUSTER_NAME
     elif rule.topic in ("", ALL_TOPICS):
-        name, is_prefix = WILDCARD, False
+        name = WILDCARD
+        is_prefix = False
     elif rule.is_on_groups or rule.is_on_transactional_ids:
         kind = Resource.GROUP if rule.is_on_groups else Resource.TRANSACTIONAL_ID
         name = rule.topic.removeprefix(_PREFIXES[kind])
@@ -198,7 +206,8 @@ def binding_of(rule: AclRule) -> Binding | None:
         return None
     is_group = rule.principal.startswith("group:")
     principal = "Group" + rule.principal[5:] if is_group else f"User:{rule.principal}"
-    pattern_type, operation = PREFIXED if is_prefix else LITERAL, _OPERATIONS[rule.action]
+    pattern_type = PREFIXED if is_prefix else LITERAL
+    operation = _OPERATIONS[rule.action]
     permission = DENY if rule.is_deny else ALLOW
     return Binding(kind, name, pattern_type, principal, WILDCARD, operation, permission)
 
@@ -218,7 +227,8 @@ def _principal(principal: str) -> str:
 
 
 def _pattern(binding: Binding) -> str:
-    name, is_prefix = binding.resource_name, binding.pattern_type == PREFIXED
+    name = binding.resource_name
+    is_prefix = binding.pattern_type == PREFIXED
     if binding.resource_type == Resource.CLUSTER:
         return ""
     if binding.resource_type in _PREFIXES:

@@ -91,7 +91,8 @@ class ClusterRequests(KafkaModule):
     async def _alter_log_dirs(self, call: KafkaCall, request: Any) -> Any:
         """Confirms the only possible move, which the rollback plans of Kafka's tools contain."""
         asked = [(one.path, topic) for one in request.dirs for topic in one.topics]
-        topics, failure = {}, KafkaCode.NONE
+        topics = {}
+        failure = KafkaCode.NONE
         try:
             await self._definitions.require_cluster_admin("AlterReplicaLogDirs", call.context)
             topics = await find_topics(self._topology, call, {t.name: None for _, t in asked})

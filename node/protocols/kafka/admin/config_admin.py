@@ -204,7 +204,8 @@ class ConfigRequests(KafkaModule):
         wanted = changes(asked.configs, None)
         if changes is _replacements:  # The configs that it does not give are removed.
             wanted = {**dict.fromkeys(GROUP_CONFIGS), **wanted}
-        api, group = self._api.group_configs, asked.resource_name
+        api = self._api.group_configs
+        group = asked.resource_name
         edit = partial(edit_configs, group, wanted)
         with as_group_errors():
             await api.alter(group, edit, wanted, call.context, validate_only=validate_only)
@@ -282,7 +283,9 @@ def _replacements(configs: list[Any], old: TopicConfigs | None) -> dict[str, str
 def _amendments(configs: list[Any], old: TopicConfigs | None) -> dict[str, str | None]:
     changes: dict[str, str | None] = {}
     for config in configs:
-        name, operation, value = config.name, config.config_operation, config.value
+        name = config.name
+        operation = config.config_operation
+        value = config.value
         if operation == _DELETE:
             value = None
         elif value is None or operation not in (_SET, _APPEND, _SUBTRACT):
@@ -290,7 +293,8 @@ def _amendments(configs: list[Any], old: TopicConfigs | None) -> dict[str, str |
         elif operation != _SET and old is not None:
             if topic_config(name).type is not ConfigType.LIST:
                 raise invalid_config(f"{name} is not a list")
-            items, present = dict.fromkeys(list_items(value)), list_items(old.values()[name])
+            items = dict.fromkeys(list_items(value))
+            present = list_items(old.values()[name])
             if operation == _APPEND:
                 value = ",".join(dict.fromkeys([*present, *items]))
             else:

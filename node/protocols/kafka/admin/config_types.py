@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 
-INT_MAX, LONG_MAX = 2**31 - 1, 2**63 - 1
+INT_MAX = 2**31 - 1
+LONG_MAX = 2**63 - 1
 POLICY = "cleanup.policy"
 _INTEGER = re.compile(r"[+-]?[0-9]{1,19}")
 _DECIMAL = re.compile(

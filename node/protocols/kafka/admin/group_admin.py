@@ -65,7 +65,8 @@ class KafkaGroupAdmin(KafkaModule):
             group = await self._groups.describe(name, call.context)
         except FAILURES as why:
             entry = _described(GroupDescription(name=name, state=GroupState.DEAD))
-            entry.error_code, entry.group_state = group_code(call, why), ""
+            entry.error_code = group_code(call, why)
+            entry.group_state = ""
             return entry
         is_classic = group.type is GroupType.CLASSIC  # The other types have APIs of their own.
         if is_classic and group.state is not GroupState.DEAD:

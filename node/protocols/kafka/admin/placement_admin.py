@@ -22,7 +22,8 @@ from node.protocols.kafka.topic_lookup import (
 from node.v1 import definitions_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
-_PREFERRED, _UNCLEAN = 0, 1
+_PREFERRED = 0
+_UNCLEAN = 1
 _MovingTopic = wire.ListPartitionReassignmentsResponse.OngoingTopicReassignment
 _Reassigned = wire.AlterPartitionReassignmentsResponse.ReassignableTopicResponse
 _Elected = wire.ElectLeadersResponse.ReplicaElectionResult
@@ -72,7 +73,8 @@ class PlacementRequests(KafkaModule):
         """Returns the result for each partition. A new factor succeeds or fails for all of them."""
         if isinstance(found, RequestRefused):
             return [await outcome(call, _refuse, found)] * len(targets)
-        topic, moves = found, self._topology.moves(found)
+        topic = found
+        moves = self._topology.moves(found)
         present = {index: list(move.present) for index, move in moves.items() if _is_undoable(move)}
         wanted = {i: present.get(i) if nodes is None else nodes for i, nodes in targets.items()}
         factor = _common_count(topic, wanted)
@@ -168,7 +170,8 @@ class PlacementRequests(KafkaModule):
         """Without `asked`, it covers the partitions that need an election."""
         if isinstance(found, RequestRefused):
             return dict.fromkeys(asked or (), await outcome(call, _refuse, found))
-        topic, places = found, self._topology.places(found)
+        topic = found
+        places = self._topology.places(found)
         if asked is None:
             asked = (index for index, place in enumerate(places) if _needs_election(kind, place))
 
@@ -189,7 +192,8 @@ class PlacementRequests(KafkaModule):
         if kind == _UNCLEAN:
             text = "only a majority elects a leader: start the nodes that are down, or use recovery"
             raise KafkaRefused(KafkaCode.ELIGIBLE_LEADERS_NOT_AVAILABLE, text)
-        unavailable, preferred = KafkaCode.PREFERRED_LEADER_NOT_AVAILABLE, place.replicas[:1]
+        unavailable = KafkaCode.PREFERRED_LEADER_NOT_AVAILABLE
+        preferred = place.replicas[:1]
         if not place.leader or preferred[0] not in place.live_voters:
             text = f"node {preferred[0]} is not in sync" if place.leader else "there is no majority"
             raise KafkaRefused(unavailable, text)

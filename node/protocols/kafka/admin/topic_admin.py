@@ -40,7 +40,8 @@ class TopicRequests(KafkaModule):
         )
 
     async def _create(self, call: KafkaCall, validate_only: bool, asked: Any) -> dict[str, Any]:
-        name, assignments = topic_name(asked.name), _new_assignments(asked)
+        name = topic_name(asked.name)
+        assignments = _new_assignments(asked)
         configs = self._configs_of(asked, assignments)
         if configs.enables_tiering:
             await self._definitions.require_remote_store(ENABLE)
@@ -65,9 +66,11 @@ class TopicRequests(KafkaModule):
         }
 
     def _configs_of(self, asked: Any, assignments: Sequence[own.ReplicaAssignment]) -> TopicConfigs:
-        partitions, factor = asked.num_partitions, asked.replication_factor
+        partitions = asked.num_partitions
+        factor = asked.replication_factor
         if assignments:
-            partitions, factor = len(assignments), len(assignments[0].node_ids)
+            partitions = len(assignments)
+            factor = len(assignments[0].node_ids)
         if partitions < 1 and partitions != -1:
             raise KafkaRefused(KafkaCode.INVALID_PARTITIONS, "a topic needs at least 1 partition")
         if factor < 1 and factor != -1:

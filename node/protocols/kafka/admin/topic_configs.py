@@ -53,7 +53,8 @@ TIERING_CONFIGS = (ENABLE, COPY_DISABLE, *LOCAL_FIELDS)
 # These configs are other names for settings of the topic.
 NATIVE_SETTINGS = {POLICY: "compaction", ENABLE: "local_retention_ms", **_FIELDS, **LOCAL_FIELDS}
 _CHECKED = (*TIERING_CONFIGS, POLICY, "retention.bytes", "retention.ms")
-_AS_TOTAL, _UNLIMITED = -2, -1
+_AS_TOTAL = -2
+_UNLIMITED = -1
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,13 +110,15 @@ class TopicConfigs:
 
     def overrides(self) -> list[str]:
         """Returns the names of the configs that were set, by a Kafka client or natively."""
-        values, fields = self.values(), {POLICY: "compaction", **_FIELDS}
+        values = self.values()
+        fields = {POLICY: "compaction", **_FIELDS}
         made = (name for name, setting in fields.items() if self.settings.HasField(setting))
         return list({**self.given, **{n: None for n in made if values[n] != DEFAULTS[n]}})
 
     def shown(self, replication_factor: int) -> list[ShownConfig]:
         """Returns every config, sorted by name."""
-        values, overrides = self.values(), self.overrides()
+        values = self.values()
+        overrides = self.overrides()
         if IN_SYNC not in overrides:
             values[IN_SYNC] = str(replication_factor // 2 + 1)
         sources = dict.fromkeys(overrides, ConfigSource.TOPIC)
@@ -128,7 +131,8 @@ class TopicConfigs:
 
     def changed(self, changes: Mapping[str, str | None], replication_factor: int) -> TopicConfigs:
         """Returns a copy with the changes, where None means the default. Raises KafkaRefused."""
-        before, given = self.values(), dict(self.given)
+        before = self.values()
+        given = dict(self.given)
         for name, value in changes.items():
             definition = topic_config(name)
             if value is None:
@@ -277,7 +281,8 @@ def check_tiering(before: Mapping[str, str], after: Mapping[str, str]) -> None:
         raise invalid_config(f"a topic with {ENABLE}=true cannot be compacted")
     for name in LOCAL_FIELDS:
         total_name = name.removeprefix("local.")
-        local, total = int(after[name]), int(after[total_name])
+        local = int(after[name])
+        total = int(after[total_name])
         if local in (_AS_TOTAL, total):
             continue
         if is_set(after, COPY_DISABLE):

@@ -58,13 +58,15 @@ class KafkaTransactionAdmin(KafkaModule):
 
     async def _list(self, call: KafkaCall, request: Any) -> Any:
         response = wire.ListTransactionsResponse
-        states, ids = set(request.state_filters), set(request.producer_id_filters)
+        states = set(request.state_filters)
+        ids = set(request.producer_id_filters)
         asked = pb.ListTransactionsRequest(
             include_idle=not states or not states.isdisjoint(_IDLE_STATES),
             older_than_ms=max(request.duration_filter, 0),
             page_size=_PAGE_SIZE,
         )
-        code, found = KafkaCode.NONE, []
+        code = KafkaCode.NONE
+        found = []
         try:
             found = await self._coordinated_here(call, asked)
         except RequestRefused as refused:
@@ -88,7 +90,8 @@ class KafkaTransactionAdmin(KafkaModule):
         self, call: KafkaCall, request: pb.ListTransactionsRequest
     ) -> list[pb.TransactionInfo]:
         """Clients ask every broker. The first also answers for the nodes without a Kafka port."""
-        found, brokers = [], call.brokers.live()
+        found = []
+        brokers = call.brokers.live()
         while True:
             page = await self._api.transactions.list_transactions(request, call.context)
             if page.unavailable_coordinators:
@@ -155,7 +158,8 @@ class KafkaTransactionAdmin(KafkaModule):
     async def _producers_of(self, call: KafkaCall, name: str, partition: int) -> list[ProducerInfo]:
         topic = checked_name(name, partition)
         asked = ListProducersRequest(topic=topic, partition=partition, page_size=_PAGE_SIZE)
-        busy, idle = list[ProducerInfo](), list[ProducerInfo]()
+        busy = list[ProducerInfo]()
+        idle = list[ProducerInfo]()
         while True:
             await asyncio.sleep(0)
             page = await self._api.admin.list_producers(asked, call.context)

@@ -24,7 +24,9 @@ _Altered = wire.AlterUserScramCredentialsResponse.AlterUserScramCredentialsResul
 _Change = tuple[int, SaltedPassword | None]
 
 _USER = "user"
-_EXACT, _DEFAULT, _ANY = 0, 1, 2
+_EXACT = 0
+_DEFAULT = 1
+_ANY = 2
 _LIMITS = {"producer_byte_rate": "produce_bytes_per_s", "consumer_byte_rate": "consume_bytes_per_s"}
 _RATE_LIMIT = 2**53
 
@@ -50,7 +52,8 @@ class UserRequests(KafkaModule):
         results = []
         asked = [user.name for user in request.users or ()] or list(users)
         for name, count in Counter(asked).items():
-            outcome, infos = SUCCESS, []
+            outcome = SUCCESS
+            infos = []
             if count > 1:
                 text = "the request names this user twice"
                 outcome = failure(call, KafkaRefused(KafkaCode.DUPLICATE_RESOURCE, text))
@@ -125,7 +128,8 @@ class UserRequests(KafkaModule):
         return wire.DescribeClientQuotasResponse(**SUCCESS, entries=entries)
 
     async def _alter_quotas(self, call: KafkaCall, request: Any) -> Any:
-        results, security = [], self._security
+        results = []
+        security = self._security
         for entry in request.entries:
             await asyncio.sleep(0)
             outcome = SUCCESS

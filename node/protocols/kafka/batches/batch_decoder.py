@@ -44,7 +44,8 @@ from node.v1.wire_pb2 import OpaqueRecordBatch, OpaqueRecordList
 
 RUN_BYTES = 256 << 10
 # A step ends after this many records or headers, each of which takes as long as this many bytes.
-_STEP_ITEMS, _ITEM_BYTES = 4_000, 32
+_STEP_ITEMS = 4_000
+_ITEM_BYTES = 32
 # The reader checks every length, but can read two varints (20 bytes) past the end of its buffer.
 # These bytes follow the buffer, and make such a varint invalid.
 _GUARD = b"\xff" * 32
@@ -131,14 +132,17 @@ class KafkaBatchDecoder:
     def examine(self, limits: BatchLimits) -> Iterator[tuple[int, KafkaRefused | None]]:
         """Decodes each record of a refused batch alone, instead of `steps`. Yields its size and
         its fault, if it has one. Raises KafkaRefused where the records cannot be told apart."""
-        body, start = self._body, 0
+        body = self._body
+        start = 0
         for index in range(self._header.record_count):
             length, at = _read_varint(body, start)
-            record, start = body[start : at + length], at + length
+            record = body[start : at + length]
+            start = at + length
             if length < 0 or start > len(body):
                 yield 0, invalid("a record is truncated")
                 return
-            self._record_count, self._header_count = index, 0
+            self._record_count = index
+            self._header_count = 0
             try:
                 self._check_record(record, limits)
             except KafkaRefused as fault:
@@ -191,8 +195,10 @@ class KafkaBatchDecoder:
     def _encode(self, records: Iterable[tuple[int, Any]]) -> list[bytes]:
         """Joins the fields of each `Record` by hand, which is much faster than building it. Each
         record is read, checked and encoded in one pass, so that the next one reuses its memory."""
-        encoded, headers_before = [], self._header_count
-        is_full, keeps_times = False, self._keeps_times
+        encoded = []
+        headers_before = self._header_count
+        is_full = False
+        keeps_times = self._keeps_times
         last_timestamp_ms: object = self  # No timestamp equals this, not even None.
         timestamp = b""
         for offset, record in records:
@@ -209,7 +215,8 @@ class KafkaBatchDecoder:
                 is_full = self._header_count > headers_before + _STEP_ITEMS
             if not offset and (codec := self._header.attributes & batch_format.CODEC_MASK):
                 rest = with_batch_codec(rest, codec)
-            key, value = record.key, record.value
+            key = record.key
+            value = record.value
             if value is not None:
                 size = len(value)
                 prefix = _SHORT_VALUE[size] if size < _SHORT_BYTES else _VALUE[size]
@@ -273,7 +280,8 @@ class FetchedBatchDecoder(KafkaBatchDecoder):
             yield self._deltas, encoded
 
     def _encode(self, records: Iterable[tuple[int, Any]]) -> list[bytes]:
-        self._header_count, self._deltas = 0, []
+        self._header_count = 0
+        self._deltas = []
         return super()._encode(self._with_own_deltas(records))
 
     def _with_own_deltas(self, records: Iterable[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
@@ -285,18 +293,21 @@ class FetchedBatchDecoder(KafkaBatchDecoder):
 
 def stored_batch(lists: Sequence[bytes], count: int, codec: int) -> Generator[int, None, bytes]:
     """Joins serialized `RecordList`s, and compresses them if Kafka's batch was compressed."""
-    batch, size = OpaqueRecordBatch(record_count=count), sum(map(len, lists))
+    batch = OpaqueRecordBatch(record_count=count)
+    size = sum(map(len, lists))
     if not codec:
         return b"".join((batch.SerializeToString(), _RECORDS[size], *lists))
     batch.compressed = yield from _compressed(lists, size)
-    batch.codec, batch.uncompressed_bytes = CODEC_ZSTD, size
+    batch.codec = CODEC_ZSTD
+    batch.uncompressed_bytes = size
     return batch.SerializeToString()
 
 
 def _compressed(parts: Sequence[bytes], size: int) -> Generator[int, None, bytes]:
     if size <= RUN_BYTES:
         return zstandard.compress(b"".join(parts), _ZSTD_LEVEL)
-    stream, compressed = zstandard.ZstdCompressor(_ZSTD_LEVEL).compressobj(size), []
+    stream = zstandard.ZstdCompressor(_ZSTD_LEVEL).compressobj(size)
+    compressed = []
     for part in parts:
         for at in range(0, len(part), RUN_BYTES):
             compressed.append(stream.compress(chunk := part[at : at + RUN_BYTES]))
@@ -333,14 +344,16 @@ def _runs(body: memoryview, record_count: int) -> Iterator[tuple[memoryview, int
         if end - start > RUN_BYTES:
             _check_large_record(body[start:end])
         yield body[start:end], count
-        start, record_count = end, record_count - count
+        start = end
+        record_count = record_count - count
     if record_count or start < len(body):
         yield body[start:], record_count
 
 
 def _run_from(body: memoryview, start: int, count_max: int) -> tuple[int, int]:
     """Returns the end and the record count of a run, where more than RUN_BYTES remain."""
-    end, limit = start, start + RUN_BYTES
+    end = start
+    limit = start + RUN_BYTES
     for count in range(count_max):
         if end >= limit:
             return end, count
@@ -376,7 +389,8 @@ def _check_header_count(count: int) -> None:
 
 def _read_varint(data: memoryview, at: int) -> tuple[int, int]:
     """Returns a zigzag number and the position after it."""
-    number = shift = 0
+    number = 0
+    shift = 0
     while at < len(data) and shift < _VARINT_BITS_MAX:
         byte = data[at]
         at += 1
@@ -416,7 +430,9 @@ class _FieldPrefixes(dict[int, bytes]):
 
 
 # A header's name and value have the same field numbers as a record's key and value.
-_KEY, _VALUE, _HEADER = _FieldPrefixes(1), _FieldPrefixes(2), _FieldPrefixes(4)
+_KEY = _FieldPrefixes(1)
+_VALUE = _FieldPrefixes(2)
+_HEADER = _FieldPrefixes(4)
 _RECORDS = _FieldPrefixes(4)
 # Indexing a list is faster than a subclass of dict, which matters for small records.
 _SHORT_VALUE = [_VALUE[size] for size in range(_SHORT_BYTES)]

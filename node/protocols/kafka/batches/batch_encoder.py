@@ -43,7 +43,8 @@ from quorumq.v1 import records_pb2 as pb
 from quorumq.v1.columns_pb2 import RecordBatchColumns, RecordColumns
 
 # A step of this many records and headers, or bytes, takes a few milliseconds.
-STEP_ITEMS, STEP_BYTES = 10_000, 1 << 20
+STEP_ITEMS = 10_000
+STEP_BYTES = 1 << 20
 _QUICK_BYTES = 256 << 10
 # A record or header that is converted alone costs as much as this many in columns.
 _SINGLE_ITEM_COST = 4
@@ -83,7 +84,8 @@ def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterat
     """
     data = delivery.batch
     batch = RecordBatchColumns.FromString(data)
-    count, columns = batch.record_count, batch.records.records
+    count = batch.record_count
+    columns = batch.records.records
     deltas: Sequence[int] = batch.offset_deltas[:] or range(count)
     if not count:
         yield gap_marker(delivery.next_offset)
@@ -171,9 +173,12 @@ def _from_columns(
 
 def _from_records(batch: pb.RecordBatch, append_time_ms: int) -> Iterator[_KafkaColumns]:
     rows: list[tuple[int, bytes | None, bytes | None, list[KafkaHeader]]] = []
-    items = size = 0
+    items = 0
+    size = 0
     for record in batch.records.records:
-        timestamp_ms, key, value = record.timestamp_ms, record.key, record.value
+        timestamp_ms = record.timestamp_ms
+        key = record.key
+        value = record.value
         if not timestamp_ms and not record.HasField("timestamp_ms"):
             timestamp_ms = append_time_ms
         headers = list(map(kafka_header, record.headers[:]))
@@ -187,7 +192,9 @@ def _from_records(batch: pb.RecordBatch, append_time_ms: int) -> Iterator[_Kafka
         size += len(key) + len(value)
         if items >= STEP_ITEMS or size >= STEP_BYTES:
             yield _KafkaColumns._make(zip(*rows, strict=True))
-            rows, items, size = [], 0, 0
+            rows = []
+            items = 0
+            size = 0
     if rows:
         yield _KafkaColumns._make(zip(*rows, strict=True))
 
@@ -199,7 +206,9 @@ def _by_append_time(steps: Iterable[_KafkaColumns], time_ms: int | None) -> Iter
         if time_ms is not None:
             yield step._replace(timestamps_ms=[time_ms] * len(step.timestamps_ms))
             continue
-        keys, values, headers = iter(step.keys), iter(step.values), iter(step.headers)
+        keys = iter(step.keys)
+        values = iter(step.values)
+        headers = iter(step.headers)
         for _, equal in groupby(step.timestamps_ms):
             count = len(times_ms := list(equal))
             yield _KafkaColumns(
@@ -225,7 +234,8 @@ def _build(
     else:
         deltas = [origin + delta - base_offset for delta in deltas]
     timestamps_ms = step.timestamps_ms
-    base_ms, max_ms = timestamps_ms[0], max(timestamps_ms)
+    base_ms = timestamps_ms[0]
+    max_ms = max(timestamps_ms)
     if base_ms == NO_TIMESTAMP:  # The builder would take the next timestamp for the first one.
         timestamps_ms = [timestamp_ms - base_ms for timestamp_ms in timestamps_ms]
     builder = DefaultRecordBatchBuilder(MAGIC, 0, 0, -1, -1, -1, _UNLIMITED_BYTES)

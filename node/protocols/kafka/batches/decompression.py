@@ -75,13 +75,16 @@ def _snappy(data: memoryview, bytes_max: int) -> Iterator[bytes]:
     if data[: len(_XERIAL_MAGIC)] != _XERIAL_MAGIC:
         yield _snappy_block(data, bytes_max)
         return
-    at, count = _XERIAL_HEADER_BYTES, 0
+    at = _XERIAL_HEADER_BYTES
+    count = 0
     while at < len(data):
         end = at + 4 + int.from_bytes(data[at : at + 4])
         if end > len(data) or count == BLOCKS_MAX:
             raise ValueError("it is truncated, or has too many blocks")
         yield (block := _snappy_block(data[at + 4 : end], bytes_max))
-        at, count, bytes_max = end, count + 1, bytes_max - len(block)
+        at = end
+        count = count + 1
+        bytes_max = bytes_max - len(block)
 
 
 def _snappy_block(data: memoryview, bytes_max: int) -> bytes:
@@ -112,7 +115,9 @@ def _lz4(data: memoryview, bytes_max: int) -> Iterator[memoryview]:
 
 def _check_lz4_blocks(data: memoryview) -> None:
     """Each frame and block takes time, even an empty one. The library finds all other faults."""
-    at = frames = blocks = 0
+    at = 0
+    frames = 0
+    blocks = 0
     while at + 4 < len(data):
         if (frames := frames + 1) > FRAMES_MAX:
             raise ValueError("it has too many frames")
@@ -132,7 +137,8 @@ class _ZstdInput:
     """Bounds what the library reads for one part. It would skip any number of empty frames."""
 
     def __init__(self, data: memoryview) -> None:
-        self.at, self.end = 0, ZSTD_PART_INPUT_BYTES_MAX
+        self.at = 0
+        self.end = ZSTD_PART_INPUT_BYTES_MAX
         self._data = data
 
     def read(self, size: int) -> bytes:

@@ -23,7 +23,8 @@ from quorumq.v1 import records_pb2 as pb
 KafkaHeader = tuple[str, bytes | None]
 
 KAFKA_HEADERS_MAX = 10_000
-_UNCOUNTED_BYTES_MAX, _UNCOUNTED_HEADER_BYTES_MAX = 64 << 10, 256
+_UNCOUNTED_BYTES_MAX = 64 << 10
+_UNCOUNTED_HEADER_BYTES_MAX = 256
 _NUMBERS = {
     pb.HEADER_TYPE_INT64: struct.Struct(">q"),
     pb.HEADER_TYPE_TIMESTAMP_MS: struct.Struct(">q"),
@@ -34,7 +35,8 @@ _BOOLEANS = {b"\x00": b"false", b"\x01": b"true"}
 
 def detailed_record(timestamp_ms: int | None, headers: Sequence[KafkaHeader]) -> pb.Record:
     """Returns a record without key and value. What the broker would refuse is protocol data."""
-    record, details = pb.Record(), KafkaRecordDetails()
+    record = pb.Record()
+    details = KafkaRecordDetails()
     if timestamp_ms is not None and timestamp_ms < 0:
         details.timestamp_ms = timestamp_ms
     elif timestamp_ms is not None:

@@ -16,7 +16,8 @@ from node.v1 import wire_pb2 as wire
 ROW_BYTES = 50  # of a partition and its topic in a response, without records
 _RUN_BYTES = 19
 _DELIVERY_COUNT_MAX = 2**15 - 1
-_BATCH_US, _BYTES_PER_US = 40, 100
+_BATCH_US = 40
+_BYTES_PER_US = 100
 
 _Range = tuple[int, int, int, int]  # a run, and the number of its delivery
 
@@ -84,7 +85,8 @@ def _pieces(deliveries: Sequence[wire.Delivery], ranges: list[_Range]) -> Iterat
     """Yields deliveries that have only leased records. A stored batch may have others too."""
     cutters: dict[int, BatchCutter] = {}
     for number, group in groupby(ranges, key=itemgetter(3)):
-        delivery, runs = deliveries[number], [range(first, last + 1) for first, last, *_ in group]
+        delivery = deliveries[number]
+        runs = [range(first, last + 1) for first, last, *_ in group]
         if number not in cutters:
             batch = delivery.batch
             if sum(map(len, runs)) == (batch_count(batch) or len(places_of(batch))):

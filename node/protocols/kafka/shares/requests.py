@@ -70,7 +70,8 @@ Failure = KafkaRefused | RequestRefused
 _DISPOSALS = dict(
     enumerate((Disposal.SKIP, Disposal.ACCEPT, Disposal.RELEASE, Disposal.REJECT, Disposal.RENEW))
 )
-_RUNS_PER_STEP, _RUN_US = 1_000, 2
+_RUNS_PER_STEP = 1_000
+_RUN_US = 2
 
 
 @dataclass(slots=True, eq=False)
@@ -242,7 +243,8 @@ class KafkaShares(KafkaModule):
             await call.pace()
 
         async def send(leased: Leased) -> SentRecords:
-            records = size = 0
+            records = 0
+            size = 0
             for source, deliveries in leased.items():
                 # The first record is sent whatever its size, so that the member advances.
                 steps = acquired_records(
@@ -260,7 +262,8 @@ class KafkaShares(KafkaModule):
             refusal = refused.with_traceback(None)
         for source, one in served.items():
             if not one.acquired.runs:
-                one.fetch_failure, source.error = refusal or source.error, None
+                one.fetch_failure = refusal or source.error
+                source.error = None
 
     def _belongs_elsewhere(
         self, call: KafkaCall, session: ShareSession, source: FetchSource
@@ -326,7 +329,8 @@ def settlements_of(
     found: list[OffsetSettlement] = []
     offset = 0
     for batch in batches:
-        types, count = batch.acknowledge_types, batch.last_offset - batch.first_offset + 1
+        types = batch.acknowledge_types
+        count = batch.last_offset - batch.first_offset + 1
         if batch.first_offset < offset or count < 1:
             raise invalid_request("the acknowledged offsets must ascend")
         if len(types) not in (1, count):

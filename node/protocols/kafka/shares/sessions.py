@@ -18,7 +18,8 @@ from node.base.shares import UserShares
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, invalid_request
 from node.protocols.kafka.routes import KafkaCall
 
-OPENING_EPOCH, CLOSING_EPOCH = 0, -1
+OPENING_EPOCH = 0
+CLOSING_EPOCH = -1
 # These three are for one user on one node, except that the second is for one session.
 SESSIONS_MAX = 2_000
 SESSION_PARTITIONS_MAX = 5_000
@@ -74,7 +75,8 @@ class ShareSessions:
 
     async def open(self, call: KafkaCall, request: Any) -> ShareSession:
         """A session that is opened again keeps its records. May raise RequestRefused."""
-        key, user = _key(request), call.context.principal.name
+        key = _key(request)
+        user = call.context.principal.name
         if any(batches for _, batches in named_partitions(request)):
             raise invalid_request("the request that opens a session cannot acknowledge")
         if (session := self._by_connection.get(call.closed, {}).get(key)) is not None:
@@ -94,7 +96,8 @@ class ShareSessions:
         return session
 
     def resume(self, call: KafkaCall, request: Any) -> ShareSession:
-        key, epoch = _key(request), request.share_session_epoch
+        key = _key(request)
+        epoch = request.share_session_epoch
         session = self._by_connection.get(call.closed, {}).get(key)
         if session is None and epoch != OPENING_EPOCH:
             text = "the connection has no session of this member"
@@ -137,7 +140,8 @@ class ShareSessions:
         return session.consumer.close(is_interrupted=self._is_draining)
 
     def _set_partitions(self, session: ShareSession, partitions: Iterable[PartitionId]) -> None:
-        before, session.partitions = len(session.partitions), dict.fromkeys(partitions)
+        before = len(session.partitions)
+        session.partitions = dict.fromkeys(partitions)
         self._partitions.add(session.user, len(session.partitions) - before)
 
 

@@ -78,10 +78,12 @@ class AmqpConnection(SourceConnection[AmqpMethod | PartialMessage]):
         start = await self._expect(m.ConnectionStart)
         refuse_own_cluster(run, start.server_properties.get("cluster_name"))
         secret = run.secrets.password or run.secrets.token
-        mechanism, response = "PLAIN", f"\0{run.config.user}\0{secret}".encode()
+        mechanism = "PLAIN"
+        response = f"\0{run.config.user}\0{secret}".encode()
         wanted = "EXTERNAL" if run.config.certificate_pem else "ANONYMOUS"
         if not secret and wanted.encode() in start.mechanisms.split():
-            mechanism, response = wanted, b""
+            mechanism = wanted
+            response = b""
         properties = {
             "product": "quorumq",
             "connection_name": f"quorumq mirror {run.row.name}",
@@ -159,7 +161,8 @@ class _Rabbitmq(SourceBroker):
         return await self._management.queues()
 
     async def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
-        queues, definitions = await self.queues(), await self._management.definitions()
+        queues = await self.queues()
+        definitions = await self._management.definitions()
         plan, report = await self._management.load(
             definitions, self._imported_names(queues), is_dry_run=True
         )
@@ -178,14 +181,16 @@ class _Rabbitmq(SourceBroker):
                 yield MirrorPlanItem(kind=kind, name=name)
 
     async def copy_topology(self, queues: Sequence[SourceQueue]) -> list[str]:
-        names, now = self._imported_names(queues), asyncio.get_running_loop().time()
+        names = self._imported_names(queues)
+        now = asyncio.get_running_loop().time()
         if self._imported is None or names != self._imported[1] or now >= self._compare_at:
             definitions = await self._management.definitions()
             if (state := (hashlib.sha256(definitions).digest(), names)) != self._imported:
                 _, report = await self._management.load(definitions, names, is_dry_run=False)
                 lacking = (one for one in report.findings if one.level == "missing")
                 self._notices = [f"{one.kind} {one.name}: {one.problem}" for one in lacking]
-            self._imported, self._compare_at = state, now + _TOPOLOGY_S
+            self._imported = state
+            self._compare_at = now + _TOPOLOGY_S
         return self._notices.copy()
 
     def _imported_names(self, queues: Sequence[SourceQueue]) -> set[str]:

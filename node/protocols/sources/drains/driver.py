@@ -19,7 +19,8 @@ from quorumq.v1.policies_pb2 import PolicyImpact
 
 QUEUES_MAX = 1_000  # Each has a connection to the source.
 _OPENING_MAX = 8
-_LISTING_S, _PROMOTING_LISTING_S = 5.0, 1.0
+_LISTING_S = 5.0
+_PROMOTING_LISTING_S = 1.0
 
 
 class DrainDriver:
@@ -81,7 +82,8 @@ class _Drains:
 
     async def follow_source(self) -> None:
         """Returns when a planned promotion finds all queues empty."""
-        broker, run = self._broker, self._broker.run
+        broker = self._broker
+        run = self._broker.run
         while True:
             try:
                 queues = await broker.queues()
@@ -94,7 +96,8 @@ class _Drains:
             except FAILURES as error:
                 run.whole.fail(broker.problem_of(error), run.context.now_ms())
             else:
-                run.whole.problem, run.whole.behind_since_ms = "", None
+                run.whole.problem = ""
+                run.whole.behind_since_ms = None
                 if run.is_draining and all(one.is_done for one, _ in self._running.values()):
                     return
             is_urgent = run.is_draining or run.whole.problem

@@ -95,7 +95,8 @@ class SourceBroker(ABC):
             self.port = 0
         if not (address.hostname and self.port) or "," in address.netloc or address.query:
             raise bad_request("config.source", f"must have the form {address.scheme}://HOST:PORT")
-        self.host, self.path = address.hostname, unquote(address.path[1:])
+        self.host = address.hostname
+        self.path = unquote(address.path[1:])
         for name in run.config.options.keys() - self.OPTIONS:
             known = ", ".join(self.OPTIONS)
             raise bad_request("config.options", f"has {name[:100]!r}; this source knows {known}")

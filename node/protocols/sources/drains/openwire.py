@@ -137,7 +137,8 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
             negotiate(await self.answer())
         except MalformedFrame as error:
             raise SourceError(str(error)) from None
-        secret, user = run.secrets.password or run.secrets.token or None, run.config.user or None
+        secret = run.secrets.password or run.secrets.token or None
+        user = run.config.user or None
         await self._call(c.OpenConnection(c.ConnectionId(self._id), self._id, secret, user))
         await self._call(c.SessionInfo(c.SessionId(self._id, 1)))
 

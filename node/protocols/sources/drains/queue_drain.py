@@ -27,10 +27,12 @@ from node.protocols.sources.drains.model import (
 
 logger = logging.getLogger(__name__)
 
-WINDOW, BATCH_MAX = 400, 200
+WINDOW = 400
+BATCH_MAX = 200
 # A drain that a limit may slow down holds fewer messages than a quorum queue allows returns.
 LIMITED_WINDOW = 10
-_IDLE_S, _PROMOTING_IDLE_S = 20.0, 1.0
+_IDLE_S = 20.0
+_PROMOTING_IDLE_S = 1.0
 _FINISH_S = 3.0
 _RECONNECT_S_MAX = 5.0
 _QUIET_FAILURES = 4  # So many refusals in a row are not reported yet.
@@ -91,14 +93,16 @@ class QueueDrain:
         self._part.fail(problem, self._run.context.now_ms())
 
     async def _connect_and_drain(self) -> None:
-        broker, name = self._broker, self._queue.name
+        broker = self._broker
+        name = self._queue.name
         async with AsyncExitStack() as stack:
             async with self._opening:
                 name_here = await broker.create(name)
                 self._sink = sink = self._sink or QueueSink(broker.api, self._run, name_here)
                 window = await self._window(sink)
                 reader = await stack.enter_async_context(broker.reader(self._queue, window))
-            self._state, self._part.problem = _State.READING, ""
+            self._state = _State.READING
+            self._part.problem = ""
             try:
                 while True:
                     await self._move_batch(reader, sink)
@@ -108,7 +112,8 @@ class QueueDrain:
     async def _window(self, sink: QueueSink) -> int:
         """Returns how many messages to hold. Raises RequestRefused if none should be taken yet."""
         backlog = await self._broker.backlog(self._queue)
-        source, is_limited = backlog.config, await sink.has_limit()
+        source = backlog.config
+        is_limited = await sink.has_limit()
         try:
             await sink.require_no_loss(backlog)
             if self._was_refused or backlog.messages:
@@ -127,13 +132,15 @@ class QueueDrain:
         part = self._part
         if not (batch := await _take_batch(reader, 0)):
             if not reader.waiting:
-                part.behind_since_ms, part.lag_records = None, 0
+                part.behind_since_ms = None
+                part.lag_records = 0
             wait_s = _PROMOTING_IDLE_S if self._run.is_draining else _IDLE_S
             batch = await _take_batch(reader, wait_s)
         if not batch:
             await self._note_idle(reader)
             return
-        self._state, part.notice = _State.READING, ""
+        self._state = _State.READING
+        part.notice = ""
         now_ms = self._run.context.now_ms()
         part.behind_since_ms = min(now_ms, batch[0].sent_at_ms or part.behind_since_ms or now_ms)
         storable = batch[:-1] if batch[-1].blocker else batch
@@ -151,7 +158,8 @@ class QueueDrain:
             await reader.keep()
 
     async def _note_idle(self, reader: QueueReader) -> None:
-        self._failures, self._part.lag_records = 0, reader.waiting
+        self._failures = 0
+        self._part.lag_records = reader.waiting
         if self._run.is_draining and self._state is _State.READING:
             if await reader.is_empty():
                 self._state = _State.EMPTY
@@ -175,13 +183,15 @@ class QueueDrain:
                 await asyncio.sleep(backoff_s(failures, QUICK_RETRY_S, SLOW_RETRY_S))
                 await reader.keep()
             else:
-                self._was_refused, self._part.problem = False, ""
+                self._was_refused = False
+                self._part.problem = ""
                 return moved
 
 
 async def _take_batch(reader: QueueReader, wait_s: float) -> list[TakenMessage]:
     """Only the last message can have a blocker."""
-    batch, size = list[TakenMessage](), 0
+    batch = list[TakenMessage]()
+    size = 0
     while len(batch) < BATCH_MAX and size < reader.batch_bytes_max:
         if (message := await reader.take(0 if batch else wait_s)) is None:
             break

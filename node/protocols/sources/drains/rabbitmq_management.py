@@ -57,7 +57,8 @@ class RabbitmqManagement:
         self, definitions: bytes, queues: Collection[str], *, is_dry_run: bool
     ) -> tuple[ImportPlan, ImportReport]:
         """Imports these queues with their bindings, and all exchanges and policies."""
-        context, report = own_context(self._run), ImportReport()
+        context = own_context(self._run)
+        report = ImportReport()
         try:
             plan = await asyncio.to_thread(_plan, definitions, queues, context.namespace, report)
             client = LocalClient(self._broker.api, context)
@@ -85,8 +86,10 @@ class RabbitmqManagement:
 
 
 def _queue(item: dict[str, Any]) -> SourceQueue:
-    messages, blocker = int(item.get("messages") or 0), ""
-    config, kind = _config(item), item.get("type") or "classic"
+    messages = int(item.get("messages") or 0)
+    blocker = ""
+    config = _config(item)
+    kind = item.get("type") or "classic"
     if item.get("exclusive"):
         blocker = "it is exclusive to one connection"
     elif kind == "stream":

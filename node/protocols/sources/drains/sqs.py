@@ -57,7 +57,8 @@ logging.getLogger("botocore.auth").setLevel(logging.INFO)
 
 VISIBILITY_S = 30
 _MESSAGES_MAX = 10
-_COUNTING_S, _RELEASE_S = 5.0, 2.0
+_COUNTING_S = 5.0
+_RELEASE_S = 2.0
 _REGION = re.compile(r"(?:^|\.)sqs(?:-fips)?\.([a-z]{2,}(?:-[a-z]+)+-[0-9]+)\.")
 _COPIED = {*DEFAULTS, *FIFO_DEFAULTS, "RedrivePolicy"} - {"SqsManagedSseEnabled"}
 _NOT_COPIED = ("Policy", "KmsMasterKeyId", "RedriveAllowPolicy")
@@ -116,7 +117,8 @@ class _Sqs(SourceBroker):
         """Does nothing, because the listing that follows checks as much."""
 
     async def queues(self) -> list[SourceQueue]:
-        urls, page = list[str](), dict[str, object]()
+        urls = list[str]()
+        page = dict[str, object]()
         async with http_session(self.tls) as session:
             while True:
                 result = await self.call(session, "ListQueues", MaxResults=1_000, **page)
@@ -201,9 +203,11 @@ class _SqsReader(QueueReader):
     def __init__(
         self, sqs: _Sqs, session: ClientSession, here: SqsQueue, url: str, window: int
     ) -> None:
-        self._sqs, self._session = sqs, session
+        self._sqs = sqs
+        self._session = session
         self._here = here
-        self._name, self._url = here.queue.name, url
+        self._name = here.queue.name
+        self._url = url
         self._window = window
         self._received: deque[dict[str, Any]] = deque()
         self._held: list[str] = []  # receipt handles
@@ -274,8 +278,10 @@ def _count(attributes: dict[str, str]) -> int:
 
 def _taken(received: dict[str, Any], here: SqsQueue, now_ms: int) -> TakenMessage:
     is_fifo = here.queue.name.endswith(FIFO_SUFFIX)
-    receipt, message_id = received["ReceiptHandle"], received["MessageId"]
-    system, attributes = received.get("Attributes", {}), received.get("MessageAttributes", {})
+    receipt = received["ReceiptHandle"]
+    message_id = received["MessageId"]
+    system = received.get("Attributes", {})
+    attributes = received.get("MessageAttributes", {})
     if ENCODING_ATTRIBUTE in attributes:
         return TakenMessage(receipt, blocker="it has a binary body, which SQS cannot carry")
     ids = {

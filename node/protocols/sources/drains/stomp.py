@@ -112,7 +112,8 @@ class _StompConnection(JmsConnection[Frame]):
 
     async def _browse(self, queue: str, count: int, headers: dict[str, str]) -> list[str]:
         """After a full result, further messages may arrive, so the connection has no other use."""
-        name, found = f"browser{len(headers)}", list[str]()
+        name = f"browser{len(headers)}"
+        found = list[str]()
         headers = {"id": name, "destination": f"/queue/{queue}", "browser": "true", **headers}
         self.send(encode_frame("SUBSCRIBE", headers, b"", Version.V1_2))
         while len(found) < count:
@@ -124,8 +125,10 @@ class _StompConnection(JmsConnection[Frame]):
         return found
 
     def _taken(self, frame: Frame, queue: str) -> TakenMessage:
-        headers, names = frame.headers, DestinationNames("")
-        receipt, original = headers.pop("ack", ""), headers.pop("original-destination", None)
+        headers = frame.headers
+        names = DestinationNames("")
+        receipt = headers.pop("ack", "")
+        original = headers.pop("original-destination", None)
         has_length = "content-length" in headers
         may_lack_body = self._avoids_loss and not (frame.body or has_length)
         # quorumq marks such a body, and sends it in OpenWire's encoding.
@@ -166,7 +169,8 @@ class _StompConnection(JmsConnection[Frame]):
             # It gives a text no content-length, even if that contains NUL.
             self._parser.body_end = b"\0\n"
         self._avoids_loss = cluster_id is None and not allows_loss
-        self._parser.version, self._parser.is_trusted = Version.V1_2, True
+        self._parser.version = Version.V1_2
+        self._parser.is_trusted = True
 
     async def _log_out(self) -> None:
         await self._call("DISCONNECT", {})

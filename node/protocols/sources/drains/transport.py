@@ -20,7 +20,8 @@ from node.protocols.sources.drains.model import SourceBroker
 
 HEARTBEAT_S = 5
 ANSWER_S = 30.0
-_CONNECT_S, _GOODBYE_S = 10.0, 2.0
+_CONNECT_S = 10.0
+_GOODBYE_S = 2.0
 _SILENCE_S_MAX = 45.0
 _READ_BYTES = 256 << 10
 _AHEAD_BYTES_MAX = 16 << 20
@@ -42,7 +43,8 @@ class SourceConnection(ABC, Generic[F]):
         self, broker: SourceBroker, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         self.broker = broker
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._buffer = bytearray()  # received and not yet parsed
@@ -181,7 +183,8 @@ async def http_request(
     session: aiohttp.ClientSession, url: str, headers: Mapping[str, str], data: bytes | None = None
 ) -> HttpAnswer:
     """Follows no redirect, which would take the login elsewhere. Raises SourceError."""
-    method, body = "GET" if data is None else "POST", bytearray()
+    method = "GET" if data is None else "POST"
+    body = bytearray()
     try:
         async with session.request(
             method, url, headers=headers, data=data, allow_redirects=False

@@ -26,7 +26,8 @@ DECOMPRESSED_BYTES_MAX = 64 << 20  # of one batch of the source
 _MERGED_BYTES = 128 << 10
 _MERGED_MS = 1_000  # All records of a stored batch have one append time.
 _SPAN_MAX, _GAP_MAX = 16_384, 1 << 22  # offsets in a batch with records, and in one without
-_SMALL_BYTES, _BATCHES_PER_STEP = 2_048, 128
+_SMALL_BYTES = 2_048
+_BATCHES_PER_STEP = 128
 _Steps = Iterator[tuple[list[int], list[bytes]]]
 _BATCH_BYTES, _RECORD_BYTES = 500, 32  # Their fixed costs equal those of so many bytes.
 
@@ -45,11 +46,16 @@ class BatchConverter:
         self._end = position  # All offsets below it have been read.
         self._offsets: list[int] = []
         self._records: list[bytes] = []
-        self._size = self._codec = self._first_ms = self._last_ms = 0
+        self._size = 0
+        self._codec = 0
+        self._first_ms = 0
+        self._last_ms = 0
         self._epoch = -1
         self._has_append_times = False
         self._small: list[bytes] = []  # batches that are listed but not decoded yet
-        self._listed_end = self._small_first_ms = self._small_last_ms = 0
+        self._listed_end = 0
+        self._small_first_ms = 0
+        self._small_last_ms = 0
 
     def steps(self, data: bytes, aborted: Iterable[Any]) -> Iterator[int]:
         """Yields the cost of each step in bytes. Raises KafkaRefused, but keeps earlier records."""
@@ -65,7 +71,8 @@ class BatchConverter:
             if epoch != self._epoch or has_append_times != self._has_append_times:
                 yield from self._decode_small()
                 yield from self.flush()
-                self._epoch, self._has_append_times = epoch, has_append_times
+                self._epoch = epoch
+                self._has_append_times = has_append_times
             is_aborted = header.attributes & TRANSACTIONAL and header.producer_id in aborting
             if header.attributes & CONTROL:
                 aborting.discard(header.producer_id)

@@ -29,8 +29,10 @@ _ADDRESS = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+))(?::([0-9]{1,5
 _DEFAULT_PORT = 9092
 _CLOSED_HINT = "; it may have stopped, or require TLS or a login"
 _CLIENT_ID = "quorumq-mirror"
-_CONNECT_S, _ANSWER_S = 5.0, 30.0
-_FRAME_BYTES_MAX, _READ_BYTES = 128 << 20, 1 << 20
+_CONNECT_S = 5.0
+_ANSWER_S = 30.0
+_FRAME_BYTES_MAX = 128 << 20
+_READ_BYTES = 1 << 20
 _QUICK_BYTES = 32 << 10  # A longer response is decoded in a thread, unless it is mostly records.
 _HEAD = struct.Struct(">ii")
 # For each request: its response, and the versions that the driver can use. Kafka 2.6 has all but
@@ -132,7 +134,8 @@ class BrokerConnection:
             raise
 
     async def _connect(self) -> None:
-        self._versions[metadata.ApiVersionsRequest.API_KEY], self._renew_at = (0, 0), math.inf
+        self._versions[metadata.ApiVersionsRequest.API_KEY] = (0, 0)
+        self._renew_at = math.inf
         self._streams = await asyncio.open_connection(
             *self.address, ssl=self._login.tls, limit=_READ_BYTES
         )

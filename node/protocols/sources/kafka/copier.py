@@ -28,16 +28,21 @@ from node.protocols.sources.kafka.groups import SourceGroup
 from node.protocols.sources.kafka.partition import PartitionCopy, QueuedBytes
 from node.protocols.sources.kafka.topics import SourceTopic, SourceTopics
 
-_POLL_S, _HURRIED_S = 2.0, 0.25
+_POLL_S = 2.0
+_HURRIED_S = 0.25
 _IDLE_FACTOR = 4  # A large source is polled less often, so that polling takes a fifth of the time.
 _DELETED_S = 2.0  # A broker that has just started may not know a topic yet.
 _NOTES_MAX = 100
-_PARTITION_US, _OPENED_US = 5, 200
+_PARTITION_US = 5
+_OPENED_US = 200
 PARTITIONS_MAX = 250  # of one fetcher, so that its messages are encoded and decoded quickly
-_BYTES_MAX, _PARTITION_BYTES_MAX = 4 << 20, 1 << 20
+_BYTES_MAX = 4 << 20
+_PARTITION_BYTES_MAX = 1 << 20
 _QUEUED_BYTES_MAX = 32 << 20
 # A fetch waits briefly if it leaves out partitions that will soon be ready.
-_IDLE_MS, _RETRY_MS, _BUSY_MS = 1_000, 200, 10
+_IDLE_MS = 1_000
+_RETRY_MS = 200
+_BUSY_MS = 10
 _LAST_VERSION_BY_NAME = 12
 _FETCHED_US = 15
 _Topic = FetchRequest.FetchTopic
@@ -190,7 +195,8 @@ class KafkaCopier:
 
     async def follow_topics(self) -> None:
         """Continues through failures, so that the partitions keep showing their lag."""
-        run, now = self._run, asyncio.get_running_loop().time
+        run = self._run
+        now = asyncio.get_running_loop().time
         took_s = 0.0
         while True:
             await asyncio.sleep(max(_HURRIED_S, took_s))
@@ -214,13 +220,15 @@ class KafkaCopier:
             await asyncio.sleep(_POLL_S + _IDLE_FACTOR * min(now() - began, _POLL_S))
 
     async def copy_topics(self) -> None:
-        run, topics = self._run, self.topics
+        run = self._run
+        topics = self.topics
         await topics.read()
         await self._check_position()
         await (topics.describe(_POLL_S) if run.is_draining else topics.describe())
         listed = list(topics.by_name.values())
         problems = {topic.name: topic.blocker for topic in listed if topic.blocker}
-        deleted, wanted = await self._deleted(listed, problems), {}
+        deleted = await self._deleted(listed, problems)
+        wanted = {}
         for topic in listed:
             if (copied := topic.copied()) is not None:
                 wanted[topic.topic_id] = copied
@@ -235,7 +243,8 @@ class KafkaCopier:
 
     async def _check_position(self) -> None:
         """The mirror's position names the source's cluster, and the last rescan that was seen."""
-        run, cluster_id = self._run, self.topics.cluster_id
+        run = self._run
+        cluster_id = self.topics.cluster_id
         rescans, _, known = run.current.position.decode().partition(" ")
         if known and known != cluster_id:
             raise SourceError(f"the address leads to the cluster {cluster_id}, not to {known}")
@@ -249,13 +258,15 @@ class KafkaCopier:
         that an operator wants copied anew."""
         by_local_name = {topic.local_name: topic for topic in listed}
         replaced = self.copies.values() if self._replaces_truncated else ()
-        deleted, missing = sorted({one.topic.topic_id for one in replaced if one.was_truncated}), {}
+        deleted = sorted({one.topic.topic_id for one in replaced if one.was_truncated})
+        missing = {}
         for copy in self.sink.copies():
             if (topic := by_local_name.get(copy.name)) is None:
                 missing[self.topics.source_name(copy.name)] = copy.source_id
             elif topic.topic_id != copy.source_id and not topic.blocker:
                 deleted.append(copy.source_id)
-        now, before = asyncio.get_running_loop().time(), self._missing_since
+        now = asyncio.get_running_loop().time()
+        before = self._missing_since
         codes = await self.topics.errors_of(list(missing)) if missing else {}
         self._missing_since = {}
         for name, code in codes.items():
@@ -269,7 +280,8 @@ class KafkaCopier:
 
     async def _assign(self, listed: Iterable[SourceTopic]) -> None:
         """Gives each partition a task that stores it, and a fetcher at its leader."""
-        copies, led = {}, defaultdict[Address, list[PartitionCopy]](list)
+        copies = {}
+        led = defaultdict[Address, list[PartitionCopy]](list)
         for topic in listed:
             if (row := self._run.copy_of(topic.topic_id)) is None:
                 continue
@@ -304,11 +316,13 @@ class KafkaCopier:
 
     async def copy_groups(self) -> list[SourceGroup]:
         """Returns the groups that have offsets in the copied topics."""
-        mark, copies = self.sink.mark(), list(self.copies.values())
+        mark = self.sink.mark()
+        copies = list(self.copies.values())
         ends = {copy: copy.sink.stored.next_offset for copy in copies}
         ids = {copy.topic.name: copy.topic.topic_id for copy in copies}
         found = await self._survey.read(ids, _POLL_S if self._run.is_draining else CONFIGS_S)
-        groups, problem = found.groups, found.problem
+        groups = found.groups
+        problem = found.problem
         problems = {f"group {one.name[:200]}": one.problem for one in groups if one.problem}
         if not self.topics.has_all_coordinators:
             problem = problem or "some consumer groups have no coordinator at the source"

@@ -144,7 +144,8 @@ class _FinalCopy:
                 try:
                     blockers, is_copied = await self._round()
                 except (SourceError, RequestRefused) as error:
-                    blockers, is_copied = [problem_of(error)], False
+                    blockers = [problem_of(error)]
+                    is_copied = False
                 is_quiet = began >= self._changed_at + quiet_s
                 if is_quiet and is_copied and not blockers:
                     return

@@ -95,9 +95,11 @@ class SourceConfigs:
         return None if response.error_code else {r.resource_name for r in response.config_resources}
 
     def _translated(self, group: str, described: Iterable[Any], is_shared: bool) -> ReadConfigs:
-        given, omissions = {}, []
+        given = {}
+        omissions = []
         for config in described:
-            name, value = config.name, config.value
+            name = config.name
+            value = config.value
             is_inherited = is_shared and name in _INHERITED and value != GROUP_CONFIGS[name].default
             if value is None or not (is_inherited or config.config_source == ConfigSource.GROUP):
                 continue
@@ -154,7 +156,8 @@ class GroupSurvey:
             text = f"its configs cannot be read{others}: {read[unread[0]].error}"
             found.omissions[unread[0]].append(text)
         async for group in PacedItems(used, _GROUPS_PER_TURN):
-            is_shared, own = group.is_share_group, read.get(group.name)
+            is_shared = group.is_share_group
+            own = read.get(group.name)
             group.problem = group.problem or self._sink.blocker(group.key, is_shared=is_shared)
             if is_shared and own is not None and _begins_at_end(own):
                 group.begin_at_end()
@@ -169,7 +172,8 @@ class GroupSurvey:
             key = escape(name)
             blocker = self._sink.config_blocker(key, read.configs) if read.configs.values else ""
         except RequestRefused as refused:
-            key, blocker = "", refused.error.message
+            key = ""
+            blocker = refused.error.message
         if blocker:
             omissions.append(f"its configs are not copied: {blocker}")
         elif read.error:

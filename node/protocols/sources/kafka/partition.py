@@ -31,7 +31,8 @@ NO_EPOCH = -1
 _TRUNCATED = "truncated"  # replaces the epoch in the note, so that the stop outlasts a restart
 _WRITES_MAX = 2  # One is converted while the other is replicated.
 _WRITE_BYTES = 2 << 20
-_RETRY_S_MAX, _UNSTORABLE_RETRY_S = 2.0, 30.0
+_RETRY_S_MAX = 2.0
+_UNSTORABLE_RETRY_S = 30.0
 _SAMPLES_MAX = 200
 _BYTES_PER_US = 100
 
@@ -178,7 +179,8 @@ class PartitionCopy:
 
     def _resume(self) -> None:
         stored = self.sink.stored
-        self.position, self._first_offset = stored.next_offset, stored.first_offset
+        self.position = stored.next_offset
+        self._first_offset = stored.first_offset
         self.note = _Note(
             exists=bool(stored.lineage),
             epoch=int(stored.lineage) if stored.lineage.isdigit() else NO_EPOCH,
@@ -218,7 +220,8 @@ class PartitionCopy:
 
     def _show(self, time_ms: int = 0) -> None:
         """Updates the partition's part of the mirror's status."""
-        progress, stored = self.progress, self.sink.stored
+        progress = self.progress
+        stored = self.sink.stored
         self._lag.update(progress, stored.next_offset, time_ms)
         if stored.missed_records:
             progress.notice = (
@@ -260,7 +263,8 @@ class PartitionCopy:
     def _sample(self, end: int, asked_ms: int) -> None:
         self._lag.add_sample(end, asked_ms)
         if not self._retry.is_unwritable or self.sink.stored.next_offset == end:
-            self._retry.failures, self.progress.problem = 0, ""
+            self._retry.failures = 0
+            self.progress.problem = ""
         self._show()
 
     async def _accept(self, fetched: Any, position: int, pace: WorkPace) -> None:
@@ -284,7 +288,8 @@ class PartitionCopy:
     def _convert(self, fetched: Any, position: int, into: list[_Write]) -> Iterator[int]:
         """Adds writes up to the first record that cannot be stored. Yields the cost of each
         step."""
-        converter, why = BatchConverter(position), ""
+        converter = BatchConverter(position)
+        why = ""
         try:
             for size in converter.steps(fetched.records, fetched.aborted_transactions or ()):
                 yield size // _BYTES_PER_US

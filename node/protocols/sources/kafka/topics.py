@@ -69,7 +69,8 @@ class SourceTopic:
     def copied(self) -> CopiedTopic | None:
         if self.blocker or self.configs is None:
             return None
-        settings, stored = self.configs.settings, self.configs.stored()
+        settings = self.configs.settings
+        stored = self.configs.stored()
         return CopiedTopic(self.local_name, len(self.leaders), settings, stored)
 
 
@@ -159,9 +160,11 @@ class SourceTopics:
 
 def _translated(described: Iterable[Any]) -> tuple[TopicConfigs, list[str]]:
     """Returns the configs as the Kafka listener would accept them, and what it would refuse."""
-    given, omissions = {}, []
+    given = {}
+    omissions = []
     for config in described:
-        name, value = config.name, config.value
+        name = config.name
+        value = config.value
         is_inherited = name in _INHERITED and value != DEFAULTS[name]
         if value is None or not (is_inherited or config.config_source == ConfigSource.TOPIC):
             continue
@@ -186,7 +189,8 @@ def _translated(described: Iterable[Any]) -> tuple[TopicConfigs, list[str]]:
 
 async def list_offsets(brokers: Brokers, places: Iterable[Place], which: int) -> dict[Place, int]:
     """Returns the EARLIEST or LATEST offsets, with open transactions. Raises SourceError."""
-    by_leader, found = defaultdict[int, list[Place]](list), {}
+    by_leader = defaultdict[int, list[Place]](list)
+    found = {}
     for topic, index in places:
         by_leader[topic.leaders[index][0]].append((topic, index))
     for node_id, led in by_leader.items():

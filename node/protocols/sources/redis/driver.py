@@ -29,7 +29,8 @@ from node.protocols.sources.redis.watch import SourceWatch, scanned
 from quorumq.v1 import mirrors_pb2 as pb
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 
-_SIZE_OPTION, _RECORD_BYTES_MIN = "record_bytes_max", 1 << 20
+_SIZE_OPTION = "record_bytes_max"
+_RECORD_BYTES_MIN = 1 << 20
 _LISTING_S, _VIEWING_S, _READING_S = 2.0, 4.0, 2.0  # The call has a deadline.
 _OTHER_KEYS_MAX = 20
 _NO_STREAM = "only streams can be copied"
@@ -84,7 +85,8 @@ def _record_bytes_max(config: pb.MirrorConfig) -> int | None:
 
 async def plan_items(mirror: RedisMirror) -> AsyncGenerator[MirrorPlanItem, None]:
     """Yields the keys of other types first, because the list may be cut."""
-    link, selection = mirror.link, mirror.run.selection
+    link = mirror.link
+    selection = mirror.run.selection
     streams = dict[bytes, None]()
     others = Counter[str]()
     listing = Deadline(_LISTING_S)
@@ -105,7 +107,8 @@ async def plan_items(mirror: RedisMirror) -> AsyncGenerator[MirrorPlanItem, None
         if count > _OTHER_KEYS_MAX:
             detail = f"{count - _OTHER_KEYS_MAX} more keys"
             yield MirrorPlanItem(kind=text, detail=detail, obstacle=_NO_STREAM)
-    viewing, reading = Deadline(_VIEWING_S), Deadline(_READING_S)
+    viewing = Deadline(_VIEWING_S)
+    reading = Deadline(_READING_S)
     for key in sorted(streams):
         if not viewing.left_s():
             yield MirrorPlanItem(kind="stream", name=replies.shown(key), detail="not examined")
@@ -127,7 +130,8 @@ async def _stream_items(mirror: RedisMirror, key: bytes, reading: Deadline) -> l
             label = f"{name} {replies.shown(group.name)}"
             items.append(MirrorPlanItem(kind="group", name=label, detail=detail))
         if view.idempotent_ids:
-            detail, why = f"{view.idempotent_ids} ids", "Redis does not reveal the ids of XADD IDMP"
+            detail = f"{view.idempotent_ids} ids"
+            why = "Redis does not reveal the ids of XADD IDMP"
             items.append(MirrorPlanItem(kind="idempotence", name=name, detail=detail, obstacle=why))
         if stream.obstacle:
             return items

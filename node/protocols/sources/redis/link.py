@@ -19,8 +19,10 @@ from node.base.rpc.errors import bad_request
 Command = Sequence[bytes | str | int]
 
 _CONNECTIONS = 4
-_CONNECT_S, _REPLIES_S = 5.0, 30.0
-_PORT, _VERSION_MIN = 6379, 7
+_CONNECT_S = 5.0
+_REPLIES_S = 30.0
+_PORT = 6379
+_VERSION_MIN = 7
 _DATABASE = re.compile(r"/?([0-9]{0,9})")
 # One of these changes with every write. Saving resets the first.
 _COUNTERS = (

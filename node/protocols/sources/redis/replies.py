@@ -110,7 +110,8 @@ def entries_of(reply: Any) -> list[Entry]:
 
 def consumers_of(reply: Any, now_ms: int) -> tuple[list[pb.ConsumerCopy], int]:
     """Also returns a value that changes with their names and their numbers of pending entries."""
-    consumers, counts = [], []
+    consumers = []
+    counts = []
     for one in map(_fields, checked(reply)):
         inactive_ms = one.get(b"inactive", one[b"idle"])  # Redis 7.0 has only one time.
         consumers.append(

@@ -48,7 +48,9 @@ from node.v1 import stream_copy_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
-PAGE_ENTRIES, FIRST_PAGE_ENTRIES, _PAGE_BYTES = 1_000, 16, 512 << 10
+PAGE_ENTRIES = 1_000
+FIRST_PAGE_ENTRIES = 16
+_PAGE_BYTES = 512 << 10
 _PAGE_PENDING = 250  # The machine adds them one by one, on every replica.
 _PENDING_BYTES = 50  # of a pending entry, for the rate limit
 _TOLERANCE_MS = 50  # Redis reports idle times, which are converted with a clock read just before.
@@ -148,15 +150,19 @@ class StreamCopier:
         return 0.0
 
     def _forget(self) -> None:
-        self.state = self._topic = self._entries_mark = None
+        self.state = None
+        self._topic = None
+        self._entries_mark = None
         self._groups = {}
 
     def _log(self, what: str) -> None:
-        name, key = self.mirror.run.row.name, replies.shown(self.key)
+        name = self.mirror.run.row.name
+        key = replies.shown(self.key)
         logger.warning("mirror %s: key %r: the source %s", name, key, what)
 
     async def _take_turn(self) -> float | None:
-        sink, key = self.mirror.sink, self.key
+        sink = self.mirror.sink
+        key = self.key
         name = name_of(key) if len(key) <= KEY_BYTES_MAX else ""
         if self.state is None and (topic := self.mirror.run.copy_of(name)) is not None:
             self._topic, self.state = topic, await sink.copy(topic, pb.CopyStreamRequest())
@@ -275,7 +281,8 @@ class StreamCopier:
 
     def _records(self, entries: list[Entry]) -> Steps[dict[int, bytes]]:
         """Returns the records of the first entries that fit into a batch, by id."""
-        records, room = dict[int, bytes](), _PAGE_BYTES
+        records = dict[int, bytes]()
+        room = _PAGE_BYTES
         for entry in entries:
             record = yield from replies.stored_record(entry.fields, self._bytes_max)
             if records and len(record) > min(room, self._bytes_max):
@@ -329,13 +336,16 @@ class StreamCopier:
     async def _copy_groups(self, view: StreamView) -> float | None:
         """Returns None when the groups are copied, or the seconds for which that must wait."""
         assert self._topic is not None, "a stream without a copy"
-        now, topic = asyncio.get_running_loop().time, self._topic
+        now = asyncio.get_running_loop().time
+        topic = self._topic
         if (rest_s := self._groups_due_at - now()) > 0 and not self.mirror.run.is_draining:
             return rest_s
-        began, names = now(), [name_of(group.name) for group in view.groups]
+        began = now()
+        names = [name_of(group.name) for group in view.groups]
         self.changes += await self.mirror.sink.put_groups(topic, names)
         ids = [subscription_id(topic, name) for name in names]
-        known, pages = self._groups, 0
+        known = self._groups
+        pages = 0
         self._groups = {one.name: known[one.name] for one in view.groups if one.name in known}
         if self._copy.groups > len(self._groups):
             kept = pb.SourceGroupIds(subscription_ids=ids)
@@ -389,7 +399,8 @@ class StreamCopier:
                 break
             part.last_id, first = rows[-1].id, unpack_id(rows[-1].id) + 1
             await self._send(pb.CopyStreamRequest(group=part))
-        part.last_id, part.is_last_page = pack_id(ID_MAX), True
+        part.last_id = pack_id(ID_MAX)
+        part.is_last_page = True
         part.group.last_id = pack_id(group.last_id)
         if group.entries_read is not None and group.entries_read >= 0:
             part.group.entries_read = group.entries_read

@@ -28,12 +28,20 @@ from node.protocols.sources.redis.replies import TIME, StaleView, StreamBlocked,
 from node.protocols.sources.redis.stream import RedisMirror, StreamCopier
 
 QUIET_S = 3.0  # A promotion ends when the source has not changed for so long.
-_POLL_S, _RETRY_S, _BLOCKED_RETRY_S = 0.25, 0.5, 5.0
-_TURNS_AT_ONCE, _TURN_S = 32, 0.05
-_SCANNED_AT_ONCE, _VIEWS_AT_ONCE, _READS_AT_ONCE = 1_000, 50, 500
+_POLL_S = 0.25
+_RETRY_S = 0.5
+_BLOCKED_RETRY_S = 5.0
+_TURNS_AT_ONCE = 32
+_TURN_S = 0.05
+_SCANNED_AT_ONCE = 1_000
+_VIEWS_AT_ONCE = 50
+_READS_AT_ONCE = 500
 # The search for changes rests this many times as long as it works, once a sweep is no longer short.
-_SWEEP_REST, _READ_REST, _IDLE_REST = 3, 10, 100
-_SHORT_SWEEP_S, _READ_EVERY_S = 0.05, 0.5
+_SWEEP_REST = 3
+_READ_REST = 10
+_IDLE_REST = 100
+_SHORT_SWEEP_S = 0.05
+_READ_EVERY_S = 0.5
 _IDLE_SWEEP_S = 30.0  # The counters miss a few changes, such as a consumer's last attempt.
 _SKEW_MS_MAX = 2_000
 
@@ -79,21 +87,26 @@ class SourceWatch:
         self._run = mirror.run
         self._link = mirror.link
         self._whole = mirror.run.whole
-        self._now, self._now_ms = asyncio.get_running_loop().time, mirror.run.context.now_ms
+        self._now = asyncio.get_running_loop().time
+        self._now_ms = mirror.run.context.now_ms
         self._streams: dict[bytes, StreamCopier] = {}
         self._behind: dict[bytes, _Behind] = {}
         self._shown: dict[bytes, _Shown] = {}
         self._queue = asyncio.Queue[StreamCopier]()
         self._sweeps = 0
         self._swept_ms = 0  # The streams that are not behind have all that the source had then.
-        self._worked_s = self._read_at = 0.0
-        self._changed_key, self._changed_at = b"", self._now()
+        self._worked_s = 0.0
+        self._read_at = 0.0
+        self._changed_key = b""
+        self._changed_at = self._now()
 
     async def copy(self) -> None:
         """Returns only if the mirror is draining. Raises SourceError and RequestRefused."""
-        whole, sink = self._whole, self._mirror.sink
+        whole = self._whole
+        sink = self._mirror.sink
         if whole.behind_since_ms is None:  # Nothing is known about an earlier driver.
-            whole.behind_since_ms, whole.is_copying = self._now_ms(), True
+            whole.behind_since_ms = self._now_ms()
+            whole.is_copying = True
         self._swept_ms = whole.behind_since_ms
         await self._link.change_mark()
         whole.problem = ""
@@ -119,9 +132,11 @@ class SourceWatch:
             shown.showing.close()
 
     async def _follow(self) -> None:
-        swept_mark, due_at = None, 0.0
+        swept_mark = None
+        due_at = 0.0
         while True:
-            began_ms, mark = self._now_ms(), await self._link.change_mark()
+            began_ms = self._now_ms()
+            mark = await self._link.change_mark()
             if mark is None or mark != swept_mark or self._now() >= due_at:
                 await self._sweep()
                 swept_mark = mark
@@ -132,7 +147,8 @@ class SourceWatch:
     async def _drain(self) -> None:
         """Returns after a sweep that has found no difference, QUIET_S after the last one."""
         while True:
-            began, began_ms = self._now(), self._now_ms()
+            began = self._now()
+            began_ms = self._now_ms()
             await self._link.change_mark()
             if began >= self._changed_at + QUIET_S:
                 async for stream in PacedItems(list(self._streams.values()), 1_000):
@@ -164,7 +180,8 @@ class SourceWatch:
             )
 
     async def _note_swept(self, began_ms: int) -> None:
-        whole, sink = self._whole, self._mirror.sink
+        whole = self._whole
+        sink = self._mirror.sink
         self._swept_ms = began_ms
         whole.behind_since_ms = None
         whole.lag_records = 0
@@ -183,7 +200,8 @@ class SourceWatch:
     # --- finding changes -------------------------------------------------------------------------
 
     async def _sweep(self) -> None:
-        selection, streams = self._run.selection, self._streams
+        selection = self._run.selection
+        streams = self._streams
         is_late = self._sweeps > 0 or self._mirror.sink.is_listed
         self._worked_s, began = 0.0, self._now()
         self._read_at = max(self._read_at, began + _READ_EVERY_S)
@@ -223,11 +241,13 @@ class SourceWatch:
         consumers: list[object] = []
         if commands:
             now, *consumers = await self._link.ask(TIME, *commands)
-        equal, rest = set[StreamCopier](), iter(consumers)
+        equal = set[StreamCopier]()
+        rest = iter(consumers)
         with suppress(StreamBlocked):  # Each stream will report that.
             self._note_clock(asked_ms, at_ms := replies.time_of(now))
             for stream, view in known.items():
-                own, view.at_ms = list(islice(rest, len(view.groups))), at_ms
+                own = list(islice(rest, len(view.groups)))
+                view.at_ms = at_ms
                 with suppress(StaleView, StreamBlocked):
                     if stream.is_equal(view, own):
                         equal.add(stream)
@@ -247,7 +267,8 @@ class SourceWatch:
     async def _find_new_entries(self) -> None:
         quiet = [one for key, one in self._streams.items() if key not in self._behind and one.state]
         for some in slices(quiet, _READS_AT_ONCE):
-            keys, ids = [one.key for one in some], [format_id(one.last_id) for one in some]
+            keys = [one.key for one in some]
+            ids = [format_id(one.last_id) for one in some]
             (found,) = await self._link.ask(("XREAD", "COUNT", 1, "STREAMS", *keys, *ids))
             for key, _ in found if isinstance(found, list) else ():  # The sweep meets any error.
                 if (stream := self._streams.get(key)) is not None:
@@ -278,12 +299,14 @@ class SourceWatch:
         """Runs the turns of queued streams, and queues each again until it is equal."""
         while True:
             stream = await self._queue.get()
-            behind, part = self._behind[stream.key], self._shown[stream.key].part
+            behind = self._behind[stream.key]
+            part = self._shown[stream.key].part
             behind.phase = _Phase.RUNNING
             began_ms = self._now_ms()
             changes = stream.changes
             try:
-                wait_s, part.problem = await stream.take_turn(), ""
+                wait_s = await stream.take_turn()
+                part.problem = ""
             except StreamBlocked as blocker:
                 wait_s, part.problem = _BLOCKED_RETRY_S, str(blocker)
             except RequestRefused as refused:
@@ -294,7 +317,8 @@ class SourceWatch:
                 self._changed_key, self._changed_at = stream.key, self._now()
             _describe(stream, part)
             if wait_s is None:
-                part.behind_since_ms, part.is_copying = began_ms, False
+                part.behind_since_ms = began_ms
+                part.is_copying = False
             if wait_s:
                 behind.phase, behind.due_at = _Phase.RESTING, self._now() + wait_s
             elif wait_s is not None or behind.phase is _Phase.OVERTAKEN:
@@ -306,7 +330,8 @@ class SourceWatch:
 
     def _note_equal(self, stream: StreamCopier, part: Progress) -> None:
         del self._behind[stream.key]
-        part.behind_since_ms, part.lag_records = None, 0
+        part.behind_since_ms = None
+        part.lag_records = 0
         if stream.is_gone:
             del self._streams[stream.key]
         if stream.is_gone or not part.notice:

@@ -63,7 +63,8 @@ class Target(NamedTuple):
         return replace(self._named(), former_names=former)
 
     def _named(self) -> EventResource:
-        topic, row = self.topic, self.subscription
+        topic = self.topic
+        row = self.subscription
         if row is None:
             return topic_resource(topic.name)
         if (stored := self.catalog.queue_object_of(row.subscription_id)) is not None:
@@ -75,7 +76,8 @@ class Target(NamedTuple):
         return EventResource(Scope.SUBSCRIPTION, namespace, name, topic.name, row.name)
 
     def limits(self) -> Limits:
-        policies, row = policies_of(self.catalog), self.subscription
+        policies = policies_of(self.catalog)
+        row = self.subscription
         if row is None:
             subject = topic_subject(self.catalog, self.topic)
             matched = policies.matching(subject)

@@ -260,7 +260,8 @@ class _RowCopier:
 
     def _put_producer(self, source: NamedProducer) -> None:
         """The copy keeps its id if it can. Otherwise a page has the id for the promotion."""
-        tables, mirror = self._tables, self._tables.mirrors[self._mirror]
+        tables = self._tables
+        mirror = self._tables.mirrors[self._mirror]
         if (row := tables.producer(source.name)) is None:
             require(refuse_rows(tables, [source]))
             producer_id = source.producer_id
@@ -300,7 +301,8 @@ class _RowCopier:
 
     def _drop(self, parts: list[str]) -> None:
         """Removes the copy of a row that the source has deleted. A topic is only set aside."""
-        tables, mirror = self._tables, self._mirror
+        tables = self._tables
+        mirror = self._mirror
         if parts[0] == keys.TOPIC:
             set_aside(tables, self._topic(parts[1]), self._keep_ms)
         elif parts[0] == keys.SUBSCRIPTION:

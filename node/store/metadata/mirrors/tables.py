@@ -43,7 +43,12 @@ from node.store.metadata.routing.model import StoredBinding
 from node.store.metadata.sweeps.tables import SweepTables
 from node.store.metadata.topics.model import Subscription, Topic
 
-PRODUCER, COPIED, NOTE, PROBLEM, SLOT, SET_ASIDE = b"i", b"k", b"n", b"p", b"s", b"z"
+PRODUCER = b"i"
+COPIED = b"k"
+NOTE = b"n"
+PROBLEM = b"p"
+SLOT = b"s"
+SET_ASIDE = b"z"
 UNRECORDED = b"u"
 FORMER_MIRRORS = 0
 REMEMBERED_CHANGES_MAX = 50_000

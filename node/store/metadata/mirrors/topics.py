@@ -65,7 +65,8 @@ class TopicCopier:
 
     def put(self, source: Topic) -> int:
         """Returns the number of the copy. Raises NotCopied."""
-        tables, command = self._tables, self._command
+        tables = self._tables
+        command = self._command
         _check(source)
         topic = tables.copied_topic(command.mirror, source.topic_id)
         if topic is not None and topic.created_at_ms != source.created_at_ms:
@@ -104,7 +105,8 @@ class TopicCopier:
             delete_copy(self._tables, self._expendable.pop(), "a mirror needed its room")
 
     def _lacks_groups(self, count: int) -> bool:
-        tables, replicas = self._tables, count * self._command.replication_factor
+        tables = self._tables
+        replicas = count * self._command.replication_factor
         return (
             tables.partition_count + count > PARTITIONS_MAX
             or tables.replica_count + replicas > REPLICAS_MAX
@@ -122,7 +124,9 @@ class TopicCopier:
         _rename(tables, holder)
 
     def _create(self, source: Topic) -> Topic:
-        tables, command, is_shared = self._tables, self._command, source.is_shared
+        tables = self._tables
+        command = self._command
+        is_shared = source.is_shared
         factor = command.shared_factor if is_shared else command.replication_factor
         if not is_shared:
             self.make_room(
@@ -173,7 +177,8 @@ class TopicCopier:
     def _grow(self, topic: Topic, count: int) -> tuple[int, ...]:
         if count <= 0:
             return ()
-        factor, nodes = self._command.replication_factor, self._take(count)
+        factor = self._command.replication_factor
+        nodes = self._take(count)
         tables = self._tables
         self.make_room(lambda: self._lacks_groups(count))
         require(
@@ -189,7 +194,8 @@ class TopicCopier:
 
     def _take(self, partitions: int) -> tuple[int, ...]:
         count = partitions * self._command.replication_factor
-        taken, self._nodes = self._nodes[:count], self._nodes[count:]
+        taken = self._nodes[:count]
+        self._nodes = self._nodes[count:]
         return taken
 
 

@@ -182,7 +182,8 @@ def _refuse_growth(tables: TopicTables, count: int, size: int) -> CatalogRefused
 
 
 def _store(tables: TopicTables, put: o.PutObject) -> o.ObjectStored:
-    old, now_ms = tables.objects.get((put.kind, put.name)), tables.counters.wall_ms
+    old = tables.objects.get((put.kind, put.name))
+    now_ms = tables.counters.wall_ms
     row = StoredObject(
         number=old.number if old else tables.take_number("next_object", of=ObjectCounters),
         kind=put.kind,

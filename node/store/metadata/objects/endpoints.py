@@ -24,7 +24,8 @@ from node.v1.objects_pb2 import NodeDefinition
 logger = logging.getLogger(__name__)
 
 CHECK_EVERY_S = 1.0
-_STARTING_S, _STARTING_CHECK_S = 3.0, 0.05
+_STARTING_S = 3.0
+_STARTING_CHECK_S = 0.05
 
 
 def endpoints_of(catalog: TopicTables, node_id: int) -> dict[str, str]:
@@ -37,7 +38,8 @@ async def advertise(
     objects: CatalogObjects, node_id: int, endpoints: Mapping[str, str]
 ) -> NoReturn:
     """Keeps this node's entry equal to `endpoints`, and deletes the entries of removed nodes."""
-    catalog, starting = objects.catalog, Deadline(_STARTING_S)
+    catalog = objects.catalog
+    starting = Deadline(_STARTING_S)
     while True:
         if objects.is_enabled and catalog.member(node_id):
             try:

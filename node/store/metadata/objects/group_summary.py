@@ -70,11 +70,13 @@ def monitored_subscriptions(catalog: TopicTables, topic: Topic) -> Sequence[Subs
 def _derived(catalog: TopicTables) -> _Derived:
     derived = _DERIVED.setdefault(catalog, _Derived())
     if derived.object_changes != catalog.object_changes:
-        known, summaries = derived.summaries, {}
+        known = derived.summaries
+        summaries = {}
         for row in catalog.objects_of(GROUP_KIND):
             old = known.get(key := key_of(row))
             summaries[key] = old if old and old.row is row else _summarize(catalog, row)
-        derived.object_changes, derived.summaries = catalog.object_changes, summaries
+        derived.object_changes = catalog.object_changes
+        derived.summaries = summaries
         derived.monitored.clear()
     if derived.subscription_changes != catalog.subscription_changes:
         derived.subscription_changes = catalog.subscription_changes

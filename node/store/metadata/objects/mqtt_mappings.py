@@ -138,7 +138,8 @@ class MappingDirectory:
         waiting = {row.number for row in rows if awaits_promotion(catalog, row)}
         if (rows, waiting) == (self._rows, self._waiting):
             return
-        self._waiting, self._published = waiting, {}
+        self._waiting = waiting
+        self._published = {}
         self._rows = rows
         self._inbound = {}
         self._outbound = {}

@@ -207,7 +207,8 @@ def stored_policy(kind: str, key: str, value: bytes) -> pb.Policy | None:
         policy = pb.Policy.FromString(value)
     except DecodeError:  # Only a restore can store an unchecked value.
         return None
-    policy.namespace, policy.is_operator = namespace_of(key), kind == OPERATOR_POLICY_KIND
+    policy.namespace = namespace_of(key)
+    policy.is_operator = kind == OPERATOR_POLICY_KIND
     _adopt_strategy(policy)
     return policy
 

@@ -13,8 +13,10 @@ from node.store.metadata.policies.queue_types import RETENTION_FIELDS as RETENTI
 from node.store.metadata.topics.topic_settings import TIERING_FIELDS
 from quorumq.v1 import policies_pb2 as pb
 
-DEFAULT, OWN = pb.SETTING_SOURCE_DEFAULT, pb.SETTING_SOURCE_OWN
-POLICY, OPERATOR = pb.SETTING_SOURCE_POLICY, pb.SETTING_SOURCE_OPERATOR_POLICY
+DEFAULT = pb.SETTING_SOURCE_DEFAULT
+OWN = pb.SETTING_SOURCE_OWN
+POLICY = pb.SETTING_SOURCE_POLICY
+OPERATOR = pb.SETTING_SOURCE_OPERATOR_POLICY
 
 DEAD_LETTER_FIELDS = ("dead_letter_exchange", "dead_letter_routing_key")
 RETRY_FIELDS = ("retry_delay_ms", "retry_delay_ms_max")

@@ -86,7 +86,8 @@ def _settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSet
         return known.settings
     if (current := catalog.subscription(row.number)) is None:
         return queue_settings(row.settings)
-    settings, topic = queue_settings(current.settings), catalog.topic(row.topic)
+    settings = queue_settings(current.settings)
+    topic = catalog.topic(row.topic)
     subject = queue_subject(catalog, current)
     if topic and subject and (matched := policies.matching(subject)) != UNMATCHED:
         own_ms = settings.message_ttl_ms
@@ -102,7 +103,8 @@ def _settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSet
 
 def subscription_values(catalog: TopicTables, row: Subscription, matched: Matched) -> Settings:
     """Returns what applies to a queue subscription under these policies."""
-    config, plain = SubscriptionConfig.FromString(row.settings), queue_settings(row.settings)
+    config = SubscriptionConfig.FromString(row.settings)
+    plain = queue_settings(row.settings)
     own = values_of(config.declared, QUEUE_FIELDS)
     # The policy of a declaration stands in for one of the cluster's, and so gives way to those.
     yielding = with_source(values_of(config.policy, QUEUE_FIELDS), OWN)
@@ -112,7 +114,8 @@ def subscription_values(catalog: TopicTables, row: Subscription, matched: Matche
         yielding.pop("dead_letter_routing_key", None)
 
     # AlterSubscription may have changed the attempt limit since the declaration.
-    limit, defaults = plain.failed_attempts_max - 1, dict[str, Any]()
+    limit = plain.failed_attempts_max - 1
+    defaults = dict[str, Any]()
     if yielding.get("delivery_limit") != (limit, OWN):
         yielding.pop("delivery_limit", None)
         own.pop("delivery_limit", None)
@@ -174,7 +177,8 @@ def _completed(
         _apply_wide_delivery_limits(settings, matched)
     if "dead_letter_exchange" not in settings:
         settings.pop("dead_letter_routing_key", None)
-    delay, longest = settings.get("retry_delay_ms"), settings.get("retry_delay_ms_max")
+    delay = settings.get("retry_delay_ms")
+    longest = settings.get("retry_delay_ms_max")
     if delay and longest and longest.source == DEFAULT and delay.source not in (DEFAULT, OWN):
         settings["retry_delay_ms_max"] = Sourced(max(delay.value, longest.value), DEFAULT)
     return settings

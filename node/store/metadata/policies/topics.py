@@ -41,7 +41,8 @@ from node.v1 import catalog_pb2
 from quorumq.v1.admin_pb2 import TopicConfig
 from quorumq.v1.policies_pb2 import Policy
 
-_FACTOR, _ALTERNATE = "replication_factor", "alternate_exchange"
+_FACTOR = "replication_factor"
+_ALTERNATE = "alternate_exchange"
 
 
 def topic_values(
@@ -93,7 +94,8 @@ def maintained_settings(catalog: TopicCatalog, number: int) -> TopicSettings | N
 
 def effective_settings(catalog: TopicTables, topic: Topic) -> TopicSettings:
     """Also answers for a topic that a restore or a mirror is filling."""
-    settings, policies = settings_of(topic), policies_of(catalog)
+    settings = settings_of(topic)
+    policies = policies_of(catalog)
     if not policies.sets(*TOPIC_LIMITS, "length_bytes_max"):
         return settings
     if not isinstance(known := catalog.policy_results.get(topic.topic_id), TopicSettings):

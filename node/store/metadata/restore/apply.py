@@ -35,7 +35,8 @@ from node.store.metadata.topics.model import NUMBER_MAX, NamedProducer, Topic, T
 
 
 def create_hidden_topic(tables: RoutingTables, command: r.CreateHiddenTopic) -> CatalogReply:
-    name, mark = command.topic.name, r.restore_mark(command.backup_id, command.original_id)
+    name = command.topic.name
+    mark = r.restore_mark(command.backup_id, command.original_id)
     existing = tables.topic_by_name(name) or tables.hidden_topic(name)
     if existing is not None:
         if existing.restored_by == mark:
@@ -110,7 +111,8 @@ def _create_hidden_shared(
         return reply
     if not isinstance(reply, TopicCreated) or tables.hidden_topic(one.name) is None:
         return reply
-    topic_id, ids = reply.topic_id, {}
+    topic_id = reply.topic_id
+    ids = {}
     for row in one.subscriptions:
         reply = create_subscription(tables, replace(row, topic_id=topic_id))
         if not isinstance(reply, SubscriptionCreated):

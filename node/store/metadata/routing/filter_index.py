@@ -39,13 +39,15 @@ FILTERS_BYTES_MAX = 2 << 20  # A queue's object has this room for them, from fea
 
 _MARK = FILTERS_ATTRIBUTE.encode()
 _OWNER_MARK = OWNER_ATTRIBUTE.encode()
-_COUNTS, _OPTIONS = struct.Struct(">4I"), struct.Struct(">B??I")
+_COUNTS = struct.Struct(">4I")
+_OPTIONS = struct.Struct(">B??I")
 _EXACT, _HASH, _PLUS, _ALL = range(4)  # Only the empty path counts all filters of its space.
 _NO_COUNTS = (0, 0, 0, 0)
 _CACHE_ENTRY_BYTES = 150
 _SUBSCRIBERS_PER_SCAN = 256
 _PAGES_PER_COMMAND = 2_000
-_LOOKUP_US, _LOOKUPS_PER_STEP = 5, 64
+_LOOKUP_US = 5
+_LOOKUPS_PER_STEP = 64
 
 
 class FilterKind(Enum):
@@ -113,7 +115,8 @@ class FilterIndex:
         while branches:
             path, first = branches.pop()
             for depth in range(first, len(levels) + 1):
-                counts, is_last = self._counts(path), depth == len(levels)
+                counts = self._counts(path)
+                is_last = depth == len(levels)
                 if depth or not name.startswith("$"):
                     if counts[_HASH]:
                         found.append((path + b"/#")[start:].decode())
@@ -133,7 +136,8 @@ class FilterIndex:
         while True:
             pages = list(islice(self._pages.scan(begin, prefix + b"\xff"), _SUBSCRIBERS_PER_SCAN))
             for name, value in pages:
-                topic_id, key = name[len(prefix) :].decode(), value[_OPTIONS.size :].decode()
+                topic_id = name[len(prefix) :].decode()
+                key = value[_OPTIONS.size :].decode()
                 yield Subscriber(topic_id, key, *_OPTIONS.unpack_from(value))
             if len(pages) < _SUBSCRIBERS_PER_SCAN:
                 return
@@ -178,7 +182,8 @@ class FilterIndex:
     def _counts(self, path: bytes) -> tuple[int, ...]:
         if (counts := self._cached.get(path)) is None:
             if self._cached_bytes > CACHED_BYTES_MAX:
-                self._cached, self._cached_bytes = {}, 0
+                self._cached = {}
+                self._cached_bytes = 0
             page = self._pages.get(path)
             counts = self._cached[path] = _NO_COUNTS if page is None else _COUNTS.unpack(page)
             self._cached_bytes += len(path) + _CACHE_ENTRY_BYTES
@@ -203,12 +208,15 @@ def count_wildcards(text: str) -> int:
 
 def portions(filters: Iterable[str]) -> Iterator[slice]:
     """Divides filters into the portions that one command can add or remove quickly."""
-    first = end = pages = 0
+    first = 0
+    end = 0
+    pages = 0
     for end, one in enumerate(filters, start=1):
         pages += 2 + count_wildcards(one)
         if pages >= _PAGES_PER_COMMAND:
             yield slice(first, end)
-            first, pages = end, 0
+            first = end
+            pages = 0
     if first < end:
         yield slice(first, end)
 
@@ -237,12 +245,14 @@ def _changed_filters(
     old: StoredObject | None, new: StoredObject | None
 ) -> tuple[StoredFilters, StoredFilters]:
     """Returns the filters of both rows, without those whose pages stay as they are."""
-    before, after = _filters_of(old), _filters_of(new)
+    before = _filters_of(old)
+    after = _filters_of(new)
     if old is None or new is None or before.is_share or after.is_share:
         return before, after
     if (old.name, old.topic_id) != (new.name, new.topic_id):
         return before, after
-    former, present = encoded_filters(before), encoded_filters(after)
+    former = encoded_filters(before)
+    present = encoded_filters(after)
     if present[: len(former)] == former:
         return StoredFilters(), StoredFilters(filters=after.filters[len(former) :])
     return _difference(former, present), _difference(present, former)
@@ -261,7 +271,8 @@ def _entries(row: StoredObject | None, stored: StoredFilters) -> dict[_Entry, by
     if row is None:
         return {}
     namespace = namespace_of(row.name)
-    own_kind, entries = FilterKind.SHARE if stored.is_share else FilterKind.SESSION, {}
+    own_kind = FilterKind.SHARE if stored.is_share else FilterKind.SESSION
+    entries = {}
     for one in stored.filters:
         kind = FilterKind.MEMBER if one.share_queue else own_kind
         if "\0" not in (text := one.share_queue or one.filter):

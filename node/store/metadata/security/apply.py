@@ -74,7 +74,8 @@ def change_user(tables: SecurityTables, command: s.ChangeUser) -> CatalogReply:
 
 
 def set_verifiers(tables: SecurityTables, command: s.SetVerifiers) -> CatalogReply:
-    name, request_id = command.name, command.request_id
+    name = command.name
+    request_id = command.request_id
     if name not in tables.users:
         if not command.scram_sha256 and not command.scram_sha512:
             return _no_user(name)
@@ -116,7 +117,8 @@ def add_token(tables: SecurityTables, command: s.AddToken) -> CatalogReply:
         return Done()
     if command.user not in tables.users:
         return _no_user(command.user)
-    now_ms, own = tables.counters.wall_ms, tables.tokens_of(command.user)
+    now_ms = tables.counters.wall_ms
+    own = tables.tokens_of(command.user)
     expired = [token for token in own if 0 < token.expires_at_ms <= now_ms]
     if not expired and (len(own) >= TOKENS_PER_USER_MAX or len(tables.tokens) >= TOKENS_MAX):
         return _full(f"a user can have {TOKENS_PER_USER_MAX} tokens, and a cluster {TOKENS_MAX}")
@@ -165,7 +167,8 @@ def remove_acls(tables: SecurityTables, command: s.RemoveAcls) -> CatalogReply:
 
 
 def change_quota(tables: SecurityTables, command: s.ChangeQuota) -> CatalogReply:
-    principal, namespace = command.quota.principal, command.quota.namespace
+    principal = command.quota.principal
+    namespace = command.quota.namespace
     if is_user_principal(principal) and principal not in tables.users:
         return _no_user(principal)
     old = tables.quotas.get((principal, namespace))

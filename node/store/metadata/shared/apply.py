@@ -34,7 +34,8 @@ def choose_slot(
     """Returns the shared group for a new topic. If another group is due, or with `adds_group`, it
     creates one with the command's assignment. This is the last step of a creation that can be
     refused."""
-    counters, pool = tables.shared.counters, tables.shared_groups()
+    counters = tables.shared.counters
+    pool = tables.shared_groups()
     if command.partitions != 1:
         return bad_config("it has several partitions")
     if counters.topics >= SHARED_TOPICS_MAX:
@@ -107,11 +108,13 @@ def _new_pool(tables: TopicTables, command: CreateTopic) -> Topic:
 
 
 def replace_shared_group(tables: TopicTables, command: ReplaceSharedGroup) -> CatalogReply:
-    pool, lost = tables.shared_groups(), tables.group(command.group_id)
+    pool = tables.shared_groups()
+    lost = tables.group(command.group_id)
     if pool is None or lost is None or lost.owner != pool.number:
         return Done()
     # The controller adds any missing replicas once there are nodes for them.
-    factor, assignment = len(command.assignment), command.assignment
+    factor = len(command.assignment)
+    assignment = command.assignment
     if refused := refuse_groups(
         tables, partitions=1, replication_factor=factor, assignment=assignment
     ):
@@ -130,7 +133,8 @@ def replace_shared_group(tables: TopicTables, command: ReplaceSharedGroup) -> Ca
 
 
 def forget_notices(tables: TopicTables, command: ForgetNotices) -> CatalogReply:
-    counters, slot = tables.shared.counters, command.slot
+    counters = tables.shared.counters
+    slot = command.slot
     if slot < SHARED_GROUPS:
         first = counters.first_notices[slot]
         end = min(command.end, counters.next_notices[slot], first + NOTICES_PER_COMMAND)

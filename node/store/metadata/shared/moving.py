@@ -101,7 +101,8 @@ def exceeded_limit(tables: TopicTables, topic: Topic) -> tuple[str, int] | None:
     if (shared := tables.shared.numbered(topic.number)) is None:
         return None
     count = tables.count_subscriptions
-    queue, stream = SubscriptionKind.QUEUE, SubscriptionKind.STREAM
+    queue = SubscriptionKind.QUEUE
+    stream = SubscriptionKind.STREAM
     object_bytes = sum(len(row.value) for row in shared.objects.values())
     limits = (
         ("topics", TOPICS_MAX, tables.topic_count + 1),

@@ -41,7 +41,8 @@ CACHED_TOPICS_MAX = 8_192
 _ABSENT_NAMES_MAX = 256
 _NEW = b"\x01"
 _NAME_END = b"\xff"  # Names are ASCII.
-_by_number, _by_name = attrgetter("number"), attrgetter("name")
+_by_number = attrgetter("number")
+_by_name = attrgetter("name")
 
 
 class Notice(NamedTuple):
@@ -86,7 +87,9 @@ class SharedTopic:
         return self._queue_objects.get(subscription_id)
 
     def forget_views(self) -> None:
-        self._sorted = self._queues = self._queue_objects = None
+        self._sorted = None
+        self._queues = None
+        self._queue_objects = None
 
     def rows(self) -> SharedRows:
         return SharedRows(
@@ -111,7 +114,8 @@ class SharedTopics:
     _released: Callable[[SharedTopic], None]
 
     def __post_init__(self) -> None:
-        self.changes = self.factor = 0
+        self.changes = 0
+        self.factor = 0
         self._cached: OrderedDict[int, SharedTopic] = OrderedDict()
         self._by_name: dict[str, SharedTopic] = {}
         self._by_subscription: dict[int, SharedTopic] = {}
@@ -200,7 +204,8 @@ class SharedTopics:
     def _scan(self, kind: bytes, prefix: str, after: str) -> Iterator[tuple[bytes, Any]]:
         self.save()
         first = kind + prefix.encode(errors="replace")
-        begin, end = max(first, kind + after.encode(errors="replace") + b"\0"), first + _NAME_END
+        begin = max(first, kind + after.encode(errors="replace") + b"\0")
+        end = first + _NAME_END
         return self._pages.scan(begin, end) if self.factor and begin < end else iter(())
 
     # --- changes ---------------------------------------------------------------------------------
@@ -313,7 +318,8 @@ class SharedTopics:
         self._changed[one.topic.group_ids[0]] = one.topic
 
     def _count(self, topic: Topic, step: int) -> None:
-        namespace, counters = namespace_of(topic.name), self.counters
+        namespace = namespace_of(topic.name)
+        counters = self.counters
         count = self.count_in(namespace) + step
         self._pages.put(b"c" + namespace.encode(), _u64(count) if count else None)
         self._update(topics=counters.topics + step, topics_ever=counters.topics_ever + (step > 0))

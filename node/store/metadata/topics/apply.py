@@ -92,7 +92,8 @@ def create_topic(
             tables, owner=number, replication_factor=factor, assignment=command.assignment
         )
     else:
-        group_ids, factor = (instance_id(number, slot),), tables.shared.factor
+        group_ids = (instance_id(number, slot),)
+        factor = tables.shared.factor
     tables.put(
         Topic(
             number=number,
@@ -319,9 +320,11 @@ def open_named_producer(tables: TopicTables, command: t.OpenNamedProducer) -> Ca
             f"the producer name {command.name} belongs to another principal",
         )
     if known is not None and known.epoch < EPOCH_MAX:
-        producer_id, epoch = known.producer_id, known.epoch + 1
+        producer_id = known.producer_id
+        epoch = known.epoch + 1
     elif tables.numbers.next_producer_id < NUMBER_MAX:
-        producer_id, epoch = tables.take_number("next_producer_id", of=TopicCounters), 1
+        producer_id = tables.take_number("next_producer_id", of=TopicCounters)
+        epoch = 1
     else:
         return over_limit("producer ids are used up")
     if known is not None:

@@ -124,7 +124,8 @@ def grown_slot_map(owners: list[int], before: int, after: int) -> bytes:
         owners = owners * 2
     share, larger = divmod(len(owners), after)
     capacity = [share + (partition < larger) for partition in range(before)]
-    grown, moved = [], 0
+    grown = []
+    moved = 0
     for owner in owners:
         if capacity[owner]:
             capacity[owner] -= 1

@@ -55,7 +55,8 @@ COORDINATOR_VERSIONS = {
 # In each namespace, this ordinary topic holds the retained MQTT messages.
 RETAINED_TOPIC = "mqtt.retained"
 # These begin the names of the queues of persistent sessions and of shared subscriptions.
-SESSION_QUEUE_PREFIX, SHARE_QUEUE_PREFIX = "mqtt-session-", "mqtt-share-"
+SESSION_QUEUE_PREFIX = "mqtt-session-"
+SHARE_QUEUE_PREFIX = "mqtt-share-"
 
 # The object and the bindings of a stream queue refer to this subscription, which holds its settings
 # and has no position. The name is not valid, so no client can use it.

@@ -14,7 +14,8 @@ NAME_BYTES_MAX = 1_000
 DEAD_LETTER_QUEUE = "ActiveMQ.DLQ"  # of JMS and STOMP clients, in each namespace
 SEPARATOR = "::"  # in TOPIC::SUBSCRIPTION, as in the queue names of ActiveMQ Artemis
 
-_ESCAPED, _HASHED = ".esc", ".sha"
+_ESCAPED = ".esc"
+_HASHED = ".sha"
 _LENGTH_MAX = 200
 _UNSAFE_BYTE = re.compile(rb"\A_|[^A-Za-z0-9_-]")
 _ESCAPED_BYTE = re.compile(rb"\.([0-9A-F]{2})")

@@ -35,7 +35,8 @@ class ProducerIds:
                 reply = await self._controller.propose(allocate, timeout_ms=timeout_ms)
                 if not isinstance(reply, t.ProducerIdsAllocated):
                     raise ControllerUnavailable(f"no producer ids: {reply}")
-                self._next, self._end = reply.first, reply.first + reply.count
+                self._next = reply.first
+                self._end = reply.first + reply.count
                 self._allocated_at_ms = now_ms
             self._next += 1
             return self._next - 1

@@ -143,7 +143,8 @@ def refuse_other_config(name: str, *, asked: pb.QueueConfig, current: pb.QueueCo
     if asked.dead_letter_strategy and not _may_add_strategy(asked, current):
         compared.append("dead_letter_strategy")
     for field in compared:
-        received, stored = _text(asked, field), _text(current, field)
+        received = _text(asked, field)
+        stored = _text(current, field)
         if received != stored:
             raise other_setting(name, field, received, stored)
 

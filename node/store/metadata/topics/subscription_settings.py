@@ -28,9 +28,11 @@ from quorumq.v1.queues_pb2 import (
 
 REVOKE_TIMEOUT_MS = 10_000
 LEASED_RECORDS_MAX = 1_000_000  # the upper bound of the setting `leased_records_max`
-LEASE_MS_MIN, _LEASE_MS_MAX = 1_000, 43_200_000
+LEASE_MS_MIN = 1_000
+_LEASE_MS_MAX = 43_200_000
 _YEAR_MS = 31_536_000_000
-IDLE_EXPIRY_MS_MIN, IDLE_EXPIRY_MS_MAX = 5_000, _YEAR_MS
+IDLE_EXPIRY_MS_MIN = 5_000
+IDLE_EXPIRY_MS_MAX = _YEAR_MS
 RETRY_DELAY_MS_MAX = _YEAR_MS
 RETRY_DELAY_MS_LONGEST = 60_000  # the default of `retry_delay_ms_max`
 

@@ -108,7 +108,10 @@ class TopicTables(Tables):
     """
 
     # These rise with every change of such a row. They differ between nodes, and serve caches.
-    topic_changes = subscription_changes = object_changes = policy_changes = 0
+    topic_changes = 0
+    subscription_changes = 0
+    object_changes = 0
+    policy_changes = 0
     policy_set: object = None
 
     def _clear(self) -> None:
@@ -297,7 +300,8 @@ class TopicTables(Tables):
         its shared group, or 0 if this node has not learned of that yet."""
         if group_id < FIRST_INSTANCE_ID or group_id in self._groups.rows:
             return group_id
-        pool, slot = self._topics.by_name.get(SHARED_TOPIC), slot_of_instance(group_id)
+        pool = self._topics.by_name.get(SHARED_TOPIC)
+        slot = slot_of_instance(group_id)
         return pool.group_ids[slot] if pool is not None and slot < pool.partitions else 0
 
     def host_group(self, group_id: int) -> CatalogGroup | None:

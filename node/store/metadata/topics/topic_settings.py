@@ -46,7 +46,8 @@ _RANGES: dict[str, tuple[int, int, bool]] = {
     "local_retention_bytes": (1, 2**53 - 1, True),
     "local_retention_ms": (1, 2**53 - 1, True),
 }
-_LIMITS, _MACHINE = BatchLimits(), commands.Settings()
+_LIMITS = BatchLimits()
+_MACHINE = commands.Settings()
 _DEFAULTS: dict[str, int] = {
     "partitions": 1,
     "retention_bytes": 0,
@@ -127,7 +128,8 @@ def _tiering_violations(config: pb.TopicConfig) -> list[tuple[str, str]]:
     found = []
     for name in TIERING_FIELDS:
         total_name = name.removeprefix("local_")
-        local, total = getattr(config, name), getattr(config, total_name)
+        local = getattr(config, name)
+        total = getattr(config, total_name)
         if local and config.compaction:
             found.append((f"config.{name}", "a topic cannot be both tiered and compacted"))
         elif local > total > 0:
