@@ -105,7 +105,7 @@ class Broker:
             on_deleted=self.reclaimer.deleted,
             damaged=platform.failed,
             gate=gate.check,
-            paused_topics=gate.paused_topics,
+            paused_topics=set(),
         )
         self._uptime = Uptime(cluster, self._time_went_back)
         self._corrector = TimeCorrector(

@@ -90,7 +90,6 @@ from node.delivery.kafka_groups.share_offsets import ShareOffsets
 from node.delivery.kafka_groups.share_queues import ShareQueues, ShareTopics
 from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.service import ConsumeService
-from node.log.append_pauses import AppendPauses
 from node.log.events.service import EventLog
 from node.log.placement.tiering import TieringChecks
 from node.log.produce.fan_out_window import FanOutWindow
@@ -555,7 +554,8 @@ class Services:
         schedules = self._new_schedule_api()
         policies = self._new_policy_api()
         mqtt_admin = self._new_mqtt_admin_api()
-        provisioned = routing, security_api, schedules, policies, mqtt_admin
+        virtual_hosts = self._new_virtual_host_api(connections)
+        provisioned = routing, security_api, schedules, policies, mqtt_admin, virtual_hosts
         return BrokerApi(
             read=self._reading,
             delivery=self._consuming,
@@ -581,7 +581,7 @@ class Services:
             schedules=schedules,
             policies=policies,
             provisioning=self._new_provisioning_api(admin, queues, provisioned),
-            virtual_hosts=self._new_virtual_host_api(connections),
+            virtual_hosts=virtual_hosts,
             mirrors=MirrorApi(self.mirrors, admission),
             mqtt=MqttApi(self.mqtt, admission, usage),
             mqtt_admin=mqtt_admin,
@@ -594,9 +594,8 @@ class Services:
         self, admin: AdminApi, queues: QueueApi, others: tuple[object, ...]
     ) -> ProvisioningApi:
         topics = self._admin.topics
-        pauses = AppendPauses(self._cluster, self._router)
         return ProvisioningApi(
-            admin, queues, topics, self._estimator, self._admission, self._usage, pauses, others
+            admin, queues, topics, self._estimator, self._admission, self._usage, others
         )
 
     def _new_log_writing_api(self) -> LogWritingApi:

@@ -30,3 +30,11 @@ async def test_exit_codes_report_drift_and_a_missing_confirmation():
         assert (await quorumq("definitions apply - --yes", shorter))[0] == 0
         _, exported = await quorumq("definitions export -o json")
         assert (await quorumq("definitions diff - --prune", exported))[0] == 0
+
+        assert (await quorumq("definitions apply -", "queues: [{name: idle}]"))[0] == 0
+        code, said = await quorumq("definitions apply - --prune", shorter)
+        assert (code, "queue idle finds no messages" in said) == (2, True), said
+        pruning = "definitions apply - --prune --confirm-empty"
+        assert (await quorumq(pruning, "queues: [{name: idle}]"))[0] == 2
+        code, said = await quorumq(pruning, shorter)
+        assert (code, "- queue idle" in said) == (0, True), said

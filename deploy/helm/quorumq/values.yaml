@@ -86,6 +86,8 @@ definitions:
   secretName: ""
   # Removes what the file lacks.
   prune: false
+  # Confirms the removal of users and of what is empty. A message that arrives meanwhile is lost.
+  confirmEmpty: false
   # Without this, the Job fails instead of deleting messages.
   allowDataLoss: false
   resources: {}

@@ -23,13 +23,11 @@ from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.api.provisioning import rules
-from node.api.provisioning.deletion import EmptyDeletion, deletion_rule
 from node.api.provisioning.listing import SQS_ATTRIBUTE, ResourceListing
 from node.api.provisioning.trial import CallTrial, effects_rule
 from node.api.queues.calls import Queue, QueueApi, QueueChange, QueueSpec
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
-from node.log.append_pauses import AppendPauses
 from node.log.topics import AdminTopics
 from node.messaging.policies.impact import ImpactEstimator
 from node.messaging.queues.replicated.directory import QueueDirectory
@@ -57,7 +55,6 @@ class ProvisioningApi:
     _estimator: ImpactEstimator
     _admission: Admission
     _usage: NamespaceUsage
-    _pauses: AppendPauses
     _other_apis: Sequence[object]  # See CallTrial.
 
     def __post_init__(self) -> None:
@@ -70,10 +67,6 @@ class ProvisioningApi:
         self._admit_change = query("PutResource", self._check, self._rights)
         trial = CallTrial([self, self._admin, *self._other_apis], self._catalog, self._usage)
         self.check_calls = query("CheckCalls", trial.check, effects_rule)
-        deletion = EmptyDeletion(
-            self._admin, self._queues, self._access, self._listing, self._pauses
-        )
-        self.delete_empty_resource = query("DeleteEmptyResource", deletion.delete, deletion_rule)
 
     async def put_resource(
         self, request: pb.PutResourceRequest, context: RequestContext

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from copy import deepcopy
 from typing import TypeVar
 
@@ -78,24 +79,63 @@ def _check_queue(resource: Resource) -> None:
 
 def check_change(current: Resource, wanted: Resource) -> None:
     """Raises RequestRefused ALREADY_EXISTS if the change cannot be made in place."""
+    for fixed in _fixed_differences(current, wanted):
+        raise RequestRefused("ALREADY_EXISTS", f"it exists with {fixed}, which cannot be changed")
+    if current.storage.partitions > 1:
+        effective = subscription_settings.effective_config(wanted.delivery)
+        queue_settings.check_partitionable(effective, "partitions")
+
+
+def _fixed_differences(current: Resource, wanted: Resource) -> Iterator[str]:
     old = subscription_settings.effective_config(current.delivery)
     new = subscription_settings.effective_config(wanted.delivery)
-    fixed = []
     is_alike = current.delivery.HasField("declared") == wanted.delivery.HasField("declared")
     if not is_alike or queue_settings.queue_type(old) != queue_settings.queue_type(new):
-        fixed.append("type")
-    fixed += (one for one in differing(current, wanted) if one in ("topic", "subscription"))
-    changed = differing(current.delivery, wanted.delivery)
-    fixed += (one for one in changed if one in _FIXED_IN_SUBSCRIPTION)
-    fixed += (one for one in differing(old, new) if one in _FIXED_IN_QUEUE)
+        yield _contrast("type", type_of(current), type_of(wanted))
+    for before, after, fixed in (
+        (current, wanted, ("topic", "subscription")),
+        (current.delivery, wanted.delivery, _FIXED_IN_SUBSCRIPTION),
+        (old, new, _FIXED_IN_QUEUE),
+    ):
+        for name in fixed:
+            if getattr(before, name) != getattr(after, name):
+                yield difference(name, before, after)
     is_shared = wanted.storage.placement == pb.PLACEMENT_SHARED
     if is_shared and "placement" in storage_changes(current, wanted):
-        fixed.append("placement")
-    if fixed:
-        text = f"it exists with a different {fixed[0]}, which cannot be changed"
-        raise RequestRefused("ALREADY_EXISTS", text)
-    if current.storage.partitions > 1:
-        queue_settings.check_partitionable(new, "partitions")
+        yield difference("placement", current.storage, wanted.storage)
+
+
+def type_of(queue: Resource) -> str:
+    """Returns the `type` that the queue has in a definitions file."""
+    delivery = queue.delivery
+    if not delivery.HasField("declared"):
+        return "sqs"
+    kind = queue_settings.queue_type(delivery.declared)
+    return "jms" if kind == "classic" and delivery.policy.priority_max else kind
+
+
+def difference(name: str, current: Message, wanted: Message) -> str:
+    """Describes a field with both its values, to complete the sentence "It exists with ..."."""
+    setting = "type" if name == "stream" else name
+    return _contrast(setting, _shown(current, name), _shown(wanted, name))
+
+
+def _contrast(setting: str, current: str, wanted: str) -> str:
+    return f"a different {setting} ({current}, not {wanted})"
+
+
+def _shown(message: Message, name: str) -> str:
+    if name == "stream" and isinstance(message, QueueConfig):
+        return queue_settings.queue_type(message)
+    field = message.DESCRIPTOR.fields_by_name[name]
+    value = getattr(message, name)
+    if field.enum_type is not None and value in field.enum_type.values_by_number:
+        names = field.enum_type.values_by_number
+        prefix = names[0].name.removesuffix("UNSPECIFIED")
+        return str(names[value].name).removeprefix(prefix).lower().replace("_", "-")
+    if isinstance(value, bool):
+        return str(value).lower()
+    return "none" if field.has_presence and not message.HasField(name) else repr(value)
 
 
 def differing(one: M, other: M) -> list[str]:

@@ -11,6 +11,3 @@ LIST_RESOURCES = unary_method(pb.ListResourcesRequest, pb.ListResourcesResponse,
 PUT_RESOURCE = unary_method(pb.PutResourceRequest, pb.PutResourceResponse, _SERVICE)
 COMPARE_PASSWORD = unary_method(pb.ComparePasswordRequest, pb.ComparePasswordResponse, _SERVICE)
 CHECK_CALLS = unary_method(pb.CheckCallsRequest, pb.CheckCallsResponse, _SERVICE)
-DELETE_EMPTY_RESOURCE = unary_method(
-    pb.DeleteEmptyResourceRequest, pb.DeleteEmptyResourceResponse, _SERVICE
-)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import sys
 from typing import BinaryIO
 
 import click
 
-from node.cli.definitions.display import print_changes, print_losses
+from node.cli.definitions.display import label, print_changes, print_losses
 from node.cli.definitions.document import dump
-from node.cli.definitions.source import DefinitionsSource, Outcome
+from node.cli.definitions.source import LATE_LOSS, DefinitionsSource, Outcome
 from node.cli.definitions.state import ClusterState
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
@@ -61,18 +62,21 @@ def diff(file: BinaryIO, prune: bool) -> int:
 @command.command()
 @_file_argument
 @option.flag("--prune", help="Remove what the file lacks, within its sections and namespaces.")
+@option.flag(
+    "--confirm-empty",
+    help="Confirm only the removal of what is empty. A message that arrives meanwhile is lost.",
+)
 @yes_option
-def apply(file: BinaryIO, prune: bool, yes: bool) -> None:
+def apply(file: BinaryIO, prune: bool, confirm_empty: bool, yes: bool) -> None:
     """Make the cluster match a file.
 
     FILE is YAML or JSON, or an export of RabbitMQ; - is standard input. All of it is checked before
-    the first change. The command asks before it deletes messages, and can be repeated.
+    the first change. The command asks before it may delete messages, and can be repeated.
     """
     source = DefinitionsSource.read(file, prunes=prune)
     trial = _compare(source)
     trial.raise_problems("nothing was changed")
-    if trial.planner.losses:
-        confirm(yes, "deleting messages", "Apply the file and delete these messages?")
+    _confirm_losses(trial, yes=yes, confirms_empty=confirm_empty)
     try:
         outcome = change(lambda client: source.apply(client, trial, allows_any_loss=yes))
     except failures.CommandFailed as failure:
@@ -82,6 +86,19 @@ def apply(file: BinaryIO, prune: bool, yes: bool) -> None:
         raise
     print_changes(outcome.planner, current_output())
     outcome.raise_problems("only the listed changes were made")
+
+
+def _confirm_losses(trial: Outcome, *, yes: bool, confirms_empty: bool) -> None:
+    is_unconfirmed = trial.empty_removals and not (yes or confirms_empty)
+    if is_unconfirmed:
+        for item in trial.empty_removals:
+            failures.warn(f"the change of {label(item)} {LATE_LOSS}")
+    if trial.planner.losses:
+        confirm(yes, "deleting messages", "Apply the file and delete these messages?")
+    elif is_unconfirmed:
+        if not sys.stdin.isatty():
+            raise click.UsageError("without a terminal, this needs --confirm-empty or --yes")
+        click.confirm("Apply the file?", abort=True, err=True)
 
 
 def _compare(source: DefinitionsSource) -> Outcome:

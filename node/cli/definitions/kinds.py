@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from node.api.provisioning import rules
-from node.api.provisioning.contents import count_messages, deletion_of
-from node.base.rpc.provisioning_methods import DELETE_EMPTY_RESOURCE, PUT_RESOURCE
+from node.base.rpc.provisioning_methods import PUT_RESOURCE
 from node.cli.definitions import sections as s
+from node.cli.definitions.contents import contents, deletion_of
 from node.cli.definitions.resource_forms import redeclared, with_stored_spelling, write_queue
 from node.cli.definitions.state import ClusterState
 from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
@@ -27,7 +27,6 @@ from node.protocols.definitions.planner import (
 from node.protocols.definitions.topology import PolicyKind
 from node.protocols.definitions.users import User, UserKind
 from node.v1.provisioning_pb2 import (
-    DeleteEmptyResourceRequest,
     PutResourceRequest,
     Resource,
 )
@@ -35,7 +34,7 @@ from quorumq import Client, methods
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import mqtt_pb2
 from quorumq.v1.mqtt_pb2 import MqttMapping
-from quorumq.v1.policies_pb2 import Policy, PolicyImpact
+from quorumq.v1.policies_pb2 import Policy
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.schedules_pb2 import CancelScheduleRequest
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest as Schedule
@@ -80,26 +79,18 @@ class ResourceKind(Kind[Resource]):
 
     def removal(self, value: Resource) -> Change:
         request = deletion_of(value)
-        was_empty = False
-
-        async def check() -> Loss | None:
-            nonlocal was_empty
-            loss = await _loss_of_all(self.client, value)
-            was_empty = loss is None
-            return loss
 
         async def delete() -> None:
             call = self.client.admin._call
-            if was_empty:  # Nobody has confirmed the loss of a message that has arrived since.
-                await call(DELETE_EMPTY_RESOURCE, DeleteEmptyResourceRequest(resource=value))
-            elif isinstance(request, admin.DeleteTopicRequest):
+            if isinstance(request, admin.DeleteTopicRequest):
                 await call(methods.DELETE_TOPIC, request)
             elif isinstance(request, admin.DeleteSubscriptionRequest):
                 await call(methods.DELETE_SUBSCRIPTION, request)
             else:
                 await call(methods.DELETE_QUEUE, request)
 
-        return Change("removed", delete, check, requests=[request])
+        check = partial(_loss_of_all, self.client, value)
+        return Change("removed", delete, check, requests=[request], drops_storage=True)
 
 
 @dataclass(eq=False)
@@ -160,20 +151,6 @@ def _unestimated_risks(current: Resource, wanted: Resource) -> list[str]:
     }
     changed = rules.storage_changes(current, wanted) + rules.delivery_changes(current, wanted)
     return [name for name in changed if is_risky.get(name)]
-
-
-async def contents(client: Client, *resources: Resource) -> PolicyImpact:
-    """Returns the impact of deleting the resources."""
-    of_topic = partial(client.admin._call, methods.DESCRIBE_TOPIC)
-    of_subscription = partial(client.admin._call, methods.DESCRIBE_SUBSCRIPTION)
-    counted = [await count_messages(one, of_topic, of_subscription) for one in resources]
-    affected = [one for one in counted if one.deleted_messages or one.is_incomplete]
-    return PolicyImpact(
-        resources=affected,
-        deleted_messages=sum(one.deleted_messages for one in affected),
-        incomplete_resources=sum(one.is_incomplete for one in affected),
-        may_delete_data=bool(affected),
-    )
 
 
 async def _loss_of_all(client: Client, *resources: Resource) -> Loss | None:
@@ -237,18 +214,21 @@ class MappingKind(Kind[MqttMapping]):
             return None
         request = mqtt_pb2.SetMqttMappingRequest(mapping=wanted)
         run = partial(self.client.admin._call, methods.SET_MQTT_MAPPING, request)
+        change = put(current, wanted, run, requests=[request])
         if current is not None and wanted.direction == mqtt_pb2.MQTT_DIRECTION_IN:
-            return put(current, wanted, run, partial(self._unsent, current), requests=[request])
-        return put(current, wanted, run, requests=[request])
+            return self._dropping_unsent(current, change)
+        return change
 
     def removal(self, value: MqttMapping) -> Change:
         request = mqtt_pb2.DeleteMqttMappingRequest(mapping=value)
         run = partial(self.client.admin._call, methods.DELETE_MQTT_MAPPING, request)
-        return Change("removed", run, partial(self._unsent, value), requests=[request])
+        return self._dropping_unsent(value, Change("removed", run, requests=[request]))
 
-    async def _unsent(self, value: MqttMapping) -> Loss | None:
+    def _dropping_unsent(self, value: MqttMapping, change: Change) -> Change:
+        if not value.outbound_topic:
+            return change
         outbox = Resource(topic=value.outbound_topic, subscription=MAPPING_SUBSCRIPTION)
-        return await _loss_of_all(self.client, outbox) if outbox.topic else None
+        return replace(change, check=partial(_loss_of_all, self.client, outbox), drops_storage=True)
 
 
 class NativeUserKind(UserKind):
@@ -265,7 +245,8 @@ class NativeUserKind(UserKind):
 
     def removal(self, value: User) -> Change:
         delete = partial(self.client.security.delete_user, value.name)
-        return Change("removed", delete, partial(self._loss_of_sessions, value.name))
+        check = partial(self._loss_of_sessions, value.name)
+        return Change("removed", delete, check, drops_storage=True)
 
     async def _loss_of_sessions(self, user: str) -> Loss | None:
         """A user's MQTT sessions in all namespaces are deleted with it."""

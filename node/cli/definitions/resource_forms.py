@@ -156,7 +156,7 @@ def read_queue(fields: Fields) -> Resource:
 def write_queue(queue: Resource) -> Document:
     namespace, _, topic = queue.topic.partition("/")
     config = queue.delivery.declared
-    kind = _type_of(queue)
+    kind = rules.type_of(queue)
     usual = _usual_queue(kind, namespace, queue.queue, config, queue.sqs)
     document = named(queue.queue, namespace)
     if kind != "classic":
@@ -176,14 +176,6 @@ def write_queue(queue: Resource) -> Document:
         placement = pb.PLACEMENT_DEDICATED if config.stream else pb.PLACEMENT_SHARED
         document |= optional(storage=_written_storage(queue, usual.storage, placement))
     return document | _written_kafka_configs(queue)
-
-
-def _type_of(queue: Resource) -> str:
-    delivery = queue.delivery
-    if not delivery.HasField("declared"):
-        return "sqs"
-    kind = amqp.queue_type(delivery.declared)
-    return "jms" if kind == "classic" and delivery.policy.priority_max else kind
 
 
 def _usual_queue(kind: str, namespace: str, name: str, config: QueueConfig, sqs: bytes) -> Resource:
@@ -289,7 +281,7 @@ def _sqs_spec(namespace: str, name: str, stored: bytes) -> QueueSpec:
 
 def redeclared(current: Resource, declared: QueueInfo) -> Resource | None:
     """Returns an AMQP queue with other arguments. It keeps the settings that these do not imply."""
-    kind = _type_of(current)
+    kind = rules.type_of(current)
     if kind != amqp.queue_type(declared.config):
         return None
     old = _usual_queue(kind, declared.namespace, declared.name, current.delivery.declared, b"")

@@ -27,6 +27,7 @@ from node.protocols.rabbitmq_import.plan import ImportPlan
 from node.protocols.rabbitmq_import.report import ImportReport
 from quorumq import Client
 
+LATE_LOSS = "finds no messages now, but deletes any that arrive meanwhile"
 _RABBITMQ_KEYS = {"rabbit_version", "rabbitmq_version", "vhosts", "permissions", "parameters"}
 _RABBITMQ_FIELDS = {"vhost", "destination_type", "definition", "password_hash"}
 _PROBLEMS_SHOWN = 20
@@ -37,6 +38,13 @@ class Outcome:
     planner: Planner
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+
+    @property
+    def empty_removals(self) -> list[Item]:
+        """What had no messages when it was counted, but can receive one until it is removed."""
+        with_losses = {item for item, _ in self.planner.losses}
+        dropped = (item for item, change in self.planner.changes if change.drops_storage)
+        return [item for item in dropped if item not in with_losses]
 
     def raise_problems(self, consequence: str) -> None:
         """Raises CommandFailed if anything was refused."""
@@ -98,9 +106,11 @@ class DefinitionsSource:
     async def apply_without_loss(self, client: Client) -> None:
         """Serves a caller that cannot ask for a confirmation. Also raises CommandFailed."""
         trial = await self.compare(client)
-        for item, loss in trial.planner.losses:
+        risks = {item: loss.text for item, loss in trial.planner.losses}
+        risks |= dict.fromkeys(trial.empty_removals, LATE_LOSS)
+        for item, risk in risks.items():
             advice = "`quorumq definitions apply` can confirm that."
-            trial.problems.append(f"{label(item)}: The change {loss.text}. {advice}")
+            trial.problems.append(f"{label(item)}: The change {risk}. {advice}")
         trial.raise_problems("nothing was changed")
         (await self.apply(client, trial)).raise_problems("a part was applied")
 

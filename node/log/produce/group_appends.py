@@ -248,8 +248,6 @@ class GroupAppender:
     def _admit(self, local: LocalReplica, append: Append) -> InstanceCommand | None:
         """Asks the queues of a loaded instance for room, and for leases."""
         assert isinstance(local.group, InstanceGroup)
-        if local.topic in self._router.instances.paused_topics:
-            return None
         append.stamp = local.store.stamp()
         if local.group.is_flooded or not self._node.has_room(local, append):
             return None

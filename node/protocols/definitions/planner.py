@@ -13,6 +13,7 @@ from typing import Generic, Literal, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
+from node.api.provisioning.rules import difference
 from node.base.impact_text import described_loss
 from node.base.rpc.fan_out import for_each
 from node.base.work.runners import WorkPace
@@ -65,6 +66,8 @@ class Change:
     versions: tuple[object, object] | None = None
     # What `run` sends, so that rights and quotas can be checked for all changes together.
     requests: Sequence[Message] = ()
+    # It also deletes the messages that arrive after `check`, so it always needs a confirmation.
+    drops_storage: bool = False
 
 
 class Kind(ABC, Generic[T]):
@@ -185,5 +188,6 @@ def loss_of(impact: PolicyImpact) -> Loss | None:
     return Loss(described_loss(impact), impact) if impact.may_delete_data else None
 
 
-def fixed_setting(name: str) -> Conflict:
-    return Conflict(f"It exists with a different {name}.", "Delete it first, or keep it as it is.")
+def fixed_setting(name: str, current: Message, wanted: Message) -> Conflict:
+    problem = f"It exists with {difference(name, current, wanted)}."
+    return Conflict(problem, "Delete it first, or keep it as it is.")

@@ -101,7 +101,7 @@ def _changes_exchange(current: ExchangeConfig, asked: ExchangeConfig) -> bool:
     new = {field.name: value for field, value in asked.ListFields()}
     for name in ExchangeConfig.DESCRIPTOR.fields_by_name:
         if old.get(name) != new.get(name) and name not in _CHANGEABLE:
-            raise fixed_setting(name)
+            raise fixed_setting(name, current, asked)
     if new.get("default_alternate_exchange") not in (None, old.get("default_alternate_exchange")):
         return True
     is_recorded = current.HasField("arguments_json")

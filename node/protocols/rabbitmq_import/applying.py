@@ -247,8 +247,8 @@ class _DeclaredQueues(Kind[QueueInfo]):
         except RequestRefused as error:
             if self.redeclare is not None and (change := await self.redeclare(wanted)):
                 return change
-            field = error.error.field_violations[0].field
-            raise fixed_setting(field.removeprefix("config.")) from None
+            field = error.error.field_violations[0].field.removeprefix("config.")
+            raise fixed_setting(field, current.config, wanted.config) from None
         current.policy.ClearField("priority_max")  # Nor can it state the priorities of JMS.
         if wanted.HasField("policy") and wanted.policy != current.policy:
             return Change(

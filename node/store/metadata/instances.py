@@ -83,7 +83,6 @@ class Instances:
         self._cluster = cluster
         self._catalog = catalog
         self._replicas = replicas
-        self.paused_topics = replicas.paused_topics
         self._loaded: dict[int, _Loaded] = {}
         cluster.on_change(self._catalog_changed)
         cluster.watch_leaders(self._leader_changed)

@@ -14,7 +14,6 @@ from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.rpc.errors import ReadOnly
 from node.partition.commands import (
-    Append,
     AwaitPlaces,
     EndTransaction,
     NoteDecision,
@@ -35,7 +34,6 @@ class WriteGate:
     """Every proposal of a partition passes `check`, so no service can write by mistake."""
 
     def __init__(self, cluster: Cluster, catalog: TopicCatalog, tasks: TaskGroup) -> None:
-        self.paused_topics: set[int] = set()  # See node/log/append_pauses.py.
         self._controller = cluster.controller
         self._catalog = catalog
         self._refreshes = KeyedTasks(tasks, "catalog for group")
@@ -46,8 +44,6 @@ class WriteGate:
         number. `host` is the store of the Raft group, which may be a shared one."""
         if host.machine.mirror.catalog_version > self._catalog.version:
             self._require_refresh(host)
-        if topic in self.paused_topics and isinstance(codec.decode(data), Append):
-            raise Transferring("the topic's appends are paused")
         if not self._catalog.mirrors and not codec.is_mirrored(data):
             return
         row = self._catalog.topic(topic)

@@ -112,7 +112,7 @@ async def test_a_refused_item_leaves_out_only_what_depends_on_it(cluster, *, cap
         ]
         totals, problems = await imported(client, capsys, document)
         assert totals == {"created": 259, "unchanged": 1, "not_imported": 5}
-        assert "different type" in problems["orders"]
+        assert "different type (fanout, not topic)" in problems["orders"]
         assert "QUOTA" in problems["billing/eu"]
         assert "was not imported" in problems["orders -> billing/eu (order.*)"]
         assert "neither in the file nor in the cluster" in problems["inner -> rest"]
@@ -198,5 +198,5 @@ async def test_a_dry_run_finds_conflicts_and_takes_more_queues_than_can_be_dedic
         await client.routing.declare_queue("0", length_max=1)
         queues = [{"name": str(number)} for number in range(TOPICS_MAX + 1)]
         totals, problems = await imported(client, capsys, {"queues": queues}, is_dry_run=True)
-        assert problems == {"0": "It exists with a different length_max."}
+        assert problems == {"0": "It exists with a different length_max (1, not none)."}
         assert totals["created"] == TOPICS_MAX

@@ -108,7 +108,9 @@ async def test_messages_are_deleted_only_after_a_confirmation(root):
 async def test_one_impossible_item_prevents_all_changes(root):
     await root.apply("{queues: [{name: jobs}], topics: [{name: log, partitions: 2}]}")
     for item, problem in {
-        "queues: [{name: jobs, type: quorum}]": "different type",
+        "queues: [{name: jobs, type: quorum}]": "different type (classic, not quorum)",
+        "queues: [{name: jobs, type: sqs}]": "different type (classic, not sqs)",
+        "queues: [{name: jobs, priority_max: 3}]": "different priority_max (none, not 3)",
         "queues: [{name: log, storage: {retention_ms: 1d}}]": "exists apart from it",
         "topics: [{name: jobs}]": "exists as a queue",
         "topics: [{name: log, partitions: 1}]": "may only rise",

@@ -55,6 +55,9 @@ spec:
             {{- if $definitions.prune }}
             - --prune
             {{- end }}
+            {{- if $definitions.confirmEmpty }}
+            - --confirm-empty
+            {{- end }}
             {{- if $definitions.allowDataLoss }}
             - --yes
             {{- end }}

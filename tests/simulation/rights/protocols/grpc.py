@@ -14,7 +14,6 @@ from node.base.rpc.errors import RequestRefused
 from node.protocols.grpc.handlers import grpc_handlers, unlisted_client
 from node.v1.provisioning_pb2 import (
     CheckCallsRequest,
-    DeleteEmptyResourceRequest,
     PutResourceRequest,
     Resource,
 )
@@ -61,10 +60,6 @@ def random_request(descriptor, draw):
     """Takes the descriptor of an RPC."""
     if descriptor.name == "PutResource":
         return _resource_change(draw)
-    if descriptor.name == "DeleteEmptyResource":
-        change = _resource_change(draw)
-        change.resource.id = change.id
-        return DeleteEmptyResourceRequest(resource=change.resource)
     if descriptor.name == "CheckCalls":
         return CheckCallsRequest(calls=[{"put_resource": _resource_change(draw), "creates": True}])
     request = GetMessageClass(descriptor.input_type)()

@@ -1,34 +1,40 @@
-"""Counts and deletes a resource through the public calls, in a node or in the command line."""
+"""Counts the messages of resources, and builds the request that deletes one."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-
 from node.store.metadata.topics.model import namespace_of
 from node.v1.provisioning_pb2 import Resource
+from quorumq import Client, methods
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.policies_pb2 import ResourceImpact
+from quorumq.v1.policies_pb2 import PolicyImpact, ResourceImpact
 from quorumq.v1.queues_pb2 import DeleteQueueRequest
 
 
-async def count_messages(
-    value: Resource,
-    describe_topic: Callable[[pb.DescribeTopicRequest], Awaitable[pb.DescribeTopicResponse]],
-    describe_subscription: Callable[
-        [pb.DescribeSubscriptionRequest], Awaitable[pb.DescribeSubscriptionResponse]
-    ],
-) -> ResourceImpact:
-    """Returns the impact of deleting the resource."""
+async def contents(client: Client, *resources: Resource) -> PolicyImpact:
+    """Returns the impact of deleting the resources."""
+    counted = [await _count_messages(client, one) for one in resources]
+    affected = [one for one in counted if one.deleted_messages or one.is_incomplete]
+    return PolicyImpact(
+        resources=affected,
+        deleted_messages=sum(one.deleted_messages for one in affected),
+        incomplete_resources=sum(one.is_incomplete for one in affected),
+        may_delete_data=bool(affected),
+    )
+
+
+async def _count_messages(client: Client, value: Resource) -> ResourceImpact:
+    call = client.admin._call
     impact = ResourceImpact(queue=value.queue, topic=value.topic, subscription=value.subscription)
     keeps_history = value.HasField("storage") and not value.storage.retention_consumed
     if keeps_history or not value.subscription or value.delivery.declared.stream:
-        for stored in (await describe_topic(pb.DescribeTopicRequest(name=value.topic))).partitions:
+        topic = await call(methods.DESCRIBE_TOPIC, pb.DescribeTopicRequest(name=value.topic))
+        for stored in topic.partitions:
             impact.deleted_messages += stored.record_count
             impact.deleted_bytes += stored.stored_bytes
             impact.is_incomplete |= stored.HasField("error") or stored.open_transaction_count > 0
         return impact
     request = pb.DescribeSubscriptionRequest(topic=value.topic, name=value.subscription)
-    for one in (await describe_subscription(request)).partitions:
+    for one in (await call(methods.DESCRIBE_SUBSCRIPTION, request)).partitions:
         impact.deleted_messages += one.backlog_records + one.leased_records
         impact.deleted_messages += one.dead_lettering_records
         impact.is_incomplete |= one.HasField("error") or one.HasField("blocking_transaction")
