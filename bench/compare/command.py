@@ -27,7 +27,7 @@ from bench.compare.report import PAGE_SECTIONS, with_results
 from bench.compare.results import publish_results, save_run
 from bench.compare.rounds import ComparisonProgress, Schedule, compare_with, selected_workloads
 from bench.run import measured_commit
-from quorumq import QuorumqError
+from quorumq import QuorumqError, __version__
 
 _FOLDER = click.Path(file_okay=False, resolve_path=True, path_type=Path)
 _PAGE = click.Path(exists=True, dir_okay=False, writable=True, path_type=Path)
@@ -150,10 +150,12 @@ def _measure(
 ) -> None:
     client = " with the same client" if peer in SAME_CLIENT + STEADY_COMPARISONS else ""
     title = str(PEERS.get(peer, "The gRPC floor"))
+    build = __version__
     if schedule.checkout:
         title = checkout_name(schedule.checkout)
+        build = measured_commit()  # Two checkouts can have the same version.
     conditions = (
-        f"{title} against quorumq {measured_commit()}{client} on {os.cpu_count()} cores,"
+        f"{title} against quorumq {build}{client} on {os.cpu_count()} cores,"
         f" in measurements of {schedule.seconds:g} s after a warm-up of {schedule.warmup_s:g} s."
     )
     click.echo(f"{title}: starting", err=True)
