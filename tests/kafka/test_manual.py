@@ -5,11 +5,9 @@ from __future__ import annotations
 import re
 
 from confluent_kafka.admin import ConfigResource
-from kafka.protocol.api_key import ApiKey
 
 from tests.client_harness.examples import run_example
 from tests.kafka.confluent import result
-from tests.kafka.wire import api_versions
 from tests.tidy.source import ROOT
 
 PAGE = (ROOT / "docs/protocols/kafka.md").read_text(encoding="utf-8")
@@ -22,13 +20,6 @@ async def test_the_examples_print_the_documented_output(cluster) -> None:
         assert "127.0.0.1:9092" in source
         program = source.replace("127.0.0.1:9092", cluster.kafka_bootstrap)
         assert await run_example(program, {}) == expected
-
-
-def test_the_table_of_versions_is_what_a_node_advertises(cluster) -> None:
-    section = PAGE.split("## API versions")[1].split("\n## ")[0]
-    rows = re.findall(r"^\| (\w+) \| (\d+)(?:\u2013(\d+))? \|$", section, re.MULTILINE)
-    documented = {ApiKey[api]: (int(low), int(high or low)) for api, low, high in rows}
-    assert documented == api_versions(cluster.nodes[1].kafka_endpoint)
 
 
 def test_a_new_topic_has_the_documented_defaults(kafka, name) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
 import re
 
@@ -32,15 +33,21 @@ def test_every_public_call_has_a_docstring() -> None:
                 assert member.__doc__, f"{kind.__name__}.{name}"
 
 
-def test_every_option_is_in_a_table_with_its_default() -> None:
-    for method in (quorumq.Client.producer, quorumq.Client.reader, quorumq.Client.consumer):
-        table = TEXT[TEXT.index(f"| `client.{method.__name__}(") :].split("\n\n")[0]
-        rows = dict(re.findall(r"^\| `(\w+)` \| ([^|]+) \|", table, re.MULTILINE))
-        for option in inspect.signature(method).parameters.values():
-            if option.kind is not inspect.Parameter.KEYWORD_ONLY:
-                continue
-            told = rows.pop(option.name)
-            shown = {"all": "None", "no limit": "None"}.get(told, told)
-            default = shown.replace("`", "").replace(",", "").replace('"', "")
-            assert str(option.default).removesuffix(".0") == default, option.name
-        assert not rows, method.__name__
+def test_every_option_is_described_in_its_docstring() -> None:
+    client = quorumq.Client
+    for method in (client.producer, client.reader, client.consumer, client.transaction):
+        parameters = inspect.signature(method).parameters.values()
+        options = [option.name for option in parameters if option.default is not option.empty]
+        section = inspect.getdoc(method).split("Args:")[1].split("\n\n")[0]
+        described = re.findall(r"^    (\w+):", section, re.MULTILINE)
+        assert sorted(described) == sorted(options), method.__name__
+
+
+def test_the_page_has_the_defaults_of_the_code() -> None:
+    rows = re.findall(r"^\| `client\.(\w+)` \| (.+) \|$", TEXT, re.MULTILINE)
+    assert len(rows) == 4
+    for method, cell in rows:
+        parameters = inspect.signature(getattr(quorumq.Client, method)).parameters.values()
+        defaults = {p.name: p.default for p in parameters if p.kind is p.KEYWORD_ONLY}
+        shown = re.findall(r"`(\w+)=(.+?)`", cell)
+        assert {name: ast.literal_eval(value) for name, value in shown} == defaults
