@@ -8,20 +8,52 @@ whose argument is the tree to generate into.
 from __future__ import annotations
 
 import os
+import re
 import runpy
 import shutil
 import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 
-def generate(protos: Path, packages: Mapping[str, str], tree: Path) -> None:
+def minimum_version(name: str, dependencies: Sequence[str]) -> str:
+    (declared,) = (one for one in dependencies if one.startswith(f"{name}>="))
+    return declared.removeprefix(f"{name}>=").partition(",")[0]
+
+
+def lower_version_checks(folder: Path, dependencies: Sequence[str]) -> None:
+    """Makes the generated modules accept the oldest declared grpcio and protobuf.
+
+    They would reject any release older than their compiler. The compiler of the oldest releases
+    installs neither beside protobuf 7 nor from a wheel on the newest Python. It generates the same
+    code apart from these numbers, which tests/install/test_grpc_versions.py verifies.
+    """
+    grpcio = minimum_version("grpcio", dependencies)
+    protobuf = minimum_version("protobuf", dependencies)
+    for module in folder.glob("*_pb2_grpc.py"):
+        _replace_version(module, r"(?<=GRPC_GENERATED_VERSION = ')[\d.]+", grpcio)
+    for module in folder.glob("*_pb2.py"):
+        _replace_version(
+            module, r"(?<=Domain\.PUBLIC,\n    )\d+,\s+\d+,\s+\d+", protobuf.replace(".", ", ")
+        )
+
+
+def _replace_version(module: Path, pattern: str, version: str) -> None:
+    source, count = re.subn(pattern, version, module.read_text(encoding="utf-8"))
+    if count != 1:
+        raise ValueError(f"expected one version check in {module.name}, found {count}")
+    module.write_text(source, encoding="utf-8")
+
+
+def generate(
+    protos: Path, packages: Mapping[str, str], dependencies: Sequence[str], tree: Path
+) -> None:
     """Compiles each package under `protos` and replaces its folder in `tree` with the result.
 
     `packages` maps a protobuf package, such as `quorumq/v1`, to a folder relative to `tree`.
@@ -40,6 +72,8 @@ def generate(protos: Path, packages: Mapping[str, str], tree: Path) -> None:
         options = [f"--{kind}_out={output}" for kind in ("python", "pyi", "grpc_python")]
         compiler = [sys.executable, "-m", "grpc_tools.protoc", "--proto_path=."]
         subprocess.run([*compiler, *options, *sources], cwd=protos, check=True)
+        for package in packages:
+            lower_version_checks(Path(output, package), dependencies)
         for package, folder in packages.items():
             target = tree / folder
             if target.exists():
@@ -79,6 +113,7 @@ class ProtobufHook(BuildHookInterface[Any]):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         root = Path(self.root)
         packages: dict[str, str] = self.config["packages"]
+        dependencies: list[str] = self.metadata.config["project"]["dependencies"]
         # In a checkout, the client's folder has no proto/ of its own.
         protos = root / "proto" if (root / "proto").is_dir() else root.parent.parent / "proto"
         included = build_data["force_include"]
@@ -89,9 +124,9 @@ class ProtobufHook(BuildHookInterface[Any]):
         if self.target_name == "sdist":
             included.update({str(protos / name): f"proto/{name}" for name in packages})
         elif version == "editable":
-            generate(protos, packages, root)
+            generate(protos, packages, dependencies, root)
         else:
-            generate(protos, packages, tree)
+            generate(protos, packages, dependencies, tree)
             included.update({str(tree / folder): name for name, folder in packages.items()})
         if console := self.config.get("console"):
             if version == "editable":
@@ -108,7 +143,7 @@ def main() -> None:
     repository = Path(__file__).resolve().parents[2]
     project = tomllib.loads((repository / "pyproject.toml").read_text(encoding="utf-8"))
     packages = project["tool"]["hatch"]["build"]["hooks"]["custom"]["packages"]
-    generate(repository / "proto", packages, Path(sys.argv[1]))
+    generate(repository / "proto", packages, project["project"]["dependencies"], Path(sys.argv[1]))
 
 
 if __name__ == "__main__":

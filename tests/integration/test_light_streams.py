@@ -1,4 +1,4 @@
-"""A fast consumer with a small window moves its stream to the light channel, and loses nothing."""
+"""A fast consumer with a small window moves its stream to the h2 channel, and loses nothing."""
 
 from __future__ import annotations
 
@@ -63,14 +63,14 @@ async def test_the_stream_moves_and_returns_when_that_connection_breaks(
     async with working(single_node) as (worker, node):
         await worker.move()
         await worker.work(50)
-        node.channel.light_channel()._connection.fail("reset")
+        node.channel.h2_channel()._connection.fail("reset")
         await worker.work(50)
         assert not await worker.is_light()
         assert not node.failures
 
 
 @pytest.mark.longer
-async def test_the_stream_stays_if_the_light_channel_cannot_connect(single_node, monkeypatch):
+async def test_the_stream_stays_if_the_h2_channel_cannot_connect(single_node, monkeypatch):
     attempts = []
 
     async def refuse(_channel, connection):
@@ -105,7 +105,7 @@ async def test_with_tls_the_stream_moves_unless_connections_have_a_quota(secure_
 async def test_an_http_proxy_is_not_bypassed(monkeypatch):
     monkeypatch.setenv("grpc_proxy", "http://127.0.0.1:1")
     remote, local = GrpcChannel("node.invalid:9400"), GrpcChannel("127.0.0.1:9400")
-    assert remote.light_channel() is None
-    assert local.light_channel() is not None
+    assert remote.h2_channel() is None
+    assert local.h2_channel() is not None
     await remote.close()
     await local.close()

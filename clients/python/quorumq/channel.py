@@ -121,10 +121,10 @@ class Channel(Protocol):
 
 
 @runtime_checkable
-class HasLightChannel(Protocol):
+class HasH2Channel(Protocol):
     """A Channel may implement this to offer another one that costs less for each small message."""
 
-    def light_channel(self) -> Channel | None:
+    def h2_channel(self) -> Channel | None:
         """Returns a channel to the same endpoint, if one may be used. It closes with this one."""
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import types
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import closing
 from functools import partial
 from typing import Any, Generic, Self
 from weakref import WeakSet
@@ -86,7 +88,7 @@ class GrpcChannel:
         self._verified = False  # the current connection leads to the pinned cluster
         self._verification: asyncio.Task[CallFailed | None] | None = None
         self._failing_since: float | None = None  # loop time
-        self._light: Channel | None = None
+        self._h2_channel: Channel | None = None
         self._tasks = Tasks(report)
         self._closed = False
 
@@ -97,14 +99,14 @@ class GrpcChannel:
     def use_pin(self, pin: ClusterPin) -> None:
         self._pin = pin
 
-    def light_channel(self) -> Channel | None:
+    def h2_channel(self) -> Channel | None:
         """Returns None if gRPC may be using an HTTP proxy, which the other channel would bypass."""
-        if self._light is None and not self._closed and not proxy_hint(self._endpoint):
+        if self._h2_channel is None and not self._closed and not proxy_hint(self._endpoint):
             from quorumq.h2_channel import Http2Channel  # Most programs never need the h2 library.
 
-            self._light = light = Http2Channel(self._endpoint, self._security)
-            light.use_pin(self._pin)
-        return self._light
+            self._h2_channel = Http2Channel(self._endpoint, self._security)
+            self._h2_channel.use_pin(self._pin)
+        return self._h2_channel
 
     async def ready(self, timeout_s: float) -> None:
         if self._verified and self._is_connected():
@@ -271,21 +273,20 @@ class GrpcChannel:
         return stream
 
     def bidi_stream(self, method: Method[Q, R]) -> RequestStream[Q, R]:
-        call = self._channel.stream_stream(
-            method.path,
-            request_serializer=method.encode_request,
-            response_deserializer=method.decode_response,
+        call: Any = self._channel.stream_stream(
+            method.path, response_deserializer=method.decode_response
         )
         sent = self._present()
         opened = call(metadata=(*(self._pin.metadata or ()), *sent.metadata))
-        stream = _Requests[Q, R](opened, self._security.accepted, partial(self._call_failed, sent))
+        on_failure = partial(self._call_failed, sent)
+        stream = _Requests[Q, R](opened, self._security.accepted, on_failure, method.encode_request)
         self._streams.add(stream)
         return stream
 
     async def close(self) -> None:
         self._closed = True
-        if self._light is not None:
-            await self._light.close()
+        if self._h2_channel is not None:
+            await self._h2_channel.close()
         await self._channel.close()
         await self._tasks.close()
         for stream in self._streams:
@@ -310,7 +311,7 @@ class _Responses(Generic[R]):
     async def __anext__(self) -> R:
         call = self._open_call()
         try:
-            response: R = await call.read()
+            response: R = await (call.read() if self._was_accepted else _read_first(call))
             if response is not grpc.aio.EOF:
                 if not self._was_accepted:
                     self._was_accepted = True
@@ -346,16 +347,23 @@ class _Responses(Generic[R]):
 
 
 class _Requests(_Responses[R], Generic[Q, R]):
+    def __init__(
+        self,
+        call: Any,
+        on_accepted: Callable[[], None],
+        on_failure: Callable[[CallFailed, bool], CallFailed],
+        encode: Callable[[Q], bytes],
+    ) -> None:
+        super().__init__(call, on_accepted, on_failure)
+        self._encode = encode  # grpc.aio would only log an error of its serializer
+
     async def write(self, request: Q) -> None:
-        # If the node ends the call during `call.write`, grpc.aio replaces its status with INTERNAL
-        # and drops the unread responses. This is that method without the replacement.
         call = self._open_call()
         try:
-            await call._metadata_sent.wait()
-            if call.done() or call._done_writing_flag:
-                raise CallFailed(grpc.StatusCode.UNAVAILABLE, "the stream has ended")
-            await call._cython_call.send_serialized_message(call._request_serializer(request))
-        except (grpc.aio.InternalError, grpc.aio.UsageError):
+            # If the node ends the call during a write, the error handler in `call.write` replaces
+            # the node's status with INTERNAL and drops the unread responses.
+            await _without_error_handlers(call.write(self._encode(request)))
+        except (grpc.aio.BaseError, grpc.aio.AioRpcError, asyncio.InvalidStateError):
             raise CallFailed(grpc.StatusCode.UNAVAILABLE, "the stream has ended") from None
         except asyncio.CancelledError:
             call.cancel()
@@ -369,6 +377,30 @@ class _Requests(_Responses[R], Generic[Q, R]):
                 await self._call.done_writing()
         except grpc.aio.AioRpcError as error:
             raise _failure(error) from None
+
+
+@types.coroutine
+def _without_error_handlers(coroutine: Coroutine[Any, Any, None]) -> Generator[Any, None, None]:
+    """Awaits a coroutine. If a future that it waits for fails, closes it and raises the error."""
+    with closing(coroutine):
+        for future in coroutine.__await__():  # noqa: UP028  # `yield from` would pass the error in
+            yield future
+
+
+async def _read_first(call: Any) -> Any:
+    """Returns the first response of a stream.
+
+    This read waits for a task of grpc.aio, which swallows the reader's cancellation if the call has
+    just failed. The reader would then retry, and `Tasks.close` would wait for it forever.
+    """
+    task = asyncio.current_task()
+    assert task is not None
+    cancellations = task.cancelling()
+    try:
+        return await call.read()
+    finally:
+        if task.cancelling() > cancellations:
+            raise asyncio.CancelledError
 
 
 def _open(endpoint: str, security: ChannelSecurity, material: ClientTls | None) -> grpc.aio.Channel:

@@ -27,7 +27,7 @@ _TIMEOUT_MS_MAX = 99_999_999  # the grpc-timeout header has at most eight digits
 
 
 class Http2Channel:
-    """Keeps one connection to one `host:port`, opened on first use and after every failure.
+    """Keeps one connection to one `host:port`, opened on first use and after a failure or GOAWAY.
 
     It checks the cluster id as GrpcChannel does. It does not use HTTP proxies."""
 
@@ -37,6 +37,7 @@ class Http2Channel:
         self._material = self._security.material()  # of the current connection
         self._pin = ClusterPin()
         self._connection = Http2Connection(endpoint)
+        self._draining: list[Http2Connection] = []  # earlier ones, whose calls may still run
         self._opening: asyncio.Task[None] | None = None
         self._tasks = Tasks(report)
         self._closed = False
@@ -86,13 +87,16 @@ class Http2Channel:
 
     async def close(self) -> None:
         self._closed = True
-        self._connection.fail("the channel is closed", StatusCode.CANCELLED)
+        for connection in (*self._draining, self._connection):
+            connection.fail("the channel is closed", StatusCode.CANCELLED)
         await self._tasks.close()
 
     def _current(self) -> Http2Connection:
         opening = self._opening
-        has_failed = opening is None or (opening.done() and self._connection.failure is not None)
-        if has_failed and not self._closed:
+        needs_new = opening is None or (opening.done() and not self._connection.accepts_calls)
+        if needs_new and not self._closed:
+            earlier = (*self._draining, self._connection)
+            self._draining = [one for one in earlier if one.is_established and one.failure is None]
             self._connection = Http2Connection(self._endpoint)
             self._material = self._security.material()
             name = f"connection to {self._endpoint}"

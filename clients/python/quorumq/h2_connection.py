@@ -2,6 +2,7 @@
 
 The h2 library handles headers, settings and the states of streams. It never sees DATA and
 WINDOW_UPDATE frames, because it would take longer for a small message than the rest of the client.
+Nor does it see GOAWAY, after which it would reject the responses to the calls in progress.
 """
 
 from __future__ import annotations
@@ -9,12 +10,10 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
-from base64 import b64decode
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Generic, Self, cast
-from urllib.parse import unquote
 
 from grpc import StatusCode
 from h2 import events
@@ -24,6 +23,7 @@ from h2.exceptions import FrameTooLargeError, H2Error, ProtocolError, StreamClos
 from h2.settings import SettingCodes
 
 from quorumq.channel import MESSAGE_BYTES_MAX, CallFailed, Method, Q, R
+from quorumq.h2_status import is_grpc_response, missing_status, status_of_headers, status_of_reset
 
 STREAM_WINDOW_BYTES = 4 * 1024 * 1024
 # Only stream windows apply backpressure, so that an unread stream does not block the others.
@@ -33,11 +33,14 @@ KEEPALIVE_S = 15.0  # nodes allow one ping every 10 s
 
 _PREFIX = struct.Struct(">?I")  # of each message: whether it is compressed, and its length
 _FRAME = struct.Struct(">IBI")  # the length and the type, the flags, and the stream id
-_DATA, _PING, _WINDOW_UPDATE = 0, 6, 8
+_GOAWAY_FIELDS = struct.Struct(">II")  # the last accepted stream id, and the error code
+_DATA = 0
+_PING = 6
+_GOAWAY = 7
+_WINDOW_UPDATE = 8
 _END_STREAM, _ACK, _PADDED = 0x1, 0x1, 0x8
 _31_BITS = 0x7FFF_FFFF
 _INITIAL_WINDOW_BYTES = 65_535
-_CODES = {str(code.value[0]): code for code in StatusCode}
 
 
 class Http2Call(Generic[Q, R]):
@@ -157,11 +160,13 @@ class Http2Call(Generic[Q, R]):
 class Http2Connection(asyncio.Protocol):
     """Multiplexes calls on one socket. Calls may be scheduled before the socket is connected.
 
-    After a failure the connection is unusable, and its owner creates another one."""
+    After a failure or a GOAWAY the connection accepts no calls, and its owner creates another one.
+    The calls that a GOAWAY covers continue, and the socket closes after the last of them."""
 
     def __init__(self, endpoint: str) -> None:
         self.failure: CallFailed | None = None
         self.handshake_ended = asyncio.Event()  # also set by a failure
+        self._goaway: CallFailed | None = None  # the status of calls that came too late
         self._endpoint = endpoint
         self._h2 = H2Connection()
         self._transport: asyncio.Transport | None = None
@@ -175,10 +180,16 @@ class Http2Connection(asyncio.Protocol):
         self._awaits_ping_reply = False
         self._keepalive: asyncio.TimerHandle | None = None
 
+    @property
+    def accepts_calls(self) -> bool:
+        return self.failure is None and self._goaway is None
+
     def schedule(self, call: Http2Call[Any, Any]) -> None:
         """Sends the call's headers and buffered data as soon as possible."""
         if self.failure is not None:
             call.finish(self.failure)
+        elif self._goaway is not None and not call.stream_id:
+            call.finish(self._goaway)
         else:
             self._sending[call] = None
             self._send_all()
@@ -202,6 +213,7 @@ class Http2Connection(asyncio.Protocol):
             with suppress(StreamClosedError):
                 self._h2.reset_stream(call.stream_id, ErrorCodes.CANCEL)
             asyncio.get_running_loop().call_soon(self._send_all)
+            self._close_if_drained()
 
     def fail(self, cause: str, code: StatusCode = StatusCode.UNAVAILABLE) -> None:
         """Closes the socket and fails every call. The first cause is kept."""
@@ -265,6 +277,8 @@ class Http2Connection(asyncio.Protocol):
                     self._allow(stream_id & _31_BITS, int.from_bytes(frames[end - size : end]))
                 elif kind == _PING and not flags and size == 8:  # gRPC probes the bandwidth.
                     self._flush(_FRAME.pack(head, _ACK, 0) + frames[end - size : end])
+                elif kind == _GOAWAY:
+                    self._drain(frames[end - size : end])
                 else:
                     for event in self._h2.receive_data(bytes(frames[start:end])):
                         self._handle(event)
@@ -289,7 +303,7 @@ class Http2Connection(asyncio.Protocol):
         if (call := self._calls.get(stream_id)) is not None:
             call.receive(payload, size)
         if flags & _END_STREAM and (call := self._calls.get(stream_id)) is not None:
-            call.finish(_without_status())
+            call.finish(missing_status())
 
     def _allow(self, stream_id: int, size: int) -> None:
         if not stream_id:
@@ -297,21 +311,39 @@ class Http2Connection(asyncio.Protocol):
         elif (call := self._calls.get(stream_id)) is not None:
             call.send_window_change += size & _31_BITS
 
+    def _drain(self, goaway: bytearray) -> None:
+        """Fails the calls that the node has not accepted. A later GOAWAY may exclude more."""
+        if len(goaway) < _GOAWAY_FIELDS.size:
+            raise ProtocolError("a GOAWAY frame is too short")
+        last_stream_id, error_code = _GOAWAY_FIELDS.unpack_from(goaway)
+        details = f"{self._endpoint} sent GOAWAY with error code {error_code}"
+        self._goaway = CallFailed(StatusCode.UNAVAILABLE, details)
+        for call in list(self._sending):
+            if not call.stream_id:
+                call.finish(self._goaway)
+        for call in list(self._calls.values()):
+            if call.stream_id > last_stream_id & _31_BITS:
+                call.finish(self._goaway)
+        self._close_if_drained()
+
+    def _close_if_drained(self) -> None:
+        if self._goaway is not None and not self._calls:
+            self.fail("the node sent GOAWAY")
+
     def _handle(self, event: events.Event) -> None:
         call = self._calls.get(getattr(event, "stream_id", 0))
         if isinstance(event, events.RemoteSettingsChanged):
             self._initial_stream_window = self._h2.remote_settings.initial_window_size
             self.is_established = True
             self.handshake_ended.set()
-        elif isinstance(event, events.ConnectionTerminated):
-            self.fail("the node sent GOAWAY")  # h2 accepts no frames after it
         elif call is None:
             return
         elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
-            if event.stream_ended is not None:
-                call.finish(_status_of(event.headers))
-        elif isinstance(event, events.StreamReset | events.StreamEnded):
-            call.finish(_without_status())
+            headers = dict(event.headers)
+            if event.stream_ended is not None or not is_grpc_response(headers):
+                call.finish(status_of_headers(headers))
+        elif isinstance(event, events.StreamReset):
+            call.finish(status_of_reset(event.error_code))
 
     def _send_all(self) -> None:
         if self.failure is not None or not self.handshake_ended.is_set():
@@ -370,17 +402,3 @@ class Http2Connection(asyncio.Protocol):
         self._h2.ping(bytes(8))
         self._flush()
         self._keepalive = asyncio.get_running_loop().call_later(KEEPALIVE_S, self._ping)
-
-
-def _without_status() -> CallFailed:
-    return CallFailed(StatusCode.UNAVAILABLE, "the stream ended without a status")
-
-
-def _status_of(headers: Iterable[tuple[bytes, bytes]]) -> CallFailed:
-    trailers: dict[str, str | bytes] = {}
-    for name, value in headers:
-        # Binary values are base64 with optional padding.
-        is_binary = name.endswith(b"-bin")
-        trailers[name.decode()] = b64decode(value + b"==") if is_binary else value.decode("latin-1")
-    code = _CODES.get(str(trailers.pop("grpc-status", "")), StatusCode.UNAVAILABLE)
-    return CallFailed(code, unquote(trailers.pop("grpc-message", "")), tuple(trailers.items()))

@@ -14,17 +14,17 @@ from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 
-from quorumq.channel import CallFailed, Channel, HasLightChannel
+from quorumq.channel import CallFailed, Channel, HasH2Channel
 from quorumq.connection import CONNECT_TIMEOUT_S
 from quorumq.tasks import Tasks
 
 # The stream moves before the leader leases ahead, because it would have to take those leases back.
 FAST_DELIVERIES, FAST_WITHIN_S = 4, 0.2
-PAUSE_S = 60.0  # after the light channel has failed
+PAUSE_S = 60.0  # after the h2 channel has failed
 
 
 class LightStreamSwitch:
-    """Watches the streams of one consumer, and connects the light channel in the background.
+    """Watches the streams of one consumer, and connects the h2 channel in the background.
 
     It then sets `light` and calls `wake`. If it cannot connect, the stream stays where it is.
     """
@@ -33,14 +33,14 @@ class LightStreamSwitch:
         self.light: Channel | None = None
         self._tasks = tasks
         self._wake = wake
-        self._channel: HasLightChannel | None = None
+        self._channel: HasH2Channel | None = None
         self._connecting: asyncio.Task[None] | None = None
         self._delivered_at: deque[float] = deque(maxlen=FAST_DELIVERIES)
         self._paused_until = -inf
 
     def watch(self, channel: Channel) -> None:
         """Allows the current stream, which is on this channel, to move."""
-        self._channel = channel if isinstance(channel, HasLightChannel) else None
+        self._channel = channel if isinstance(channel, HasH2Channel) else None
 
     def reset(self) -> None:
         """Forgets the former stream."""
@@ -56,9 +56,9 @@ class LightStreamSwitch:
         times.append(now)
         is_fast = len(times) == FAST_DELIVERIES and now - times[0] <= FAST_WITHIN_S
         if is_fast and now >= self._paused_until:
-            light, self._channel = self._channel.light_channel(), None
+            light, self._channel = self._channel.h2_channel(), None
             if light is not None:
-                name = f"light channel to {light.endpoint}"
+                name = f"h2 channel to {light.endpoint}"
                 self._connecting = self._tasks.start(self._connect(light), name=name)
 
     def pause(self) -> None:
