@@ -30,6 +30,7 @@ from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.work.steps import Steps, in_turns
 from node.log.produce.batch import Budget, ProducedBatch
 from node.log.produce.fan_out_window import FanOutWindow, WindowPlace
+from node.log.produce.identity_retry import final_refusal, is_identity_lost
 from node.log.produce.overflow import Overflow, overflow_of
 from node.log.produce.publications import (
     RECORD_OVERHEAD_BYTES,
@@ -38,7 +39,7 @@ from node.log.produce.publications import (
     PublishedRecord,
 )
 from node.log.produce.service import ProduceService, draining
-from node.partition.commands import PRODUCER_IDLE_MS_MIN, ProducerSequence
+from node.partition.commands import ProducerSequence
 from node.store.metadata.partition_router import topic_deleted
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.producer_ids import ProducerIds
@@ -49,11 +50,6 @@ from node.v1 import wire_pb2 as wire
 RECORDS_MAX = 1_000
 BATCH_BYTES_MAX = 1 << 20  # unless one record is larger
 
-# The partition has stored no copy of the batch, and no longer follows this producer's sequence.
-IDENTITY_LOST = frozenset({"PRODUCER_EXPIRED", "PRODUCER_FENCED", "SEQUENCE_GAP"})
-IDENTITIES_PER_BATCH_MAX = 3
-# After this time, a partition may have stored a batch and then forgotten its producer.
-REMEMBERED_S = PRODUCER_IDLE_MS_MIN / 1000 * 0.9
 # A single record can cause these refusals of a whole batch.
 _BAD_CONTENT = frozenset(
     {"RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH", "FEATURE_NOT_ENABLED"}
@@ -414,23 +410,22 @@ class PartitionBatcher:
             self._stored(shipment, response)
             return
         refused = RequestRefused.from_error(response.error)
-        is_lost = refused.reason in IDENTITY_LOST
-        if shipment.identities and (is_lost or not refused.error.outcome_known):
+        if self._producer_ids is None or not shipment.identities:
+            self._refused(shipment, refused)
+            return
+        if is_identity_lost(refused) or not refused.error.outcome_known:
             # With the same sequence, the next batch could be taken for a repeat of this one.
             self._producer_id = 0
-        if shipment.identities and is_lost:
-            is_expired = refused.reason == "PRODUCER_EXPIRED"
-            if is_expired and self._producer_ids is not None:
-                self._producer_ids.discard_block()
-            is_forgotten = is_expired and self._loop.time() - shipment.sent_at >= REMEMBERED_S
-            if refused.error.already_stored or is_forgotten:
-                refused = RequestRefused("OUTCOME_UNKNOWN", refused.error.message)
-            elif shipment.identities < IDENTITIES_PER_BATCH_MAX:
-                self._send(shipment)
-                return
-            else:
-                refused = RequestRefused("NO_LEADER", "the partition accepts no new producer")
-        self._refused(shipment, refused)
+        failure = final_refusal(
+            refused,
+            self._producer_ids,
+            identities_used=shipment.identities,
+            sent_at=shipment.sent_at,
+        )
+        if failure is None:
+            self._send(shipment)
+        else:
+            self._refused(shipment, failure)
 
     def _stored(self, shipment: _Shipment, response: wire.ProduceResponse) -> None:
         records = shipment.records

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import count
 
 from cluster import features
 from cluster.api import ControllerUnavailable
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.log.produce.batcher import IDENTITIES_PER_BATCH_MAX, IDENTITY_LOST, REMEMBERED_S
 from node.log.produce.group_appends import COPIED_BYTES_MAX, COPIES_MAX, GroupAppender
+from node.log.produce.identity_retry import final_refusal, is_identity_lost
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.producer_ids import ProducerIds
 from node.store.metadata.topics.tables import TopicTables
@@ -52,7 +53,7 @@ class GroupRequests:
         """Raises RequestRefused OUTCOME_UNKNOWN. After any other refusal it lists all copies as
         unstored, so that each gets its reason, or its retries, from its own topic."""
         unused = self._identities.setdefault(host_id, [])
-        for _ in range(IDENTITIES_PER_BATCH_MAX):
+        for attempt in count(1):
             try:
                 identity = unused.pop() if unused else await self._new_identity()
             except (ControllerUnavailable, TimeoutError):
@@ -62,24 +63,20 @@ class GroupRequests:
             try:
                 response = await self._appender.append(host_id, request, deadline)
             except RequestRefused as refused:
-                if _may_be_stored(refused, sent_at):
-                    raise RequestRefused("OUTCOME_UNKNOWN", refused.error.message) from None
-                if refused.reason not in IDENTITY_LOST:
+                if is_identity_lost(refused):
+                    unused.clear()  # These have been idle even longer.
+                failure = final_refusal(
+                    refused, self._ids, identities_used=attempt, sent_at=sent_at
+                )
+                if failure is None:
+                    continue
+                if failure.error.outcome_known:
                     break
-                unused.clear()  # These have been idle even longer.
-                self._ids.discard_block()
-            else:
-                unused.append((request.producer_id, request.sequence + 1))
-                return response
+                raise RequestRefused("OUTCOME_UNKNOWN", failure.error.message) from None
+            unused.append((request.producer_id, request.sequence + 1))
+            return response
         return pb.AppendCopiesResponse(unstored=range(len(request.numbers)))
 
     async def _new_identity(self) -> tuple[int, int]:
         async with asyncio.timeout(_IDENTIFY_MS / 1000):  # It may wait behind other callers.
             return await self._ids.next(timeout_ms=_IDENTIFY_MS), 0
-
-
-def _may_be_stored(refused: RequestRefused, sent_at: float) -> bool:
-    if refused.reason not in IDENTITY_LOST:
-        return not refused.error.outcome_known
-    is_forgotten = asyncio.get_running_loop().time() - sent_at >= REMEMBERED_S
-    return refused.error.already_stored or is_forgotten
