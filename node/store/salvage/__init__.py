@@ -1,6 +1,7 @@
 """Rebuilds a data directory from whatever is readable in a damaged one.
 
     checksums.py, tables.py, wal.py   read RocksDB's files without RocksDB
+    blob_files.py                     does so for the files that hold large values
     rows.py                           merges them into the newest version of every row
     replica.py                        inspects and rewrites the stored log of one group
     spare_entries.py                  adds lost entries that blob files or old logs still hold
