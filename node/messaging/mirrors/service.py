@@ -39,7 +39,7 @@ from node.messaging.mirrors.run import (
 from node.messaging.mirrors.standby.driver import REPLACE_FLAG, StandbyDriver
 from node.messaging.mirrors.standby.followers import Followers
 from node.messaging.mirrors.standby.link import Connect
-from node.messaging.mirrors.status import add_own_records, describe
+from node.messaging.mirrors.status import add_own_records, describe, report_losses
 from node.messaging.policies.impact import refuse_data_loss
 from node.messaging.transactions.inspection import TransactionInspector
 from node.store.metadata.mirrors.commands import PutMirror, SetAside
@@ -215,7 +215,7 @@ class MirrorService:
             report.allow_data_loss = request.allow_data_loss
             report.machine_version = self._catalog.counters.machine_version
             if request.force:
-                await describe(self.tools, row, report)
+                await report_losses(self.tools, row, report)
             elif not row.is_replacing and (blocker := await self._blocker(row, call)):
                 raise _conflict(
                     row, f"has not copied everything ({blocker}); solve that, or force it"
