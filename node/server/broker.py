@@ -29,6 +29,7 @@ from node.store.metadata.write_gate import WriteGate
 from node.store.replica.attention import Attention
 from node.store.replica.instance_budget import InstanceBudget
 from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.reconciler import ReplicaReconciler
 from node.store.replica.shared_store import SharedStore
 from node.store.replica.store import NodeTime, PartitionStore
 from node.store.replica.sweeper import CompactionSweeper
@@ -97,15 +98,14 @@ class Broker:
             options=options.reclaim,
         )
         gate = WriteGate(cluster, catalog, self._tasks)
-        self.replicas = LocalReplicas(
+        self.replicas = LocalReplicas(cluster, gate=gate.check)
+        self.reconciler = ReplicaReconciler(
             cluster,
-            self.engine,
+            self.replicas,
             tail_budget=self.tail_budget,
             new_store=self._new_store,
             on_deleted=self.reclaimer.deleted,
-            damaged=platform.failed,
-            gate=gate.check,
-            paused_topics=set(),
+            on_damage=platform.failed,
         )
         self._uptime = Uptime(cluster, self._time_went_back)
         self._corrector = TimeCorrector(
@@ -119,7 +119,7 @@ class Broker:
         self.router.instances.led_watchers.append(self.maintenance.upgrade_instance)
         self.router.instances.led_watchers.append(self._corrector.check)
         SharedReconcilers(cluster, catalog, self.replicas, self.router.instances, self._tasks)
-        Moves(cluster, catalog, self.replicas, self._tasks)
+        Moves(cluster, catalog, self.replicas, self.reconciler, self._tasks)
         self.tiering = self._new_tiering(fingerprint)
 
     def _new_tiering(self, fingerprint: str) -> TieringService:
@@ -142,8 +142,8 @@ class Broker:
         """Returns when this node belongs to a cluster. Its groups elect their leaders
         afterwards."""
         await self.cluster.start()
-        self._tasks.start(self.replicas.run(), name="replicas")
-        self._tasks.start(self.replicas.sweep(), name="sweep")
+        self._tasks.start(self.reconciler.run(), name="replicas")
+        self._tasks.start(self.reconciler.delete_unassigned(), name="sweep")
         self._tasks.start(self.maintenance.run(), name="maintenance")
         self._tasks.start(self.reclaimer.run(), name="reclaim")
         self._tasks.start(self._uptime.run(), name="uptime")

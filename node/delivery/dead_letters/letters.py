@@ -158,8 +158,7 @@ async def store_once(
     while True:
         router.refuse_if_full(local, disk_full=disk.full)
         host = router.instances.host(local.group_id) or local
-        held_until = max(local.letters_held_until, host.letters_held_until)
-        if asyncio.get_running_loop().time() < held_until:
+        if local.backup_hold.is_active or host.backup_hold.is_active:
             raise RequestRefused("THROTTLED", "a backup is capturing the partition")
         append.stamp = local.store.stamp()
         if gate(local, append):

@@ -84,7 +84,7 @@ class RedisGroupLeader:
         self.info = offer("pending.info", self._info)
         self.locate = offer("pending.locate", self._locate, edits_request=True)
         self.connected = offer("pending.connected", self._connected)
-        router.instances.rests.append(lambda one: 0 if one.named_readers.has_reports() else inf)
+        router.instances.rests.append(lambda one: 0 if one.redis.readers.has_reports() else inf)
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
@@ -170,7 +170,7 @@ class RedisGroupLeader:
             if not self._needs_step(leader, request):
                 await local.group.read_index()
             return pb.GroupWaitResponse(should_read=self._needs_step(leader, request))
-        local.adding_listeners.append(leader.supply.review_soon)
+        local.redis.adding_listeners.append(leader.supply.review_soon)
         try:
             should_read = await leader.supply.wait_for_records(
                 WAIT_S,
@@ -179,7 +179,7 @@ class RedisGroupLeader:
                 records=request.count,
             )
         finally:
-            local.adding_listeners.remove(leader.supply.review_soon)
+            local.redis.adding_listeners.remove(leader.supply.review_soon)
         return pb.GroupWaitResponse(should_read=should_read)
 
     def _needs_step(self, leader: QueueLeader, request: pb.GroupWaitRequest) -> bool:
@@ -199,7 +199,7 @@ class RedisGroupLeader:
         return False
 
     async def _connected(self, local: LocalReplica, request: pb.ConnectedConsumers) -> Empty:
-        local.named_readers.report(request.subscription_id, request.node_id, list(request.names))
+        local.redis.readers.report(request.subscription_id, request.node_id, list(request.names))
         return Empty()
 
     async def _query(self, local: LocalReplica, request: pb.PendingQuery) -> pb.PendingPage:
@@ -253,7 +253,7 @@ async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
     if leader.lifetime.abandon_if_due():
         raise abandoned()
     leader.lifetime.pull_count += 1
-    local.note_pull(leader.queue.subscription_id)
+    local.pulls.add(leader.queue.subscription_id)
     await leader.idle_mark.record_use()
 
 

@@ -41,7 +41,7 @@ def consumer_of(queue: Queue, session_id: str) -> Consumer | None:
 
 def sessions(local: LocalReplica, queue: Queue) -> Iterator[pb.SessionInfo]:
     if (group := queue.group) is not None:
-        nodes = local.named_readers.nodes(queue)
+        nodes = local.redis.readers.nodes(queue)
         now_ms = local.store.stamp().wall_time_ms
         for one in group.consumers:
             session_id = session_id_of(one.name)

@@ -29,7 +29,8 @@ from node.partition.redis_groups.reads import idle_entries
 from node.partition.redis_groups.table import ANY_STAMP
 from node.store.metadata.catalog import TopicCatalog
 from node.store.replica.fetching import Fetcher
-from node.store.replica.local import LocalReplica, ProposedEntries
+from node.store.replica.leader_state import ProposedEntries
+from node.store.replica.local import LocalReplica
 from node.store.replica.store import row_bytes, row_features
 from node.store.storage.record_index import RecordRow
 from node.store.tiering.errors import NotCached
@@ -240,7 +241,7 @@ def add_entries_ahead(local: LocalReplica, leader: QueueLeader, window: pb.ReadW
 
 def _readable_ahead(local: LocalReplica, leader: QueueLeader) -> ProposedEntries | None:
     """Returns the XADD in flight if its entries are plain and the next that the group reads."""
-    adding = local.adding
+    adding = local.redis.adding
     machine = local.store.machine
     queue = leader.queue
     if adding is None or adding.index <= machine.applied_index:

@@ -137,7 +137,7 @@ def _read_subscription(
             reading.oldest_at_ms = local.store.appended_at_ms(reading.progress.oldest_offset)
     if (queue := machine.queues.get(known_id)) is not None:
         reading.consumers = consumers_of(local, queue)
-        reading.is_polled = local.is_polled(known_id)
+        reading.is_polled = local.pulls.is_polled(known_id)
         reading.given_up_records = queue.dead_letters.given_up_records
         return reading, queue
     if (owner := machine.positions.owners.get(known_id)) is not None:

@@ -236,8 +236,8 @@ class GroupAppender:
     def _takes_letters(self, host: LocalReplica, copy: _Copy) -> bool:
         """A backup may be holding dead letters back, and a standby has to learn of their sender."""
         local = self._router.led_here(copy.group_id, loads=False) or host
-        held_until = max(local.letters_held_until, host.letters_held_until)
-        return asyncio.get_running_loop().time() >= held_until and not self._catalog.is_mirrored
+        is_held = local.backup_hold.is_active or host.backup_hold.is_active
+        return not is_held and not self._catalog.is_mirrored
 
     def _load(self, shared: SharedStore, copy: _Copy) -> LocalReplica | None:
         """A copy counts as use only if it cannot be stored while its instance is parked."""

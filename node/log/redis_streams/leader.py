@@ -65,7 +65,8 @@ from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
 from node.store.replica.fetching import OptionalFetcher
 from node.store.replica.instance_group import propose_commands
-from node.store.replica.local import LocalReplica, ProposedEntries
+from node.store.replica.leader_state import ProposedEntries
+from node.store.replica.local import LocalReplica
 from node.store.replica.shared_store import SharedStore
 from node.store.replica.store import PartitionStore
 from node.store.tiering.errors import NotCached
@@ -272,16 +273,16 @@ class RedisStreamLeader:
 @contextmanager
 def _announcing(local: LocalReplica, writer: int, append: Append) -> Iterator[None]:
     """Shows the next proposal to consumer groups, whose reads can then follow it at once."""
-    if local.adding is not None or append.transaction is not None:
+    if local.redis.adding is not None or append.transaction is not None:
         yield
         return
-    local.adding = ProposedEntries(local.group.last_index + 1, writer, append)
+    local.redis.adding = ProposedEntries(local.group.last_index + 1, writer, append)
     try:
-        for listener in local.adding_listeners:
+        for listener in local.redis.adding_listeners:
             listener()
         yield
     finally:
-        local.adding = None
+        local.redis.adding = None
 
 
 async def _propose(

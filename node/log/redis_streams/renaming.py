@@ -108,13 +108,13 @@ async def catch_up(access: CatalogAccess, local: LocalReplica) -> None:
     term = local.store.leader_term
     if not await access.fresh(Deadline(FRESH_S)):
         raise LeaderNotReady("the controller does not answer")
-    local.caught_up_term = term
+    local.redis.caught_up_term = term
 
 
 def may_miss_renaming(router: PartitionRouter, local: LocalReplica) -> bool:
     """After a restore or a forced recovery, even a current catalog may have a lower version."""
     logged = local.store.machine.entries.writers.get(_RENAMER)
-    if logged is None or local.caught_up_term == local.store.leader_term:
+    if logged is None or local.redis.caught_up_term == local.store.leader_term:
         return False
     topic = router.catalog.topic(local.topic)
     return topic is not None and topic.settings_version < logged.number

@@ -94,8 +94,7 @@ class BackupExporter:
     def _rest_ms(self, local: LocalReplica) -> float:
         """Returns 0 if an instance must stay loaded, because it holds letters or is being
         captured."""
-        is_held = asyncio.get_running_loop().time() < local.letters_held_until
-        return 0 if is_held or self._captures.is_taking(local) else inf
+        return 0 if local.backup_hold.is_active or self._captures.is_taking(local) else inf
 
     async def export_catalog(
         self, request: pb.ExportCatalogRequest, call: Call
@@ -188,7 +187,7 @@ class BackupExporter:
         if not 1 <= len(request.capture_id) <= 100:
             raise bad_request("capture_id", "must have 1 to 100 characters")
         if request.holds_letters:
-            _hold_letters(local)
+            local.backup_hold.renew(LETTER_HOLD_S)
         return deepcopy((await self._captures.open(local, request.capture_id)).summary)
 
     async def _state(
@@ -245,9 +244,9 @@ class BackupExporter:
             raise bad_request("offsets", f"at most {_OFFSETS_MAX} are allowed")
         response = pb.InspectPartitionResponse()
         if request.hold == pb.LETTER_HOLD_RENEW:
-            _hold_letters(local)
+            local.backup_hold.renew(LETTER_HOLD_S)
         elif request.hold == pb.LETTER_HOLD_RELEASE:
-            local.letters_held_until = 0.0
+            local.backup_hold.release()
         elif request.releases_capture:
             self._captures.release(local, request.capture_id)
         elif request.offsets:
@@ -298,10 +297,6 @@ class BackupExporter:
         except (CorruptEntry, CorruptRow):
             self._captures.release(local, capture_id)
             raise
-
-
-def _hold_letters(local: LocalReplica) -> None:
-    local.letters_held_until = asyncio.get_running_loop().time() + LETTER_HOLD_S
 
 
 def _rows(

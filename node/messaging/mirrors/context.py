@@ -151,8 +151,8 @@ class MirrorWriter(CommandWriter):
         known = self._context.catalog.mirrors.get(self._row.number)
         if known is None or known.revision != self._row.revision:
             raise RaftRefused("the mirror has changed")
-        held_until = max(local.letters_held_until, self._host.letters_held_until)
-        if known.phase in COPYING_PHASES and asyncio.get_running_loop().time() < held_until:
+        is_held = local.backup_hold.is_active or self._host.backup_hold.is_active
+        if is_held and known.phase in COPYING_PHASES:
             return None  # A backup needs a moment in which no dead letter or commit arrives.
         return super()._propose(local, propose)
 

@@ -304,7 +304,7 @@ async def read_metrics(sources: Sources) -> CollectorRegistry:
         broker.catalog,
         broker.replicas.all(),
         sources.services.instances,
-        broker.replicas.count_unopened(),
+        broker.reconciler.count_unopened(),
     )
     registry = CollectorRegistry(auto_describe=False)  # Registering must not read any metric.
     registry.register(NodeCollector(sources, of_replicas))

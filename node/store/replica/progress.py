@@ -29,11 +29,16 @@ class Progress(NamedTuple):
     attempt_limit_dropped_records: int = 0
 
 
+def stream_position(machine: PartitionMachine, subscription_id: str) -> int:
+    """Returns a stream subscription's committed position, or else the partition's first offset."""
+    committed = machine.positions.get(subscription_id)
+    return machine.first_offset if committed is None else committed.position
+
+
 def read_progress(machine: PartitionMachine, subscription_id: str) -> Progress:
-    """Reads a queue or a stream. A stream without a position starts at the first record."""
+    """Returns the counts of a queue or a stream subscription."""
     if (queue := machine.queues.get(subscription_id)) is None:
-        known = machine.positions.get(subscription_id)
-        position = machine.first_offset if known is None else known.position
+        position = stream_position(machine, subscription_id)
         backlog = machine.count_records(position, machine.shared_end)
         # Without a backlog, any later records were redriven to another subscription.
         return Progress(position, machine.live_offset(position) if backlog else None, backlog)
@@ -82,7 +87,7 @@ def consumers_of(local: LocalReplica, queue: Queue) -> int:
 def sessionless_consumers_of(local: LocalReplica, queue: Queue) -> int:
     """Counts the connected Redis and MQTT clients, of which the queue's scheduler knows nothing."""
     _, connected = local.store.machine.mqtt.use_of(queue)
-    return connected + len(local.named_readers.nodes(queue))
+    return connected + len(local.redis.readers.nodes(queue))
 
 
 def in_flight_records_of(local: LocalReplica, queue: Queue) -> int:

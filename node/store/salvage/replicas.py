@@ -25,7 +25,7 @@ from node.store.metadata.shared.model import (
     slot_of_instance,
     topic_of_instance,
 )
-from node.store.replica.local import REPLICA_IDENTITY
+from node.store.replica.identity import ReplicaIdentity
 from node.store.salvage.catalog import SalvagedCatalog
 from node.store.salvage.partition import (
     PartitionLoss,
@@ -192,7 +192,7 @@ class Replicas:
     def _claim(self, group: CatalogGroup, replica_id: int) -> bool:
         """Returns False if the data belongs to a former replica, which the node will delete."""
         key = keys.group_key(group.group_id, keys.IDENTITY)
-        identity = REPLICA_IDENTITY.pack(replica_id, False)
+        identity = ReplicaIdentity(replica_id).encode()
         if is_current := self._engine.get(key) in (None, identity):
             self._engine.open_batch().put(key, identity)
         return is_current

@@ -39,6 +39,7 @@ from node.store.metadata.topics.model import Topic
 from node.store.replica.instance import head_name, segment_name
 from node.store.replica.instance_index import InstanceIndex
 from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.reconciler import ReplicaReconciler
 from node.store.replica.shared_store import SharedStore
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.log_meta import unseal
@@ -63,27 +64,33 @@ class Moves:
     """Fills the founding replicas on this node, and finishes the moves of the groups led here."""
 
     def __init__(
-        self, cluster: Cluster, catalog: TopicCatalog, replicas: LocalReplicas, tasks: TaskGroup
+        self,
+        cluster: Cluster,
+        catalog: TopicCatalog,
+        replicas: LocalReplicas,
+        reconciler: ReplicaReconciler,
+        tasks: TaskGroup,
     ) -> None:
         self._cluster = cluster
         self._catalog = catalog
         self._replicas = replicas
+        self._reconciler = reconciler
         self._engine = cluster.platform.engine
         self._founding = KeyedTasks(tasks, "found")
         self._finishing = KeyedTasks(tasks, "finish move")
         self._slots = asyncio.Semaphore(_COPIES_MAX)
-        replicas.prepares = self._prepares
+        reconciler.start_prefill = self._start_prefill
         cluster.watch_leaders(self._leader_changed)
 
     def _moving(self, number: int) -> Topic | None:
         topic = self._catalog.topic(number)
         return topic if topic is not None and topic.founders else None
 
-    def _prepares(self, row: CatalogGroup, replica_id: int) -> bool:
+    def _start_prefill(self, row: CatalogGroup, replica_id: int) -> bool:
         """Starts to fill a new replica if it is a founder, and returns whether it is one."""
         if (topic := self._moving(row.owner)) is None or replica_id not in topic.founders:
             return False
-        self._replicas.reserve(row.group_id, replica_id)
+        self._reconciler.reserve(row.group_id, replica_id)
         self._founding.start(row.group_id, self._found, topic, replica_id)
         return True
 
@@ -104,9 +111,9 @@ class Moves:
                 logger.error("%s cannot be copied from its shared group: %s", topic.name, error)
                 await asyncio.sleep(_DAMAGED_PAUSE_S)
             if last_batch is None:
-                self._replicas.reserve(group_id, replica_id)
+                self._reconciler.reserve(group_id, replica_id)
                 await asyncio.sleep(RETRY_S)
-        self._replicas.release(group_id, replica_id, last_batch)
+        self._reconciler.release(group_id, replica_id, last_batch)
 
     def _source(self, topic: Topic) -> LocalReplica | None:
         """Returns the replica of the shared group if it has the sealed instance."""

@@ -41,10 +41,10 @@ async def grow(cluster, name, partitions):
     await api_of(cluster).admin.alter_topic(request, ANYONE)
 
 
-def hold(queue, until=math.inf):
+def hold(queue, duration_s=math.inf):
     """Makes the first partition refuse dead letters, as a backup does."""
     for broker in queue.cluster.brokers():
-        broker.router.local(queue.group_id).letters_held_until = until
+        broker.router.local(queue.group_id).backup_hold.renew(duration_s)
 
 
 def keyed(count):

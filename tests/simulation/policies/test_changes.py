@@ -67,7 +67,7 @@ async def test_the_exchange_of_a_deleted_policy_is_retried(cluster):
         await asyncio.sleep(1)
         await delete_policy(cluster)
         await asyncio.sleep(refused_s)
-        hold(failed, until=0)
+        hold(failed, duration_s=0)
         await asyncio.sleep(11)
         assert await failed.values() == [b"old"]
 

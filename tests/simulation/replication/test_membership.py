@@ -361,7 +361,7 @@ def test_the_controller_keeps_an_odd_number_of_voters(nodes: int) -> None:
 @under_load(seed=11, nodes=4)
 async def test_after_a_power_cut_nothing_that_was_moved_away_comes_back(cluster: Members) -> None:
     """The catalog replays the past on every node at once; replicas of the past must not wake up and
-    elect a leader of their own (node/store/replica/local.py)."""
+    elect a leader of their own (node/store/replica/identity.py)."""
     await cluster.succeeded(await cluster.operate(m.OperationKind.DRAIN_NODE, 1))
     await cluster.at_rest()
     voters = {g: cluster.catalog.group(g).desired for g in cluster.group_ids}  # type: ignore[union-attr]

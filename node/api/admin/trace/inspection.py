@@ -33,7 +33,7 @@ from node.store.metadata.topics.model import Subscription, SubscriptionKind
 from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica
-from node.store.replica.progress import sessionless_consumers_of
+from node.store.replica.progress import sessionless_consumers_of, stream_position
 from node.store.replica.store import produced_place
 from node.store.storage.record_index import RecordRow
 from node.v1 import monitoring_pb2 as own
@@ -233,8 +233,7 @@ class Inspection:
         self, delivery: pb.DeliveryTrace, subscription_id: str, member_id: str
     ) -> None:
         machine = self.local.store.machine
-        known = machine.positions.get(subscription_id)
-        delivery.position = machine.first_offset if known is None else known.position
+        delivery.position = stream_position(machine, subscription_id)
         if (owner := machine.positions.owners.get(subscription_id)) is not None:
             delivery.holder.session_id = owner.session_id
         elif member_id:

@@ -377,7 +377,7 @@ class PullService:
     ) -> own.PullLookResponse:
         _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
         leader.lifetime.pull_count += 1
-        local.note_pull(request.subscription_id)
+        local.pulls.add(request.subscription_id)
         if leader.idle_mark.is_set:
             await leader.idle_mark.record_use()
         holds = request.session_id in leader.queue.session_numbers
@@ -443,7 +443,7 @@ class PullService:
         session_id = request.consumer.session_id
         _, leader = self.dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
         leader.lifetime.pull_count += 1
-        local.note_pull(request.consumer.subscription_id)
+        local.pulls.add(request.consumer.subscription_id)
         if leader.idle_mark.is_set:
             await leader.idle_mark.record_use()
         served = await leader.registered_pulls.collect(request)

@@ -122,7 +122,7 @@ class QueueViews:
         if request.session_id:
             return await _counts_of_session(leader, request.session_id)
         if request.is_poll:
-            local.note_pull(request.subscription_id)
+            local.pulls.add(request.subscription_id)
         return await _counts(local, leader, renew=request.renew, is_poll=request.is_poll)
 
     async def _claim(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
