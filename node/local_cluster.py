@@ -12,6 +12,7 @@ for it (see `quorumq serve`). Start a cluster from a thread that lives as long a
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import runpy
 import shutil
@@ -101,6 +102,19 @@ class LocalCluster:
         for node_id in range(1, nodes + 1):
             self._define(node_id, ports[3 * node_id - 3 : 3 * node_id])
         self._tell_peers()
+
+    @classmethod
+    def from_options(cls, options: Mapping[str, Any]) -> Self:
+        """Creates the cluster that the fixture `quorumq_options` describes."""
+        known = inspect.signature(cls).parameters
+        for name in options:
+            if name not in known:
+                raise ValueError(
+                    f"quorumq_options has {name!r}; the options are {', '.join(known)}"
+                )
+        base_dir = Path(options["base_dir"]) if options.get("base_dir") else None
+        arguments: dict[str, Any] = {**options, "base_dir": base_dir}
+        return cls(**arguments)
 
     def _ports(self, count: int, name: str = _PORTS_FILE) -> list[int]:
         """Returns the ports saved in this folder, and new ones, because restarted nodes expect each

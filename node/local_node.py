@@ -245,7 +245,8 @@ class LocalNode:
     def command_line(self) -> list[str]:
         settings = {"node_id": self.node_id, "data_dir": self.data_dir, **self.settings}
         flags = [f"{config.flag_of(name)}={value}" for name, value in settings.items()]
-        return [sys.executable, "-m", "node", "serve", *flags]
+        # With -P, a node.py or cluster.py in the working directory cannot replace the server's.
+        return [sys.executable, "-P", "-m", "node", "serve", *flags]
 
     def start(self) -> None:
         """Returns at once; see `wait_ready`."""

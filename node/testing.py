@@ -1,75 +1,23 @@
-"""Provides pytest fixtures that run real nodes for the tests of an application.
+"""Provides the fixtures of `quorumq.testing.fixtures` under their former plugin name.
 
-Enable them in the top-level conftest.py with `pytest_plugins = ["node.testing"]`. They are
-synchronous, so they work with any asyncio plugin and with none.
+Here `quorumq_cluster` is a `LocalCluster` in the test process, on which existing suites may rely.
 """
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterator, Mapping
-from contextlib import closing, suppress
 from typing import Any
 
 import pytest
 
 from node.local_cluster import LocalCluster
-from quorumq import blocking
-from quorumq.errors import NotFound
 from quorumq.loop_thread import LoopThread
-
-
-@pytest.fixture(scope="session")
-def quorumq_options() -> Mapping[str, Any]:
-    """Returns the arguments of `LocalCluster`. Override this fixture to change them."""
-    return {}
+from quorumq.testing.fixtures import quorumq_client as quorumq_client
+from quorumq.testing.fixtures import quorumq_cluster as quorumq_cluster
+from quorumq.testing.fixtures import quorumq_options as quorumq_options
+from quorumq.testing.fixtures import session_cluster
 
 
 @pytest.fixture(scope="session")
 def _quorumq_nodes(quorumq_options: Mapping[str, Any]) -> Iterator[tuple[LocalCluster, LoopThread]]:
-    known = inspect.signature(LocalCluster).parameters
-    if unknown := [name for name in quorumq_options if name not in known]:
-        raise ValueError(f"quorumq_options has {unknown[0]!r}; the options are {', '.join(known)}")
-    # A node ends with the thread that started it, so that thread lives for the whole session.
-    with closing(LoopThread()) as thread:
-        cluster = LocalCluster(**{"nodes": 1, **quorumq_options})
-        try:
-            yield cluster, thread
-        finally:
-            thread.run(cluster.close())
-
-
-@pytest.fixture
-def quorumq_cluster(_quorumq_nodes: tuple[LocalCluster, LoopThread]) -> LocalCluster:
-    """Returns the session's cluster, with every node running and no topics, queues or exchanges."""
-    cluster, thread = _quorumq_nodes
-    for node_id in cluster.running:
-        cluster.resume(node_id)
-    thread.run(cluster.start())
-    with _connect(cluster) as client:
-        _delete_everything(client)
-    return cluster
-
-
-@pytest.fixture
-def quorumq_client(quorumq_cluster: LocalCluster) -> Iterator[blocking.BlockingClient]:
-    """Returns a blocking client of `quorumq_cluster`, which is root on a secure cluster."""
-    with _connect(quorumq_cluster) as client:
-        yield client
-
-
-def _connect(cluster: LocalCluster) -> blocking.BlockingClient:
-    return blocking.connect(cluster.servers, **cluster.client_options)
-
-
-def _delete_everything(client: blocking.BlockingClient) -> None:
-    routing = client.routing
-    for queue in routing.list_queues():
-        routing.delete_queue(queue.name, namespace=queue.namespace, force=True)
-    for exchange in routing.list_exchanges():
-        if not exchange.predeclared:
-            routing.delete_exchange(exchange.name, namespace=exchange.namespace)
-    for topic in client.admin.list_topics():
-        # An auto-delete or idle queue may take its topic with it meanwhile.
-        with suppress(NotFound):
-            client.admin.delete_topic(topic.name)
+    yield from session_cluster(LocalCluster.from_options, quorumq_options)

@@ -1,8 +1,8 @@
 """`python -m node.cli.local`, which is `make cluster`: a cluster that keeps running.
 
 With --control it is also driven by another program: commands come on standard input, one per line,
-and each is answered with one JSON line on standard output. This is how bench/ starts and kills
-nodes without knowing node/.
+and each is answered with one JSON line on standard output. This is how bench/ and the pytest
+fixtures start and kill nodes without importing node/.
 
     status            {"ok": true, "servers": "...", "nodes": {"1": {"pid": ..., ...}, ...}}
     kill N · pause N · resume N
@@ -11,6 +11,7 @@ nodes without knowing node/.
     ready N           returns when the node is ready
     wipe N            its data folder; the node must not run
     add               one more node; {"ok": true, "node_id": 4}
+    call NAME JSON    a method of LocalCluster with keyword arguments; {"ok": true, "result": ...}
     close             end all nodes
 
 The end of standard input is a `close`. At the end it says why: {"ok": true, "ends": "SIGTERM"}.
@@ -37,7 +38,8 @@ from node.local_node import NodeEnded
 _STATUS_FIELDS = (
     *("pid", "client_endpoint", "metrics_endpoint", "http_url", "sqs_url", "kafka_endpoint"),
     *("amqp_url", "redis_url", "openwire_url", "stomp_endpoint", "stomp_websocket_url"),
-    *("mqtt_url", "mqtt_websocket_url"),
+    *("mqtt_url", "mqtt_websocket_url", "stomp_url"),
+    *("amqp_endpoint", "redis_endpoint", "openwire_endpoint", "mqtt_endpoint"),
 )
 
 
@@ -49,6 +51,7 @@ _STATUS_FIELDS = (
     help="Directory for data and logs. Default: a temporary directory, deleted on exit.",
 )
 @option.repeated("--set", "settings", metavar="NAME=VALUE", help="A setting for all nodes.")
+@click.option("--options", default="{}", metavar="JSON", help="Further arguments of LocalCluster.")
 @option.flag("--control", help="Read control commands from standard input.")
 @option.flag("--secure", help="Require TLS and authentication.")
 @option.flag("--http", help="Serve the HTTP API and the console on every node.")
@@ -62,22 +65,19 @@ def command(
     nodes: int,
     base_dir: Path | None,
     settings: tuple[str, ...],
+    options: str,
     control: bool,
     **features: Any,
 ) -> None:
     """Run a local cluster on free ports until interrupted."""
     pairs = dict(setting.partition("=")[::2] for setting in settings)
+    flags = {"nodes": nodes, "base_dir": base_dir, "settings": pairs, **features}
     try:
-        cluster = LocalCluster(
-            nodes,
-            base_dir=base_dir,
-            settings=pairs,
-            **features,
-        )
+        cluster = LocalCluster.from_options(flags | json.loads(options))
         uvloop.run(_run(cluster, control=control))
     except KeyboardInterrupt:
         sys.exit(failures.INTERRUPTED)
-    except (NodeEnded, TimeoutError) as error:
+    except (NodeEnded, TimeoutError, ValueError) as error:
         first, _, rest = str(error).partition("\n")
         failures.tell("CLUSTER", first)
         print(rest, file=sys.stderr)
@@ -154,14 +154,14 @@ async def _serve_commands(cluster: LocalCluster) -> str:
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
     print(json.dumps({"ok": True, **_status(cluster)}), flush=True)
     while True:
-        line = (await reader.readline()).decode().split()
+        line = (await reader.readline()).decode().split(maxsplit=2)
         if not line or line[0] == "close":
             return "close" if line else "end of input"
         try:
             answer = {"ok": True, **await _execute(cluster, line[0], line[1:])}
-        except (AssertionError, LookupError, NodeEnded, OSError, TimeoutError, ValueError) as error:
+        except Exception as error:  # One failed command must not end the cluster.
             answer = {"ok": False, "error": f"{type(error).__name__}: {error}"}
-        print(json.dumps(answer), flush=True)
+        print(json.dumps(answer, default=str), flush=True)
 
 
 async def _execute(cluster: LocalCluster, verb: str, rest: list[str]) -> dict[str, Any]:
@@ -169,6 +169,10 @@ async def _execute(cluster: LocalCluster, verb: str, rest: list[str]) -> dict[st
         return _status(cluster)
     if verb == "add":
         return {"node_id": await cluster.add_node()}
+    if verb == "call":
+        name, arguments = rest
+        result = getattr(cluster, name)(**json.loads(arguments))
+        return {"result": await result if asyncio.iscoroutine(result) else result}
     node_id = int(rest[0])
     if verb in ("kill", "pause", "resume", "wipe"):
         getattr(cluster, verb)(node_id)
@@ -193,7 +197,15 @@ def _status(cluster: LocalCluster) -> dict[str, Any]:
         }
         for node in cluster.nodes.values()
     }
-    return {"servers": cluster.servers, "base_dir": str(cluster.base_dir), "nodes": nodes}
+    return {
+        "servers": cluster.servers,
+        "client_options": cluster.client_options,
+        "client_environment": cluster.client_environment,
+        "kafka_bootstrap": cluster.kafka_bootstrap,
+        "jms_url": cluster.jms_url,
+        "base_dir": str(cluster.base_dir),
+        "nodes": nodes,
+    }
 
 
 if __name__ == "__main__":

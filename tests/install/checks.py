@@ -27,6 +27,7 @@ EXTRAS = {
     },
     "node.testing": "pytest",
     "quorumq.otel": "opentelemetry",
+    "quorumq.testing.fixtures": "pytest",
 }
 
 for name in ("bench", "clients", "cluster", "jepsen", "node", "quorumq", "tests"):

@@ -29,7 +29,7 @@ fi
 cat > {worker}.partial && mv {worker}.partial "{worker}-$QUORUMQ_OFFSET.done"
 """
 _FIXTURE_TEST = """
-pytest_plugins = ["node.testing"]
+pytest_plugins = ["quorumq.testing.fixtures"]
 
 def test_a_record_is_stored(quorumq_client):
     quorumq_client.admin.create_topic("orders")
@@ -63,6 +63,7 @@ def test_the_readme_and_the_fixtures(tmp_path: Path, dist: Path, version: str) -
     introduction = (ROOT / "README.md").read_text().partition("\n## ")[0]
     start, *commands = re.findall(r"^    ([^#\n]*quorumq [^#\n]*)", introduction, re.MULTILINE)
     program, *arguments = start.split()
+    (tmp_path / "cluster.py").touch()  # The user's own modules must not hide the server's.
     port, banner = free_base_port(), tmp_path / "dev.out"
     with running(environment.bin / program, *arguments, f"--port={port}", output=banner) as dev:
         wait_until(lambda: "Ctrl-C" in banner.read_text(), dev)
@@ -71,6 +72,7 @@ def test_the_readme_and_the_fixtures(tmp_path: Path, dist: Path, version: str) -
     assert "hello" in printed[-1]
     assert dev.returncode == 0
     (tmp_path / "test_orders.py").write_text(_FIXTURE_TEST)
+    (tmp_path / "node.py").touch()
     assert "1 passed" in environment.run("pytest", "test_orders.py")
 
 

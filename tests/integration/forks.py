@@ -142,8 +142,8 @@ def forked_nodes() -> Iterator[None]:
     spawn = LocalNode._spawn
 
     def fork(node: LocalNode, environment: Mapping[str, str], log: IO[bytes]) -> Any:
-        program, *arguments = node.command_line()
-        if (program, arguments[0]) != (sys.executable, "-m"):
+        program, option, *arguments = node.command_line()
+        if (program, option) != (sys.executable, "-P"):
             return spawn(node, environment, log)
         with open(os.devnull, "rb") as stdin:
             return fork_python(arguments, environment, stdin, log, log)

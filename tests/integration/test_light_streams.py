@@ -99,7 +99,7 @@ async def test_with_tls_the_stream_moves_unless_connections_have_a_quota(secure_
         if not quota:
             await worker.move()
         await worker.work(100)
-        assert (node.channel._light is None) == bool(quota)
+        assert (node.channel._h2_channel is None) == bool(quota)
 
 
 async def test_an_http_proxy_is_not_bypassed(monkeypatch):

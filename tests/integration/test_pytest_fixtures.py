@@ -1,11 +1,14 @@
-"""Runs an application's test suite with the fixtures of node.testing."""
+"""Runs an application's test suite with quorumq's fixtures."""
 
+import os
 import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from quorumq.testing.fixtures import Cluster, ClusterError
 
 PAGE = Path(__file__).parents[2] / "docs/clients/testing.md"
 
@@ -41,13 +44,29 @@ def quorumq_options():
     return {"nodes": 3, "secure": True}
 """
 
+OWN_MODULES = """
+import sys
 
-def run_suite(folder, files):
+def test_the_application_keeps_its_modules(quorumq_client):
+    assert not {"node", "cluster"} & set(sys.modules)
+    import cluster, node
+    assert cluster.OWNER == node.OWNER == "application"
+"""
+
+LOCAL_CLUSTER = """
+from node.local_cluster import LocalCluster
+
+def test_the_cluster_is_in_this_process(quorumq_cluster):
+    assert isinstance(quorumq_cluster, LocalCluster)
+"""
+
+
+def run_suite(folder, files, *options):
     for name, source in files.items():
         (folder / name).write_text(source)
-    command = [sys.executable, "-m", "pytest", "-q", "--disable-plugin-autoload"]
-    command += ["-p", "tests.integration.forks"]
-    result = subprocess.run(command, cwd=folder, capture_output=True, text=True)
+    command = [sys.executable, "-m", "pytest", "-q", "--disable-plugin-autoload", *options]
+    environment = {**os.environ, "PYTHONPATH": str(folder)}
+    result = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
@@ -55,9 +74,47 @@ def run_suite(folder, files):
 @pytest.mark.longer
 async def test_the_documented_examples_pass_and_tests_are_isolated(tmp_path):
     files = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE.read_text(), re.DOTALL))
-    assert "4 passed" in run_suite(tmp_path, {**files, "test_isolation.py": ISOLATION})
+    files |= dict.fromkeys(["node.py", "cluster.py"], "OWNER = 'application'")
+    files |= {"test_not_shared.py": ISOLATION, "test_modules.py": OWN_MODULES}
+    assert "5 passed" in run_suite(tmp_path, files)
 
 
 @pytest.mark.longer
-async def test_the_options_select_a_secure_cluster_of_three_nodes(tmp_path):
-    assert "2 passed" in run_suite(tmp_path, {"conftest.py": SECURE, "test_it.py": ISOLATION})
+async def test_the_former_plugin_runs_a_secure_cluster_of_three_nodes(tmp_path):
+    files = {"conftest.py": SECURE, "test_it.py": LOCAL_CLUSTER + ISOLATION}
+    assert "3 passed" in run_suite(tmp_path, files, "-p", "tests.integration.forks")
+
+
+@pytest.mark.longer
+async def test_an_unknown_option_is_named():
+    with pytest.raises(ClusterError, match="has 'ampq'; the options are nodes, "):
+        Cluster({"ampq": True})
+
+
+@pytest.mark.exhaustive
+async def test_a_test_controls_the_nodes():
+    cluster = Cluster({"nodes": 1, "secure": True, "encrypted": True})
+    try:
+        assert Path(cluster.client_options["ca_file"]).is_file()
+        assert all(path.is_file() for path in cluster.issue_client_certificate("alice"))
+        with pytest.raises(ClusterError, match="node 1 runs"):
+            cluster.wipe(1)
+
+        node = cluster.nodes[1]
+        first_pid = node.pid
+        assert await cluster.stop_node(1) == 0
+        assert cluster.running == []
+        await cluster.restart(1, wait=False)
+        await cluster.wait_ready([1])
+        assert node.pid != first_pid
+
+        assert await cluster.add_node() == 2
+        assert cluster.nodes[2].client_endpoint in cluster.servers
+        cluster.remove(2)
+        assert cluster.servers == node.client_endpoint
+        cluster.pause(1)
+        last_pid = node.pid
+    finally:
+        await cluster.close()
+    assert not Path(f"/proc/{last_pid}").exists()
+    assert not cluster.base_dir.exists()

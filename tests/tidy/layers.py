@@ -148,6 +148,7 @@ LIBRARIES = {
     "node.base.tls": "cryptography",
     "node.local_node": "grpc grpc_health",
     "node.testing": "pytest",
+    "quorumq.testing.fixtures": "pytest",
     "node.workers": "uvloop",
     "quorumq": "grpc google.rpc grpc_status h2 opentelemetry zstandard",
     "bench": "grpc aiohttp click clients.conformance rich uvloop",

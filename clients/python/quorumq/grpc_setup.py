@@ -21,8 +21,8 @@ def _disable_fork_handlers() -> bool:
     core = sys.modules.get("grpc._cython.cygrpc")
     if core is None:
         return True
-    # The core read its variables when it was imported. The private function that makes it read
-    # them again is not thread-safe.
+    # The core read its variables when it was imported, and no public function makes it read them
+    # again. The private one is not thread-safe. If a release lacks it, forking.py logs a warning.
     if not hasattr(core, "reset_grpc_config_vars") or _core_may_be_running():
         return was_set
     core.reset_grpc_config_vars()

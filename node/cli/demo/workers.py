@@ -34,7 +34,7 @@ class Workers:
             self._tallies[name] = Tally(path, partitions=PARTITIONS, records=self._records)
             arguments = (self._servers, name, str(path), str(self._records))
             self._processes[name] = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "node.cli.demo.worker", *arguments),
+                *(sys.executable, "-P", "-m", "node.cli.demo.worker", *arguments),
                 stdin=asyncio.subprocess.PIPE,
                 start_new_session=True,  # Ctrl-C is for the demo, whose end they notice
             )

@@ -1,0 +1,87 @@
+"""Provides pytest fixtures that run real nodes for the tests of an application.
+
+Enable them in the top-level conftest.py with `pytest_plugins = ["quorumq.testing.fixtures"]`. They
+need the server package in the same environment. They are synchronous, so they work with any asyncio
+plugin and with none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, suppress
+from typing import Any, Protocol, TypeVar
+
+import pytest
+
+from quorumq import blocking
+from quorumq.errors import NotFound
+from quorumq.loop_thread import LoopThread
+from quorumq.testing.launcher import ClusterError as ClusterError
+from quorumq.testing.real_cluster import Cluster as Cluster
+
+
+class _Closable(Protocol):
+    async def close(self) -> None: ...
+
+
+C = TypeVar("C", bound=_Closable)
+
+
+@pytest.fixture(scope="session")
+def quorumq_options() -> Mapping[str, Any]:
+    """Returns the options of the cluster. Override it to return, say, `{"nodes": 3}`."""
+    return {}
+
+
+@pytest.fixture(scope="session")
+def _quorumq_nodes(quorumq_options: Mapping[str, Any]) -> Iterator[tuple[Cluster, LoopThread]]:
+    yield from session_cluster(Cluster, quorumq_options)
+
+
+def session_cluster(
+    create: Callable[[Mapping[str, Any]], C], options: Mapping[str, Any]
+) -> Iterator[tuple[C, LoopThread]]:
+    """Yields a cluster and the thread that runs its coroutines, and then closes both."""
+    # A node ends with the thread that started it, so that thread lives for the whole session.
+    with closing(LoopThread()) as thread:
+        cluster = create({"nodes": 1, **options})
+        try:
+            yield cluster, thread
+        finally:
+            thread.run(cluster.close())
+
+
+@pytest.fixture
+def quorumq_cluster(_quorumq_nodes: tuple[Cluster, LoopThread]) -> Cluster:
+    """Returns the session's cluster, with every node running and no topics, queues or exchanges."""
+    cluster, thread = _quorumq_nodes
+    for node_id in cluster.running:
+        cluster.resume(node_id)
+    thread.run(cluster.start())
+    with _connect(cluster) as client:
+        _delete_everything(client)
+    return cluster
+
+
+@pytest.fixture
+def quorumq_client(quorumq_cluster: Cluster) -> Iterator[blocking.BlockingClient]:
+    """Returns a blocking client of `quorumq_cluster`, which is root on a secure cluster."""
+    with _connect(quorumq_cluster) as client:
+        yield client
+
+
+def _connect(cluster: Cluster) -> blocking.BlockingClient:
+    return blocking.connect(cluster.servers, **cluster.client_options)
+
+
+def _delete_everything(client: blocking.BlockingClient) -> None:
+    routing = client.routing
+    for queue in routing.list_queues():
+        routing.delete_queue(queue.name, namespace=queue.namespace, force=True)
+    for exchange in routing.list_exchanges():
+        if not exchange.predeclared:
+            routing.delete_exchange(exchange.name, namespace=exchange.namespace)
+    for topic in client.admin.list_topics():
+        # An auto-delete or idle queue may take its topic with it meanwhile.
+        with suppress(NotFound):
+            client.admin.delete_topic(topic.name)
