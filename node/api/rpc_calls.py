@@ -21,6 +21,7 @@ _API_OF_SERVICE = {
     "node.v1.BackupService": "backup",
     "node.v1.FeedService": "mirrors",
     "node.v1.ProvisioningService": "provisioning",
+    "node.v1.VirtualHostService": "virtual_hosts",
 }
 
 

@@ -9,14 +9,17 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from operator import attrgetter
 from weakref import WeakValueDictionary
 
 from cluster import features
 from node.api.access.admission import Admission
 from node.api.access.rules import ADMIN_CLUSTER, AUTHENTICATED
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
+from node.api.virtual_host_rules import changed_host
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.rpc.paging import page
 from node.base.work.runners import PacedItems
 from node.store.metadata.objects.access import CatalogObjects, not_known
 from node.store.metadata.objects.commands import PutObject
@@ -24,9 +27,11 @@ from node.store.metadata.objects.model import POLICY_KINDS, VIRTUAL_HOST_KIND
 from node.store.metadata.objects.virtual_hosts import host_in_force, host_key, host_of, host_row
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import namespace_of
-from node.v1.virtual_hosts_pb2 import PutVirtualHostRequest, VirtualHost
+from node.v1 import virtual_hosts_pb2 as pb
+from node.v1.virtual_hosts_pb2 import VirtualHost
 
 _ROWS_PER_TURN = 1_000
+_HOSTS_PER_PAGE = 100  # One can have tens of kilobytes of tags.
 
 
 @dataclass(eq=False, repr=False)
@@ -43,9 +48,19 @@ class VirtualHostApi:
         self._catalog = self._objects.catalog
         self._openings: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.find = self._admission.query("ListVirtualHosts", self._find, AUTHENTICATED)
-        self.put = self._admission.change("PutVirtualHost", self._put, ADMIN_CLUSTER)
-        self.delete = self._admission.change("DeleteVirtualHost", self._delete, ADMIN_CLUSTER)
+        change = self._admission.change
+        self.put_virtual_host = change("PutVirtualHost", self._put, ADMIN_CLUSTER)
+        self.delete_virtual_host = change("DeleteVirtualHost", self._delete, ADMIN_CLUSTER)
         self._check_user = self._admission.query("OpenVirtualHost", self._need_right, AUTHENTICATED)
+
+    async def list_virtual_hosts(
+        self, request: pb.ListVirtualHostsRequest, context: RequestContext
+    ) -> pb.ListVirtualHostsResponse:
+        found = await self.find(VirtualHost(namespace=request.namespace), context)
+        key = attrgetter("namespace")
+        size = min(request.page_size, _HOSTS_PER_PAGE)
+        hosts, token = page(sorted(found, key=key), key, size=size, token=request.page_token)
+        return pb.ListVirtualHostsResponse(hosts=hosts, next_page_token=token)
 
     def default_queue_type(self, namespace: str) -> str:
         """Returns an empty string if none is set."""
@@ -117,15 +132,15 @@ class VirtualHostApi:
         for kind in POLICY_KINDS:
             yield from (namespace_of(row.name) for row in catalog.objects_of(kind))
 
-    async def _put(self, request: PutVirtualHostRequest, context: RequestContext) -> None:
+    async def _put(
+        self, request: pb.PutVirtualHostRequest, context: RequestContext
+    ) -> pb.PutVirtualHostResponse:
         namespace = context.resolve_namespace(request.host.namespace)
 
         def make(request_id: int) -> PutObject | None:
             row = host_row(self._catalog, namespace)
-            host = host_of(row) if row else VirtualHost(namespace=namespace)
-            for field in request.fields:
-                host.ClearField(field)
-            host.MergeFrom(request.host)
+            host = changed_host(host_of(row) if row else None, request)
+            host.namespace = namespace
             if row is not None and host == host_of(row):
                 return None
             value = host.SerializeToString()
@@ -134,10 +149,12 @@ class VirtualHostApi:
         await self._router.ensure_cluster_version(features.VIRTUAL_HOSTS)
         await self._objects.write(make, Deadline.of(context))
         await self._spread()
+        return pb.PutVirtualHostResponse()
 
-    async def _delete(self, host: VirtualHost, context: RequestContext) -> None:
-        """Deletes only the settings."""
-        await self._objects.delete(
-            lambda: host_row(self._catalog, host.namespace), Deadline.of(context)
-        )
+    async def _delete(
+        self, request: pb.DeleteVirtualHostRequest, context: RequestContext
+    ) -> pb.DeleteVirtualHostResponse:
+        namespace = context.resolve_namespace(request.namespace)
+        await self._objects.delete(lambda: host_row(self._catalog, namespace), Deadline.of(context))
         await self._spread()
+        return pb.DeleteVirtualHostResponse()

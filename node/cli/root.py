@@ -39,6 +39,7 @@ COMMANDS = {
     "group": ("resources.consumer_groups", "List, describe and seek Kafka consumer groups."),
     "binding": ("resources.bindings", "Route from exchanges to queues and other exchanges."),
     "policy": ("resources.policies", "Give settings to queues and topics by name."),
+    "vhost": ("resources.virtual_hosts", "Show the settings and limits of virtual hosts."),
     "schedule": ("resources.schedules", "Publish a record later or repeatedly."),
     "mqtt": ("resources.mqtt", "Manage MQTT sessions, retained messages and mappings."),
     "dlq": ("messages.dlq", "List, summarize, redrive and purge dead letters."),

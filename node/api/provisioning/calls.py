@@ -65,7 +65,7 @@ class ProvisioningApi:
         self.list_resources = query("ListResources", self._list, AUTHENTICATED)
         self.compare_password = query("ComparePassword", self._compare_password, ADMIN_CLUSTER)
         self._admit_change = query("PutResource", self._check, self._rights)
-        trial = CallTrial([self, self._admin, *self._other_apis], self._catalog, self._usage)
+        trial = CallTrial([self, self._admin, *self._other_apis], self._topics.router, self._usage)
         self.check_calls = query("CheckCalls", trial.check, effects_rule)
 
     async def put_resource(

@@ -1,48 +1,41 @@
-"""Adds up what a series of calls would take of the quotas and of the limits on counts."""
+"""Adds up what a series of calls would take of the quotas and of the catalog's limits."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple
 
-from cluster.controller.model import PARTITIONS_MAX, REPLICAS_MAX
 from node.api.auth.messages import acl_rules
 from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.context import RequestContext
 from node.api.exchanges.topology_listing import stored_bindings
-from node.api.provisioning.rules import key_of
-from node.base.rpc.errors import RequestRefused
-from node.log.placement.choice import default_factor, is_placed_shared
-from node.messaging.mqtt.mappings.service import FILTERS_PER_TARGET_MAX, MAPPINGS_MAX
+from node.api.provisioning.storage_demands import Demand, StorageDemands, queue_limit
+from node.base.rpc.errors import RequestRefused, check_within
+from node.messaging.mqtt.mappings.service import FILTERS_PER_TARGET_MAX, MAPPINGS_MAX, OUTBOX_PREFIX
+from node.messaging.policies.service import identity_of
+from node.messaging.queues.replicated.directory import SUBSCRIPTION
 from node.messaging.queues.spec import spec_of
+from node.messaging.routing.arguments import stored_arguments
 from node.messaging.schedules.directory import ScheduleDirectory
-from node.messaging.schedules.service import SCHEDULES_MAX
+from node.messaging.schedules.service import SCHEDULES_MAX, schedule_key
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects import model as objects
 from node.store.metadata.objects.model import MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND
 from node.store.metadata.objects.mqtt_mappings import MappingDirectory
-from node.store.metadata.objects.virtual_hosts import host_in_force
+from node.store.metadata.objects.virtual_hosts import host_key
 from node.store.metadata.policies.checks import NAMESPACE_POLICIES_MAX, POLICIES_MAX
-from node.store.metadata.policies.matching import ResourceKind, policies_of
-from node.store.metadata.policies.subjects import named_subject, queue_kind
+from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.routing import model as routing
 from node.store.metadata.security import model as security
-from node.store.metadata.shared.model import SHARED_TOPICS_MAX
-from node.store.metadata.topics.apply import subscription_limits
-from node.store.metadata.topics.model import TOPICS_MAX, SubscriptionKind, namespace_of
+from node.store.metadata.topics.model import SubscriptionKind
 from node.v1 import provisioning_pb2 as pb
 from quorumq.v1 import mqtt_pb2
 from quorumq.v1.admin_pb2 import SUBSCRIPTION_KIND_STREAM
+from quorumq.v1.policies_pb2 import Policy
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from quorumq.v1.routing_pb2 import BindRequest
-
-
-class _Demand(NamedTuple):
-    counted: str  # It completes "there can be at most 10 ...".
-    limit: int
-    used: int
-    added: int = 1
+from quorumq.v1.schedules_pb2 import CreateScheduleRequest
 
 
 @dataclass(eq=False, repr=False)
@@ -55,6 +48,9 @@ class Demands:
     effects: pb.PlannedEffects
     context: RequestContext
 
+    def __post_init__(self) -> None:
+        self._storage = StorageDemands(self._catalog, self.effects)
+
     def add(self, call: pb.PlannedCall) -> None:
         """Records the call in `effects`, or raises RequestRefused."""
         demands = list(self._of_call(call))
@@ -66,134 +62,113 @@ class Demands:
             planned[one.counted] = planned.get(one.counted, 0) + one.added
         if (quota := call.set_quota.quota).namespace:
             self.effects.quotas[quota.namespace].MergeFrom(quota)
+        if (host := call.put_virtual_host.host).namespace:
+            self.effects.queues_max[host.namespace] = queue_limit(host)
 
-    def _of_call(self, call: pb.PlannedCall) -> Iterator[_Demand]:
+    def _of_call(self, call: pb.PlannedCall) -> Iterator[Demand]:
         catalog = self._catalog
         match call.WhichOneof("request"):
             case "put_resource":
-                yield from self._of_resource(call.put_resource.resource, is_new=call.creates)
+                yield from self._storage.of_resource(call.put_resource.resource, call)
             case "declare_queue" if call.creates:
-                yield from self._of_resource(self._declared(call.declare_queue), is_new=True)
+                yield from self._storage.of_resource(self._declared(call.declare_queue), call)
             case "declare_exchange" if call.creates:
-                yield _Demand("exchanges", routing.EXCHANGES_MAX, len(catalog.exchanges))
+                yield Demand("exchanges", routing.EXCHANGES_MAX, len(catalog.exchanges))
             case "bind":
                 yield from self._of_bindings(call.bind)
-            case "set_policy" if call.creates:
-                yield from self._of_policy(call.set_policy.policy.namespace)
+            case "set_policy":
+                yield from self._of_policy(call.set_policy.policy, is_new=call.creates)
             case "create_schedule":
-                yield from self._of_schedule(call.create_schedule.namespace, is_new=call.creates)
+                yield from self._of_schedule(call.create_schedule, is_new=call.creates)
             case "set_mqtt_mapping":
-                yield from self._of_mapping(call.set_mqtt_mapping.mapping, is_new=call.creates)
+                yield from self._of_mapping(call.set_mqtt_mapping.mapping, call)
+            case "put_virtual_host":
+                host = call.put_virtual_host.host
+                key = host_key(host.namespace)
+                yield from self._storage.of_object(objects.VIRTUAL_HOST_KIND, key, host.ByteSize())
             case "create_user":
-                yield _Demand("users", security.USERS_MAX, len(catalog.users))
+                yield Demand("users", security.USERS_MAX, len(catalog.users))
             case "grant_access":
                 yield from self._of_rights(acl_rules(call.grant_access.entries), added=1)
             case "revoke_access":
                 yield from self._of_rights(acl_rules(call.revoke_access.entries), added=-1)
             case "set_quota" if call.creates:
-                yield _Demand("quotas", security.QUOTAS_MAX, len(catalog.quotas))
-
-    def _quota(self, namespace: str, name: str) -> int:
-        planned = self.effects.quotas.get(namespace)
-        is_planned = planned is not None and name in (one.name for one, _ in planned.ListFields())
-        return getattr(planned if is_planned else self._catalog.namespace_quota(namespace), name, 0)
+                yield Demand("quotas", security.QUOTAS_MAX, len(catalog.quotas))
 
     def _declared(self, request: DeclareQueueRequest) -> pb.Resource:
         spec = spec_of(request)
+        if spec.is_stream:
+            spec.subscription_config.kind = SUBSCRIPTION_KIND_STREAM
         return pb.Resource(
             queue=request.name,
             topic=self.context.queue_key(request.name, request.namespace),
+            subscription=spec.subscription or SUBSCRIPTION,
             storage=spec.topic_config,
             delivery=spec.subscription_config,
         )
 
-    def _of_resource(self, wanted: pb.Resource, *, is_new: bool) -> Iterator[_Demand]:
-        topic = self._catalog.topic_by_name(wanted.topic)
-        storage = wanted.storage
-        if is_new and wanted.queue:
-            yield from self._of_virtual_host(namespace_of(wanted.topic))
-        is_guest = wanted.topic != key_of(wanted) if wanted.queue else bool(wanted.subscription)
-        if is_new and (is_guest or (wanted.queue and topic)):
-            is_stream = wanted.delivery.kind == SUBSCRIPTION_KIND_STREAM
-            kind = SubscriptionKind.STREAM if is_stream else SubscriptionKind.QUEUE
-            _, limit, used = subscription_limits(self._catalog, topic.number if topic else 0, kind)[
-                0
-            ]
-            counted = f"{kind.name.lower()} subscriptions of {wanted.topic}"
-            yield _Demand(counted, limit, used if topic else 0)
-        elif topic is None:
-            yield from self._of_new_topic(wanted)
-        elif wanted.HasField("storage"):
-            partitions = max(storage.partitions, topic.partitions)
-            replicas = partitions * max(storage.replication_factor, topic.replication_factor)
-            added = partitions - topic.partitions
-            yield from self._of_namespace(namespace_of(topic.name), added)
-            yield from self._of_groups(
-                added, replicas - topic.partitions * topic.replication_factor
-            )
-
-    def _of_new_topic(self, wanted: pb.Resource) -> Iterator[_Demand]:
+    def _of_bindings(self, request: BindRequest) -> Iterator[Demand]:
         catalog = self._catalog
-        declared = wanted.delivery.declared
-        partitions = wanted.storage.partitions or 1
-        yield from self._of_namespace(namespace_of(wanted.topic), partitions)
-        kind = queue_kind(declared) if wanted.queue else ResourceKind.TOPIC
-        subject = named_subject(wanted.topic, kind)
-        prefers_shared = bool(wanted.queue) and not declared.stream
-        if is_placed_shared(catalog, wanted.storage, subject, by_default=prefers_shared):
-            yield _Demand("shared topics", SHARED_TOPICS_MAX, catalog.shared.counters.topics)
+        check_within("bindings", len(request.bindings), 1, 1)
+        (row,) = stored_bindings(request, self.context)
+        size = row.size_bytes + len(stored_arguments(request.bindings[0].arguments))
+        yield Demand("bindings", routing.BINDINGS_MAX, len(catalog.bindings))
+        yield Demand(
+            "bytes of bindings", routing.ALL_BINDINGS_BYTES_MAX, catalog.binding_bytes, size
+        )
+        used = len(catalog.bindings_from(row.namespace, row.source))
+        counted = f"bindings from {row.namespace}/{row.source}"
+        yield Demand(counted, routing.BINDINGS_PER_END_MAX, used)
+        yield self._of_destination(row)
+
+    def _of_destination(self, row: routing.StoredBinding) -> Demand:
+        """Also forgets the count of the previous destination."""
+        if row.queue_key:
+            counted = f"bindings to queue {row.namespace}/{row.destination}"
+            used = len(self._catalog.bindings_to_queue(row.queue_key))
+        else:
+            counted = f"bindings to exchange {row.namespace}/{row.destination}"
+            used = len(self._catalog.bindings_to_exchange(row.namespace, row.destination))
+        if counted != self.effects.last_destination:
+            self.effects.added.pop(self.effects.last_destination, None)
+            self.effects.last_destination = counted
+        return Demand(counted, routing.BINDINGS_PER_END_MAX, used)
+
+    def _of_policy(self, policy: Policy, *, is_new: bool) -> Iterator[Demand]:
+        yield from self._storage.of_object(*identity_of(policy), policy.ByteSize())
+        if not is_new:
             return
-        factor = wanted.storage.replication_factor or default_factor(catalog)
-        yield _Demand("dedicated topics", TOPICS_MAX, catalog.topic_count)
-        yield from self._of_groups(partitions, partitions * factor)
-
-    def _of_namespace(self, namespace: str, partitions: int) -> Iterator[_Demand]:
-        if limit := self._quota(namespace, "partitions_max"):
-            used = self._catalog.partitions_in(namespace)
-            yield _Demand(f"partitions in namespace {namespace}", limit, used, partitions)
-
-    def _of_virtual_host(self, namespace: str) -> Iterator[_Demand]:
-        host = host_in_force(self._catalog, namespace)
-        if host is not None and host.HasField("queues_max"):
-            used = self._catalog.count_queues_in(namespace)
-            yield _Demand(f"queues in namespace {namespace}", host.queues_max, used)
-
-    def _of_groups(self, partitions: int, replicas: int) -> Iterator[_Demand]:
-        yield _Demand("partitions", PARTITIONS_MAX, self._catalog.partition_count, partitions)
-        yield _Demand("replicas", REPLICAS_MAX, self._catalog.replica_count, replicas)
-
-    def _of_bindings(self, request: BindRequest) -> Iterator[_Demand]:
-        for row in stored_bindings(request, self.context):
-            yield _Demand("bindings", routing.BINDINGS_MAX, len(self._catalog.bindings))
-            used = len(self._catalog.bindings_from(row.namespace, row.source))
-            counted = f"bindings from {row.namespace}/{row.source}"
-            yield _Demand(counted, routing.BINDINGS_PER_END_MAX, used)
-
-    def _of_policy(self, namespace: str) -> Iterator[_Demand]:
+        namespace = policy.namespace
         policies = policies_of(self._catalog).policies
-        yield _Demand("policies", POLICIES_MAX, len(policies))
+        yield Demand("policies", POLICIES_MAX, len(policies))
         used = sum(one.namespace == namespace for one in policies)
-        yield _Demand(f"policies in namespace {namespace}", NAMESPACE_POLICIES_MAX, used)
+        yield Demand(f"policies in namespace {namespace}", NAMESPACE_POLICIES_MAX, used)
 
-    def _of_rights(self, rules: tuple[security.AclRule, ...], *, added: int) -> Iterator[_Demand]:
+    def _of_rights(self, rules: tuple[security.AclRule, ...], *, added: int) -> Iterator[Demand]:
         for rule in rules:
-            yield _Demand("ACL entries", security.ACLS_MAX, len(self._catalog.acls), added)
+            yield Demand("ACL entries", security.ACLS_MAX, len(self._catalog.acls), added)
             used = len(self._catalog.acls_of(rule.principal))
             counted = f"ACL entries of {rule.principal}"
-            yield _Demand(counted, security.ACLS_PER_PRINCIPAL_MAX, used, added)
+            yield Demand(counted, security.ACLS_PER_PRINCIPAL_MAX, used, added)
 
     @cached_property
     def _schedule_creators(self) -> list[str]:
         return [one.creator for one in self.schedules.all().values() if one.next_at_ms]
 
-    def _of_schedule(self, namespace: str, *, is_new: bool) -> Iterator[_Demand]:
-        if 0 < self._quota(namespace, "stored_bytes_max") <= self.usage.stored_bytes(namespace):
+    def _of_schedule(self, request: CreateScheduleRequest, *, is_new: bool) -> Iterator[Demand]:
+        namespace = request.namespace
+        key = schedule_key(namespace, request.schedule_id)
+        creator = self.context.principal
+        size = request.ByteSize() + len(" ".join([creator.name, *creator.groups]).encode())
+        yield from self._storage.of_object(objects.SCHEDULE_KIND, key, size)
+        quota = self._storage.quota(namespace, "stored_bytes_max")
+        if 0 < quota <= self.usage.stored_bytes(namespace):
             raise RequestRefused("QUOTA", f"namespace {namespace} has reached stored_bytes_max")
         if is_new:
             creators = self._schedule_creators
-            yield _Demand("schedules", SCHEDULES_MAX, len(creators))
+            yield Demand("schedules", SCHEDULES_MAX, len(creators))
             if user := self.context.restricted_user:
-                yield _Demand(f"schedules of {user}", SCHEDULES_MAX // 2, creators.count(user))
+                yield Demand(f"schedules of {user}", SCHEDULES_MAX // 2, creators.count(user))
 
     @cached_property
     def _mapped_filters(self) -> dict[tuple[str, str], set[str]]:
@@ -205,11 +180,11 @@ class Demands:
             found[one.row.kind, target] = {mapped.topic_filter for mapped in one.filters}
         return found
 
-    def _of_mapping(self, mapping: mqtt_pb2.MqttMapping, *, is_new: bool) -> Iterator[_Demand]:
+    def _of_mapping(self, mapping: mqtt_pb2.MqttMapping, call: pb.PlannedCall) -> Iterator[Demand]:
         known = self._mapped_filters
-        if is_new:
+        if call.creates:
             used = len({(name, one) for (_, name), filters in known.items() for one in filters})
-            yield _Demand("MQTT mappings", MAPPINGS_MAX, used)
+            yield Demand("MQTT mappings", MAPPINGS_MAX, used)
         target = _mapping_target(mapping.namespace, mapping.exchange, mapping.topic)
         for kind, word, opposite in (
             (MQTT_INBOUND_KIND, "into", mqtt_pb2.MQTT_DIRECTION_OUT),
@@ -219,10 +194,21 @@ class Demands:
             if mapping.direction == opposite or mapping.topic_filter in filters:
                 continue
             counted = f"MQTT mappings {word} {target}"
-            yield _Demand(counted, FILTERS_PER_TARGET_MAX, len(filters))
+            yield Demand(counted, FILTERS_PER_TARGET_MAX, len(filters))
             is_first = not filters and counted not in self.effects.added
-            if is_first and kind == MQTT_OUTBOUND_KIND and mapping.exchange:
-                yield from self._of_namespace(mapping.namespace, 1)  # for its outbound topic
+            yield from self._storage.of_objects(int(is_first), mapping.ByteSize())
+            if is_first and kind == MQTT_OUTBOUND_KIND:
+                yield from self._of_outbox(mapping, call.planned_topic)
+
+    def _of_outbox(self, mapping: mqtt_pb2.MqttMapping, planned: pb.Resource) -> Iterator[Demand]:
+        """An outbound mapping subscribes to its topic, or to a new one that its exchange fills."""
+        storage = self._storage
+        topic = mapping.topic or f"{mapping.namespace}/{OUTBOX_PREFIX}{mapping.exchange}"
+        if mapping.exchange:
+            yield from storage.of_new_topic(pb.Resource(topic=topic))
+        yield storage.of_topic_subscription(topic, SubscriptionKind.STREAM)
+        if not storage.is_shared(topic, planned):
+            yield storage.of_subscriptions(SubscriptionKind.STREAM, 1)
 
 
 def _mapping_target(namespace: str, exchange: str, topic: str) -> str:

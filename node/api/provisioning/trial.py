@@ -10,8 +10,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from cluster import features
 from node.api.access.admission import TrialPassed
-from node.api.access.rules import ALTER_CLUSTER, admin_or
+from node.api.access.rules import ADMIN_CLUSTER, ALTER_CLUSTER, admin_or
 from node.api.access.schedule_rights import check_cancellation
 from node.api.auth.authorizer import PlannedAuthorizer
 from node.api.auth.messages import acl_rules
@@ -24,7 +25,7 @@ from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.work.runners import PacedItems
 from node.messaging.schedules.directory import ScheduleDirectory
 from node.messaging.schedules.service import schedule_key
-from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.security.model import ACLS_PER_PRINCIPAL_MAX, DEFAULT_PRINCIPAL, AclRule
 from node.v1 import provisioning_pb2 as pb
 from quorumq.v1.security_pb2 import AclEntry
@@ -37,6 +38,8 @@ def effects_rule(request: pb.CheckCallsRequest, context: RequestContext) -> Iter
     """Only a caller who could bring about an effect may ask what would follow from it."""
     if request.effects.granted or request.effects.revoked:
         yield from ALTER_CLUSTER(request, context)
+    if request.effects.queues_max:
+        yield from ADMIN_CLUSTER(request, context)
     if request.effects.quotas:
         yield from admin_or(Action.ALTER_CONFIGS)(request, context)
 
@@ -44,10 +47,11 @@ def effects_rule(request: pb.CheckCallsRequest, context: RequestContext) -> Iter
 @dataclass(eq=False, repr=False)
 class CallTrial:
     apis: Sequence[object]  # the parts of the broker API that have the calls of PlannedCall
-    _catalog: TopicCatalog
+    router: PartitionRouter
     usage: NamespaceUsage
 
     def __post_init__(self) -> None:
+        self._catalog = self.router.catalog
         self._schedules = ScheduleDirectory(self._catalog)
 
     async def check(
@@ -63,8 +67,11 @@ class CallTrial:
         async for place, call in PacedItems(enumerate(request.calls), _ITEMS_PER_TURN):
             try:
                 await self._authorize(call, context, rights)
+                await self._ensure_version(call)
                 demands.add(call)
             except RequestRefused as refused:
+                if refused.reason == "FEATURE_NOT_ENABLED":
+                    raise
                 response.refusals[place] = str(refused)
                 continue
             gained = _own_entries(call.grant_access.entries, context)
@@ -76,6 +83,13 @@ class CallTrial:
                 revoked += await _rules(lost)
                 rights = PlannedAuthorizer(self._catalog, granted, set(revoked))
         return response
+
+    async def _ensure_version(self, call: pb.PlannedCall) -> None:
+        if call.HasField("put_virtual_host"):
+            await self.router.ensure_cluster_version(features.VIRTUAL_HOSTS)
+        elif call.HasField("grant_access"):
+            for rule in acl_rules(call.grant_access.entries):
+                await self.router.ensure_cluster_version(rule.machine_version)
 
     async def _authorize(
         self, call: pb.PlannedCall, context: RequestContext, rights: PlannedAuthorizer

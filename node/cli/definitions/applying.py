@@ -25,13 +25,14 @@ from node.messaging.routing.hashing import check_weight
 from node.protocols.definitions.acl_order import replace_acls
 from node.protocols.definitions.planner import Conflict, Item, Planner
 from node.protocols.definitions.topology import BindingKind, ExchangeKind
+from node.protocols.definitions.virtual_hosts import VirtualHostKind, lowers_queue_limit
 from node.store.metadata.routing.model import PREDECLARED
 from quorumq import Client
 from quorumq.v1 import routing_pb2
 
 _REMOVAL_ORDER = (
     *(s.SCHEDULES, s.MAPPINGS, s.BINDINGS, s.SUBSCRIPTIONS, s.QUEUES, s.TOPICS, s.EXCHANGES),
-    *(s.POLICIES, s.QUOTAS, s.USERS),
+    *(s.POLICIES, s.VIRTUAL_HOSTS, s.QUOTAS, s.USERS),
 )
 
 
@@ -54,6 +55,7 @@ class FileRun:
         await state.load(client, with_access=any(one in self.file.sections for one in s.ACCESS))
         self._kinds: dict[s.Section, Any] = {
             **dict.fromkeys(s.RESOURCES, kinds.ResourceKind(client)),
+            s.VIRTUAL_HOSTS: VirtualHostKind(client.admin),
             s.EXCHANGES: ExchangeKind(client.routing),
             s.BINDINGS: BindingKind(client.routing),
             s.POLICIES: kinds.NativePolicyKind(client.policies),
@@ -81,13 +83,18 @@ class FileRun:
         caller = (users - new_users) & {Item("user", "", self._state.caller.principal)}
         queues = self.file.of(s.QUEUES)
         guests = {item for item, queue in queues.items() if queue.topic != key_of(queue)}
+        hosts = self.file.of(s.VIRTUAL_HOSTS)
+        old_hosts = self._state.sections[s.VIRTUAL_HOSTS]
+        lowered = {item for item in hosts if lowers_queue_limit(old_hosts.get(item), hosts[item])}
         yield partial(self._converge, s.USERS, new_users)
         yield self._replace_rights
         yield partial(self._converge, s.USERS, users - new_users - caller)
+        yield partial(self._converge, s.VIRTUAL_HOSTS, hosts.keys() - lowered)
         for section in (s.QUOTAS, s.POLICIES, s.EXCHANGES, s.TOPICS):
             yield partial(self._converge, section)
         yield partial(self._converge, s.QUEUES, queues.keys() - guests)
         yield partial(self._converge, s.QUEUES, guests)
+        yield partial(self._converge, s.VIRTUAL_HOSTS, lowered)
         for section in (s.SUBSCRIPTIONS, s.BINDINGS, s.SCHEDULES, s.MAPPINGS):
             yield partial(self._converge, section)
         for section in _REMOVAL_ORDER:

@@ -39,6 +39,8 @@ class Removals:
         file = self._file
         if section is s.USERS:
             return True  # Rights that stay keep their user.
+        if section is s.VIRTUAL_HOSTS:
+            return file.covers(value.namespace)
         if section in s.ACCESS:
             namespace = namespace_of_acl(value) if section is s.ACLS else value.namespace
             return file.covers(namespace) or Item("user", "", value.principal) in file.lines

@@ -24,6 +24,7 @@ from node.api.auth.messages import (
 from node.api.context import RequestContext
 from node.api.exchanges.topology_listing import stored_bindings, stored_exchange
 from node.api.policy_rules import check_policy
+from node.api.virtual_host_rules import check_host
 from node.cli.definitions import resource_forms as resources
 from node.cli.definitions.document import Document, Fields, Value, written
 from node.cli.definitions.resource_forms import named, named_topic, optional, read_namespace
@@ -41,6 +42,7 @@ from node.store.metadata import kinds
 from node.store.metadata.routing.model import RESERVED_PREFIX
 from node.store.metadata.topics.model import namespace_of
 from node.v1.provisioning_pb2 import Resource
+from node.v1.virtual_hosts_pb2 import VirtualHost
 from quorumq.v1 import mqtt_pb2, policies_pb2, routing_pb2
 from quorumq.v1.mqtt_pb2 import MqttMapping
 from quorumq.v1.policies_pb2 import Policy
@@ -124,6 +126,25 @@ def _quota_item(quota: Quota) -> Item:
 
 
 # --- topology ------------------------------------------------------------------------------------
+
+
+def _read_virtual_host(fields: Fields) -> VirtualHost:
+    namespace = RequestContext().resolve_namespace(fields.require("namespace").text())
+    host = VirtualHost(namespace=namespace)
+    fields.fill(host)
+    if (tags := fields.take("tags")) is not None:
+        host.tags.extend(tag.text() for tag in tags.one_or_more())
+    check_host(host)
+    return host
+
+
+def _write_virtual_host(host: VirtualHost) -> Document:
+    return written(host) | optional(tags=list(host.tags))
+
+
+def _virtual_host_item(host: VirtualHost) -> Item:
+    """Like a quota, it does not bring the resources of its namespace within reach of --prune."""
+    return Item("virtual host", "", host.namespace)
 
 
 def resource_item(resource: Resource) -> Item:
@@ -330,6 +351,9 @@ def _schedule_item(schedule: Schedule) -> Item:
     return Item("schedule", schedule.namespace, schedule.schedule_id)
 
 
+VIRTUAL_HOSTS = Section(
+    "virtual_hosts", kinds.OBJECT, _read_virtual_host, _write_virtual_host, _virtual_host_item
+)
 TOPICS = Section("topics", kinds.TOPIC, resources.read_topic, resources.write_topic, resource_item)
 QUEUES = Section("queues", kinds.OBJECT, resources.read_queue, resources.write_queue, resource_item)
 SUBSCRIPTIONS = Section(
@@ -352,9 +376,9 @@ QUOTAS = Section("quotas", kinds.QUOTA, _read_quota, written, _quota_item)
 
 RESOURCES = TOPICS, SUBSCRIPTIONS, QUEUES
 ACCESS = USERS, ACLS, QUOTAS
-SECTIONS = *RESOURCES, EXCHANGES, BINDINGS, POLICIES, SCHEDULES, MAPPINGS, *ACCESS
+SECTIONS = VIRTUAL_HOSTS, *RESOURCES, EXCHANGES, BINDINGS, POLICIES, SCHEDULES, MAPPINGS, *ACCESS
 
 
 def section_of(item: Item) -> Section:
-    name = "policies" if item.kind.endswith("policy") else f"{item.kind}s"
+    name = "policies" if item.kind.endswith("policy") else f"{item.kind}s".replace(" ", "_")
     return next(section for section in SECTIONS if section.name == name)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO
 
+from node.api.virtual_host_rules import LIMITS
 from node.cli.definitions.applying import FileRun
 from node.cli.definitions.display import ProgressLines, label
 from node.cli.definitions.file import Definitions
@@ -73,6 +74,9 @@ class DefinitionsSource:
             else:
                 file = DefinitionsFile(data, None)
                 self._content = ImportPlan(file, self._report, with_users=True)
+                if file.has_section("parameters"):  # Then it states all limits.
+                    for change in self._content.virtual_hosts.values():
+                        change.fields.extend(LIMITS.values())
         except InvalidDefinitions as error:
             *others, last = (f"{name}: {line}" for line in str(error).splitlines())
             for line in others:

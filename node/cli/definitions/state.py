@@ -12,6 +12,7 @@ from node.cli.definitions.file import ALL_NAMESPACES, names_of, parents_of
 from node.cli.definitions.resource_forms import qualify_dead_letter_topic
 from node.protocols.definitions.planner import Item
 from node.protocols.definitions.users import list_users
+from node.protocols.definitions.virtual_hosts import list_hosts
 from node.store.metadata.routing.model import PREDECLARED
 from node.v1 import provisioning_pb2 as pb
 from quorumq import Client
@@ -21,7 +22,7 @@ from quorumq.v1.security_pb2 import AclEntry, WhoAmIResponse
 
 
 class ClusterState:
-    """What exists in some namespaces, with the users, ACL entries and quotas of all."""
+    """What exists in some namespaces, with the virtual hosts, users, rights and quotas of all."""
 
     def __init__(self, namespaces: Collection[str]) -> None:
         self._namespaces = [] if ALL_NAMESPACES in namespaces else sorted(namespaces)
@@ -34,6 +35,7 @@ class ClusterState:
     async def load(self, client: Client, *, with_access: bool) -> None:
         self.caller = await client.security.whoami()
         await self.load_resources(client)
+        self._add(s.VIRTUAL_HOSTS, await list_hosts(client.admin))
         exchanges = await client.routing.list_exchanges()
         self._add(s.EXCHANGES, (one for one in exchanges if not one.predeclared))
         self._add(s.BINDINGS, await client.routing.list_bindings())
@@ -105,7 +107,7 @@ class ClusterState:
         return bool(self.denied or self.caller.denies)
 
     def _is_exported(self, section: s.Section, item: Item) -> bool:
-        if self._namespaces and section in s.ACCESS:
+        if self._namespaces and section in (s.VIRTUAL_HOSTS, *s.ACCESS):
             value = self.sections[section][item]
             namespace = namespace_of_acl(value) if section is s.ACLS else value.namespace
             return namespace in self._namespaces

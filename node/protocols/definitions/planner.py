@@ -127,7 +127,11 @@ class Planner:
             else:
                 pending[key] = item, value, change
         batches = slices(list(pending.values()), 1 if self.is_dry_run else kind.batch_size)
+        first = len(self.changes)
         await for_each(batches, lambda batch: self._attempt_all(kind, batch), kind.at_once)
+        if self.is_dry_run:  # Checks end in any order, but a limit must refuse the last items.
+            places = {item: place for place, (item, _, _) in enumerate(pending.values())}
+            self.changes[first:] = sorted(self.changes[first:], key=lambda one: places[one[0]])
 
     async def attempt(self, item: Item, change: Change) -> bool:
         """Works like `carry_out`, but records a refusal."""

@@ -3,28 +3,21 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Hashable, Iterable
+from collections.abc import Hashable, Iterable
 from dataclasses import KW_ONLY, dataclass
-from functools import partial
 from typing import Protocol
 
-from node.api.policy_rules import lowers_limits, refuse_other_config
-from node.api.queues.arguments import before_stored_declarations, with_recorded
-from node.base.rpc.errors import RequestRefused
+from node.api.names import is_given_prefix
 from node.base.rpc.paging import PAGE_SIZE_MAX
+from node.base.rpc.provisioning_methods import CHECK_CALLS
 from node.base.work.runners import PacedItems
 from node.base.work.steps import slices
-from node.protocols.amqp.arguments import declared_arguments
 from node.protocols.amqp.vhosts import namespace_of, vhost_of
 from node.protocols.definitions.acl_order import replace_acls
 from node.protocols.definitions.planner import (
-    Change,
     Conflict,
     Item,
-    Kind,
-    Loss,
     Planner,
-    fixed_setting,
 )
 from node.protocols.definitions.topology import BindingKind, ExchangeKind, ends_of
 from node.protocols.definitions.users import User, UserKind, list_users
@@ -33,19 +26,22 @@ from node.protocols.rabbitmq_import.plan import (
     ImportPlan,
     PlannedBinding,
 )
+from node.protocols.rabbitmq_import.queues import DeclaredQueues, Redeclare
 from node.protocols.rabbitmq_import.report import (
     EDIT_ADVICE,
     ImportItem,
     ImportReport,
 )
+from node.protocols.rabbitmq_import.storing_hosts import HostImporter
 from node.protocols.rabbitmq_import.storing_policies import PolicyImporter
+from node.v1.provisioning_pb2 import CheckCallsRequest, PlannedCall
 from quorumq import errors
 from quorumq.policies import Policies
 from quorumq.routing import Routing
 from quorumq.security import Security
-from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig, QueueInfo
+from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.routing_pb2 import ExchangeInfo
-from quorumq.v1.security_pb2 import AclAction, AclEntry
+from quorumq.v1.security_pb2 import AclAction, AclEntry, GrantAccessRequest
 
 _ITEMS_PER_TURN = 100  # A node imports definitions too, and must keep serving.
 _ADVICE: dict[type[errors.QuorumqError], str] = {
@@ -56,8 +52,6 @@ _ADVICE: dict[type[errors.QuorumqError], str] = {
     errors.NotFound: "Create it and import again.",
     errors.FailedPrecondition: "Import again when this has changed.",
 }
-# Returns the change that gives an existing queue these arguments, if there is one.
-Redeclare = Callable[[QueueInfo], Awaitable[Change | None]]
 
 
 class BrokerClient(Protocol):
@@ -92,11 +86,31 @@ class TopologyImporter:
             is_dry_run=self.is_dry_run, may_lose=lambda _item: self.allow_data_loss
         )
         try:
+            await self._refuse_during_upgrade()
+            hosts = HostImporter(self.client.routing, self.plan, self.report, self._planner)
+            await hosts.store_before_queues()
             await self._topology()
+            await hosts.store_after_queues()
             if self.plan.users or self.plan.permissions:
                 await self._permissions(await self._users())
         finally:
             self._fill_report()
+
+    async def _refuse_during_upgrade(self) -> None:
+        """Older nodes lack dotted prefixes, so a user would lose its rights and get no new ones."""
+        entries = (entry for one in self.plan.permissions.values() for entry in one.entries)
+        dotted = next((entry for entry in entries if is_given_prefix(entry.topic)), None)
+        if dotted is None:
+            return
+        grant = PlannedCall(grant_access=GrantAccessRequest(entries=[dotted]))
+        try:
+            await self.client.security._call(CHECK_CALLS, CheckCallsRequest(calls=[grant]))
+        except errors.FeatureNotEnabled as error:
+            error.message = (
+                f"nothing was changed, because the right of {dotted.principal} on {dotted.topic}"
+                f" needs all nodes to be upgraded ({error.message})"
+            )
+            raise
 
     async def _topology(self) -> None:
         routing = self.client.routing
@@ -117,11 +131,11 @@ class TopologyImporter:
             new_queues.append((Item(*item), wanted))
         exchange_kind = ExchangeKind(routing)
         await planner.converge(exchange_kind, exchange_kind.by_key(exchanges), new_exchanges)
-        queue_kind = _DeclaredQueues(routing, self.report, self.redeclare)
+        queue_kind = DeclaredQueues(routing, self.report, self.redeclare)
         await planner.converge(queue_kind, queue_kind.by_key(queues), new_queues)
         usable = {Item("exchange", one.namespace, one.name) for one in exchanges}
         usable.update(Item("queue", one.namespace, one.name) for one in queues)
-        usable |= self._in_namespaces(item for item, _ in planner.changes)
+        usable |= self._in_namespaces(item for item, _ in planner.changes if item.namespace)
         conflicts = (item for item, error in planner.refusals if isinstance(error, Conflict))
         await self._bindings(usable - self._in_namespaces(conflicts))
 
@@ -207,7 +221,9 @@ class TopologyImporter:
         for item, loss in planner.losses:
             report.deletes(ImportItem(*item), loss.text, planner.may_lose(item))
         for item, error in planner.refusals:
-            if isinstance(error, Conflict):
+            if item.kind == "virtual host":
+                report.omits_settings(item.name, str(error))
+            elif isinstance(error, Conflict):
                 report.skip(ImportItem(*item), str(error), error.advice)
             else:
                 advice = next(text for kind, text in _ADVICE.items() if isinstance(error, kind))
@@ -218,70 +234,3 @@ def _permission_item(entry: AclEntry) -> Item:
     namespace, _, pattern = entry.topic.partition("/")
     action = AclAction.Name(entry.action).removeprefix("ACL_ACTION_").lower()
     return Item("permission", vhost_of(namespace), f"{entry.principal} ({action} on {pattern})")
-
-
-@dataclass(eq=False)
-class _DeclaredQueues(Kind[QueueInfo]):
-    """Declares queues as a client does, which nodes of earlier releases also accept."""
-
-    routing: Routing
-    report: ImportReport
-    redeclare: Redeclare | None
-
-    def key(self, value: QueueInfo) -> Hashable:
-        return value.namespace, value.name
-
-    async def change(self, current: QueueInfo | None, wanted: QueueInfo) -> Change | None:
-        declare = partial(self._declare, wanted)
-        request = DeclareQueueRequest(
-            name=wanted.name,
-            namespace=wanted.namespace,
-            config=wanted.config,
-            policy=wanted.policy if wanted.HasField("policy") else None,
-        )
-        if current is None:
-            return Change("created", declare, requests=[request])
-        wanted.config.selector = current.config.selector  # The file has no way to state it.
-        try:
-            refuse_other_config(wanted.name, asked=wanted.config, current=current.config)
-        except RequestRefused as error:
-            if self.redeclare is not None and (change := await self.redeclare(wanted)):
-                return change
-            field = error.error.field_violations[0].field.removeprefix("config.")
-            raise fixed_setting(field, current.config, wanted.config) from None
-        current.policy.ClearField("priority_max")  # Nor can it state the priorities of JMS.
-        if wanted.HasField("policy") and wanted.policy != current.policy:
-            return Change(
-                "updated", declare, partial(self._risk, current, wanted.policy), requests=[request]
-            )
-        recorded = with_recorded(current.config, wanted.config, replaces=True)
-        is_same = declared_arguments(recorded) == declared_arguments(current.config)
-        return None if is_same else Change("updated", declare, requests=[request])
-
-    async def _declare(self, wanted: QueueInfo) -> None:
-        declare = partial(
-            self.routing.declare_queue,
-            wanted.name,
-            namespace=wanted.namespace,
-            policy=wanted.policy if wanted.HasField("policy") else None,
-            prefers_shared=True,
-        )
-        try:
-            stored = (await declare(config=wanted.config)).queue.config
-        except errors.FeatureNotEnabled:  # The node belongs to an earlier release.
-            older = before_stored_declarations(wanted.config)
-            older.ClearField("dead_letter_strategy")
-            stored = (await declare(config=older)).queue.config
-        if declared_arguments(stored) != declared_arguments(wanted.config):
-            item = ImportItem("queue", vhost_of(wanted.namespace), wanted.name)
-            advice = "If a node runs an older version, upgrade it and import again."
-            self.report.note(item, "Its arguments do not read back as given.", advice)
-
-    async def _risk(self, current: QueueInfo, policy: QueueConfig) -> Loss | None:
-        """Only stored policies have an estimate, so any lower limit counts as a risk."""
-        if not lowers_limits(current.policy, policy):
-            return None
-        queue = await self.routing.get_queue(current.name, namespace=current.namespace)
-        if not (held := queue.ready_messages + queue.delayed_messages):
-            return None
-        return Loss(f"gets lower limits, which may delete some of its {held:,} messages")

@@ -85,6 +85,9 @@ class DefinitionsFile:
             if self._only in (None, item.vhost) or section in ("users", "global_parameters"):
                 yield item
 
+    def has_section(self, section: str) -> bool:
+        return section in self._document
+
     def unknown_sections(self) -> list[str]:
         known = (*SECTIONS, "limits", "tags")
         return [

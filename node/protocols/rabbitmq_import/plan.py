@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from node.api.auth.messages import check_user_name
+from node.api.virtual_host_rules import changed_host
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import arguments as amqp
 from node.protocols.amqp.record_headers import headers_of
@@ -33,12 +34,13 @@ from node.protocols.rabbitmq_import.policies import (
 )
 from node.protocols.rabbitmq_import.policy_json import STORAGE_KEYS, own_policy_identity
 from node.protocols.rabbitmq_import.report import EDIT_ADVICE, ImportItem, ImportReport
+from node.protocols.rabbitmq_import.vhost_json import limits_of, settings_of
+from node.v1.virtual_hosts_pb2 import PutVirtualHostRequest
 from quorumq.v1.policies_pb2 import Policy
 from quorumq.v1.queues_pb2 import QueueConfig
 from quorumq.v1.routing_pb2 import Binding, ExchangeConfig
 
 _HARMLESS_ARGUMENTS = {f"x-{key}" for key in ("queue-type", "target-group-size", *STORAGE_KEYS)}
-_VHOST_ADVICE = "POST /api/definitions imports the settings of virtual hosts."
 _QUOTA_ADVICE = "`quorumq quota set` limits a principal's connections and a namespace's partitions."
 
 
@@ -76,6 +78,7 @@ class ImportPlan:
         with_users: bool,
         compiler: PatternCompiler = compile_here,
     ) -> None:
+        self.virtual_hosts: dict[str, PutVirtualHostRequest] = {}  # by RabbitMQ's name
         self.policies: list[PlannedPolicy] = []
         # An export of quorumq shows the own policy of a queue or exchange as a policy.
         self.own_policies: dict[ImportItem, Policy] = {}
@@ -89,7 +92,7 @@ class ImportPlan:
         self._of_rabbitmq: set[ImportItem] = set()
         self._report = report
         for vhost in file.items("vhosts"):
-            self._namespace(vhost)
+            self._add_to_virtual_host(vhost, settings_of)
         self._read_settings(file)
         for kind in ("exchange", "queue"):
             for definition in file.items(f"{kind}s"):
@@ -120,23 +123,35 @@ class ImportPlan:
         known[definition.vhost] = namespace
         return namespace
 
+    def _add_to_virtual_host(
+        self, given: Definition, read: Callable[[Definition], PutVirtualHostRequest]
+    ) -> None:
+        change = self.virtual_hosts.setdefault(given.vhost, PutVirtualHostRequest())
+        change.host.namespace = self._namespace(given)
+        try:
+            part = read(given)
+        except (InvalidDefinitions, RequestRefused) as error:
+            self._report.omits_settings(given.vhost, str(error))
+            return
+        change.host.CopyFrom(changed_host(change.host, part))
+        change.fields.extend(part.fields)
+
+    def used_virtual_hosts(self) -> set[str]:
+        """Returns those in which the file defines something."""
+        items = *self.defined, *self.permissions, *(one.item for one in self.policies)
+        return {item.vhost for item in items} | {one.item.vhost for one in self.bindings}
+
     def _read_settings(self, file: DefinitionsFile) -> None:
         report = self._report
         if file.is_vhost_assumed:
             problem = "The file does not name its virtual host, so / was assumed."
             report.note(ImportItem("virtual host", "", "/"), problem, "--vhost names another.")
-        for vhost in file.items("vhosts"):
-            metadata = vhost.fields.get("metadata")
-            settings = dict(vhost.fields) | (metadata if isinstance(metadata, dict) else {})
-            if settings.get("default_queue_type") in ("quorum", "stream"):
-                problem = "The command line does not import its default queue type."
-                report.note(ImportItem("virtual host", "", vhost.vhost), problem, _VHOST_ADVICE)
         for parameter in file.items("parameters"):
             # Its value is never shown, because it may contain a password.
             component = parameter.get("component", str)
             item = _item(component.replace("_", " "), parameter)
             if component == "vhost-limits":
-                report.note(item, "The command line does not import limits.", _VHOST_ADVICE)
+                self._add_to_virtual_host(parameter, limits_of)
             elif component == "shovel" or component.startswith("federation"):
                 report.lacks(item, "Shovels and federation are not supported.", FORWARDING_ADVICE)
             elif component != "operator_policy":

@@ -13,6 +13,7 @@ ItemOutcome = Literal["created", "updated", "unchanged", "not_imported"]
 _KINDS = {
     **{kind: f"{kind}s" for kind in ("exchange", "queue", "binding", "user", "permission")},
     "policy": "policies",
+    "virtual host": "virtual_hosts",
 }
 _OUTCOMES: tuple[ItemOutcome, ...] = ("created", "updated", "unchanged", "not_imported")
 
@@ -55,6 +56,10 @@ class ImportReport:
 
     def note(self, item: ImportItem, problem: str, advice: str = "") -> None:
         self.findings.append(ImportFinding("note", *item, problem, advice))
+
+    def omits_settings(self, vhost: str, reason: str) -> None:
+        """This is only a note, because a virtual host works without its settings."""
+        self.note(ImportItem("virtual host", "", vhost), f"Its settings are left out: {reason}.")
 
     def lacks(self, item: ImportItem, problem: str, advice: str) -> None:
         """Records that a part of the item's behavior is not carried over."""

@@ -12,6 +12,7 @@ import pytest
 from confluent_kafka import Consumer, ShareConsumer, TopicPartition
 from playwright.async_api import expect
 
+from node.cli.definitions.source import DefinitionsSource
 from tests.real_nodes import cluster_fixture
 
 pytestmark = pytest.mark.timeout(300)
@@ -185,3 +186,10 @@ async def test_a_stream_queue_is_created_and_shown(console, client):
     await console.photograph("stream-queue")
     await console.follow("Settings")
     await console.shows("1 h")
+
+
+async def test_a_virtual_host_shows_its_settings_and_limits(console, client):
+    file = b"virtual_hosts: [{namespace: tenant, default_queue_type: quorum, queues_max: 7}]"
+    await DefinitionsSource(file, "file").apply_without_loss(client)
+    await console.open("routing/vhosts")
+    await expect(console.row("Virtual hosts", "tenant")).to_contain_text("quorum7")

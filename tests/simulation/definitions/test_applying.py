@@ -179,13 +179,6 @@ async def test_pruning_stays_within_the_file_and_spares_the_caller(root):
 
 
 @as_root
-async def test_the_settings_of_a_virtual_host_are_not_dropped_silently(root):
-    vhost = {"name": "shop", "metadata": {"default_queue_type": "quorum"}}
-    (note,) = (await root.compare(json.dumps({"vhosts": [vhost]}))).notes
-    assert "default queue type" in note
-
-
-@as_root
 async def test_a_file_of_rabbitmq_changes_arguments_in_place(root):
     def file(length, age):
         arguments = {

@@ -4,11 +4,8 @@ import json
 
 import pytest
 
-from node.api.context import RequestContext
 from node.cli.definitions import trial
 from node.messaging.mqtt.mappings.service import FILTERS_PER_TARGET_MAX
-from node.v1.virtual_hosts_pb2 import PutVirtualHostRequest
-from tests.simulation.api.adapters import api_of
 from tests.simulation.definitions.harness import SHOP, as_root
 
 pytestmark = pytest.mark.longer
@@ -50,8 +47,7 @@ async def test_items_that_fit_one_by_one_exceed_a_quota_together(root):
 
 @as_root
 async def test_queues_are_counted_against_the_limit_of_their_virtual_host(root):
-    request = PutVirtualHostRequest(host={"namespace": "default", "queues_max": 1})
-    await api_of(root.cluster).virtual_hosts._put(request, RequestContext())
+    await root.apply("virtual_hosts: [{namespace: default, queues_max: 1}]")
     (problem,) = (await root.compare("queues: [{name: a}, {name: b}]")).problems
     assert "queues in namespace default" in problem
 
@@ -90,3 +86,16 @@ async def test_a_file_cannot_take_away_a_right_that_its_later_items_need(root):
         deny = f"acls: [{{principal: ci, actions: admin, {resource}, deny: true}}]"
         (problem,) = (await ci.compare(f"{deny}\nqueues: [{{name: a}}, {{name: jobs}}]")).problems
         assert refused in problem
+
+
+@as_root
+async def test_a_queue_in_rabbitmqs_format_is_declared_as_a_client_would(root):
+    def file(name):
+        return json.dumps({"queues": [{"name": name, "vhost": "/"}]})
+
+    ci = await user_with(root, {"actions": ["create", "describe"], "topic": "default/*"})
+    await ci.apply(file("jobs"))
+    assert await root.drift("queues: [{name: jobs}]") == set()
+    await root.apply("{topics: [{name: log}], subscriptions: [{name: work, topic: log}]}")
+    await root.apply(file("log::work"))
+    assert (await root.client.routing.get_queue("log::work")).topic == "default/log"

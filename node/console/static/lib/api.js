@@ -45,6 +45,10 @@ export async function request(method, path, body, signal) {
     throw signal?.aborted ? error : unreachable("The node does not answer.");
   }
   const parsed = parseJson(text);
+  // RabbitMQ's management API has an error format of its own.
+  if (typeof parsed?.error === "string" && typeof parsed.reason === "string") {
+    parsed.error = { reason: parsed.error.toUpperCase(), message: parsed.reason };
+  }
   if (!response.ok && !parsed?.error?.reason) {
     throw unreachable(`A proxy in front of the node answered with status ${response.status}.`);
   }

@@ -19,13 +19,14 @@ import { protoHeader } from "../lib/records.js";
 import { exchangeHref, href, queueHref, useRoute } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
+import { VirtualHosts } from "./virtual-hosts.js";
 
 /** @import { Query } from "../lib/query.js" */
 /** @import { Column } from "../components/table.js" */
 /** @typedef {{namespace: string, name: string}} Named */
 
 const BINDINGS_MAX = 5000;
-const LABELS = { exchanges: "Exchanges", bindings: "Bindings" };
+const LABELS = { exchanges: "Exchanges", bindings: "Bindings", vhosts: "Virtual hosts" };
 
 /** @type {Column<{namespace: string}>} */
 const NAMESPACE = {
@@ -50,10 +51,11 @@ export function Routing({ tab: wanted }) {
   const only = source ? `From ${source}` : queue && `To ${queue}`;
   const showAll = link(href(["routing", "bindings"]), "Show all");
   const tools = only && html`<span class="muted wrapped">${only} · ${showAll}</span>`;
-  const content =
-    tab === "bindings"
-      ? html`<${Bindings} namespace=${namespace} source=${source} queue=${queue} tools=${tools} />`
-      : html`<${Exchanges} />`;
+  const content = {
+    exchanges: html`<${Exchanges} />`,
+    bindings: html`<${Bindings} namespace=${namespace} source=${source} queue=${queue} tools=${tools} />`,
+    vhosts: html`<${VirtualHosts} />`,
+  }[tab];
   return html`<${Page} title="Routing" actions=${create}>
     ${tabs(LABELS, tab, (id) => href(["routing", id]))}${card("", content)}
   <//>`;

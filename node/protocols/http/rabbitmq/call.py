@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
+from node.api.virtual_host_rules import TAG_LENGTH_MAX, TAGS_MAX
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.protocols.amqp.vhosts import namespace_of
@@ -27,8 +28,6 @@ T = TypeVar("T")
 
 ITEM_BYTES = 300  # This estimates the JSON of one list item.
 QUEUES_MAX = 10_000
-TAGS_MAX = 32
-TAG_LENGTH_MAX = 255
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import replace
 
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
 from node.protocols.amqp.arguments import declared_arguments
 from node.protocols.amqp.handshake import RABBITMQ_VERSION
 from node.protocols.amqp.vhosts import vhost_of
@@ -29,28 +27,24 @@ from node.protocols.http.rabbitmq.policies import policy_items
 from node.protocols.http.rabbitmq.vhosts import (
     find_hosts,
     limit_items,
-    limits_change,
     metadata_of,
-    settings_change,
 )
 from node.protocols.rabbitmq_import.applying import TopologyImporter
 from node.protocols.rabbitmq_import.definitions import (
-    Definition,
     DefinitionsFile,
     InvalidDefinitions,
 )
 from node.protocols.rabbitmq_import.plan import ImportPlan
 from node.protocols.rabbitmq_import.policies import PatternCompiler, unbounded_patterns
 from node.protocols.rabbitmq_import.policy_json import policy_item
-from node.protocols.rabbitmq_import.report import ImportItem, ImportReport
-from node.v1.virtual_hosts_pb2 import PutVirtualHostRequest, VirtualHost
+from node.protocols.rabbitmq_import.report import ImportReport
+from node.v1.virtual_hosts_pb2 import VirtualHost
 from quorumq.errors import QuorumqError
 from quorumq.v1.policies_pb2 import Policy
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.security_pb2 import ListUsersRequest
 
 POLICIES_CPU_S = 5
-_HOSTS_PER_TURN = 50
 _LIMITS = "vhost-limits"
 _ACCESS_SECTIONS = ("users", "permissions", "topic_permissions")
 
@@ -110,7 +104,6 @@ async def load(call: ManagementCall) -> JsonReply:
         plan = await _planned(call, file, report)
         client = LocalClient(call.api, call.context)
         await TopologyImporter(client, plan, report, is_dry_run=False, allow_data_loss=True).run()
-        await _store_virtual_hosts(call, file, report)
     except InvalidDefinitions as error:
         raise RequestRefused("BAD_REQUEST", str(error)) from None
     except QuorumqError as error:
@@ -126,34 +119,6 @@ async def load(call: ManagementCall) -> JsonReply:
         f" imported. The first is the {first.kind} '{first.name}': {first.problem} {first.advice}"
     )
     return document({"error": "bad_request", "reason": reason, **report.as_json()}, status=400)
-
-
-async def _store_virtual_hosts(
-    call: ManagementCall, file: DefinitionsFile, report: ImportReport
-) -> None:
-    """The limits follow the queues, which may exceed them. As in the import of the command line,
-    settings that cannot be stored only cause a note."""
-    limits = [one for one in file.items("parameters") if one.fields["component"] == _LIMITS]
-    report.findings = [one for one in report.findings if one.kind != _LIMITS]
-    context = replace(call.context, deadline=None)
-    async for one in PacedItems([*file.items("vhosts"), *limits], _HOSTS_PER_TURN):
-        try:
-            request = _host_change(one)
-            if request.fields or not await call.api.virtual_hosts.find(request.host, context):
-                await call.api.virtual_hosts.put(request, context)
-        except RequestRefused as refused:
-            if refused.reason not in ("BAD_REQUEST", "PERMISSION_DENIED", "FEATURE_NOT_ENABLED"):
-                raise
-            problem = f"Its settings are not imported: {refused.error.message}."
-            report.note(ImportItem("virtual host", "", one.vhost), problem)
-
-
-def _host_change(given: Definition) -> PutVirtualHostRequest:
-    if "component" in given.fields:
-        return limits_change(given.vhost, given.table("value"))
-    if given.fields.keys() <= {"name"}:
-        return limits_change(given.vhost, {})
-    return settings_change(given.vhost, {**given.fields, **given.table("metadata")})
 
 
 async def _parsed(call: ManagementCall) -> DefinitionsFile:

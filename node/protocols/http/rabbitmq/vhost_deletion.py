@@ -24,6 +24,7 @@ from node.protocols.http.rabbitmq.connections import all_connections
 from node.protocols.http.rabbitmq.exchanges import all_exchanges
 from node.protocols.http.rabbitmq.vhosts import own_namespace, require_hosts
 from node.v1 import provisioning_pb2 as provisioning
+from node.v1.virtual_hosts_pb2 import DeleteVirtualHostRequest
 from quorumq.v1 import queues_pb2, routing_pb2, security_pb2
 from quorumq.v1.connections_pb2 import CloseConnectionRequest, ConnectionInfo
 from quorumq.v1.mqtt_pb2 import ListMqttMappingsRequest
@@ -47,7 +48,8 @@ async def delete_vhost(call: ManagementCall) -> JsonReply:
     await _close_connections(call)
     await _delete_queues(call)
     await _delete_routing(call)
-    await call.api.virtual_hosts.delete(host, call.context)
+    settings = DeleteVirtualHostRequest(namespace=host.namespace)
+    await call.api.virtual_hosts.delete_virtual_host(settings, call.context)
     return no_content()
 
 

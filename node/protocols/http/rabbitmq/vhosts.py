@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Final
 
 from node.api.context import DEFAULT_NAMESPACE
+from node.api.virtual_host_rules import LIMITS
 from node.base.rpc.errors import bad_request
 from node.protocols.amqp.arguments import QUEUE_TYPES
 from node.protocols.amqp.vhosts import namespace_of, vhost_of
@@ -19,9 +19,6 @@ from node.protocols.http.rabbitmq.overview import add_sampled_counts, wants_coun
 from node.protocols.http.rabbitmq.queues import TOTALS, totals_of
 from node.v1.virtual_hosts_pb2 import PutVirtualHostRequest, VirtualHost
 from quorumq.v1.queues_pb2 import QueueInfo
-
-DESCRIPTION_LENGTH_MAX = 1_024
-_LIMITS: Final = {"max-connections": "connections_max", "max-queues": "queues_max"}
 
 
 async def find_hosts(call: ManagementCall) -> list[VirtualHost]:
@@ -60,20 +57,18 @@ async def get_vhost(call: ManagementCall) -> JsonReply:
 
 
 async def put_vhost(call: ManagementCall) -> JsonReply:
-    request = settings_change(call.path["vhost"], call.exchange.body)
+    request = _settings_change(call.path["vhost"], call.exchange.body)
     existed = bool(await find_hosts(call))
-    await call.api.virtual_hosts.put(request, call.context)
+    await call.api.virtual_hosts.put_virtual_host(request, call.context)
     return no_content(is_created=not existed)
 
 
-def settings_change(vhost: str, given: JsonObject) -> PutVirtualHostRequest:
+def _settings_change(vhost: str, given: JsonObject) -> PutVirtualHostRequest:
     """As in RabbitMQ, the default queue type stays unless another is given."""
     for field in ("tracing", "protected_from_deletion"):
         if given.get(field) not in (None, False, "false"):
             raise bad_request(field, "is not supported")
     description = json_input.as_text(given.get("description") or "", "description")
-    if len(description) > DESCRIPTION_LENGTH_MAX:
-        raise bad_request("description", f"has more than {DESCRIPTION_LENGTH_MAX} characters")
     host = VirtualHost(
         namespace=own_namespace(vhost), description=description, tags=tags_of(given.get("tags"))
     )
@@ -141,29 +136,23 @@ async def delete_limit(call: ManagementCall) -> JsonReply:
 
 
 async def _set_limit(call: ManagementCall, value: object) -> JsonReply:
-    request = limits_change(call.path["vhost"], {call.path["name"]: value})
-    await require_hosts(call)
-    await call.api.virtual_hosts.put(request, call.context)
-    return no_content()
-
-
-def limits_change(vhost: str, limits: JsonObject) -> PutVirtualHostRequest:
     """As in RabbitMQ, -1 removes a limit, and 0 allows nothing."""
-    request = PutVirtualHostRequest(host=VirtualHost(namespace=own_namespace(vhost)))
-    for name, value in limits.items():
-        field = _LIMITS[json_input.as_choice(name, "limit", _LIMITS)]
-        limit = json_input.as_integer(value, "value", -1, json_input.UINT32_MAX)
-        request.fields.append(field)
-        if limit >= 0:
-            setattr(request.host, field, limit)
-    return request
+    host = VirtualHost(namespace=own_namespace(call.path["vhost"]))
+    field = LIMITS[json_input.as_choice(call.path["name"], "limit", LIMITS)]
+    limit = json_input.as_integer(value, "value", -1, json_input.UINT32_MAX)
+    if limit >= 0:
+        setattr(host, field, limit)
+    await require_hosts(call)
+    request = PutVirtualHostRequest(host=host, fields=[field])
+    await call.api.virtual_hosts.put_virtual_host(request, call.context)
+    return no_content()
 
 
 def limit_items(hosts: list[VirtualHost]) -> list[JsonObject]:
     items: list[JsonObject] = []
     for host in hosts:
         present = {field.name: value for field, value in host.ListFields()}
-        limits = {name: present[field] for name, field in _LIMITS.items() if field in present}
+        limits = {name: present[field] for name, field in LIMITS.items() if field in present}
         if limits:
             items.append({"vhost": vhost_of(host.namespace), "value": limits})
     return items

@@ -154,7 +154,11 @@ def _plan(data: bytes, queues: Collection[str], namespace: str, report: ImportRe
     except (ValueError, AttributeError, KeyError, TypeError) as error:
         raise InvalidDefinitions(f"the definitions are malformed: {error!r}") from None
     file = DefinitionsFile(json.dumps(document).encode(), vhost_of(namespace))
-    return ImportPlan(file, report, with_users=False, compiler=_refuse_pattern)
+    plan = ImportPlan(file, report, with_users=False, compiler=_refuse_pattern)
+    for vhost in plan.virtual_hosts:
+        report.omits_settings(vhost, "its limits would also apply to this cluster's own clients")
+    plan.virtual_hosts.clear()
+    return plan
 
 
 def _refuse_pattern(pattern: str) -> Callable[[str], object]:

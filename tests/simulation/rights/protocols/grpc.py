@@ -34,7 +34,7 @@ _ALWAYS = {
     *("topic", "name", "subscription", "open", "produce", "config", "kind", "type", "bindings"),
     *("source", "records", "subject", "timing", "schedule_id", "request_id", "session", "number"),
     *("end", "settlements", "ack", "positions", "window_records", "queries", "start", "earliest"),
-    *("client_id", "topic_filter", "mapping"),
+    *("client_id", "topic_filter", "mapping", "host"),
 }
 _OFTEN = {
     *_TOPICS,

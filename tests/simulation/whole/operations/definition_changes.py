@@ -15,6 +15,7 @@ def _version(number, *, prunes):
     place = {"namespace": _NAMESPACE}
     passing = f"defined-{number}"
     document = {
+        "virtual_hosts": [{"queues_max": 10 + number, **place}] if number % 2 == 0 else [],
         "queues": [
             {"name": _KEPT, "length_max": 1_000 + number, **place},
             {"name": passing, **place},

@@ -1,0 +1,148 @@
+"""Lists what topics, subscriptions, queues and catalog objects would take of the limits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from cluster.controller.model import PARTITIONS_MAX, REPLICAS_MAX
+from node.api.provisioning.rules import key_of
+from node.log.placement.choice import default_factor, is_placed_shared
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects import model as objects
+from node.store.metadata.objects.virtual_hosts import host_in_force
+from node.store.metadata.policies.matching import ResourceKind
+from node.store.metadata.policies.subjects import named_subject, queue_kind
+from node.store.metadata.shared.model import SHARED_TOPICS_MAX
+from node.store.metadata.topics.apply import subscription_limits
+from node.store.metadata.topics.model import TOPICS_MAX, SubscriptionKind, Topic, namespace_of
+from node.v1 import provisioning_pb2 as pb
+from node.v1.virtual_hosts_pb2 import VirtualHost
+from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED, SUBSCRIPTION_KIND_STREAM
+
+UNLIMITED = -1  # in PlannedEffects.queues_max
+# Sizes are estimated from requests. This allows for what a node adds, such as flags and a digest.
+_OBJECT_OVERHEAD_BYTES = 128
+
+
+class Demand(NamedTuple):
+    counted: str  # It completes "there can be at most 10 ...".
+    limit: int
+    used: int
+    added: int = 1
+
+
+@dataclass(eq=False, repr=False)
+class StorageDemands:
+    _catalog: TopicCatalog
+    effects: pb.PlannedEffects
+
+    def quota(self, namespace: str, name: str) -> int:
+        planned = self.effects.quotas.get(namespace)
+        is_planned = planned is not None and name in (one.name for one, _ in planned.ListFields())
+        return getattr(planned if is_planned else self._catalog.namespace_quota(namespace), name, 0)
+
+    def of_resource(self, wanted: pb.Resource, call: pb.PlannedCall) -> Iterator[Demand]:
+        topic = self._catalog.topic_by_name(wanted.topic)
+        if topic is not None and not call.creates and wanted.HasField("storage"):
+            yield from self._of_alteration(topic, wanted)
+            is_shared = self.is_shared(wanted.topic, wanted)
+        elif topic is None and not call.HasField("planned_topic"):
+            yield from self.of_new_topic(wanted)
+            is_shared = self.is_shared(wanted.topic, wanted)
+        else:
+            is_shared = self.is_shared(wanted.topic, call.planned_topic)
+        if call.creates and wanted.subscription:
+            is_stream = wanted.delivery.kind == SUBSCRIPTION_KIND_STREAM
+            kind = SubscriptionKind.STREAM if is_stream else SubscriptionKind.QUEUE
+            if topic is not None or call.HasField("planned_topic"):
+                yield self.of_topic_subscription(wanted.topic, kind)
+            if not is_shared:
+                yield self.of_subscriptions(kind, 1)
+        if call.creates and wanted.queue:
+            yield from self._of_virtual_host(namespace_of(wanted.topic))
+        if wanted.queue and not is_shared:
+            size = len(wanted.queue.encode()) + len(wanted.sqs)
+            yield from self.of_object(objects.QUEUE_KIND, key_of(wanted), size)
+
+    def is_shared(self, name: str, planned: pb.Resource) -> bool:
+        """Returns whether the topic will be shared. `planned` is empty if it does not change."""
+        if (topic := self._catalog.topic_by_name(name)) is not None:
+            return topic.is_shared and planned.storage.placement != PLACEMENT_DEDICATED
+        declared = planned.delivery.declared
+        kind = queue_kind(declared) if planned.queue else ResourceKind.TOPIC
+        subject = named_subject(name, kind)
+        prefers_shared = bool(planned.queue) and not declared.stream
+        return is_placed_shared(self._catalog, planned.storage, subject, by_default=prefers_shared)
+
+    def of_new_topic(self, wanted: pb.Resource) -> Iterator[Demand]:
+        catalog = self._catalog
+        partitions = wanted.storage.partitions or 1
+        yield from self._of_namespace(namespace_of(wanted.topic), partitions)
+        if self.is_shared(wanted.topic, wanted):
+            yield Demand("shared topics", SHARED_TOPICS_MAX, catalog.shared.counters.topics)
+            return
+        factor = wanted.storage.replication_factor or default_factor(catalog)
+        yield Demand("dedicated topics", TOPICS_MAX, catalog.topic_count)
+        yield from self._of_groups(partitions, partitions * factor)
+
+    def of_topic_subscription(self, name: str, kind: SubscriptionKind) -> Demand:
+        topic = self._catalog.topic_by_name(name)
+        (_, limit, used), _ = subscription_limits(self._catalog, topic.number if topic else 0, kind)
+        return Demand(f"{kind.name.lower()} subscriptions of {name}", limit, used if topic else 0)
+
+    def of_subscriptions(self, kind: SubscriptionKind, added: int) -> Demand:
+        _, (_, limit, used) = subscription_limits(self._catalog, 0, kind)
+        return Demand(f"{kind.name.lower()} subscriptions of dedicated topics", limit, used, added)
+
+    def of_object(self, kind: str, name: str, size: int) -> Iterator[Demand]:
+        if (old := self._catalog.object_by_name(kind, name)) is None:
+            return self.of_objects(1, size)
+        return self.of_objects(0, max(0, size - len(old.value)))
+
+    def of_objects(self, count: int, size: int) -> Iterator[Demand]:
+        catalog = self._catalog
+        size += count * _OBJECT_OVERHEAD_BYTES
+        yield Demand("catalog objects", objects.OBJECTS_MAX, len(catalog.objects), count)
+        limit = objects.ALL_OBJECTS_BYTES_MAX
+        yield Demand("bytes of catalog objects", limit, catalog.object_bytes, size)
+
+    def _of_alteration(self, topic: Topic, wanted: pb.Resource) -> Iterator[Demand]:
+        catalog = self._catalog
+        partitions = max(wanted.storage.partitions, topic.partitions)
+        replicas = partitions * max(wanted.storage.replication_factor, topic.replication_factor)
+        added = partitions - topic.partitions
+        yield from self._of_namespace(namespace_of(topic.name), added)
+        shared = catalog.shared.numbered(topic.number)
+        if shared is None or self.is_shared(topic.name, wanted):
+            yield from self._of_groups(
+                added, replicas - topic.partitions * topic.replication_factor
+            )
+            return
+        yield Demand("dedicated topics", TOPICS_MAX, catalog.topic_count)
+        yield from self._of_groups(partitions, replicas)
+        for kind in SubscriptionKind:
+            yield self.of_subscriptions(kind, catalog.count_subscriptions(kind, topic.number))
+        rows = shared.objects.values()
+        yield from self.of_objects(len(rows), sum(len(row.value) for row in rows))
+
+    def _of_virtual_host(self, namespace: str) -> Iterator[Demand]:
+        stored = queue_limit(host_in_force(self._catalog, namespace))
+        limit = self.effects.queues_max.get(namespace, stored)
+        if limit != UNLIMITED:
+            used = self._catalog.count_queues_in(namespace)
+            yield Demand(f"queues in namespace {namespace}", limit, used)
+
+    def _of_namespace(self, namespace: str, partitions: int) -> Iterator[Demand]:
+        if limit := self.quota(namespace, "partitions_max"):
+            used = self._catalog.partitions_in(namespace)
+            yield Demand(f"partitions in namespace {namespace}", limit, used, partitions)
+
+    def _of_groups(self, partitions: int, replicas: int) -> Iterator[Demand]:
+        yield Demand("partitions", PARTITIONS_MAX, self._catalog.partition_count, partitions)
+        yield Demand("replicas", REPLICAS_MAX, self._catalog.replica_count, replicas)
+
+
+def queue_limit(host: VirtualHost | None) -> int:
+    return host.queues_max if host is not None and host.HasField("queues_max") else UNLIMITED

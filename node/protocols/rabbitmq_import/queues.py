@@ -1,0 +1,98 @@
+"""Lets the planner compare and declare the queues of an import.
+
+It sends DeclareQueue, as a client does. Unlike PutResource, that works during an upgrade, needs
+only the right `create`, and lets the name TOPIC::SUBSCRIPTION stand for an existing subscription.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Hashable
+from dataclasses import dataclass
+from functools import partial
+
+from node.api.policy_rules import lowers_limits, refuse_other_config
+from node.api.queues.arguments import before_stored_declarations, with_recorded
+from node.base.rpc.errors import RequestRefused
+from node.protocols.amqp.arguments import declared_arguments
+from node.protocols.amqp.vhosts import vhost_of
+from node.protocols.definitions.planner import (
+    Change,
+    Kind,
+    Loss,
+    fixed_setting,
+)
+from node.protocols.rabbitmq_import.report import (
+    ImportItem,
+    ImportReport,
+)
+from quorumq import errors
+from quorumq.routing import Routing
+from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig, QueueInfo
+
+# Returns the change that gives an existing queue these arguments, if there is one.
+Redeclare = Callable[[QueueInfo], Awaitable[Change | None]]
+
+
+@dataclass(eq=False)
+class DeclaredQueues(Kind[QueueInfo]):
+    routing: Routing
+    report: ImportReport
+    redeclare: Redeclare | None
+
+    def key(self, value: QueueInfo) -> Hashable:
+        return value.namespace, value.name
+
+    async def change(self, current: QueueInfo | None, wanted: QueueInfo) -> Change | None:
+        declare = partial(self._declare, wanted)
+        request = DeclareQueueRequest(
+            name=wanted.name,
+            namespace=wanted.namespace,
+            config=wanted.config,
+            policy=wanted.policy if wanted.HasField("policy") else None,
+        )
+        if current is None:
+            return Change("created", declare, requests=[request])
+        wanted.config.selector = current.config.selector  # The file has no way to state it.
+        try:
+            refuse_other_config(wanted.name, asked=wanted.config, current=current.config)
+        except RequestRefused as error:
+            if self.redeclare is not None and (change := await self.redeclare(wanted)):
+                return change
+            field = error.error.field_violations[0].field.removeprefix("config.")
+            raise fixed_setting(field, current.config, wanted.config) from None
+        current.policy.ClearField("priority_max")  # Nor can it state the priorities of JMS.
+        if wanted.HasField("policy") and wanted.policy != current.policy:
+            return Change(
+                "updated", declare, partial(self._risk, current, wanted.policy), requests=[request]
+            )
+        recorded = with_recorded(current.config, wanted.config, replaces=True)
+        is_same = declared_arguments(recorded) == declared_arguments(current.config)
+        return None if is_same else Change("updated", declare, requests=[request])
+
+    async def _declare(self, wanted: QueueInfo) -> None:
+        declare = partial(
+            self.routing.declare_queue,
+            wanted.name,
+            namespace=wanted.namespace,
+            policy=wanted.policy if wanted.HasField("policy") else None,
+            prefers_shared=True,
+        )
+        try:
+            stored = (await declare(config=wanted.config)).queue.config
+        except errors.FeatureNotEnabled:  # The node belongs to an earlier release.
+            older = before_stored_declarations(wanted.config)
+            older.ClearField("dead_letter_strategy")
+            stored = (await declare(config=older)).queue.config
+        if declared_arguments(stored) != declared_arguments(wanted.config):
+            item = ImportItem("queue", vhost_of(wanted.namespace), wanted.name)
+            advice = "If a node runs an older version, upgrade it and import again."
+            self.report.note(item, "Its arguments do not read back as given.", advice)
+
+    async def _risk(self, current: QueueInfo, policy: QueueConfig) -> Loss | None:
+        """Only stored policies have an estimate, so any lower limit counts as a risk."""
+        if not lowers_limits(current.policy, policy):
+            return None
+        queue = await self.routing.get_queue(current.name, namespace=current.namespace)
+        if not (held := queue.ready_messages + queue.delayed_messages):
+            return None
+        return Loss(f"gets lower limits, which may delete some of its {held:,} messages")
