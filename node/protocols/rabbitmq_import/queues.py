@@ -1,7 +1,7 @@
 """Lets the planner compare and declare the queues of an import.
 
-It sends DeclareQueue, as a client does. Unlike PutResource, that works during an upgrade, needs
-only the right `create`, and lets the name TOPIC::SUBSCRIPTION stand for an existing subscription.
+It sends DeclareQueue, as a client does. Unlike PutResource, that works during an upgrade and on
+nodes of earlier releases, and lets the name TOPIC::SUBSCRIPTION stand for an existing subscription.
 """
 
 from __future__ import annotations

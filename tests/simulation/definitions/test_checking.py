@@ -93,8 +93,7 @@ async def test_a_queue_in_rabbitmqs_format_is_declared_as_a_client_would(root):
     def file(name):
         return json.dumps({"queues": [{"name": name, "vhost": "/"}]})
 
-    ci = await user_with(root, {"actions": ["create", "describe"], "topic": "default/*"})
-    await ci.apply(file("jobs"))
+    await root.apply(file("jobs"))
     assert await root.drift("queues: [{name: jobs}]") == set()
     await root.apply("{topics: [{name: log}], subscriptions: [{name: work, topic: log}]}")
     await root.apply(file("log::work"))
