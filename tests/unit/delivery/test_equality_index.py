@@ -138,11 +138,11 @@ def test_an_exclusive_queue_reads_its_backlog_once(reads, memory_bytes):
         without_memory(host, memory_bytes)
         queue = host.queue()
         for number in range(BACKLOG):
-            queue.put(reply(number).SerializeToString())
+            queue.intake.put(reply(number).SerializeToString())
         await disk_is_idle(host)
         assert await take(queue, 7) == [7]
         reads.clear()
-        queue.put(reply(BACKLOG).SerializeToString())
+        queue.intake.put(reply(BACKLOG).SerializeToString())
         for number in (BACKLOG, 4_999, 3, 4_095):
             assert await take(queue, number) == [number]
         assert len(reads) == 4

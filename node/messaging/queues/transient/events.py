@@ -7,7 +7,8 @@ from dataclasses import replace
 from node.log.events.drops import drop_event
 from node.log.events.service import EventLog
 from node.messaging.queues.transient.directory import TransientTarget
-from node.messaging.queues.transient.memory_queue import Ending, InMemoryQueue
+from node.messaging.queues.transient.host import Ending
+from node.messaging.queues.transient.settings import QueueSettings
 from node.partition.accounts.account import Cause
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.events.model import StoredEvent
@@ -32,10 +33,10 @@ class TransientEvents:
         self._catalog = catalog
         self._log = log
 
-    def dropped(self, queue: InMemoryQueue, cause: Cause, messages: int) -> None:
+    def dropped(self, queue: QueueSettings, cause: Cause, messages: int) -> None:
         self._log.tally(self._drop_event, messages, queue, cause)
 
-    def ended(self, queue: InMemoryQueue, ending: Ending, messages: int) -> None:
+    def ended(self, queue: QueueSettings, ending: Ending, messages: int) -> None:
         if queue.target.is_mailbox:
             return
         event = replace(_deletion(queue.target, ending), messages=messages)
@@ -47,12 +48,12 @@ class TransientEvents:
     def lost(self, target: TransientTarget) -> None:
         self._log.add(_deletion(target, Ending.NODE_LOST))
 
-    def _drop_event(self, queue: InMemoryQueue, cause: Cause) -> StoredEvent | None:
+    def _drop_event(self, queue: QueueSettings, cause: Cause) -> StoredEvent | None:
         if queue.target.is_mailbox:
             return None
-        return drop_event(queue_resource(queue.key), cause, self._limits(queue))
+        return drop_event(queue_resource(queue.target.key), cause, self._limits(queue))
 
-    def _limits(self, queue: InMemoryQueue) -> Limits:
+    def _limits(self, queue: QueueSettings) -> Limits:
         matched = policies_of(self._catalog).matching(
             queue.target.subject(self._catalog, queue.declared)
         )

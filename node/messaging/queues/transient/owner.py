@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from node.base.rpc.errors import RequestRefused
-from node.messaging.queues.transient.memory_queue import Ending, InMemoryQueue
+from node.messaging.queues.transient.host import Ending
+from node.messaging.queues.transient.memory_queue import InMemoryQueue
 
 
 class QueueLocked(RequestRefused):

@@ -16,7 +16,8 @@ from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.messaging.queues.transient.budget import MESSAGE_OVERHEAD_BYTES
 from node.messaging.queues.transient.directory import TransientTarget
-from node.messaging.queues.transient.memory_queue import InMemoryQueue, Reservation
+from node.messaging.queues.transient.intake import Reservation
+from node.messaging.queues.transient.memory_queue import InMemoryQueue
 from node.messaging.queues.transient.spill import SpillStore
 from node.v1 import transient_pb2 as pb
 
@@ -77,7 +78,7 @@ class PreparedCopies:
         if queue not in prepared.queues:
             prepared.queues[queue] = None
             counts[queue] = counts.get(queue, 0) + 1
-        reservation = queue.reserve(data, is_alone=counts[queue] == 1)
+        reservation = queue.intake.reserve(data, is_alone=counts[queue] == 1)
         if isinstance(reservation, RequestRefused):
             return reservation
         prepared.copies.append((queue, data, reservation, size))
@@ -94,9 +95,9 @@ class PreparedCopies:
                 break
             queue, data, reservation, size = prepared.copies.popleft()
             self.used_bytes -= size
-            queue.unreserve(reservation)
+            queue.intake.unreserve(reservation)
             if is_committed and not queue.is_closed:
-                queue.put(data, is_committed=True)
+                queue.intake.put(data, is_committed=True)
             turn_bytes += len(data)
             if number % _COPIES_PER_TURN == 0 or turn_bytes >= _BYTES_PER_TURN:
                 turn_bytes = 0

@@ -10,8 +10,9 @@ from node.messaging.queues.handle import deletion_refusal
 from node.messaging.queues.replicated.directory import SUBSCRIPTION
 from node.messaging.queues.spec import QueueSpec
 from node.messaging.queues.transient.directory import TransientTarget
+from node.messaging.queues.transient.host import Ending
 from node.messaging.queues.transient.inspection import TransientInspector
-from node.messaging.queues.transient.memory_queue import Ending, InMemoryQueue
+from node.messaging.queues.transient.memory_queue import InMemoryQueue
 from node.messaging.queues.transient.owner import QueueLocked
 from node.messaging.queues.transient.service import TransientQueues
 from node.store.metadata.topics.queue_settings import refuse_other_config

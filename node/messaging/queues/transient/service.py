@@ -32,7 +32,8 @@ from node.messaging.queues.transient.forwarding import (
     ForwardingReceiver,
     TransientLink,
 )
-from node.messaging.queues.transient.memory_queue import Ending, InMemoryQueue
+from node.messaging.queues.transient.host import Ending
+from node.messaging.queues.transient.memory_queue import InMemoryQueue
 from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.prepared import PreparedCopies
 from node.messaging.queues.transient.reaper import TransientReaper
@@ -240,10 +241,10 @@ class TransientQueues:
         if within_s > 0:
             await self._reaper.await_discarded(min(within_s, _REMOVAL_WAIT_S))
 
-    def has_dead_letter_room(self, queue: InMemoryQueue, route: LetterRoute) -> bool:
+    def has_dead_letter_room(self, queue: TransientTarget, route: LetterRoute) -> bool:
         return self._dead_letters.has_room(namespace_of(queue.key), route)
 
-    def dead_letter_wait_reason(self, queue: InMemoryQueue, route: LetterRoute) -> str:
+    def dead_letter_wait_reason(self, queue: TransientTarget, route: LetterRoute) -> str:
         return self._dead_letters.wait_reasons.get((namespace_of(queue.key), route), "")
 
     def wall_ms(self) -> int:
@@ -251,7 +252,7 @@ class TransientQueues:
 
     def dead_letter(
         self,
-        queue: InMemoryQueue,
+        queue: TransientTarget,
         record: Record,
         reason: DeathReason,
         route: LetterRoute,
@@ -263,8 +264,8 @@ class TransientQueues:
             namespace, queue.name, [record], reason, route, on_end, explanation
         )
 
-    def queue_closed(self, queue: InMemoryQueue) -> None:
-        del self._held[queue.target.token]
+    def queue_closed(self, target: TransientTarget) -> None:
+        queue = self._held.pop(target.token)
         del self._owners.pop(queue).queues[queue]
         self._declared.queues.pop(queue, None)
         self.counters.transient_queues_now = len(self._declared.queues)
@@ -368,7 +369,9 @@ class TransientQueues:
     def _enqueue(self, token: bytes, data: bytes, transaction: bytes) -> RequestRefused | None:
         if (queue := self._held.get(token)) is None:
             return None
-        return self.prepared.add(transaction, queue, data) if transaction else queue.put(data)
+        if transaction:
+            return self.prepared.add(transaction, queue, data)
+        return queue.intake.put(data)
 
     def _is_gone(self, target: TransientTarget) -> bool:
         if target.is_mailbox:

@@ -58,8 +58,8 @@ class RecordingHost:
     def report_drop(self, queue, cause, messages):
         assert messages > 0
 
-    def report_end(self, queue, ending, messages):
-        assert not queue.is_closed
+    def report_end(self, settings, ending, messages):
+        assert not any(queue.is_closed for queue in self.queues if queue.target is settings.target)
 
     def queue_closed(self, queue):
         pass
@@ -79,7 +79,9 @@ def hosted(scenario):
 
 
 def put(queue, *values, **fields):
-    outcomes = [queue.put(Record(value=value, **fields).SerializeToString()) for value in values]
+    outcomes = [
+        queue.intake.put(Record(value=value, **fields).SerializeToString()) for value in values
+    ]
     return [refused and refused.reason for refused in outcomes]
 
 
@@ -245,7 +247,7 @@ async def test_stalled_consumers_leave_room_for_other_queues(host):
     for queue in stalled:
         await RecordingReceiver.of(queue)
         assert put(queue, *[bytes(10_000)] * 120)[-1] == "QUOTA"
-        assert queue.used_bytes <= 1 << 20
+        assert queue._storage.memory_bytes <= 1 << 20
     assert host.counters.transient_bytes_now <= 4 << 20
     accepted = sum(queue.unsettled_count for queue in stalled)
     assert host.counters.transient_refused_messages == 600 - accepted

@@ -8,7 +8,7 @@ import tracemalloc
 import pytest
 
 from node.delivery.push.source import Disposition
-from node.messaging.queues.transient import memory_queue, spill
+from node.messaging.queues.transient import dead_letters, spill
 from node.messaging.queues.transient.budget import TransientBudget
 from quorumq.v1 import queues_pb2 as pb
 from tests.simulation.cluster import SimDisk
@@ -157,7 +157,7 @@ async def test_dead_letters_wait_for_the_router_and_outlast_their_queue(host):
 @hosted
 async def test_expiry_pauses_while_many_dead_letters_wait(host):
     without_memory(host)
-    queue, values = host.queue(message_ttl_ms=10), numbered(memory_queue.DEAD_LETTERS_MAX + 50, 8)
+    queue, values = host.queue(message_ttl_ms=10), numbered(dead_letters.DEAD_LETTERS_MAX + 50, 8)
     host.has_room = False
     put(queue, *values)
     await asyncio.sleep(1)

@@ -27,22 +27,22 @@ async def test_a_search_yields_and_leaves_spilled_messages_in_their_runs(host):
     without_memory(host, 1 << 20)
     queue, blue = host.queue(), colored("blue").SerializeToString()
     for _ in range(20_000):
-        queue.put(blue)
-    queue.put(colored("red").SerializeToString())
+        queue.intake.put(blue)
+    queue.intake.put(colored("red").SerializeToString())
     await disk_is_idle(host)
-    entries = queue._ready.entry_count
+    entries = queue._dispatcher.ready.entry_count
     receiver = await attached(queue, RED)
     assert not receiver.messages
     await asyncio.sleep(10)
     assert (len(receiver.messages), queue.message_count) == (1, 20_000)
-    assert queue._ready.entry_count == entries + 1 < 10_000
+    assert queue._dispatcher.ready.entry_count == entries + 1 < 10_000
 
 
 @hosted
 async def test_a_new_group_goes_to_the_consumer_that_owns_the_fewest(host):
     async def put(keys):
         for key in keys:
-            queue.put(colored("red", key=b"%d" % key).SerializeToString())
+            queue.intake.put(colored("red", key=b"%d" % key).SerializeToString())
         await asyncio.sleep(1)
 
     queue = host.queue(message_groups=True)
@@ -67,7 +67,7 @@ class Model:
         record = colored(color, value=b"%d" % len(self.records), **fields)
         self.waiting.add(len(self.records))
         self.records.append(record)
-        assert self.queue.put(record.SerializeToString()) is None
+        assert self.queue.intake.put(record.SerializeToString()) is None
 
     async def join(self, selector, prefetch):
         receiver = CheckingReceiver(self, selector, prefetch)
@@ -135,7 +135,7 @@ def test_no_message_is_misdelivered_overtaken_or_stranded(seed, monkeypatch):
                 random.choice(receivers).settle(random.choice(dispositions))
             await asyncio.sleep(random.choice([0, 0.1]))
             assert queue.message_count == len(model.waiting)
-            assert queue._ready.body_bytes == sum(len(b"%d" % n) for n in model.waiting)
+            assert queue._dispatcher.ready.body_bytes == sum(len(b"%d" % n) for n in model.waiting)
         while receivers:
             receivers[0].leave()
         for selector in (BLUE, RED):
