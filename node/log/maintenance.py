@@ -27,6 +27,17 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.topics import maintained_settings
 from node.store.metadata.topics.topic_settings import TopicSettings
 from node.store.replica import codec
+from node.store.replica.due_commands import (
+    due_drop,
+    due_eviction,
+    due_expiry,
+    due_trim,
+    excess_producers,
+    is_trim_exhausted,
+    is_trim_partial,
+    time_to_expiry_ms,
+    time_to_retention_ms,
+)
 from node.store.replica.local import LocalReplica, LocalReplicas
 
 logger = logging.getLogger(__name__)
@@ -121,7 +132,7 @@ class LeaderMaintenance:
     async def _finish_trim(self, local: LocalReplica) -> None:
         """Continues a partial trim in steps, so that retention keeps up with small batches."""
         for _ in range(_TRIM_STEPS_MAX):
-            if not local.store.is_trim_partial:
+            if not is_trim_partial(local.store):
                 return
             await asyncio.sleep(_TRIM_PAUSE_S)
             settings = maintained_settings(self.catalog, local.topic)
@@ -131,12 +142,12 @@ class LeaderMaintenance:
 
     async def _evict_producers(self, local: LocalReplica) -> None:
         """Makes room in a crowded table of producers. Ids spread evenly over the scans."""
-        share = ceil(local.store.excess_producers / _EVICTION_SCANS)
+        share = ceil(excess_producers(local.store) / _EVICTION_SCANS)
         for _ in range(_EVICTION_SCANS if share else 0):
             await asyncio.sleep(_TRIM_PAUSE_S)
             if not local.group.is_leader:
                 return
-            self._propose(local, local.store.due_eviction(self._is_nameless, share))
+            self._propose(local, due_eviction(local.store, self._is_nameless, share))
 
     def _is_nameless(self, producer_id: int) -> bool:
         """Named producers never expire, because the next process of one resumes from its state."""
@@ -163,16 +174,16 @@ class LeaderMaintenance:
             settings.retention_ms or settings.retention_bytes or settings.retention_consumed
         )
         machine = store.machine
-        has_records = machine.first_offset < machine.next_offset or store.is_trim_partial
+        has_records = machine.first_offset < machine.next_offset or is_trim_partial(store)
         may_trim = has_records and (has_retention or machine.redrives.is_used)
         is_trimmed = not may_trim
         if may_trim and not (may_skip_trim and _is_small_queue(local, settings)):
             is_trimmed = self._trim(local, settings)
-        self._propose(local, store.due_expiry(self._is_nameless))
+        self._propose(local, due_expiry(store, self._is_nameless))
         self._drop(local)
         found = self._findings[local.group_id]
         is_done = found.empty_drop_scans >= _DROP_SCANS and not found.has_proposed
-        quiet_ms = store.time_to_expiry_ms() if is_done and is_trimmed else 0
+        quiet_ms = time_to_expiry_ms(store) if is_done and is_trimmed else 0
         found.aged_at_ms = _aged_at_ms(local, settings) if quiet_ms and may_trim else inf
         found.quiet_state = self._state(local)
         found.has_proposed = False
@@ -208,11 +219,11 @@ class LeaderMaintenance:
             self._drop(local)
         if found.empty_drop_scans < _DROP_SCANS:
             return 0
-        if local.store.is_trim_partial or local.store.is_correcting:
+        if is_trim_partial(local.store) or local.store.clock.is_correcting:
             return 0
         if not settings.retention_ms:
             return inf
-        left_ms = local.store.time_to_retention_ms(settings.retention_ms)
+        left_ms = time_to_retention_ms(local.store, settings.retention_ms)
         # Something holds back an overdue batch, so the pauses grow with its age.
         return left_ms if left_ms > 0 else max(-left_ms, _HELD_BACK_MS_MIN)
 
@@ -243,7 +254,7 @@ class LeaderMaintenance:
             found.drop_inputs = inputs
             found.empty_drop_scans = 0
         if found.empty_drop_scans < _DROP_SCANS:
-            command = store.due_drop(self._is_deleted)
+            command = due_drop(store, self._is_deleted)
             scans = 1 if any(sizes) else _DROP_SCANS  # Every call covers all queues.
             found.empty_drop_scans = 0 if command else found.empty_drop_scans + scans
             self._propose(local, command)
@@ -253,7 +264,8 @@ class LeaderMaintenance:
         is_consumed_known = settings.retention_consumed and not local.is_moving_back
         queues = local.store.machine.queues if settings.retention_keeps_backlog else ()
         try:
-            trim = local.store.due_trim(
+            trim = due_trim(
+                local.store,
                 retention_ms=settings.retention_ms,
                 retention_bytes=settings.retention_bytes,
                 consumed_by=self._consumed_by(local) if is_consumed_known else (),
@@ -263,7 +275,7 @@ class LeaderMaintenance:
             self.damaged(local, error)
             return False
         self._propose(local, trim)
-        return local.store.is_trim_exhausted
+        return is_trim_exhausted(local.store)
 
     def _consumed_by(self, local: LocalReplica) -> Sequence[str]:
         """Returns the subscriptions, including any that began before this node learned of them.
@@ -298,7 +310,7 @@ def _aged_at_ms(local: LocalReplica, settings: TopicSettings) -> float:
     if not settings.retention_ms:
         return inf
     try:
-        return local.store.confirmed_ms() + local.store.time_to_retention_ms(settings.retention_ms)
+        return local.store.confirmed_ms() + time_to_retention_ms(local.store, settings.retention_ms)
     except CorruptRow:
         return 0  # The next trim starts the repair.
 

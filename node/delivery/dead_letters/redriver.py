@@ -62,7 +62,7 @@ from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
-from node.store.replica.store import StoredBatch
+from node.store.replica.records import StoredBatch
 from node.store.storage.disk_watch import DiskRoom
 from node.store.storage.record_index import RecordRow
 from node.v1 import command_pb2

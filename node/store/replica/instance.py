@@ -181,19 +181,8 @@ class InstanceStore(PartitionStore):
 
     def parked_stamp(self) -> Stamp | None:
         """Returns the times that a command would get if the parked instance were loaded now, or
-        None if they may need a correction. Such an instance has no leases to spare."""
-        machine = self.machine
-        wall_ms = self._time.clock.wall_ms()
-        offset_ms = self._time.offset_ms()
-        if abs(offset_ms) > self._time.skew_ms_max:
-            wall_ms -= offset_ms
-            self._counters.skewed_stamps += 1
-        if wall_ms < machine.wall_time_ms - self._ahead_ms_max:
-            return None
-        log_time_ms = machine.log_time_ms + self._idle_ms(offset_ms)
-        stamp = Stamp(log_time_ms, max(wall_ms, machine.wall_time_ms))
-        corrections = machine.time_corrections
-        return None if corrections and corrections.has_refuted(stamp) else stamp
+        None if they may need a correction."""
+        return self.clock.parked_stamp(self.machine)
 
     def command_data(
         self, row: RecordRow, snapshot: EngineSnapshot | None = None
@@ -246,7 +235,7 @@ class InstanceStore(PartitionStore):
     def _record_bytes(self) -> int:
         machine = self.machine
         records = machine.count_records(0, machine.next_offset)
-        if not records or (first := self._locate_batch(machine.first_offset)) is None:
+        if not records or (first := self.locate_batch(machine.first_offset)) is None:
             return 0
         batches = min(records, machine.applied_index - first.entry_index + 1)
         size = machine.stored_bytes_ever - first.start_bytes
@@ -260,7 +249,7 @@ class InstanceStore(PartitionStore):
         self.proposed_bytes = self.applied_bytes
         super().set_leader_term(term)
         if not term:
-            self._due_trims = None  # It refers to this store, which would outlive its unloading.
+            self.scans.trims = None  # It refers to this store, which would outlive its unloading.
 
     def _note_change(self) -> None:
         if self.leader_term:  # After a move, a follower's id is that of another replica.

@@ -517,7 +517,7 @@ class SharedStore(PartitionStore):
                 else:
                     self.unload_unused()
             store = self._loaded[number] = self._read(number)
-        store.used_at_ms = self._time.clock.monotonic_ms()
+        store.used_at_ms = self.clock.node_clock.monotonic_ms()
         return store
 
     def is_parked(self, number: int) -> bool:
@@ -591,7 +591,7 @@ class SharedStore(PartitionStore):
     def unload_unused(self) -> None:
         """Unloads the least recently used of the instances that are saved and not in use."""
         needed = {*self.held, *self._changed, *self._saving}
-        now_ms = self._time.clock.monotonic_ms()
+        now_ms = self.clock.node_clock.monotonic_ms()
         unused = [
             store
             for number, store in self._loaded.items()

@@ -43,7 +43,10 @@ class TimeCorrector:
             await wait_at_most(self._interval_s, self._serve_requests())
             now_ms = self._time.now_ms()
             led = self._replicas.led()
-            await self._correct_all([one for one in led if not one.store.is_behind(now_ms)])
+            suspect = [
+                one for one in led if not one.store.clock.is_behind(one.store.machine, now_ms)
+            ]
+            await self._correct_all(suspect)
 
     async def _serve_requests(self) -> None:
         while True:
@@ -66,7 +69,7 @@ class TimeCorrector:
         store = local.store
         if store.machine.mirror.role == Role.COPY:  # It has the time of its source.
             return False
-        if not store.leader_term or (command := store.due_correction()) is None:
+        if not store.leader_term or (command := store.clock.due_correction(store.machine)) is None:
             return False
         if store.machine.machine_version < features.TIME_CORRECTION:
             if not self._has_warned:
@@ -83,7 +86,7 @@ class TimeCorrector:
         except RaftRefused as error:
             logger.debug("group %d: time not corrected: %s", local.group_id, error)
             return False
-        store.correction_proposed(command)
+        store.clock.correction_proposed(command)
         # A lost command is due again at the next leader.
         future.add_done_callback(lambda done: done.cancelled() or done.exception())
         return True

@@ -15,6 +15,7 @@ from node.delivery.dead_letters.letters import encoded
 from node.partition.commands import Append
 from node.partition.machine import PartitionMachine
 from node.store.metadata.partition_router import propose
+from node.store.replica.due_commands import due_trim
 from quorumq import methods
 from quorumq.errors import QuorumqError
 from quorumq.v1 import admin_pb2 as admin
@@ -329,7 +330,7 @@ async def test_who_takes_over_passes_what_is_gone_already(cluster: SimCluster) -
     await cluster.until(lambda: not dead(cluster).redrives.present(2, 2), "both are back")
     local = cluster.leader(dead_group(cluster))
     assert local is not None
-    trim = local.store.due_trim(retention_ms=0, retention_bytes=0)
+    trim = due_trim(local.store, retention_ms=0, retention_bytes=0)
     assert trim is not None
     await propose(local, trim)
     assert len(dead(cluster).holes) == 1

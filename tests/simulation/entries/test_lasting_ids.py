@@ -66,11 +66,11 @@ async def jump_and_return(scene):
     await restart(scene.cluster, move_ms=DAY_MS)
     await produce(scene.client, "s", [b"ahead"])
     store = leading(scene.cluster, "s")[1].store
-    before = store.corrections
+    before = store.clock.corrections
     move_clocks(scene.cluster, -DAY_MS)
     await asyncio.sleep(GRACE_S)
     await produce(scene.client, "s", [b"back"])
-    await scene.cluster.until(lambda: store.corrections > before, "correction")
+    await scene.cluster.until(lambda: store.clock.corrections > before, "correction")
     await produce(scene.client, "s", [b"corrected"])
 
 

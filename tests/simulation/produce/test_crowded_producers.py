@@ -15,7 +15,7 @@ from node.partition.commands import (
     Reason,
     SequenceRules,
 )
-from node.store.replica import codec, store
+from node.store.replica import codec, due_commands
 from tests.simulation.api.adapters import api_of, with_api
 from tests.simulation.api.test_publisher import create, reasons, send
 
@@ -25,7 +25,7 @@ KAFKA = 1 + 256
 @pytest.fixture(autouse=True)
 def small_table(monkeypatch):
     monkeypatch.setattr(producers, "PRODUCERS_MAX", 5)
-    monkeypatch.setattr(store, "_CROWDED_PRODUCERS", 3)
+    monkeypatch.setattr(due_commands, "_CROWDED_PRODUCERS", 3)
 
 
 async def produce(local, producer_id, *, is_kafka=False):
@@ -87,7 +87,7 @@ def test_kafka_producers_make_room_once_their_retries_have_ended(monkeypatch):
 
 @pytest.mark.longer
 def test_a_node_whose_block_of_ids_is_older_than_a_forgotten_id_can_publish(monkeypatch):
-    monkeypatch.setattr(store, "_CROWDED_PRODUCERS", 0)
+    monkeypatch.setattr(due_commands, "_CROWDED_PRODUCERS", 0)
 
     async def scenario(cluster):
         (group_id,) = (await create(cluster)).group_ids

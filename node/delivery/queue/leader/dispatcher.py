@@ -48,7 +48,7 @@ class Dispatcher:
         self.local = local
         self.term = local.store.leader_term
         self.has_ended = False
-        self._corrections = local.store.corrections
+        self._corrections = local.store.clock.corrections
         self._budget = reader.budget
         self._node = node
         self._leaders = LeaderTable(
@@ -102,7 +102,7 @@ class Dispatcher:
         if (
             self._leaders.busy
             or not self._leaders.is_complete
-            or (store.leader_term, store.corrections) != (self.term, self._corrections)
+            or (store.leader_term, store.clock.corrections) != (self.term, self._corrections)
             or store.machine.queues.context.transaction_changes.count != self._transaction_changes
         ):
             self._run_soon()
@@ -268,7 +268,7 @@ class Dispatcher:
         """Ends the dispatcher and returns True if its term is over or its group has failed."""
         store = self.local.store
         is_lost = store.leader_term != self.term or self.local.group.failure is not None
-        is_lost |= store.corrections != self._corrections  # Every timer is wrong.
+        is_lost |= store.clock.corrections != self._corrections  # Every timer is wrong.
         if is_lost:
             self.end()
         return is_lost
@@ -319,7 +319,7 @@ class Dispatcher:
         """Collects the turns of the pending queues, and proposes them as one command."""
         if self._backoff_timer.pending:
             return  # Consumers react at once even to a refused turn, so retrying now would spin.
-        if self.local.store.is_correcting:
+        if self.local.store.clock.is_correcting:
             return  # The turn would mix two times. A new dispatcher follows.
         if self._lingering:
             self._stop_lingering()

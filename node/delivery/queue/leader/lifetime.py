@@ -284,7 +284,7 @@ class QueueIdleMark:
         # A correction replaces the queue's leader, which would not know of a mark in flight.
         store = self._local.store
         is_known = store.machine.machine_version >= features.QUEUE_IDLE_MARKS
-        return is_known and not (self.is_set or store.is_correcting)
+        return is_known and not (self.is_set or store.clock.is_correcting)
 
     def _propose_removal(self) -> asyncio.Future[object]:
         self.is_outdated = True

@@ -11,6 +11,7 @@ import pytest
 from node.base.records.ingest import FEATURES
 from node.partition.cleanup import consumed, due_trims, holes
 from node.partition.commands import Append, OpenQueue, SeekQueue
+from node.store.replica.due_commands import due_trim
 from node.v1.command_pb2 import Columns
 from tests.tiers import tiered
 from tests.unit.store.replica.test_partition_store import Node
@@ -38,7 +39,7 @@ def append(node: Node, count: int, **times_ms: int) -> int:
 def retained(node: Node, retention_ms: int = RETENTION_MS, retention_bytes: int = 0) -> set[int]:
     """Applies retention repeatedly and returns the base offsets of the remaining batches."""
     for _ in range(12):
-        if trim := node.store.due_trim(retention_ms=retention_ms, retention_bytes=retention_bytes):
+        if trim := due_trim(node.store, retention_ms=retention_ms, retention_bytes=retention_bytes):
             node.write(trim)
     return {offset for offset, _ in node.bodies(0)}
 
@@ -90,7 +91,7 @@ def test_the_size_limit_still_applies_and_is_counted(node: Node) -> None:
 def test_a_longer_retention_keeps_what_was_not_trimmed_yet(node: Node) -> None:
     append(node, 1, delay_ms=3_000)
     node.clock.wall += 5_000
-    assert node.store.due_trim(retention_ms=RETENTION_MS, retention_bytes=0) is not None
+    assert due_trim(node.store, retention_ms=RETENTION_MS, retention_bytes=0) is not None
     assert retained(node, retention_ms=4_000) == {0}
 
 
@@ -103,7 +104,7 @@ def test_batches_long_past_their_due_time_go_in_one_step(
     assert len(retained(node)) == 10
     monkeypatch.setattr(due_trims, "ROWS_PER_STEP", 20)
     node.clock.wall += 3_000
-    trim = node.store.due_trim(retention_ms=RETENTION_MS, retention_bytes=0)
+    trim = due_trim(node.store, retention_ms=RETENTION_MS, retention_bytes=0)
     assert trim is not None
     assert trim.first_offset == node.store.machine.next_offset
 
@@ -117,6 +118,6 @@ def test_retention_continues_at_the_hole_limit(node: Node, monkeypatch: pytest.M
         delayed.append(append(node, 1, delay_ms=delay_ms))
     node.clock.wall += 5_000
     assert len(retained(node)) == 5
-    assert node.store.due_trim(retention_ms=RETENTION_MS, retention_bytes=0) is None
+    assert due_trim(node.store, retention_ms=RETENTION_MS, retention_bytes=0) is None
     node.clock.wall += 5_000  # the two holes can merge now, which makes room for another
     assert retained(node) == set(delayed) - {delayed[1]}

@@ -30,7 +30,9 @@ from node.partition.commands import (
 )
 from node.store.replica import codec
 from node.store.replica.attention import Attention
-from node.store.replica.store import NodeTime, PartitionStore, row_bytes, row_columns, row_features
+from node.store.replica.clock import NodeTime
+from node.store.replica.due_commands import due_expiry, due_trim
+from node.store.replica.store import PartitionStore, row_bytes, row_columns, row_features
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.engine import RocksEngine
 from node.store.storage.raft_log import RaftLog
@@ -331,14 +333,14 @@ def test_retention_by_age(node: Node) -> None:
     for second in range(4):
         node.clock.wall = WALL_MS + second * 1_000
         node.produce(2)
-    assert node.store.due_trim(retention_ms=0, retention_bytes=0) is None
-    assert node.store.due_trim(retention_ms=3_000, retention_bytes=0) is None
+    assert due_trim(node.store, retention_ms=0, retention_bytes=0) is None
+    assert due_trim(node.store, retention_ms=3_000, retention_bytes=0) is None
     node.clock.wall += 1
-    trim = node.store.due_trim(retention_ms=3_000, retention_bytes=0)
+    trim = due_trim(node.store, retention_ms=3_000, retention_bytes=0)
     assert trim is not None
     assert trim.first_offset == 2
     node.clock.wall += 60_000
-    trim = node.store.due_trim(retention_ms=3_000, retention_bytes=0)
+    trim = due_trim(node.store, retention_ms=3_000, retention_bytes=0)
     assert trim is not None
     assert trim.first_offset == 8
 
@@ -347,13 +349,13 @@ def test_retention_by_bytes_keeps_the_last_batch(node: Node) -> None:
     for _ in range(4):
         node.produce(2, bytes(100))
     assert node.store.stored_bytes() == 400
-    assert node.store.due_trim(retention_ms=0, retention_bytes=400) is None
-    trim = node.store.due_trim(retention_ms=0, retention_bytes=399)
+    assert due_trim(node.store, retention_ms=0, retention_bytes=400) is None
+    trim = due_trim(node.store, retention_ms=0, retention_bytes=399)
     assert trim is not None
     assert trim.first_offset == 2
     node.write(trim)
     assert node.store.stored_bytes() == 300
-    trim = node.store.due_trim(retention_ms=0, retention_bytes=1)
+    trim = due_trim(node.store, retention_ms=0, retention_bytes=1)
     assert trim is not None
     assert trim.first_offset == 6
 
@@ -372,7 +374,7 @@ def test_idle_producers_without_a_name_are_found_within_a_round(node: Node) -> N
 
 
 def due_in_a_round(node: Node) -> list[ExpireProducers]:
-    found = [node.store.due_expiry(lambda producer_id: producer_id != NAMED) for _ in range(16)]
+    found = [due_expiry(node.store, lambda producer_id: producer_id != NAMED) for _ in range(16)]
     return [command for command in found if command is not None]
 
 

@@ -11,7 +11,8 @@ from node.base.records.ingest import FEATURES
 from node.partition import commands as c
 from node.store.replica import codec, offloads
 from node.store.replica.attention import Attention
-from node.store.replica.store import NodeTime, PartitionStore
+from node.store.replica.clock import NodeTime
+from node.store.replica.store import PartitionStore
 from node.store.replica.tiered import Tiering
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.raft_log import RaftLog

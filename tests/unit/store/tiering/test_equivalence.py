@@ -59,9 +59,9 @@ class Twins:
 
     def set_time_back(self):
         self.tiered.clock.wall -= 3_500
-        command = self.tiered.store.due_correction()
+        command = self.tiered.store.clock.due_correction(self.tiered.store.machine)
         if command is not None:
-            self.tiered.store.correction_proposed(command)
+            self.tiered.store.clock.correction_proposed(command)
             self.write(command)
 
     def upload(self):

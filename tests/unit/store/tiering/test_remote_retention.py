@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.partition import commands as c
+from node.store.replica.due_commands import due_trim
 from tests.unit.store.tiering.replicas import play
 
 BLOCK_RECORDS = 8
@@ -13,7 +14,7 @@ BLOCK_RECORDS = 8
 async def retain(replica, **limits):
     """Runs a few rounds of the leader's maintenance."""
     for _ in range(4):
-        if trim := replica.store.due_trim(**{"retention_ms": 0, "retention_bytes": 0} | limits):
+        if trim := due_trim(replica.store, **{"retention_ms": 0, "retention_bytes": 0} | limits):
             replica.write(trim)
         await asyncio.sleep(0.1)
 

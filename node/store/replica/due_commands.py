@@ -1,0 +1,179 @@
+"""Builds the commands with which a leader removes old records, producers and subscriptions.
+
+node/log/maintenance.py calls these functions periodically and proposes what they return. Each call
+examines a bounded part of the state, and `PartitionStore.scans` records where the next continues.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from math import inf
+
+from node.partition.buckets import SUBSCRIPTION_BUCKETS
+from node.partition.cleanup.due_trims import BatchDue, DueTrims
+from node.partition.commands import (
+    EXPIRE_PRODUCERS_MAX,
+    PRODUCERS_MAX,
+    DropPositions,
+    ExpireProducers,
+    Trim,
+)
+from node.store.replica.rows import batch_due
+from node.store.replica.store import PartitionStore
+
+# Near the limit on producers, idle ones expire after this shorter time, or are evicted sooner.
+_CROWDED_EXPIRY_MS = 3_600_000
+_CROWDED_PRODUCERS = PRODUCERS_MAX * 9 // 10
+_BUCKETS_PER_SCAN = 16
+_SCANNED_PRODUCERS_MAX = 256
+
+
+# --- records -------------------------------------------------------------------------------------
+
+
+def due_trim(
+    store: PartitionStore,
+    *,
+    retention_ms: int,
+    retention_bytes: int,
+    consumed_by: Sequence[str] = (),
+    kept_for: Sequence[str] = (),
+) -> Trim | None:
+    """Returns the trim that is due; `DueTrims.next` explains the arguments. It reads a bounded
+    part of the index. Raises CorruptRow.
+
+    The age limit ends at the first record that a subscription in `kept_for` still needs.
+    """
+    cutoff_ms = store.confirmed_ms() - retention_ms if retention_ms > 0 else None
+    if cutoff_ms is not None and kept_for:
+        done_below = min(map(store.machine.done_below, kept_for))
+        needed = max(store.machine.first_offset, done_below)
+        if needed < store.machine.next_offset and (batch := store.locate_batch(needed)):
+            cutoff_ms = min(cutoff_ms, batch.append_time_ms)
+    if retention_bytes and store.machine.compacted and store.stored_bytes() <= retention_bytes:
+        retention_bytes = 0  # the total is more accurate than the sizes of single batches
+    if store.scans.trims is None:
+        store.scans.trims = DueTrims(partial(_due_times, store))
+    trim = store.scans.trims.next(
+        store.machine,
+        store.stamp(),
+        store.locate_batch,
+        cutoff_ms=cutoff_ms,
+        retention_bytes=retention_bytes,
+        consumed_by=consumed_by,
+    )
+    if store.remote is not None:
+        start_bytes = store.machine.stored_bytes_ever - retention_bytes if retention_bytes else 0
+        first_offset = trim.first_offset if trim else store.machine.first_offset
+        store.remote.refine(
+            first_offset, cutoff_ms, start_bytes, store.clock.node_clock.monotonic_ms()
+        )
+    return trim
+
+
+def _due_times(store: PartitionStore, offset: int) -> Iterator[BatchDue]:
+    if store.remote is not None:
+        yield from store.remote.due_times(offset)
+    yield from map(batch_due, store.live_rows(max(offset, store.machine.remote.end_offset)))
+
+
+def is_trim_partial(store: PartitionStore) -> bool:
+    """Returns whether the last `due_trim` ran out of budget, so that another would find more."""
+    trims = store.scans.trims
+    return trims is not None and trims.is_partial
+
+
+def is_trim_exhausted(store: PartitionStore) -> bool:
+    """Returns whether `due_trim` will find nothing until the state changes or a batch expires."""
+    trims = store.scans.trims
+    return trims is not None and trims.is_exhausted and store.remote is None
+
+
+def time_to_retention_ms(store: PartitionStore, retention_ms: int) -> float:
+    """Returns the time until the oldest batch exceeds the age limit, which is negative if it
+    already does. Raises CorruptRow."""
+    oldest = store.locate_batch(store.machine.first_offset)
+    return inf if oldest is None else oldest.append_time_ms + retention_ms - store.confirmed_ms()
+
+
+# --- producers -----------------------------------------------------------------------------------
+
+
+def due_expiry(store: PartitionStore, is_nameless: Callable[[int], bool]) -> ExpireProducers | None:
+    """Returns a command to expire idle nameless producers. Each call scans a sixteenth."""
+    producers = store.machine.producers
+    if producers.is_empty:
+        return None
+    stamp = store.stamp()
+    expiry_ms = store.machine.settings.producer_expiry_ms
+    if producers.count > _CROWDED_PRODUCERS:
+        expiry_ms = min(expiry_ms, _CROWDED_EXPIRY_MS)
+    due: list[int] = []
+    for bucket in _next_buckets(store.scans.producer_buckets, producers.bucket_count):
+        due += filter(is_nameless, producers.idle_in(bucket, stamp.log_time_ms - expiry_ms))
+    due = due[:EXPIRE_PRODUCERS_MAX]
+    return ExpireProducers(stamp, tuple(due), expiry_ms) if due else None
+
+
+def time_to_expiry_ms(store: PartitionStore) -> float:
+    """Returns a time within which `due_expiry` finds nothing, unless the state changes. It is 0
+    for a large table, whose scan would take long."""
+    producers = store.machine.producers
+    if producers.count > min(_SCANNED_PRODUCERS_MAX, _CROWDED_PRODUCERS):
+        return 0
+    oldest_ms = min((known.log_time_ms for _, known in producers.items()), default=inf)
+    return oldest_ms + store.machine.settings.producer_expiry_ms - store.stamp().log_time_ms
+
+
+def excess_producers(store: PartitionStore) -> int:
+    """Returns how many producers must be evicted to restore the usual room for new ones."""
+    return max(0, store.machine.producers.count - _CROWDED_PRODUCERS)
+
+
+def due_eviction(
+    store: PartitionStore, is_nameless: Callable[[int], bool], count: int
+) -> ExpireProducers | None:
+    """Returns a command to evict up to `count` nameless producers without an open transaction.
+    Each call scans a sixteenth of the table."""
+    producers = store.machine.producers
+    stamp = store.stamp()
+    evictable: list[tuple[bool, int, int]] = []
+    for bucket in _next_buckets(store.scans.producer_buckets, producers.bucket_count):
+        evictable += producers.evictable_in(bucket, stamp.log_time_ms)
+    in_transaction = {producer_id for producer_id, _ in store.machine.transactions.open}
+    candidates = (
+        (producer_id, used_at_ms)
+        for _, used_at_ms, producer_id in sorted(evictable)
+        if producer_id not in in_transaction and is_nameless(producer_id)
+    )
+    due = list(itertools.islice(candidates, min(count, EXPIRE_PRODUCERS_MAX)))
+    if not due:
+        return None
+    producer_ids = tuple(producer_id for producer_id, _ in due)
+    last_used_at_ms = max(used_at_ms for _, used_at_ms in due)
+    return ExpireProducers(stamp, producer_ids, stamp.log_time_ms - last_used_at_ms)
+
+
+# --- subscriptions -------------------------------------------------------------------------------
+
+
+def due_drop(store: PartitionStore, is_deleted: Callable[[str], bool]) -> DropPositions | None:
+    """Returns a command to remove what is left of deleted subscriptions. State remains if the
+    partition had no leader at the time, or if an outdated node used the subscription later.
+    Each call scans a quarter of the positions."""
+    machine = store.machine
+    known = [queue.subscription_id for queue in machine.queues]
+    tables = [table for table in (machine.positions, machine.origins) if not table.is_empty]
+    if tables:
+        for bucket in _next_buckets(store.scans.subscription_buckets, SUBSCRIPTION_BUCKETS):
+            for table in tables:
+                known += table.ids_in(bucket)
+    due = tuple(dict.fromkeys(filter(is_deleted, known)))
+    return DropPositions(store.stamp(), due) if due else None
+
+
+def _next_buckets(cursor: Iterator[int], bucket_count: int) -> list[int]:
+    """Cycles through the buckets of a table, a few on each call."""
+    return [next(cursor) % bucket_count for _ in range(_BUCKETS_PER_SCAN)]
