@@ -62,9 +62,9 @@ DELIVERY = (
         ("--workload=queue", "--client=stubs", "--nemesis=kill:leaders"),
         (
             Change(
-                _TURNS,
-                "        return _LEASE_LOST if 0 < lease_id < self._queue.next_id else _NOT_FOUND",
-                "        return _SETTLED",
+                "node/partition/queues/lease_outcomes.py",
+                "SettlementOutcome.LEASE_LOST if was_issued else SettlementOutcome.NOT_FOUND",
+                "SettlementOutcome.SETTLED",
             ),
         ),
     ),

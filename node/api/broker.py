@@ -1,9 +1,13 @@
-"""Defines the messaging calls of the broker API."""
+"""The root of the broker API, through which all protocol adapters reach the broker.
+
+Each subject has its own API object. The native calls for reading and consuming are defined here.
+Such a call authenticates the caller (`admit`), checks its rights (`authorize`) and calls a service.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 from dataclasses import InitVar, dataclass
 from functools import partial
@@ -21,7 +25,6 @@ from node.api.access.ticket import Ticket
 from node.api.admin.calls import AdminApi
 from node.api.admin.mqtt.calls import MqttAdminApi
 from node.api.admin.security import SecurityApi
-from node.api.auth.quotas import Traffic
 from node.api.backup import BackupApi
 from node.api.channels import ChannelApi
 from node.api.context import RequestContext
@@ -38,6 +41,7 @@ from node.api.redis_streams.entries import StreamEntriesApi
 from node.api.redis_streams.groups import StreamGroupApi
 from node.api.redis_streams.keys import StreamRenamingApi
 from node.api.schedules import ScheduleApi
+from node.api.topics.delivery_meter import DeliveryMeter
 from node.api.topics.group_configs import GroupConfigApi
 from node.api.topics.groups import GroupApi
 from node.api.topics.log_reading import LogReadingApi
@@ -103,7 +107,7 @@ class BrokerApi:
         self.read_ahead = read.ahead
         self._consume = delivery
         self._admission = admission
-        self._quotas = admission.quotas
+        self._meter = DeliveryMeter(admission, self.wall_ms)
         self.work = self.routing.work
         self.shares = ShareApi(delivery, admission)
         self.publish = self.publisher.publish_batch
@@ -136,8 +140,8 @@ class BrokerApi:
                 read = partial(anext, responses, None)
                 with context.client.poll(context.qualify(request.topic)):
                     while (response := await ticket.guard(read)) is not None:
-                        for step_s in self._pauses(context, response):
-                            yield wire.ReadResponse(heartbeat=self._heartbeat())
+                        for step_s in self._meter.pauses(context, response):
+                            yield wire.ReadResponse(heartbeat=self._meter.heartbeat())
                             await ticket.sleep(step_s)
                         context.client.sent(response.delivery)
                         yield response
@@ -181,9 +185,9 @@ class BrokerApi:
                 raise bad_request("open", "must come first")
             await self._admission.authorize(ticket, first.open, CONSUME, own_session)
             await self._admission.bind_to_name(ticket, first.open.topic)
-            send = partial(self._send_counted, send, ticket)
+            send = partial(self._meter.send_counted, send, ticket)
             if context.authorizer is not None:
-                send = partial(self._send_paced, send, context)
+                send = partial(self._meter.send_paced, send, context)
                 requests = self._with_checked_replies(requests, ticket, first.open.topic)
             listed = context.client.streaming
             await ticket.guard(
@@ -195,41 +199,9 @@ class BrokerApi:
     ) -> AsyncIterator[pb.ConsumeRequest]:
         """Ends the stream if a dead letter would get a reply address that is denied."""
         async for request in requests:
-            if letters := [one for one in request.settle.settlements if one.dead_letter.headers]:
+            dead_letters = [one for one in request.settle.settlements if one.dead_letter.headers]
+            if dead_letters:
                 rule = self._admission.reply_rule.of_settlements
-                acks = pb.AckRequest(topic=topic, settlements=letters)
+                acks = pb.AckRequest(topic=topic, settlements=dead_letters)
                 await self._admission.authorize(ticket, acks, rule)
             yield request
-
-    def _send_counted(
-        self, send: Send[wire.ConsumeResponse], ticket: Ticket, event: wire.ConsumeResponse
-    ) -> Awaitable[None]:
-        """Counts deliveries, and adds to Opened what the caller's quota allows."""
-        context = ticket.context
-        if event.HasField("delivery"):
-            ticket.check()
-            context.client.sent(event.delivery)
-        elif event.HasField("opened"):
-            is_limited = self._quotas.limits_connections(context.principal)
-            event.opened.allows_second_connection = not is_limited
-        return send(event)
-
-    async def _send_paced(
-        self, send: Send[wire.ConsumeResponse], context: RequestContext, event: wire.ConsumeResponse
-    ) -> None:
-        for step_s in self._pauses(context, event):
-            await send(wire.ConsumeResponse(heartbeat=self._heartbeat()))
-            await asyncio.sleep(step_s)
-        await send(event)
-
-    def _pauses(
-        self, context: RequestContext, event: wire.ReadResponse | wire.ConsumeResponse
-    ) -> Iterable[float]:
-        """Returns the pauses that the caller's quota requires before this event."""
-        if self._quotas.limits(context.principal, Traffic.CONSUME) and event.HasField("delivery"):
-            return self._quotas.pauses(context.principal, Traffic.CONSUME, event.ByteSize())
-        return ()
-
-    def _heartbeat(self) -> wire.Heartbeat:
-        """Returns what a paused stream sends, so that its client does not take it for dead."""
-        return wire.Heartbeat(sent_at_ms=self.wall_ms())

@@ -12,11 +12,10 @@ from cluster import features
 from node.partition import commands as c
 from node.partition import transaction_steps
 from node.partition.append_runs import add_answer, runs_of
-from node.partition.cleanup.compacted import (
-    ABORTED_BYTES_MAX,
-)
+from node.partition.cleanup.compacted import ABORTED_BYTES_MAX
 from node.partition.offset_bits import run_bits
 from node.partition.partition import Partition
+from node.partition.queues.columns import entries_of
 from node.partition.queues.rows import histories_of
 from node.partition.redis_streams.aborts import note_ids
 from node.partition.redis_streams.ids import ID_MAX
@@ -34,39 +33,40 @@ _NO_IDS = c.CommandRefused(c.Reason.QUOTA, "a Redis client has used up the parti
 
 
 def append_batch(machine: Partition, index: int, append: c.Append) -> c.Outcome:
-    """Returns the reply, and the effect that indexes the stored records, if there are any.
-
-    In a partition that serves Redis, it also advances the entry ids. An id is the append time in
-    its upper 64 bits and the offset in its lower ones, unless a client has chosen a higher id.
-    """
-    base_offset, entries = machine.next_offset, machine.entries
-    if entries.last_id > _CROWDED_ID and not append.entries:
+    """Returns the reply, and the effect that indexes the stored records, if there are any."""
+    if machine.entries.last_id > _CROWDED_ID and not append.entries:
         return _NO_IDS, ()
     if append.kept is not None and not machine.compacted.has_room_for_aborts:
         return _NO_ROOM_FOR_GAPS, ()
+
+    base_offset = machine.next_offset
+    skipped = 0  # a bit for each record of the batch that gets no offset
     if append.dedup_ids:
         reply, skipped = _assign_runs(machine, append)
     elif append.transaction is None:
-        reply, skipped = _assign_offsets(machine, append), 0
+        reply = _assign_offsets(machine, append)
     else:
-        reply, skipped = _assign_in_transaction(machine, index, append, append.transaction), 0
-    if machine.next_offset == base_offset:
+        reply = _assign_in_transaction(machine, index, append, append.transaction)
+    record_count = machine.next_offset - base_offset
+    if not record_count:
         return reply, ()
+
     if append.kept is not None:
         machine.compacted.add_gaps(base_offset, machine.next_offset, append.kept)
-        machine.count_unused(machine.next_offset - base_offset - append.kept.bit_count())
-    if not machine.transactions.writing:
+        machine.count_unused(record_count - append.kept.bit_count())
+    if not machine.transactions.writing:  # An open transaction hides all later records.
         machine.stable_offset = machine.next_offset
-        if append.grants and not skipped:  # They refer to places in the whole batch.
-            _grant(machine, append, base_offset)
-    start_bytes, now_ms = machine.stored_bytes_ever, machine.wall_time_ms
-    machine.stored_bytes_ever = start_bytes + len(append.batch)
-    created_min_ms, created_max_ms = _created_range(append, now_ms)
+        if append.grants and not skipped:  # They refer to positions in the whole batch.
+            _grant_leases(machine, append, base_offset)
+
+    start_bytes = machine.stored_bytes_ever
+    machine.stored_bytes_ever += len(append.batch)
+    created_min_ms, created_max_ms = _created_range(append, machine.wall_time_ms)
     effect = c.RecordsAppended(
         index,
         base_offset,
-        machine.next_offset - base_offset,
-        now_ms,
+        record_count,
+        machine.wall_time_ms,
         created_min_ms,
         created_max_ms,
         start_bytes,
@@ -75,15 +75,27 @@ def append_batch(machine: Partition, index: int, append: c.Append) -> c.Outcome:
         append.columns,
         skipped,
     )
-    if entries.is_active and not append.entries:
-        decided_id = entries.decided_id if machine.transactions.writing else 0
-        if now_ms << 64 | base_offset > entries.last_id:
-            entries.last_id = now_ms << 64 | machine.next_offset - 1
-        else:
-            effect.ids = entries.take_next(effect.record_count)
-        if machine.transactions.writing:
-            note_ids(machine, append, decided_id)
+    if machine.entries.is_active and not append.entries:
+        _assign_redis_ids(machine, append, effect)
     return reply, (effect,)
+
+
+def _assign_redis_ids(machine: Partition, append: c.Append, effect: c.RecordsAppended) -> None:
+    """Gives the new records the ids under which Redis clients see them.
+
+    An id has the append time in its upper 64 bits and the offset in its lower ones. If a client has
+    chosen a higher id before, the ids continue from that one and must be stored in the index.
+    """
+    entries = machine.entries
+    decided_id = entries.decided_id if machine.transactions.writing else 0
+    time_bits = machine.wall_time_ms << 64
+    first_id = time_bits | effect.base_offset
+    if first_id > entries.last_id:
+        entries.last_id = time_bits | (machine.next_offset - 1)
+    else:
+        effect.ids = entries.take_next(effect.record_count)
+    if machine.transactions.writing:
+        note_ids(machine, append, decided_id)
 
 
 def _assign_offsets(machine: Partition, append: c.Append) -> c.Appended | c.CommandRefused:
@@ -93,7 +105,9 @@ def _assign_offsets(machine: Partition, append: c.Append) -> c.Appended | c.Comm
     answer = answer or _answer_without_storing(machine, append)
     if answer is not None:
         return answer
-    count, base_offset, now_ms = append.record_count, machine.next_offset, machine.wall_time_ms
+    count = append.record_count
+    base_offset = machine.next_offset
+    now_ms = machine.wall_time_ms
     if append.producer is not None:
         _advance_sequence(machine, append.producer, append, base_offset, now_ms)
     if append.dedup_id:
@@ -117,30 +131,43 @@ def _assign_in_transaction(
     machine: Partition, index: int, append: c.Append, ref: c.TransactionRef
 ) -> c.Appended | c.CommandRefused:
     """Stores a transactional batch or refuses it. A refused one does not open a transaction."""
-    transactions, producer = machine.transactions, append.producer
+    transactions = machine.transactions
+    producer = append.producer
     assert producer is not None, "a transactional append without producer"
-    number = producer.base_sequence if producer.rules is c.SequenceRules.BATCH_NUMBERS else None
-    if (refused := transactions.check(ref)) is not None:
-        return (transactions.repeated_commit(ref) if append.commits else None) or refused
-    if number is not None and (repeat := transactions.repeated_batch(ref, number)):
-        return repeat
+    refused = transactions.check(ref)
+    if refused is not None:
+        original_reply = transactions.repeated_commit(ref) if append.commits else None
+        return original_reply or refused
+
+    batch_number = None
+    if producer.rules is c.SequenceRules.BATCH_NUMBERS:
+        # The transaction recognizes repeats by their number, in place of the table of producers.
+        batch_number = producer.base_sequence
+        if repeat := transactions.repeated_batch(ref, batch_number):
+            return repeat
+        append = replace(append, producer=None)
+
     refused = transactions.check_room() if machine.compacted.has_room_for_aborts else _NO_ROOM
     if refused is not None:
-        answer = machine.producers.check(producer, append.record_count) if number is None else None
-        return answer or refused
-    reply = _assign_offsets(machine, append if number is None else replace(append, producer=None))
+        if batch_number is None:  # A repeat needs no room.
+            return machine.producers.check(producer, append.record_count) or refused
+        return refused
+
+    reply = _assign_offsets(machine, append)
     if isinstance(reply, c.Appended) and not reply.duplicate:
-        transactions.add_batch(
-            transaction_steps.join(machine, ref, index), reply, len(append.batch), number
-        )
+        transaction = transaction_steps.join(machine, ref, index)
+        transactions.add_batch(transaction, reply, len(append.batch), batch_number)
         if append.commits:
             transaction_steps.end_transaction(machine, ref, True, reply)
     return reply
 
 
 def _assign_runs(machine: Partition, append: c.Append) -> tuple[c.Reply, int]:
-    """Returns the reply to an Append with `dedup_ids`, and the records that it has skipped."""
-    ids, base_offset, now_ms = append.dedup_ids, machine.next_offset, machine.wall_time_ms
+    """Stores the new records of an Append with `dedup_ids`. Returns the reply, and a bit for each
+    record that was a duplicate or was refused."""
+    ids = append.dedup_ids
+    base_offset = machine.next_offset
+    now_ms = machine.wall_time_ms
     assert len(ids) == append.record_count, f"{len(ids)} ids for {append.record_count} records"
     if (
         append.producer is None
@@ -159,12 +186,16 @@ def _assign_runs(machine: Partition, append: c.Append) -> tuple[c.Reply, int]:
     runs: list[tuple[int, c.Appended | c.CommandRefused]] = []
     for run in runs_of(append):
         add_answer(runs, run.record_count, _assign_offsets(machine, run))
-    place = skipped = 0
+    place = 0
+    skipped = 0
     for count, answer in runs:
         if isinstance(answer, c.CommandRefused) or answer.duplicate:
             skipped |= run_bits(place, count)
         place += count
-    return c.AppendedInPart(runs) if skipped else runs[0][1], skipped
+    if skipped:
+        return c.AppendedInPart(runs), skipped
+    _, reply = runs[0]  # `add_answer` has merged all runs into one.
+    return reply, 0
 
 
 def _answer_if_stale(machine: Partition, append: c.Append) -> c.Appended | c.CommandRefused | None:
@@ -195,7 +226,8 @@ def _answer_without_storing(
     assert count > 0, "an append without records"
     if append.origin is not None:
         return machine.origins.check(append.origin)
-    producer, dedup_id = append.producer, append.dedup_id
+    producer = append.producer
+    dedup_id = append.dedup_id
     if producer is not None:
         answer = machine.producers.check(producer, count)
         if isinstance(answer, c.CommandRefused) and dedup_id and answer.already_stored:
@@ -237,13 +269,12 @@ def _advance_sequence(
     )
 
 
-def _grant(machine: Partition, append: c.Append, base_offset: int) -> None:
+def _grant_leases(machine: Partition, append: c.Append, base_offset: int) -> None:
     """Applies an append's leases in order, except those that do not begin at the cursor."""
     at_ms = machine.wall_time_ms if machine.machine_version >= features.LEASE_OPTIONS else 0
-    numbers = iter(append.grants)
     has_terms = append.grant_terms and machine.machine_version >= features.GRANT_TERMS
     histories = histories_of(append.grant_terms) if has_terms else {}
-    for number, session, lease_ms, first, count in zip(*[numbers] * 5, strict=True):
+    for number, session, lease_ms, first, count in entries_of(append.grants, width=5):
         queue = machine.queues.numbered(number)
         if queue is not None and queue.cursor == base_offset + first:
             expires_at_ms = machine.log_time_ms + lease_ms if lease_ms else 0

@@ -22,15 +22,8 @@ from node.protocols.grpc.origins import GrpcCall, OriginOf
 from quorumq import methods
 from quorumq.channel import Kind, Method
 
-_Table = list[tuple[Method[Any, Any], Callable[..., Any]]]
 ClientOf = Callable[[GrpcCall], ClientActivity]
-_UNNAMED_SERVICES = "MessagingService", "Internal"
-_NAMED_METHODS = [
-    method
-    for module in (methods, backup_methods, feed_methods, provisioning_methods)
-    for method in vars(module).values()
-    if isinstance(method, Method) and not any(map(method.path.__contains__, _UNNAMED_SERVICES))
-]
+_Table = list[tuple[Method[Any, Any], Callable[..., Any]]]
 
 
 def unlisted_client(_call: GrpcCall) -> ClientActivity:
@@ -40,7 +33,7 @@ def unlisted_client(_call: GrpcCall) -> ClientActivity:
 
 def grpc_handlers(api: BrokerApi, origin_of: OriginOf, client_of: ClientOf) -> dict[str, Handler]:
     """Returns the handlers of the public services, by method path."""
-    table = _messaging(api) + [(method, api_call(api, method.path)) for method in _NAMED_METHODS]
+    table = _messaging_calls(api) + _other_calls(api)
     context_of = partial(_context, origin_of, client_of)
     handlers = {method.path: _handler(method, function, context_of) for method, function in table}
     if api.callers.auth_mode is not AuthMode.REQUIRED:
@@ -51,13 +44,15 @@ def grpc_handlers(api: BrokerApi, origin_of: OriginOf, client_of: ClientOf) -> d
         if not client_of(call).user:
             await api.callers.authenticate(operation, context_of(call))
 
-    return {
-        path: replace(handler, screen=partial(screen, path.rpartition("/")[2]))
-        for path, handler in handlers.items()
-    }
+    screened = {}
+    for path, handler in handlers.items():
+        _, _, operation = path.rpartition("/")
+        screened[path] = replace(handler, screen=partial(screen, operation))
+    return screened
 
 
-def _messaging(api: BrokerApi) -> _Table:
+def _messaging_calls(api: BrokerApi) -> _Table:
+    """Returns the methods of MessagingService. The `opaque` ones leave record batches encoded."""
     return [
         (opaque.PRODUCE, api.publish),
         (opaque.PRODUCE_STREAM, api.publish_stream),
@@ -71,11 +66,24 @@ def _messaging(api: BrokerApi) -> _Table:
     ]
 
 
+def _other_calls(api: BrokerApi) -> _Table:
+    """Returns the methods of all other public services, whose calls are found by their names."""
+    table: _Table = []
+    for module in (methods, backup_methods, feed_methods, provisioning_methods):
+        for method in vars(module).values():
+            if not isinstance(method, Method):
+                continue
+            if "MessagingService" not in method.path and "Internal" not in method.path:
+                table.append((method, api_call(api, method.path)))
+    return table
+
+
 def _handler(
     method: Method[Any, Any],
     function: Callable[..., Any],
     context_of: Callable[[GrpcCall], RequestContext],
 ) -> Handler:
+    """Adapts a call of the API, which takes a RequestContext in place of the gRPC call."""
     if method.kind is Kind.BIDI_STREAM:
         return Handler(
             method, lambda requests, call: function(requests, call.write, context_of(call))
