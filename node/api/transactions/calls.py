@@ -36,7 +36,7 @@ from node.base.records.ingest import BYTES_LIMIT, NUMBER_MAX, check_size, is_cos
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.delivery.queue.receipts import subscription_of
-from node.delivery.queue.session.settlements import SETTLEMENTS_MAX
+from node.delivery.queue.session.settlement_plan import SETTLEMENTS_MAX
 from node.delivery.service import ConsumeService
 from node.messaging.transactions.inspection import Found
 from node.messaging.transactions.service import TransactionService

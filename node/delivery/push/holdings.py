@@ -17,7 +17,7 @@ from typing import Any
 
 from node.base.records.compression import decompressed
 from node.delivery.push.source import Disposition, SourcedMessage
-from node.delivery.queue.session.settlements import SETTLEMENTS_MAX
+from node.delivery.queue.session.settlement_plan import SETTLEMENTS_MAX
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb

@@ -21,7 +21,7 @@ from node.delivery.push.holdings import Action, PartitionHoldings
 from node.delivery.push.source import UNREADABLE_REASONS, Disposition, SourcedMessage
 from node.delivery.queue.scheduling.lease_ahead import WaitingTime, waits_until_ms
 from node.delivery.queue.session.session import ConsumeSession
-from node.delivery.queue.session.settlements import SettlementPlan
+from node.delivery.queue.session.settlement_plan import SettlementPlan
 from node.partition.queues.turn import SettlementOutcome
 from node.store.metadata.topics.subscription_settings import LEASED_RECORDS_MAX, QueueSettings
 from node.v1 import wire_pb2 as wire
@@ -196,12 +196,12 @@ class SharedSession:
         for holdings in self._partitions.values():
             if holdings.in_flight is not None:
                 if holdings.unsent or not may_defer:
-                    self.session.flush_acks()
+                    self.session.settlements.flush_acks()
             elif holdings.unsent and not holdings.awaits_quiet:
                 self.unsent -= len(holdings.unsent)
                 request = holdings.next_request()
                 answered = partial(self._settled, holdings)
-                self.session.settle_directly(
+                self.session.settlements.settle_directly(
                     holdings.partition, request, answered, may_defer=may_defer
                 )
                 self.unsent += len(holdings.unsent)
@@ -267,7 +267,9 @@ class SharedSession:
         assert request is not None
         if refused is not None and (refused.error.retriable or not refused.error.outcome_known):
             answered = partial(self._settled, holdings)
-            self.session.settle_directly(holdings.partition, request, answered, is_repeat=True)
+            self.session.settlements.settle_directly(
+                holdings.partition, request, answered, is_repeat=True
+            )
             return
         is_lost = bool(holdings.watchers) and self.settings() is not None
         if is_lost and refused is None:

@@ -17,7 +17,7 @@ from node.base.records.ingest import BatchRefused, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
 from node.base.work.steps import in_turns
-from node.delivery.queue.session.settlements import acks_by_partition
+from node.delivery.queue.session.settlement_plan import acks_by_partition
 from node.log.read.positions import PositionService, commit_of
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.routing.copies import COPY_BYTES, RoutedMessage, deleted_while_cut_off

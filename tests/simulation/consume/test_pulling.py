@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cluster.tasks import TaskGroup
-from node.delivery.queue.session.settlements import RANGES_MAX
+from node.delivery.queue.session.settlement_plan import RANGES_MAX
 from quorumq import methods
 from quorumq.errors import InvalidRequest, NotFound
 from quorumq.v1 import admin_pb2 as admin

@@ -3,7 +3,7 @@
 from node.delivery.push.holdings import PartitionHoldings
 from node.delivery.push.source import Disposition
 from node.delivery.queue.scheduling.lease_ahead import AHEAD_RECORDS_MAX, LeaseAhead
-from node.delivery.queue.session.settlements import SETTLEMENTS_MAX
+from node.delivery.queue.session.settlement_plan import SETTLEMENTS_MAX
 from node.v1 import wire_pb2 as wire
 from quorumq.v1.records_pb2 import Record, RecordBatch, RecordList
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from node.base.rpc.errors import RequestRefused
-from node.delivery.queue.session.settlements import plan_settlements, plan_single_ack
+from node.delivery.queue.session.settlement_plan import plan_settlements, plan_single_ack
 from quorumq.v1 import messaging_pb2 as pb
 
 TOPIC = SimpleNamespace(partitions=2)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
 
@@ -72,6 +73,13 @@ class DispatcherContext(NamedTuple):
     timeouts: ConsumerTimeouts
 
 
+class _TurnScope(Enum):
+    """Which parts of the leader have contributed to a turn, and must learn of its end."""
+
+    ACKS = auto()  # The turn only records acknowledgements.
+    ALL = auto()
+
+
 @dataclass(eq=False)
 class QueueLeader:
     """Connects the parts that serve a queue, for one Raft term, and drives their turns.
@@ -94,39 +102,51 @@ class QueueLeader:
     defer: Callable[[asyncio.Future[bytes]], None]
 
     def __post_init__(self) -> None:
+        queue = self.queue
+        local = self.local
+        node = self.node
         self.has_ended = False  # Leadership was lost, or the subscription was deleted.
-        queue, local, node = self.queue, self.local, self.node
-        reader, settings, wake = self.reader, self.settings, self.wake
-        self._synced_below = queue.next_id  # a row id
-        self._is_planned = True  # The latest turn has involved all parts.
+        self._synced_below = queue.next_id  # Rows with lower ids have been processed.
+        self._turn_scope = _TurnScope.ALL  # of the latest turn
 
-        consumers = self.consumers = ConsumerTable(queue)
-        isolation = SuspectIsolation(queue, consumers)
-        scheduler = LeaseScheduler(queue, reader, settings(), isolation, consumers.is_owner)
-        self.scheduler = scheduler
-        context = QueueContext(queue, reader, settings, wake, consumers, isolation, scheduler)
+        # All other parts use these.
+        self.consumers = ConsumerTable(queue)
+        isolation = SuspectIsolation(queue, self.consumers)
+        self.scheduler = LeaseScheduler(
+            queue, self.reader, self.settings(), isolation, self.consumers.is_owner
+        )
+        context = QueueContext(
+            queue, self.reader, self.settings, self.wake, self.consumers, isolation, self.scheduler
+        )
+
+        # These follow the queue as a whole.
         self.supply = SupplyReporter(context)
         self.activity = ActivityMeter(context)
-        self.lease_expiry = LeaseExpiry(queue.leases)
         self.dead_letters = DeadLetterProgress(context)
         self.idle_mark = QueueIdleMark(local, queue.number)
         self.lifetime = QueueLifetime(context, self.dead_letters, self.idle_mark)
+
+        # These manage the sessions and the leases that they hold.
+        self.lease_expiry = LeaseExpiry(queue.leases)
         self.reserves = LeaseReserves(context)
         timeouts = SessionTimeouts(context, node.timeouts, local.partition)
         self.sessions = QueueSessions(context, self.lifetime, self.reserves, timeouts)
         self.settlements = QueueSettlements(context, self.sessions, node.random)
-        # A partition that was added to its topic may have to wait for the older ones.
-        hold = QueueHold(node.order, local, queue, wake) if node.order.is_added(local) else None
+
+        # These grant new leases.
+        hold = None
+        if node.order.is_added(local):  # An added partition may have to wait for the older ones.
+            hold = QueueHold(node.order, local, queue, self.wake)
         on_damage = partial(node.on_damage, local)
         self.planner = LeasePlanner(
             context, self.supply, hold, on_damage, self.reserves, node.fetches
         )
         self.registered_pulls = RegisteredPulls(context, self.sessions, self.supply, self.settle)
-        self._add_rows(sorted((*queue.leases, *queue.dead_letters)))
+        self._process_new_rows(sorted((*queue.leases, *queue.dead_letters)))
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is urgent, not even a new record."""
+        """Whether the queue needs no immediate turn, even when a record is appended."""
         rules = self.settings().rules
         return self.is_unused and (rules is None or not rules.is_watched)
 
@@ -152,7 +172,8 @@ class QueueLeader:
         self.sessions.attach(consumer)
 
     def settle(self, request: pb.SettleRequest) -> asyncio.Future[bytes]:
-        """Returns the outcomes once they are durable."""
+        """Queues settlements for the next turn. The future has their outcomes once they are
+        durable."""
         if request.returned:
             self.reserves.make_way_for(request.returned)
         if self.scheduler.is_caught_up:
@@ -164,8 +185,12 @@ class QueueLeader:
     def acknowledge(
         self, request: pb.SettleRequest, consumer: AttachedConsumer, terms: AckTerms
     ) -> asyncio.Future[bytes]:
-        """Works like `settle` for the acknowledgements of an attached consumer. Renewed credit is
-        spent on its reserve at once, or else in the same entry."""
+        """Works like `settle` for the acknowledgements of an attached consumer.
+
+        They may renew its credit. That credit is spent at once on the consumer's *reserve*, the
+        records that were leased for it in advance, or else on new leases in the same turn. The turn
+        is delayed for as long as the consumer is not expected to wait for it.
+        """
         renews_credit, may_defer = terms
         if renews_credit and self.reserves.acknowledged(consumer, request.settled):
             if not self.reserves.linger(consumer):
@@ -184,8 +209,11 @@ class QueueLeader:
         return outcomes
 
     def _can_spare_credit(self, consumer: AttachedConsumer, renews_credit: bool) -> bool:
-        """Returns whether no record can come to wait for the credit of an acknowledgement. The
-        turn that renews it precedes this partition's next Append, but not that of another."""
+        """Returns whether deferring an acknowledgement cannot delay a delivery.
+
+        The deferred turn renews the credit before this partition's next Append, but not before that
+        of another partition.
+        """
         if self.scheduler.backlog.oversized:
             return False
         return (renews_credit and is_only_partition(self.local.store)) or consumer.records_left > 0
@@ -200,15 +228,17 @@ class QueueLeader:
         neither failed nor left, so no attempt counts and an auto-delete queue stays."""
         queue = self.queue
         numbers = [number for number in queue.sessions if number < below]
-        if leases := [lease_id for number in numbers for lease_id in queue.leases_of[number]]:
+        leases = [lease_id for number in numbers for lease_id in queue.leases_of[number]]
+        if leases:
             outcomes = self.settle(release_request(leases, is_interrupted=True))
-            outcomes.add_done_callback(asyncio.Future.exception)
+            outcomes.add_done_callback(asyncio.Future.exception)  # Nobody awaits a failure.
         self.sessions.closings.pending.update(dict.fromkeys(numbers, SessionEnd.CLOSED))
         if queue.next_session == below:
             self.consumers.presence.forget_past_consumers()
 
     def admit(self, append: Append, *, index: int) -> Overflow | bool:
-        """Decides on an Append that is to be proposed at `index`. False means not yet."""
+        """Applies the length limit to an Append that is to be proposed at `index`. Returns True if
+        it fits, False if it must wait, or else the reason for refusing it."""
         settings = self.settings()
         if settings.rules is None or not settings.rules.rejects_overflow:
             return True
@@ -220,7 +250,8 @@ class QueueLeader:
         consumers leave go to registered pulls, in a turn that follows the Append at once."""
         grants = self.planner.grant_appended(append, index=index)
         if self.registered_pulls and self.planner.expects_supply(append):
-            left = append.record_count - sum(grants[4::5])  # the counts of the granted records
+            granted_records = sum(grants[4::5])  # The last of a grant's five numbers is its count.
+            left = append.record_count - granted_records
             self.registered_pulls.serve(left - self.consumers.selector.credit_up_to(left))
         return grants
 
@@ -251,11 +282,12 @@ class QueueLeader:
         self._synced_below = self.queue.next_id
         self.consumers.sync_from_state(self.reader.store.machine.applied_index)
         if row_ids:
-            self._add_rows(row_ids)
+            self._process_new_rows(row_ids)
 
-    def _add_rows(self, row_ids: Iterable[int]) -> None:
+    def _process_new_rows(self, row_ids: Iterable[int]) -> None:
         """Sends the new leases among these rows, and has the new dead letters moved."""
-        queue, applied_index = self.queue, self.reader.store.machine.applied_index
+        queue = self.queue
+        applied_index = self.reader.store.machine.applied_index
         for row_id in row_ids:
             if (lease := queue.leases.get(row_id)) is not None:
                 self.lease_expiry.watch(row_id)
@@ -265,8 +297,8 @@ class QueueLeader:
                 self.node.on_dead_letters(self)
 
     def changed(self) -> None:
-        """Must follow a command that changes the queue outside a turn, such as a seek. It may have
-        ended sessions and taken records from consumers."""
+        """Catches up after a command that has changed the queue outside a turn, such as a seek. It
+        may have ended sessions and taken records from consumers."""
         self.scheduler.reoffer_oversized()
         self.reserves.give_back_all()
         self.sync_from_state()
@@ -274,19 +306,19 @@ class QueueLeader:
         self.wake()
 
     def transaction_changed(self, session_id: str) -> None:
-        """Must follow a transaction's step that took records from this session, or its end."""
+        """Catches up after a transaction has taken records from this session, or has ended."""
         self.sync_from_state()
         self.sessions.review(session_id)
         self.wake()
 
     def purged(self, spared_below: int) -> None:
-        """Notes a purge that spared the leases below this id, unless they reach no client."""
+        """Catches up after a purge. It has spared the leases with ids below `spared_below`, whose
+        records are removed later if they are returned undelivered."""
         self.settlements.purged_below = spared_below
         self.changed()
 
     def pass_time(self, elapsed_ms: int) -> bool:
-        """Follows the changes since the last tick. Returns whether the queue needs the next one
-        even if nothing changes."""
+        """Handles a tick. Returns whether the queue needs another even if nothing changes."""
         self.sessions.closings.follow_sessions()
         self.sessions.wake_standbys()
         self.activity.observe()
@@ -313,10 +345,24 @@ class QueueLeader:
         """
         settings = self.settings()
         turn = QueueTurn(self.queue.number, settings.failed_attempts_max)
-        self._is_planned = not (has_only_acks and self._needs_no_plan(settings))
-        if not self._is_planned:
+        if has_only_acks and self._needs_no_plan(settings):
+            self._turn_scope = _TurnScope.ACKS
             self._add_acks(turn, now, settings, index)
             return turn
+        self._turn_scope = _TurnScope.ALL
+        self._add_all_parts(turn, now, settings, index)
+        _clear_unsupported_fields(turn, self.reader.store.machine.machine_version)
+        empty_turn = QueueTurn(self.queue.number, settings.failed_attempts_max)
+        if turn != empty_turn:
+            return turn
+        self.settlements.turn_ended(b"")
+        self.reserves.turn_ended(is_applied=True)
+        return None
+
+    def _add_all_parts(
+        self, turn: QueueTurn, now: Stamp, settings: QueueSettings, index: int
+    ) -> None:
+        """Fills a turn with settlements, expiries, new leases, sessions and dead letters."""
         releases = self.reserves.begin_turn(self.sessions.closings.pending)
         batch = self.settlements.begin_turn(now, settings, releases)
         # A reserve may have arrived since these acknowledgements did.
@@ -325,22 +371,11 @@ class QueueLeader:
         requeues = bool(batch.requeues or turn.expired or self.sessions.closings.pending)
         self.planner.add_to(turn, now, settings, batch, index=index, requeues=requeues)
         if self.scheduler.targeting.is_searching:
-            # A request takes many iterations of the loop, and would wait for a slice in each.
+            # Searching in every iteration of the event loop would delay all other requests.
             self.wake_later()
         self.sessions.add_to(turn, batch)
         self.settlements.add_to(turn, settings, batch, requeues=requeues)
         self.dead_letters.add_to(turn, settings)
-        # Fields that an older machine version lacks would make an empty turn an entry.
-        version = self.reader.store.machine.machine_version
-        if version < features.DECLARED_QUEUES:
-            turn.presence, turn.had_consumer, turn.purged_below = (), False, 0
-        if version < features.FAILED_ATTEMPTS:
-            turn.keeps_attempts, turn.reasons, turn.retry_rows_max = False, (), 0
-        if turn != QueueTurn(self.queue.number, settings.failed_attempts_max):
-            return turn
-        self.settlements.turn_ended(b"")
-        self.reserves.turn_ended(is_applied=True)
-        return None
 
     def _needs_no_plan(self, settings: QueueSettings) -> bool:
         """Returns whether acknowledgements cannot let the scheduler lease anything."""
@@ -353,13 +388,14 @@ class QueueLeader:
         batch = self.settlements.begin_turn(now, settings, None)
         self.consumers.selector.begin(index)
         self.consumers.renew_credit(index, batch.renewals)
-        self.sessions.note_affected(batch.settled[::3])
+        lease_ids = batch.settled[::3]
+        self.sessions.note_affected(lease_ids)
         turn.settled = tuple(batch.settled)
 
     def turn_ended(self, outcomes: bytes) -> None:
         """Completes the turn, which this replica has applied."""
         self.settlements.turn_ended(outcomes)
-        if not self._is_planned:
+        if self._turn_scope is _TurnScope.ACKS:
             self.sessions.wake_standbys()
             self.sync_from_state()
             self.sessions.review_affected()
@@ -395,3 +431,15 @@ class QueueLeader:
         for consumer in self.consumers:
             self.consumers.remove(consumer)
             consumer.detach(refusal)
+
+
+def _clear_unsupported_fields(turn: QueueTurn, machine_version: int) -> None:
+    """Clears what an older state machine would ignore, so that it causes no needless log entry."""
+    if machine_version < features.DECLARED_QUEUES:
+        turn.presence = ()
+        turn.had_consumer = False
+        turn.purged_below = 0
+    if machine_version < features.FAILED_ATTEMPTS:
+        turn.keeps_attempts = False
+        turn.reasons = ()
+        turn.retry_rows_max = 0

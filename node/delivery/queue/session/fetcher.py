@@ -50,7 +50,8 @@ from node.delivery.queue.session.pull import (
     PullService,
     sessions_of,
 )
-from node.delivery.queue.session.settlements import RANGES_MAX, SettlementForwarder, SettlementPlan
+from node.delivery.queue.session.settlement_plan import RANGES_MAX, SettlementPlan
+from node.delivery.queue.session.settlements import SettlementForwarder
 from node.log.read.request import MESSAGE_BYTES_MAX
 from node.partition.queues.turn import SettlementOutcome
 from node.store.metadata.topics.model import Topic

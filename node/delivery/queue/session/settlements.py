@@ -1,119 +1,37 @@
-"""Validates settlements on any node, and sends them to the leaders of their partitions.
+"""Sends settlements from any node to the leaders of their partitions, and receives them there.
 
-A settlement names its lease and is therefore idempotent, so it is repeated until some leader
-answers. There is one result for each range, in the order of the request.
-
-A request is translated into *rounds*: SettleRequests that a partition's leader receives one after
-another. One is usually enough. leader/settle_calls.py describes their columns.
+A settlement names its lease and is therefore idempotent, so it is repeated until a leader answers.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 
 from cluster.tasks import TaskGroup
 from node.base.background.coalescer import Coalescer
-from node.base.records.ingest import NUMBER_MAX, RECORDS_MAX, BatchLimits, BatchRefused, ingest
 from node.base.rpc.call import Deadline
-from node.base.rpc.errors import RequestRefused, bad_request, check_within
+from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
-from node.base.work.steps import Steps, completed, in_turns
+from node.base.work.steps import in_turns
 from node.delivery.queue.leader.registry import DispatcherRegistry
-from node.delivery.queue.receipts import without_receipts
-from node.partition.commands import DEAD_LETTER_REASON_BYTES_MAX
-from node.partition.queues.turn import EXPIRE_NOW, GiveUp, QueueAcks, SettlementOutcome
+from node.delivery.queue.session.settlement_plan import SettlementPlan, plan_in_steps
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.policies.queues import settings_with_policies
-from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
-from node.store.metadata.topics.subscription_settings import check_lease
+from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as own
 from quorumq.v1 import messaging_pb2 as pb
-from quorumq.v1 import records_pb2
 
-SETTLEMENTS_MAX = 10_000
-_RESULTS_PER_STEP, _RESULT_US = 2_000, 5
-RANGES_MAX = 20_000  # A replica applies them without yielding, which takes it 40 ms.
-RETRY_DELAY_MS_MAX = 31_536_000_000
-DEAD_LETTER_HEADERS_MAX = 100
-_DEAD_LETTER_LIMITS = BatchLimits(record_bytes_max=32 << 10, batch_bytes_max=32 << 10)
-_RELAY_S, _RELAY_PAUSE_S = 1.0, 0.1
-
-_COLUMNS = ("settled", "returned", "given_up", "extended")
-
-
-@dataclass(slots=True)
-class _Round:
-    """Holds one request to a partition, and for each column the indexes of its results."""
-
-    request: own.SettleRequest
-    places: dict[str, list[int]] = field(default_factory=partial(defaultdict, list))
-    named: set[int] = field(default_factory=set)  # leases
-    whole: set[int] = field(default_factory=set)  # leases that are settled without ranges
-
-    def in_order(self) -> list[int]:
-        """Returns the indexes in the order of the leader's outcomes."""
-        return [place for column in _COLUMNS for place in self.places.get(column, ())]
-
-    def admit(self, settlement: pb.Settlement) -> bool:
-        """Registers a settlement, or returns False if it needs a new round. One without ranges
-        covers what earlier ones leave of its lease, but a round is applied by column."""
-        if settlement.HasField("extend"):
-            return True
-        lease_id, is_whole = settlement.lease_id, not settlement.ranges
-        if lease_id in (self.named if is_whole else self.whole):
-            return False
-        self.named.add(lease_id)
-        if is_whole:
-            self.whole.add(lease_id)
-        return True
-
-
-@dataclass(slots=True)
-class SettlementPlan:
-    """Holds the results of a request, and the rounds that each partition has yet to answer.
-
-    A request that this node has built itself needs neither validation nor results. Its plan ends
-    with a call of `answered`, which finds the leader's `outcomes` or an `error` in it.
-    """
-
-    results: list[pb.SettlementResult]
-    rounds: dict[int, list[_Round]]
-    answered: Callable[[SettlementPlan], None] | None = None
-    outcomes: bytes = b""
-    error: RequestRefused | None = None
-
-    @classmethod
-    def of_request(
-        cls, partition: int, request: own.SettleRequest, answered: Callable[[SettlementPlan], None]
-    ) -> SettlementPlan:
-        return cls([], {partition: [_Round(request)]}, answered)
-
-    def interrupt(self) -> None:
-        """Marks the releases as caused by the stop of this node."""
-        for rounds in self.rounds.values():
-            for one in rounds:
-                one.request.is_interrupted = True
-
-    def record(self, partition: int, outcomes: bytes) -> None:
-        """Takes the outcomes of the partition's next round."""
-        current = self.rounds[partition].pop(0)
-        if not self.rounds[partition]:
-            del self.rounds[partition]
-        if self.answered is not None:
-            self.outcomes = outcomes
-            return
-        for place, outcome in zip(current.in_order(), outcomes, strict=True):
-            self.results[place].outcome = outcome  # type: ignore[assignment]
+_RELAY_TIMEOUT_S = 1.0
+_RELAY_PAUSE_S = 0.1  # Heartbeats that arrive meanwhile share the next request.
 
 
 class SettlementForwarder:
-    """Forwards to leaders what no link carries: settlements, closings and relayed heartbeats."""
+    """Sends settlements, session closings and heartbeats to a leader as separate calls. They need
+    no link, which is the stream between a consumer's session and the leader."""
 
     def __init__(
         self, router: PartitionRouter, dispatchers: DispatcherRegistry, tasks: TaskGroup
@@ -122,17 +40,9 @@ class SettlementForwarder:
         self._dispatchers = dispatchers
         self._heartbeats = Coalescer(tasks, "heartbeats", self._send_heartbeats)
         self._relay = router.offer("queue.heartbeats", self._heartbeats_here, relays=True)
-        self._settle = router.offer(
-            "queue.settle",
-            self._settle_here,
-            changes=True,
-            relays=True,
-        )
+        self._settle = router.offer("queue.settle", self._settle_here, changes=True, relays=True)
         self._close = router.offer(
-            "queue.close_session",
-            self._close_here,
-            changes=True,
-            relays=True,
+            "queue.close_session", self._close_here, changes=True, relays=True
         )
 
     async def settle(
@@ -145,12 +55,13 @@ class SettlementForwarder:
         """Returns a result for each range or receipt, or one for a settlement without any. Raises
         RequestRefused, before anything is settled, if the request is malformed."""
         try:
-            plan = await in_turns(_plan(self._router, topic, subscription_id, settlements))
+            plan = await in_turns(plan_in_steps(self._router, topic, subscription_id, settlements))
         except RequestRefused as refused:
             if refused.reason != "PARTITION_NOT_FOUND":
                 raise
+            # This node may not yet know a partition that was just added.
             topic = await self._router.with_partition(topic, topic.partitions, deadline)
-            plan = await in_turns(_plan(self._router, topic, subscription_id, settlements))
+            plan = await in_turns(plan_in_steps(self._router, topic, subscription_id, settlements))
         await self.forward(topic, plan, deadline)
         return plan.results
 
@@ -158,15 +69,14 @@ class SettlementForwarder:
         """Completes the plan's results with outcomes or errors."""
 
         async def ask(partition: int) -> None:
-            group_id, rounds = topic.group_ids[partition], plan.rounds[partition]
+            group_id = topic.group_ids[partition]
+            rounds = plan.rounds[partition]
             while rounds:
                 request = rounds[0].request
                 try:
                     answer = await self._router.ask(group_id, self._settle, request, deadline)
                 except RequestRefused as refused:
-                    plan.error = refused
-                    for place in (place for left in rounds for place in left.in_order()):
-                        plan.results[place].error.CopyFrom(refused.error)
+                    plan.fail(partition, refused)
                     return
                 plan.record(partition, answer.outcomes)
 
@@ -202,8 +112,10 @@ class SettlementForwarder:
             request.session_ids.append(session_id)
             request.silent_ms.append(silent_ms)
         with suppress(RequestRefused):  # A new leader gives each session its full timeout.
-            await self._router.ask(group_id, self._relay, request, Deadline(_RELAY_S))
+            await self._router.ask(group_id, self._relay, request, Deadline(_RELAY_TIMEOUT_S))
         await asyncio.sleep(_RELAY_PAUSE_S)
+
+    # --- on the leader ---------------------------------------------------------------------------
 
     async def _heartbeats_here(
         self, local: LocalReplica, request: own.Heartbeats
@@ -226,223 +138,3 @@ class SettlementForwarder:
         _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         was_open = await leader.sessions.closings.close(request.session_id)
         return own.CloseSessionResponse(was_open=was_open)
-
-
-def plan_settlements(
-    router: PartitionRouter,
-    topic: Topic,
-    subscription_id: str,
-    settlements: Sequence[pb.Settlement],
-) -> SettlementPlan:
-    """Validates settlements and groups them by partition. Raises RequestRefused."""
-    return completed(_plan(router, topic, subscription_id, settlements))
-
-
-def plan_single_ack(
-    topic: Topic, subscription_id: str, settle: pb.Settle, answer: Callable[[pb.Settled], None]
-) -> SettlementPlan | None:
-    """Plans a valid acknowledgement of one record, and returns None for any other request.
-
-    A consumer with a small window sends one for each job, so it skips the general planner.
-    """
-    if len(settlements := settle.settlements) != 1:
-        return None
-    one = settlements[0]
-    if len(ranges := one.ranges) != 1 or not one.HasField("ack") or one.receipts:
-        return None
-    only, partition, lease_id = ranges[0], one.partition, one.lease_id
-    offset = only.first
-    if offset != only.last or max(offset, lease_id) > NUMBER_MAX or partition >= topic.partitions:
-        return None
-
-    def answered(plan: SettlementPlan) -> None:
-        settled = pb.Settled(settle_id=settle.settle_id)
-        result = settled.results.add(partition=partition, lease_id=lease_id)
-        result.range.CopyFrom(only)
-        if plan.error is None:
-            result.outcome = plan.outcomes[0]  # type: ignore[assignment]
-        else:
-            result.error.CopyFrom(plan.error.error)
-        answer(settled)
-
-    request = own.SettleRequest(subscription_id=subscription_id, settled=(lease_id, offset, 1))
-    return SettlementPlan.of_request(partition, request, answered)
-
-
-def _plan(
-    router: PartitionRouter,
-    topic: Topic,
-    subscription_id: str,
-    settlements: Sequence[pb.Settlement],
-) -> Steps[SettlementPlan]:
-    if not 1 <= len(settlements) <= SETTLEMENTS_MAX:
-        raise bad_request(
-            "settlements", f"{len(settlements)} given, 1 to {SETTLEMENTS_MAX} are allowed"
-        )
-    ranges = sum([len(one.ranges) + len(one.receipts) for one in settlements])
-    if ranges > RANGES_MAX:
-        raise bad_request("settlements", f"have {ranges} ranges, {RANGES_MAX} are allowed")
-    results: list[pb.SettlementResult] = []
-    by_partition: dict[int, list[_Round]] = {}
-    yielded = 0
-    for number, settlement in enumerate(settlements):
-        name = f"settlements[{number}]"
-        parts: tuple[pb.Settlement, ...] = (settlement,)
-        if settlement.receipts:
-            parts = without_receipts(settlement, subscription_id, name)
-        for part in parts:
-            partition = part.partition
-            rounds = by_partition.get(partition)
-            if rounds is None:
-                router.group_id(topic, partition)  # raises RequestRefused
-                rounds = by_partition[partition] = []
-            if not rounds or not rounds[-1].admit(part):
-                request = own.SettleRequest(subscription_id=subscription_id)
-                rounds.append(_Round(request))
-                rounds[-1].admit(part)
-            _add(rounds[-1], part, name, results)
-            if len(results) - yielded >= _RESULTS_PER_STEP:
-                yield _RESULT_US * (len(results) - yielded)
-                yielded = len(results)
-    return SettlementPlan(results, by_partition)
-
-
-def _add(
-    current: _Round, settlement: pb.Settlement, name: str, results: list[pb.SettlementResult]
-) -> None:
-    """Adds a settlement to the columns of its partition's request."""
-    request, lease_id = current.request, settlement.lease_id
-    if lease_id > NUMBER_MAX:
-        raise bad_request(f"{name}.lease_id", f"{lease_id} is above 2^53-1")
-    action = settlement.WhichOneof("action")
-    column, more = _checked_action(settlement, action, name)
-    headers = _headers(settlement.dead_letter, name) if action == "dead_letter" else b""
-    has_ranges = settlement.ranges and action != "extend"  # an extension has a single result
-    for first, count in _ranges(settlement, name) if has_ranges else [(0, 0)]:
-        result = pb.SettlementResult(partition=settlement.partition, lease_id=lease_id)
-        if count:
-            result.range.first, result.range.last = first, first + count - 1
-        results.append(result)
-        if count > RECORDS_MAX:  # No lease is that large.
-            result.outcome = int(SettlementOutcome.NOT_FOUND)  # type: ignore[assignment]
-            continue
-        current.places[column].append(len(results) - 1)
-        match action:
-            case "ack":
-                request.settled.extend((lease_id, first, count))
-            case "dead_letter":
-                reason = settlement.dead_letter.reason
-                request.given_up.add(
-                    lease_id=lease_id, first=first, count=count, reason=reason, headers=headers
-                )
-            case "extend":
-                if settlement.extend.reclaim:
-                    request.reclaims.append(len(request.extended) // 2)
-                for run in _ranges(settlement, name):
-                    request.extended_ranges.extend((len(request.extended) // 2, *run))
-                request.extended.extend((lease_id, *more))
-            case _:
-                if reason := settlement.retry.reason:
-                    request.reasons.add(entry=len(request.returned) // 5, reason=reason)
-                if settlement.release.undelivered:
-                    request.undelivered.append(len(request.returned) // 5)
-                request.returned.extend((lease_id, first, count, *more))
-
-
-def _ranges(settlement: pb.Settlement, name: str) -> Iterator[tuple[int, int]]:
-    """Yields the first offset and the count of each range."""
-    for number, wanted in enumerate(settlement.ranges):
-        if not wanted.first <= wanted.last <= NUMBER_MAX:
-            raise bad_request(
-                f"{name}.ranges[{number}]", f"{wanted.first} to {wanted.last} is no range"
-            )
-        yield wanted.first, wanted.last - wanted.first + 1
-
-
-def _checked_action(
-    settlement: pb.Settlement, action: str | None, name: str
-) -> tuple[str, tuple[int, ...]]:
-    """Returns the action's column, and the values that follow the range there."""
-    match action:
-        case "ack":
-            return "settled", ()
-        case "release":
-            return "returned", (0, 0)
-        case "retry":
-            retry = settlement.retry
-            _check_reason(f"{name}.retry.reason", retry.reason)
-            if not retry.HasField("delay_ms"):
-                return "returned", (1, 0)
-            check_within(f"{name}.retry.delay_ms", retry.delay_ms, 0, RETRY_DELAY_MS_MAX)
-            return "returned", (1, retry.delay_ms + 1)
-        case "dead_letter":
-            letter = settlement.dead_letter
-            _check_reason(f"{name}.dead_letter.reason", letter.reason)
-            check_within(
-                f"{name}.dead_letter.headers", len(letter.headers), 0, DEAD_LETTER_HEADERS_MAX
-            )
-            return "given_up", ()
-        case "extend":
-            lease_ms = settlement.extend.lease_ms
-            if not lease_ms:
-                return "extended", (EXPIRE_NOW,)
-            check_lease(f"{name}.extend.lease_ms", lease_ms)
-            return "extended", (lease_ms,)
-    raise bad_request(f"{name}.action", "is required, or of a newer version than this node's")
-
-
-def _headers(letter: pb.DeadLetter, name: str) -> bytes:
-    """Validates headers like a producer's, since an unstorable dead letter blocks later ones."""
-    if not letter.headers:
-        return b""
-    record = records_pb2.Record(headers=letter.headers)
-    records = records_pb2.RecordList(records=[record])
-    batch = records_pb2.RecordBatch(record_count=1, records=records)
-    try:
-        ingest(batch.SerializeToString(), _DEAD_LETTER_LIMITS, has_producer=False)
-    except BatchRefused as refused:
-        raise bad_request(f"{name}.dead_letter.headers", refused.message) from refused
-    return record.SerializeToString()
-
-
-def _check_reason(name: str, reason: str) -> None:
-    size = len(reason.encode())
-    if size > DEAD_LETTER_REASON_BYTES_MAX:
-        raise bad_request(name, f"has {size} bytes, {DEAD_LETTER_REASON_BYTES_MAX} are allowed")
-
-
-def acks_by_partition(
-    router: PartitionRouter,
-    topic: Topic,
-    subscription: Subscription,
-    settlements: Sequence[pb.Settlement],
-) -> dict[int, QueueAcks]:
-    """Validates the acknowledgements of a transaction, and groups them by partition.
-
-    Raises RequestRefused if a settlement is malformed, or cannot be part of a transaction.
-    """
-    if subscription.kind is not SubscriptionKind.QUEUE:
-        text = f"{subscription.name} is of kind STREAM: commit a position instead"
-        raise bad_request("subscription", text)
-    for number, one in enumerate(settlements):
-        if one.WhichOneof("action") not in ("ack", "dead_letter"):
-            text = "must be ack or dead_letter in a transaction"
-            raise bad_request(f"settlements[{number}].action", text)
-        # Without them, the transaction could not tell that a part of the lease has expired.
-        if not (one.ranges or one.receipts):
-            raise bad_request(f"settlements[{number}].ranges", "are required in a transaction")
-    plan = plan_settlements(router, topic, subscription.subscription_id, settlements)
-    if any(result.outcome for result in plan.results):
-        raise RequestRefused("LEASE_LOST", "a range has more records than any lease")
-    failed_attempts_max = settings_with_policies(router.catalog, subscription).failed_attempts_max
-    found = {}
-    for partition, (only_round,) in plan.rounds.items():
-        request = only_round.request
-        given_up = tuple(
-            GiveUp(one.lease_id, one.first, one.count, one.reason, one.headers)
-            for one in request.given_up
-        )
-        found[partition] = QueueAcks(
-            subscription.subscription_id, failed_attempts_max, tuple(request.settled), given_up
-        )
-    return found

@@ -1,0 +1,48 @@
+"""Records which queues of a partition have asked for a turn, and how urgently.
+
+    pending      The dispatcher proposes a command for the queue as soon as it can.
+    lingering    The queue joins the next command, or becomes pending after a short time.
+    deferred     The queue lingers until the node has to flush its log for any partition.
+
+Lingering lets a turn share the Raft round of the next Append.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+
+from node.base.background.timing import Timer
+
+_LINGER_S = 0.005
+
+
+class TurnRequests:
+    """Holds queue numbers in the order of their requests. A queue may be pending and lingering."""
+
+    def __init__(self) -> None:
+        self.pending: OrderedDict[int, None] = OrderedDict()
+        self.lingering: dict[int, None] = {}
+        self.acks_only: set[int] = set()  # queues that have asked for nothing but a deferred turn
+        self.linger_timer = Timer()
+
+    def add_pending(self, number: int) -> None:
+        self.acks_only.discard(number)
+        self.pending[number] = None
+
+    def add_lingering(self, number: int, on_timeout: Callable[[], None]) -> None:
+        self.acks_only.discard(number)
+        self.lingering[number] = None
+        if self.linger_timer.pending is None:
+            self.linger_timer.start(_LINGER_S, on_timeout)
+
+    def add_deferred(self, number: int) -> None:
+        if number not in self.pending and number not in self.lingering:
+            self.acks_only.add(number)
+        self.lingering[number] = None
+
+    def stop_lingering(self) -> None:
+        """Makes all lingering queues pending."""
+        self.linger_timer.cancel()
+        self.pending.update(self.lingering)
+        self.lingering.clear()

@@ -1,0 +1,44 @@
+"""Derives the settings with which a queue subscription is served."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+from google.protobuf.message import DecodeError
+
+from node.store.metadata.mirrors.tables import MirrorTables
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.topics.model import Subscription
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.v1.objects_pb2 import QueueDefinition
+
+_SQS_ATTRIBUTES = "sqs"
+
+
+def settings_in_force(catalog: MirrorTables, subscription_id: str) -> QueueSettings | None:
+    """Returns the subscription's settings with policies applied, or None if it was deleted.
+
+    An SQS queue whose dead-letter queue is missing has no attempt limit, because SQS keeps
+    delivering such messages. As dead letters they would pile up and stop the queue.
+    """
+    row = catalog.subscription_by_id(subscription_id)
+    if row is None:
+        return None
+    settings = settings_with_policies(catalog, row)
+    target = settings.dead_letter_topic
+    if not target or catalog.topic_by_name(target if "/" in target else f"default/{target}"):
+        return settings
+    return replace(settings, failed_attempts_max=0) if _is_sqs_queue(catalog, row) else settings
+
+
+def _is_sqs_queue(catalog: MirrorTables, row: Subscription) -> bool:
+    topic = catalog.topic(row.topic)
+    if topic is None:
+        return False
+    for stored in catalog.objects_of_topic(topic.topic_id):
+        if stored.kind == QUEUE_KIND and stored.subscription_id == row.subscription_id:
+            with suppress(DecodeError):  # Only a restore can store an unchecked value.
+                return _SQS_ATTRIBUTES in QueueDefinition.FromString(stored.value).attributes
+    return False
