@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.operation_runner import OperationRunner
 
 # The virtual loop detects deadlocks and livelocks itself. The wall-clock limit only has to stop an
 # endless computation, so it can leave room for a busy machine.
@@ -35,16 +35,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def _unchanged_requests(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Fails a test in which a request changes while a partition's leader serves it, since the
     caller on the leader's node shares it."""
-    run, changed = PartitionRouter._run_with_repair, set()
+    run, changed = OperationRunner._run_with_repair, set()
 
-    async def checked(router, local, operation, request):
+    async def checked(runner, local, operation, request):
         before = deepcopy(request)
-        response = await run(router, local, operation, request)
+        response = await run(runner, local, operation, request)
         if request != before:
             changed.add(operation.method.path)
         return response
 
-    monkeypatch.setattr(PartitionRouter, "_run_with_repair", checked)
+    monkeypatch.setattr(OperationRunner, "_run_with_repair", checked)
     yield
     assert not changed, "these operations need `edits_request`"
 

@@ -602,7 +602,7 @@ class SendQueue:
         """Returns the leader hint for responses, which is cached until the leader or term
         changes."""
         if known != self._leader_hint[0]:
-            self._leader_hint = (known, self._router.as_told(known))
+            self._leader_hint = (known, self._router.describe_leader(known))
         return self._leader_hint[1]
 
     def _finish(self, batch: ProducedBatch, response: wire.ProduceResponse | None) -> None:

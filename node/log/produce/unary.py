@@ -147,7 +147,7 @@ class UnaryProduce:
             record_count=1,
             append_time_ms=outcome.append_time_ms,
             duplicate=outcome.duplicate,
-            leader=self._router.as_told(self._router.leadership(group_id)),
+            leader=self._router.describe_leader(self._router.leadership(group_id)),
         )
         if is_routed or record.dedup_id:
             response.results.add(

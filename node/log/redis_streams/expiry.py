@@ -71,7 +71,7 @@ class StreamExpiry:
         self._removing: set[int] = set()
         self._deletions = asyncio.Semaphore(_DELETIONS_AT_ONCE)
         self._calls.serve(_AWAIT_REMOVALS, self._await_removals_here)
-        self._router.guard(("entries.", "pending."), self._refuse_if_due)
+        self._router.runner.guard(("entries.", "pending."), self._refuse_if_due)
         self._router.watch_led(self._review)
         self._router.instances.rests.append(_time_to_deadline_ms)
         self._router.watch_read_only(self._review_all)

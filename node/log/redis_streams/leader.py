@@ -136,7 +136,7 @@ class RedisStreamLeader:
         begun_at = asyncio.get_running_loop().time()
         append = await self._ingest(host, topic, request.batch)
         append.entries = change.SerializeToString()
-        is_unchanged = self._router.parked_topic(host, topic.number) is topic
+        is_unchanged = self._router.runner.parked_topic(host, topic.number) is topic
         if not (is_unchanged and shared.is_new(topic.number)):
             return None
         if (command := self._node.parked.prepare(host, topic, append)) is None:

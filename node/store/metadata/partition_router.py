@@ -3,20 +3,17 @@
 Every node has the whole catalog, so lookups are local. An unknown name may just have been created
 through another node, so the router catches up with the controller before it reports "not found".
 
-A request that only a leader can answer is a `PartitionOperation`. `PartitionRouter.ask` finds the
-leader, holds the request while there is none, and retries when leadership moves. Every operation
-must therefore be safe to repeat.
+`PartitionRouter.ask` delivers an operation (partition_operations.py) to the leader's node, where
+operation_runner.py runs it. It waits while there is no leader, and retries when leadership moves.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import nullcontext, suppress
-from copy import deepcopy
-from dataclasses import dataclass, field
+from contextlib import suppress
 from functools import cache, lru_cache, partial
-from typing import Any, Generic, get_type_hints
+from typing import Any, get_type_hints
 
 from cluster import features
 from cluster.api import (
@@ -26,86 +23,51 @@ from cluster.api import (
     NotLeader,
     PeerError,
     PeerMethod,
-    ProposalLost,
-    ProposalOutcomeUnknown,
-    Throttled,
-    Transferring,
     peer_method,
 )
-from cluster.controller import commands as c
-from cluster.interfaces import CorruptEntry, CorruptRow, LostDurableData, StorageError
+from cluster.interfaces import StorageError
 from node.base.rpc.call import Deadline
-from node.base.rpc.errors import RequestRefused, not_enabled, of_reply, refused_of
+from node.base.rpc.errors import RequestRefused, not_enabled
 from node.base.rpc.fan_out import ask_all
 from node.base.work.budget import LARGE_BYTES
-from node.partition import commands
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.cluster_version import raise_cluster_version
+from node.store.metadata.epoch_waits import EpochWaits
 from node.store.metadata.instances import Instances
 from node.store.metadata.leaderships import Leaderships
+from node.store.metadata.operation_runner import OperationRunner, retry_response
+from node.store.metadata.partition_operations import (
+    DeletedInDoubt,
+    LeaderNotReady,
+    PartitionOperation,
+    propose,
+)
 from node.store.metadata.read_only import read_only_state
-from node.store.metadata.shared.model import FIRST_INSTANCE_ID, topic_of_instance
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic, is_topic_name
 from node.store.metadata.workers import worker_of
-from node.store.replica import codec
-from node.store.replica.fetching import Fetcher
-from node.store.replica.instance import InstanceStore
-from node.store.replica.instance_group import InstanceGroup
 from node.store.replica.local import LocalReplica, LocalReplicas
-from node.store.replica.shared_store import SharedStore
-from node.store.storage.iteration import is_table_damage
-from node.store.tiering.errors import DamagedDescriptor, NotCached
+from node.store.replica.repair import repair_replica
 from node.v1 import forward_pb2 as wire
-from quorumq.channel import Kind, M, Method, N, Q, R, method
+from quorumq.channel import Kind, M, N, Q, R, method
 from quorumq.v1 import errors_pb2 as pb
 
-_NO_USE = nullcontext()
+__all__ = [
+    "DeletedInDoubt",
+    "LeaderNotReady",
+    "PartitionOperation",
+    "PartitionRouter",
+    "full_name",
+    "growth_unfinished",
+    "no_partition",
+    "propose",
+    "require_topic",
+    "topic_deleted",
+]
+
 _RETRY_S = 0.02
-_FETCH_S_MAX = 2.5  # An attempt then ends with the reason, while the fetch goes on.
-_FETCHED_KEPT_MAX = 64  # so that an operation that begins again after each miss advances
 _ATTEMPT_S_MAX = 3.0
 _RELAY_RETRY_S = 0.25
 _REFRESH_TIMEOUT_S = 1.0
-_OPAQUE_COMMANDS = (commands.ChangeGroup, commands.Coordinate)  # Each has only a stamp and bytes.
-
-
-@dataclass(frozen=True, slots=True)
-class PartitionOperation(Generic[Q, R]):
-    """Pairs an RPC method with the function `run(partition, request)`, which runs on the leader.
-
-    `run` may raise any error that `refused_of` converts. NotLeader, ProposalLost and
-    ProposalOutcomeUnknown cause a retry. `changes` means that an attempt may have taken effect even
-    though its response was lost. With `relays`, the request goes through another node while this
-    one cannot reach the leader.
-
-    A leader on the caller's node receives the caller's own request, which may be sent again or to
-    other partitions. `run` must not change it, unless `edits_request` gives each attempt a copy.
-    The response belongs to the caller, so `run` must not keep it.
-
-    For a parked instance, `run_parked(shared group, topic, request)` is tried first, without the
-    guards. If it returns None, the instance is loaded for `run`.
-    """
-
-    method: Method[Q, R]
-    run: Callable[[LocalReplica, Q], Awaitable[R]]
-    changes: bool = False
-    relays: bool = False
-    edits_request: bool = False
-    run_parked: Callable[[LocalReplica, Topic, Q], Awaitable[R | None]] | None = None
-
-
-@dataclass(slots=True)
-class _EpochWait:
-    epoch: int
-    changed: asyncio.Event = field(default_factory=asyncio.Event)
-    waiters: int = 0
-
-
-class LeaderNotReady(Exception):
-    """An operation raises this if it has done nothing and should be retried shortly."""
-
-
-class DeletedInDoubt(RequestRefused):
-    """The topic was deleted, but an earlier attempt of the change may have taken effect."""
 
 
 class PartitionRouter:
@@ -119,6 +81,8 @@ class PartitionRouter:
         self.attention = replicas.attention
         self.instances = Instances(cluster, catalog, replicas)
         self._leaderships = Leaderships(cluster, catalog)
+        self._epoch_waits = EpochWaits(catalog)
+        self.runner = OperationRunner(cluster, catalog, replicas, self.instances, self.led_here)
         # Services reach these methods through the router.
         self.is_deleted = catalog.is_group_deleted
         self.led = replicas.led
@@ -126,12 +90,10 @@ class PartitionRouter:
         self.leadership = self._leaderships.of
         self.watch_leaders = self._leaderships.watch
         self.lost = self._leaderships.forget
-        self._epoch_waits: dict[int, _EpochWait] = {}  # by topic number
-        self._guards: list[tuple[tuple[str, ...], Callable[[LocalReplica], None]]] = []
-        self.watch_edits(lambda: self._end_epoch_waits(list(self._epoch_waits)))
-        self.watch_catalog(self._end_shared_epoch_waits)
+        self.watch_edits(self._epoch_waits.check_all_topics)
+        self.watch_catalog(self._epoch_waits.check_shared_topics)
 
-    # Topics
+    # --- topics ----------------------------------------------------------------------------------
 
     async def topic(self, name: str, topic_id: str | None, deadline: Deadline) -> Topic:
         """Returns a topic. Raises RequestRefused BAD_NAME, TOPIC_NOT_FOUND or TOPIC_REPLACED."""
@@ -171,17 +133,10 @@ class PartitionRouter:
         while (current := self.catalog.topic(topic.number)) is not None:
             if current.partition_epoch > topic.partition_epoch:
                 return current
-            wait = self._epoch_waits.setdefault(topic.number, _EpochWait(current.partition_epoch))
-            wait.waiters += 1
             try:
-                async with asyncio.timeout_at(None if deadline is None else deadline.at):
-                    await wait.changed.wait()
+                await self._epoch_waits.change(current, deadline)
             except TimeoutError:
                 raise growth_unfinished(topic) from None
-            finally:
-                wait.waiters -= 1
-                if not wait.waiters and not wait.changed.is_set():
-                    del self._epoch_waits[topic.number]
         raise topic_deleted()
 
     async def growths(self, topic: Topic) -> AsyncIterator[tuple[Topic, range]]:
@@ -209,7 +164,7 @@ class PartitionRouter:
         self._cluster.on_change(lambda _changes: changed())
 
     def watch_edits(self, changed: Callable[[], None]) -> None:
-        """Works like `watch_catalog`, but leaves out the changes of nothing but shared topics."""
+        """Works like `watch_catalog`, but ignores changes that affect only shared topics."""
         self._watch_value(lambda: self.catalog.edits, 0, changed)
 
     def watch_read_only(self, changed: Callable[[], None]) -> None:
@@ -221,23 +176,12 @@ class PartitionRouter:
     ) -> None:
         def compare() -> None:
             nonlocal seen
-            if seen != (value := read()):
+            value = read()
+            if value != seen:
                 seen = value
                 changed()
 
         self.watch_catalog(compare)
-
-    def _end_shared_epoch_waits(self) -> None:
-        if waits := self._epoch_waits:
-            numbers = {topic.number: None for topic in self.catalog.changed_shared.values()}
-            self._end_epoch_waits([number for number in numbers if number in waits])
-
-    def _end_epoch_waits(self, numbers: Iterable[int]) -> None:
-        for number in numbers:
-            wait, topic = self._epoch_waits[number], self.catalog.topic(number)
-            if topic is None or topic.partition_epoch != wait.epoch:
-                del self._epoch_waits[number]
-                wait.changed.set()
 
     async def is_producer_id(self, producer_id: int, deadline: Deadline) -> bool:
         """Returns whether the controller has allocated the id. Raises RequestRefused NO_LEADER."""
@@ -261,11 +205,14 @@ class PartitionRouter:
             raise no_partition(topic, partition)
         return topic.group_ids[partition]
 
-    # Leaders
+    # --- leaders ---------------------------------------------------------------------------------
 
     def led_here(self, group_id: int, *, loads: bool = True) -> LocalReplica | None:
-        """Returns the local replica if it is the leader and ready to serve. Without `loads`, an
-        instance is returned only if it is loaded, and this does not count as its use."""
+        """Returns the local replica if it is the leader and ready to serve.
+
+        The partition of a shared topic is loaded on demand. With `loads=False`, it is returned only
+        if it is already in memory, and the call does not delay its unloading.
+        """
         if loads and (host := self.instances.host(group_id)) is not None:
             local = self.instances.get(group_id) if host.store.leader_term else None
         else:
@@ -312,22 +259,20 @@ class PartitionRouter:
 
     def leader(self, group_id: int) -> pb.Leader | None:
         """Describes the leader for clients. Returns None while no leader is known."""
-        return self.as_told(self.leadership(group_id))
+        return self.describe_leader(self.leadership(group_id))
 
-    def as_told(self, known: Leadership | None) -> pb.Leader | None:
-        if known is None:
+    def describe_leader(self, leadership: Leadership | None) -> pb.Leader | None:
+        """Converts a leadership to the form in which clients receive it."""
+        if leadership is None:
             return None
-        return pb.Leader(
-            node_id=self.catalog.machine_of(known[0]),
-            worker=worker_of(self.catalog, known[0]),
-            client_endpoint=self.endpoint(known[0]),
-            leader_epoch=known[1],
-        )
-
-    def endpoint(self, node_id: int) -> str:
-        """Returns the client endpoint of a node, or an empty string if it is unknown."""
+        node_id, term = leadership
         member = self.catalog.member(node_id)
-        return "" if member is None else member.advertised
+        return pb.Leader(
+            node_id=self.catalog.machine_of(node_id),
+            worker=worker_of(self.catalog, node_id),
+            client_endpoint="" if member is None else member.advertised,
+            leader_epoch=term,
+        )
 
     async def hold(
         self, group_id: int, deadline: Deadline, *, not_this: Leadership | None = None
@@ -352,7 +297,27 @@ class PartitionRouter:
         self._cluster.watch_leaders(changed)
         self.instances.led_watchers.append(changed)
 
-    # Operations
+    def reaches_leader(self, group_id: int) -> bool:
+        """Returns whether the partition's leader is known and this node is in contact with it."""
+        leadership = self.leadership(group_id)
+        return leadership is not None and self.reaches(leadership[0])
+
+    def reaches(self, node_id: int) -> bool:
+        """Returns whether a node is alive and connected. A broken connection reveals a killed node
+        sooner than missing heartbeats do."""
+        if node_id == self.node_id:
+            return True
+        return self._cluster.is_alive(node_id) and self._cluster.trouble(node_id) is None
+
+    def is_leaderless(self, group_id: int) -> bool:
+        """Returns whether this node knows no leader of the group."""
+        return self.leadership(group_id) is None
+
+    def lacks_leader(self, topic: Topic, partition: int) -> bool:
+        """Returns whether the partition exists and has no known leader."""
+        return any(map(self.is_leaderless, topic.group_ids[partition : partition + 1]))
+
+    # --- sending operations ----------------------------------------------------------------------
 
     def offer(
         self,
@@ -372,25 +337,8 @@ class PartitionRouter:
         request, response = _message_types(getattr(function, "__func__", function))
         unary = method(path, Kind.UNARY, request, response)
         operation = PartitionOperation(unary, run, changes, relays, edits_request, run_parked)
-
-        async def serve(asked: wire.OperationRequest) -> wire.OperationResponse:
-            group_id, decoded = asked.group_id, operation.method.decode_request(asked.request)
-            if asked.relay and self.reaches_leader(group_id):
-                deadline = Deadline(_ATTEMPT_S_MAX)
-                node_id, _ = await self.hold(group_id, deadline)
-                answer = await self._ask_once(node_id, group_id, operation, decoded, deadline)
-            else:
-                answer = await self._serve_locally(group_id, operation, decoded)
-            if isinstance(answer, wire.OperationResponse):
-                return answer
-            return wire.OperationResponse(response=operation.method.encode_response(answer))
-
-        self._cluster.calls.serve(_peer_method(path), serve)
+        self._cluster.calls.serve(_peer_method(path), partial(self._serve_peer, operation))
         return operation
-
-    def guard(self, prefixes: tuple[str, ...], check: Callable[[LocalReplica], None]) -> None:
-        """Runs `check` before the operations with such paths. It may raise what they may."""
-        self._guards.append((prefixes, check))
 
     async def ask(
         self,
@@ -404,11 +352,14 @@ class PartitionRouter:
         """Returns the leader's response. Raises RequestRefused with the leader's refusal, with
         NO_LEADER, or with OUTCOME_UNKNOWN if an operation that `changes` may have taken effect.
         With `keeps_doubt`, a refusal has no known outcome after an unanswered attempt."""
-        trouble, in_doubt = "the partition has no leader", False
+        last_failure = "the partition has no leader"
+        in_doubt = False  # An attempt may have taken effect without a response.
         attempts = 0
         while deadline.left_s() > 0:
             try:
-                node_id, leadership = await self._route(group_id, operation, deadline, attempts)
+                node_id, leadership = await self._choose_node(
+                    group_id, operation, deadline, attempts
+                )
             except RequestRefused as refused:
                 if refused.reason == "NO_LEADER":
                     break
@@ -424,58 +375,30 @@ class PartitionRouter:
                 if error.code == "UNIMPLEMENTED":
                     raise not_enabled(operation.method.path) from error
                 role = "leads" if leadership else "relays"
-                trouble, in_doubt = f"node {node_id} {role}, but: {error}", True
+                last_failure = f"node {node_id} {role}, but: {error}"
+                in_doubt = True
                 await asyncio.sleep(min(_RETRY_S, deadline.left_s()))
                 continue
             if not isinstance(answer, wire.OperationResponse):
                 return answer
             match answer.WhichOneof("outcome"):
                 case "response":
-                    if len(encoded := answer.response) >= LARGE_BYTES:
-                        await asyncio.sleep(0)
+                    encoded = answer.response
+                    if len(encoded) >= LARGE_BYTES:
+                        await asyncio.sleep(0)  # Decoding gets its own iteration of the loop.
                     return operation.method.decode_response(encoded)
                 case "error":
                     if in_doubt and keeps_doubt:
                         answer.error.outcome_known = False
                     raise RequestRefused.from_error(answer.error)
-            trouble = answer.retry.message
+            last_failure = answer.retry.message
             in_doubt |= answer.retry.reason == wire.RETRY_REASON_IN_DOUBT
             if leadership and answer.retry.reason == wire.RETRY_REASON_NOT_LEADER:
                 self.lost(group_id, leadership)
             await asyncio.sleep(min(_RETRY_S, deadline.left_s()))
         if in_doubt and operation.changes:
-            raise RequestRefused("OUTCOME_UNKNOWN", trouble, retriable=True)
-        raise RequestRefused("NO_LEADER", trouble)
-
-    async def _route(
-        self, group_id: int, operation: PartitionOperation[Q, R], deadline: Deadline, attempts: int
-    ) -> tuple[int, Leadership | None]:
-        """Returns the node to ask, and its leadership unless it only relays. Raises as `hold`."""
-        if operation.relays and not self.reaches_leader(group_id):
-            if attempts:  # usually an election is under way, and no node knows a leader
-                with suppress(RequestRefused):
-                    await self.hold(group_id, Deadline(min(_RELAY_RETRY_S, deadline.left_s())))
-            relays = [
-                member.node_id
-                for member in self.catalog.members()
-                if member.node_id != self.node_id and self.reaches(member.node_id)
-            ]
-            is_useful = deadline.left_s() > _RELAY_RETRY_S and not self.is_deleted(group_id)
-            if relays and is_useful and not self.reaches_leader(group_id):
-                return relays[attempts % len(relays)], None
-        leadership = await self.hold(group_id, deadline)
-        return leadership[0], leadership
-
-    def reaches_leader(self, group_id: int) -> bool:
-        """Returns whether the partition's leader is known and this node is in contact with it."""
-        leadership = self.leadership(group_id)
-        return leadership is not None and self.reaches(leadership[0])
-
-    def reaches(self, node_id: int) -> bool:
-        """Also checks the connection, which reveals a killed node sooner than heartbeats do."""
-        if node_id == self.node_id:
-            return True
-        return self._cluster.is_alive(node_id) and self._cluster.trouble(node_id) is None
+            raise RequestRefused("OUTCOME_UNKNOWN", last_failure, retriable=True)
+        raise RequestRefused("NO_LEADER", last_failure)
 
     async def ask_all(
         self,
@@ -491,13 +414,25 @@ class PartitionRouter:
 
         return await ask_all(group_ids, ask, comes_last=self.is_leaderless)
 
-    def is_leaderless(self, group_id: int) -> bool:
-        """Returns whether this node knows no leader of the group."""
-        return self.leadership(group_id) is None
-
-    def lacks_leader(self, topic: Topic, partition: int) -> bool:
-        """Returns whether the partition exists and has no known leader."""
-        return any(map(self.is_leaderless, topic.group_ids[partition : partition + 1]))
+    async def _choose_node(
+        self, group_id: int, operation: PartitionOperation[Q, R], deadline: Deadline, attempts: int
+    ) -> tuple[int, Leadership | None]:
+        """Returns the leader's node and its leadership, or a node that can relay the request and
+        None. Raises the errors of `hold`."""
+        if operation.relays and not self.reaches_leader(group_id):
+            if attempts:  # usually an election is under way, and no node knows a leader
+                with suppress(RequestRefused):
+                    await self.hold(group_id, Deadline(min(_RELAY_RETRY_S, deadline.left_s())))
+            relays = [
+                member.node_id
+                for member in self.catalog.members()
+                if member.node_id != self.node_id and self.reaches(member.node_id)
+            ]
+            is_useful = deadline.left_s() > _RELAY_RETRY_S and not self.is_deleted(group_id)
+            if relays and is_useful and not self.reaches_leader(group_id):
+                return relays[attempts % len(relays)], None
+        leadership = await self.hold(group_id, deadline)
+        return leadership[0], leadership
 
     async def _ask_once(
         self,
@@ -509,14 +444,15 @@ class PartitionRouter:
         *,
         relay: bool = False,
     ) -> R | wire.OperationResponse:
-        """Returns the response itself if the operation has succeeded on this node."""
+        """Makes one attempt. Returns the operation's own response if it has succeeded on this node,
+        and an OperationResponse in all other cases. Raises PeerError."""
         timeout_s = min(deadline.left_s(), _ATTEMPT_S_MAX)
         if node_id == self._cluster.node_id:
             try:
                 async with asyncio.timeout(timeout_s):
-                    return await self._serve_locally(group_id, operation, request)
+                    return await self.runner.run(group_id, operation, request)
             except TimeoutError:
-                return _retry_response(
+                return retry_response(
                     wire.RETRY_REASON_IN_DOUBT, "the leader did not answer in time"
                 )
         body = operation.method.encode_request(request)
@@ -527,94 +463,29 @@ class PartitionRouter:
             timeout_s=timeout_s,
         )
 
-    async def _serve_locally(
-        self, group_id: int, operation: PartitionOperation[Q, R], request: Q
-    ) -> R | wire.OperationResponse:
-        try:
-            if group_id >= FIRST_INSTANCE_ID and group_id not in self._replicas.instances:
-                response = await self._serve_unloaded(group_id, operation, request)
-                if response is not None:
-                    return response
-            if (local := self.led_here(group_id)) is None:
-                if (host := self.instances.host(group_id)) and host.store.leader_term:
-                    raise LeaderNotReady("the partition is not ready")
-                raise NotLeader(f"node {self.node_id} does not lead")
-            if not local.store.machine.applied_index and (opening := local.opening) is not None:
-                await asyncio.wait([opening])
-                return await self._serve_locally(group_id, operation, request)
-            for prefixes, check in self._guards:
-                if operation.method.path.startswith(prefixes):
-                    check(local)
-            with local.group if isinstance(local.group, InstanceGroup) else _NO_USE:
-                return await self._run_with_repair(local, operation, request)
-        except NotLeader as error:
-            return _retry_response(wire.RETRY_REASON_NOT_LEADER, str(error))
-        except (Transferring, ProposalLost, LeaderNotReady) as error:
-            return _retry_response(wire.RETRY_REASON_BUSY, str(error))
-        except ProposalOutcomeUnknown as error:
-            return _retry_response(wire.RETRY_REASON_IN_DOUBT, str(error))
-        except Exception as error:  # It becomes the response, and `refused_of` logs any bug.
-            return wire.OperationResponse(error=refused_of(error).error)
+    async def _serve_peer(
+        self, operation: PartitionOperation[Q, R], asked: wire.OperationRequest
+    ) -> wire.OperationResponse:
+        """Runs an attempt that another node has sent, or relays it to the leader."""
+        group_id = asked.group_id
+        request = operation.method.decode_request(asked.request)
+        if asked.relay and self.reaches_leader(group_id):
+            deadline = Deadline(_ATTEMPT_S_MAX)
+            node_id, _ = await self.hold(group_id, deadline)
+            answer = await self._ask_once(node_id, group_id, operation, request, deadline)
+        else:
+            answer = await self.runner.run(group_id, operation, request)
+        if isinstance(answer, wire.OperationResponse):
+            return answer
+        return wire.OperationResponse(response=operation.method.encode_response(answer))
 
-    async def _serve_unloaded(
-        self, group_id: int, operation: PartitionOperation[Q, R], request: Q
-    ) -> R | None:
-        """Returns None unless the operation has succeeded without loading the instance."""
-        host = self.instances.host(group_id)
-        if host is None or not host.store.leader_term:
-            return None
-        number = topic_of_instance(group_id)
-        # The caller may have learned of a new topic just before this node.
-        if self.catalog.numbers.next_topic <= number:
-            with suppress(RequestRefused):
-                await self._refresh(Deadline(_REFRESH_TIMEOUT_S), "the topic")
-        if operation.run_parked is None:
-            return None
-        assert isinstance(host.store, SharedStore)
-        with suppress(CorruptRow, Throttled):  # The loaded instance handles both.
-            if (topic := self.parked_topic(host, number)) is not None:
-                self.instances.open(host, [topic])
-            if (opening := host.store.openings.get(number)) is not None:
-                await asyncio.wait([opening])
-                topic = self.parked_topic(host, number) if host.store.exists(number) else None
-            if topic is not None and number not in host.store.proposed:
-                return await operation.run_parked(host, topic, request)
-        return None
-
-    def parked_topic(self, host: LocalReplica, number: int) -> Topic | None:
-        """Returns a writable topic whose instance is parked in a shared group that is led here."""
-        assert isinstance(host.store, SharedStore)
-        if self.catalog.counters.machine_version < features.PARKED_CREATIONS:
-            return None
-        topic = self.catalog.topic(number) if host.store.is_parked(number) else None
-        return topic if topic and topic.is_shared and not self.catalog.is_passive(number) else None
-
-    async def _run_with_repair(
-        self, local: LocalReplica, operation: PartitionOperation[Q, R], request: Q
-    ) -> R:
-        fetcher: Fetcher | None = None
-        while True:
-            given = deepcopy(request) if operation.edits_request else request
-            try:
-                return await operation.run(local, given)
-            except NotCached as miss:
-                if miss.failure is not None:  # The operation has tried to fetch it.
-                    raise
-                fetcher = fetcher or Fetcher(_FETCHED_KEPT_MAX)
-                try:
-                    async with asyncio.timeout(_FETCH_S_MAX):
-                        await fetcher.fetch(miss)
-                except TimeoutError:
-                    raise LeaderNotReady("the leader waits for the remote store") from None
-            except (CorruptEntry, CorruptRow) as error:
-                if not await self.repair(local, error):
-                    raise
+    # --- preconditions of operations -------------------------------------------------------------
 
     async def ensure_cluster_version(self, version: int) -> None:
         """Waits until the catalog has activated `version`, which the partitions then soon do too.
         Raises RequestRefused FEATURE_NOT_ENABLED or NO_LEADER."""
         if self.catalog.counters.machine_version < version:
-            await self._raise_cluster_version(version)
+            await raise_cluster_version(self._cluster, self.catalog, version)
 
     async def ensure_machine_version(self, local: LocalReplica, version: int) -> None:
         """Waits until a partition that is led here has activated `version`.
@@ -632,26 +503,6 @@ class PartitionRouter:
         if not local.store.leader_term:
             raise NotLeader("leadership was lost meanwhile")
 
-    async def _raise_cluster_version(self, version: int) -> None:
-        """Proposes the version. The controller does so itself as soon as it can, but a request may
-        arrive earlier, and needs the reason if the version cannot be raised."""
-        try:
-            reply = await self._cluster.controller.propose(
-                c.SetCatalogMachineVersion(version=version), timeout_ms=int(_ATTEMPT_S_MAX * 1000)
-            )
-        except ControllerUnavailable as error:
-            raise RequestRefused("NO_LEADER", str(error)) from error
-        # The controller may have activated a higher version meanwhile, and then refuses this one.
-        if isinstance(reply, c.CatalogRefused) and self.catalog.counters.machine_version < version:
-            if reply.reason == c.CatalogReason.NOT_FOUNDED:
-                raise RequestRefused("NO_LEADER", reply.message)
-            raise RequestRefused(
-                "FEATURE_NOT_ENABLED",
-                f"some nodes still run an older version of quorumq: {reply.message}. Upgrade all"
-                " nodes, then try again",
-                feature=f"machine_version_{version}",
-            )
-
     def refuse_if_full(self, local: LocalReplica, *, disk_full: bool) -> None:
         """Raises RequestRefused DISK_FULL if a partition that is led here cannot accept records,
         because this node's disk is full (`disk_full`) or too few replicas have space."""
@@ -663,32 +514,8 @@ class PartitionRouter:
             raise RequestRefused("DISK_FULL", text)
 
     async def repair(self, local: LocalReplica, error: StorageError) -> bool:
-        """Tries to repair corrupt data from another replica, or to fetch remote data. Returns
-        whether it is readable now."""
-        if isinstance(error, NotCached):
-            with suppress(NotCached):
-                await error.fetch()
-                return True
-            return False
-        if is_table_damage(error) and len(local.group.configuration.members()) == 1:
-            self._cluster.platform.failed(LostDurableData(str(error)))  # The node salvages it.
-        if isinstance(local.store, InstanceStore):
-            return await self._repair_instance(local, local.store, error)
-        if isinstance(error, DamagedDescriptor):
-            return await self._cluster.repair_pages(local.raft, error.begin, error.end)
-        return await self._cluster.repair(local.raft, error)
-
-    async def _repair_instance(
-        self, local: LocalReplica, store: InstanceStore, error: StorageError
-    ) -> bool:
-        for part in store.damaged_parts(error):
-            if isinstance(part, StorageError):
-                is_repaired = await self._cluster.repair(local.raft, part)
-            else:
-                is_repaired = await self._cluster.repair_pages(local.raft, *part)
-            if is_repaired:
-                return True
-        return False
+        """Repairs or fetches the data that a read has failed on. Returns whether it succeeded."""
+        return await repair_replica(self._cluster, local, error)
 
 
 def require_topic(catalog: TopicCatalog, full: str, topic_id: str | None) -> Topic:
@@ -725,28 +552,6 @@ def _message_types(function: Callable[..., Any]) -> tuple[Any, Any]:
 @cache
 def _peer_method(path: str) -> PeerMethod[wire.OperationRequest, wire.OperationResponse]:
     return peer_method(path, wire.OperationRequest, wire.OperationResponse)
-
-
-def _retry_response(reason: wire.RetryReason, message: str) -> wire.OperationResponse:
-    return wire.OperationResponse(retry=wire.Retry(reason=reason, message=message))
-
-
-async def propose(local: LocalReplica, command: commands.Command) -> commands.Reply:
-    """Proposes a command and returns the state machine's reply. Raises RequestRefused if the
-    machine refuses it, or NotLeader, Transferring, Throttled, ProposalLost or
-    ProposalOutcomeUnknown.
-    """
-    local.raft.propose_deferred()  # The command must not overtake earlier acknowledgements.
-    data = codec.encode(command)
-    # Other commands are decoded, so that the leader applies exactly what its followers do.
-    decoded = command if isinstance(command, _OPAQUE_COMMANDS) else None
-    reply = await local.group.propose(data, decoded, expected_term=local.group.term)
-    if isinstance(reply, commands.CommandRefused):
-        raise of_reply(reply)
-    assert isinstance(reply, commands.Reply), f"{reply!r} is not a reply of a partition"
-    if not local.group.applied_index:  # The caller would take the empty state for the result.
-        raise ProposalOutcomeUnknown("the new instance was unloaded, because its term has ended")
-    return reply
 
 
 @lru_cache(maxsize=1024)  # Every batch calls this.

@@ -1,6 +1,7 @@
 """Tests a request for a machine version that races with the controller's own activation."""
 
 from cluster import features
+from node.store.metadata.cluster_version import raise_cluster_version
 from tests.simulation.api.adapters import with_api
 
 
@@ -10,5 +11,5 @@ async def test_a_request_for_a_version_succeeds_if_a_higher_one_came_first(clust
     await cluster.until(
         lambda: broker.catalog.counters.machine_version == features.MACHINE_VERSION, "version"
     )
-    await broker.router._raise_cluster_version(features.ROUTING)
+    await raise_cluster_version(broker.cluster, broker.catalog, features.ROUTING)
     assert broker.catalog.counters.machine_version == features.MACHINE_VERSION

@@ -1,0 +1,152 @@
+"""Runs one attempt of a partition operation on the node that is believed to lead the partition."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from copy import deepcopy
+from dataclasses import dataclass
+
+from cluster import features
+from cluster.api import (
+    Cluster,
+    ControllerUnavailable,
+    NotLeader,
+    ProposalLost,
+    ProposalOutcomeUnknown,
+    Throttled,
+    Transferring,
+)
+from cluster.interfaces import CorruptEntry, CorruptRow
+from node.base.rpc.errors import refused_of
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.instances import Instances
+from node.store.metadata.partition_operations import LeaderNotReady, PartitionOperation
+from node.store.metadata.shared.model import FIRST_INSTANCE_ID, topic_of_instance
+from node.store.metadata.topics.model import Topic
+from node.store.replica.fetching import Fetcher
+from node.store.replica.instance_group import InstanceGroup
+from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.repair import repair_replica
+from node.store.replica.shared_store import SharedStore
+from node.store.tiering.errors import NotCached
+from node.v1 import forward_pb2 as wire
+from quorumq.channel import Q, R
+
+_REFRESH_TIMEOUT_MS = 1_000
+_FETCH_S_MAX = 2.5  # An attempt then ends with the reason, while the fetch goes on.
+_FETCHED_KEPT_MAX = 64  # so that an operation that begins again after each miss advances
+
+_ALWAYS_LOADED = nullcontext()
+
+
+@dataclass(eq=False, repr=False)
+class OperationRunner:
+    """Finds the local leader, runs the operation there, and tells the caller whether to retry."""
+
+    _cluster: Cluster
+    _catalog: TopicCatalog
+    _replicas: LocalReplicas
+    _instances: Instances
+    _led_here: Callable[[int], LocalReplica | None]
+
+    def __post_init__(self) -> None:
+        self._guards: list[tuple[tuple[str, ...], Callable[[LocalReplica], None]]] = []
+
+    def guard(self, prefixes: tuple[str, ...], check: Callable[[LocalReplica], None]) -> None:
+        """Registers a check that precedes each operation whose path has one of the prefixes. It may
+        raise the same errors as an operation."""
+        self._guards.append((prefixes, check))
+
+    async def run(
+        self, group_id: int, operation: PartitionOperation[Q, R], request: Q
+    ) -> R | wire.OperationResponse:
+        """Returns the operation's response, or an OperationResponse with an error or a retry."""
+        try:
+            if group_id >= FIRST_INSTANCE_ID and group_id not in self._replicas.instances:
+                response = await self._run_parked(group_id, operation, request)
+                if response is not None:
+                    return response
+            local = self._led_here(group_id)
+            if local is None:
+                host = self._instances.host(group_id)
+                if host and host.store.leader_term:
+                    raise LeaderNotReady("the partition is not ready")
+                raise NotLeader(f"node {self._cluster.node_id} does not lead")
+            if not local.store.machine.applied_index and (opening := local.opening) is not None:
+                await asyncio.wait([opening])
+                return await self.run(group_id, operation, request)
+            for prefixes, check in self._guards:
+                if operation.method.path.startswith(prefixes):
+                    check(local)
+            kept_loaded = local.group if isinstance(local.group, InstanceGroup) else _ALWAYS_LOADED
+            with kept_loaded:
+                return await self._run_with_repair(local, operation, request)
+        except NotLeader as error:
+            return retry_response(wire.RETRY_REASON_NOT_LEADER, str(error))
+        except (Transferring, ProposalLost, LeaderNotReady) as error:
+            return retry_response(wire.RETRY_REASON_BUSY, str(error))
+        except ProposalOutcomeUnknown as error:
+            return retry_response(wire.RETRY_REASON_IN_DOUBT, str(error))
+        except Exception as error:  # It becomes the response, and `refused_of` logs any bug.
+            return wire.OperationResponse(error=refused_of(error).error)
+
+    async def _run_parked(
+        self, group_id: int, operation: PartitionOperation[Q, R], request: Q
+    ) -> R | None:
+        """Returns None unless the operation has succeeded without loading the instance."""
+        host = self._instances.host(group_id)
+        if host is None or not host.store.leader_term:
+            return None
+        number = topic_of_instance(group_id)
+        # The caller may have learned of a new topic just before this node.
+        if self._catalog.numbers.next_topic <= number:
+            with suppress(ControllerUnavailable):
+                await self._cluster.controller.refresh(timeout_ms=_REFRESH_TIMEOUT_MS)
+        if operation.run_parked is None:
+            return None
+        assert isinstance(host.store, SharedStore)
+        with suppress(CorruptRow, Throttled):  # The loaded instance handles both.
+            if (topic := self.parked_topic(host, number)) is not None:
+                self._instances.open(host, [topic])
+            if (opening := host.store.openings.get(number)) is not None:
+                await asyncio.wait([opening])
+                topic = self.parked_topic(host, number) if host.store.exists(number) else None
+            if topic is not None and number not in host.store.proposed:
+                return await operation.run_parked(host, topic, request)
+        return None
+
+    def parked_topic(self, host: LocalReplica, number: int) -> Topic | None:
+        """Returns a writable topic whose instance is parked in a shared group that is led here."""
+        assert isinstance(host.store, SharedStore)
+        if self._catalog.counters.machine_version < features.PARKED_CREATIONS:
+            return None
+        topic = self._catalog.topic(number) if host.store.is_parked(number) else None
+        return topic if topic and topic.is_shared and not self._catalog.is_passive(number) else None
+
+    async def _run_with_repair(
+        self, local: LocalReplica, operation: PartitionOperation[Q, R], request: Q
+    ) -> R:
+        """Runs the operation, and starts it again after fetching or repairing unreadable data."""
+        fetcher: Fetcher | None = None
+        while True:
+            given = deepcopy(request) if operation.edits_request else request
+            try:
+                return await operation.run(local, given)
+            except NotCached as miss:
+                if miss.failure is not None:  # The operation has tried to fetch it.
+                    raise
+                fetcher = fetcher or Fetcher(_FETCHED_KEPT_MAX)
+                try:
+                    async with asyncio.timeout(_FETCH_S_MAX):
+                        await fetcher.fetch(miss)
+                except TimeoutError:
+                    raise LeaderNotReady("the leader waits for the remote store") from None
+            except (CorruptEntry, CorruptRow) as error:
+                if not await repair_replica(self._cluster, local, error):
+                    raise
+
+
+def retry_response(reason: wire.RetryReason, message: str) -> wire.OperationResponse:
+    return wire.OperationResponse(retry=wire.Retry(reason=reason, message=message))
