@@ -98,7 +98,7 @@ from node.log.produce.overflow import AppendGate
 from node.log.produce.parked import ParkedAppends
 from node.log.produce.producers import ProducerService
 from node.log.produce.publisher import BatchingPublisher
-from node.log.produce.send_queue import Pace, SendContext
+from node.log.produce.send_context import Pace, SendContext
 from node.log.produce.service import ProduceLimits, ProduceService
 from node.log.produce.unary import UnaryProduce
 from node.log.read.fetch import FetchService
@@ -735,7 +735,7 @@ class Services:
     @property
     def held_requests(self) -> int:
         """Returns the number of batches that wait for a leader or for capacity."""
-        return self._producing.waiting
+        return self._producing.queues.waiting
 
     def start_draining(self) -> None:
         """Asks readers to move to other nodes. All requests are still served."""
@@ -757,7 +757,7 @@ class Services:
             if deadline.left_s():
                 await self._events.flush(within_s=deadline.left_s())
         finally:  # Refusing work reads the catalog, whose storage may have failed.
-            self._producing.halt()
+            self._producing.queues.halt()
             await self._links.close()
             self._consuming.dispatchers.close()
             await self._channels.close()

@@ -179,7 +179,7 @@ class Run:
         """One request is always taken into an empty budget."""
         producing = node.services._producing
         assert producing.inflight_bytes <= self.limits.node_bytes_max + _BATCH_BYTES_MAX
-        for queue in producing._queues.values():
+        for queue in producing.queues._queues.values():
             held = queue.budget.bytes
             assert held <= self.queue_bytes_max + _BATCH_BYTES_MAX, f"a queue holds {held} bytes"
         for session in producing._sessions:
@@ -229,13 +229,13 @@ class Run:
 def _left_of_producing(node: SimNode) -> Iterator[str]:
     assert node.broker is not None
     producing = node.services._producing
-    if producing.inflight_bytes or producing._budget.requests:
-        yield f"{producing._budget.requests} requests in the node's budget"
+    if producing.inflight_bytes or producing.queues.budget.requests:
+        yield f"{producing.queues.budget.requests} requests in the node's budget"
     for session in producing._sessions:
         if session.budget.requests or session.unfinished:
             yield f"{session.budget.requests} requests of a stream"
-    if producing._queues:
-        yield f"{len(producing._queues)} send queues"
+    if producing.queues._queues:
+        yield f"{len(producing.queues._queues)} send queues"
 
 
 def _left_of_groups(node: SimNode, group_ids: tuple[int, ...]) -> Iterator[str]:

@@ -23,7 +23,7 @@ from node.base.records.ingest import HEADERS_MAX
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, check_within
 from node.base.work.steps import Steps
-from node.log.produce.service import no_room
+from node.log.produce.send_queues import no_room
 from node.messaging.routing.arguments import ARGUMENTS_READ_MAX as ARGUMENTS_READ_MAX
 from node.messaging.routing.copies import Failures, RoutedMessage
 from node.messaging.routing.router import Route

@@ -105,12 +105,18 @@ class PublishApi:
             if self._admission.is_enabled:
                 requests = self._paced(requests, ticket)
             send = partial(_send_counted, send, context.client)
-            admit, user = partial(self._admit, ticket), context.restricted_user
+            admit = partial(self._admit, ticket)
+            user = context.restricted_user
             await self._service.produce_stream(requests, send, admit=admit, user=user)
 
     def _admit(self, ticket: Ticket, received: ReceivedProduce) -> Awaitable[None] | None:
-        """Returns the checks that remain, unless the caller has no rights or names to resolve."""
-        context, request = ticket.context, received.request
+        """Checks one request. Raises RequestRefused.
+
+        Checking rights or resolving a namespace may have to wait, so the caller must await the
+        result unless it is None. Other requests are spared the cost of a coroutine.
+        """
+        context = ticket.context
+        request = received.request
         context.client.received_bytes += _size(received)
         if request.producer.sequence_rules:  # To clients, this is an unknown field.
             request.producer.sequence_rules = 0
@@ -120,9 +126,12 @@ class PublishApi:
         return None
 
     async def _authorize(self, ticket: Ticket, received: ReceivedProduce) -> None:
+        """Checks the rights to the topic, the producer and the reply topics, and the namespace's
+        storage quota."""
         await self._admission.authorize(ticket, received.request, *self._rules)
         if ticket.context.authorizer is not None:
-            await self._service.check_size(batch := received.batch or b"", BYTES_LIMIT)
+            batch = received.batch or b""
+            await self._service.resolver.check_size(batch, BYTES_LIMIT)
             with AS_REFUSALS:
                 await self._admission.authorize_replies(ticket, received.request.topic, batch)
         self._usage.check(ticket.context.qualify(received.request.topic))
@@ -130,13 +139,14 @@ class PublishApi:
     async def _paced(
         self, requests: AsyncIterator[ReceivedProduce], ticket: Ticket
     ) -> AsyncIterator[ReceivedProduce]:
-        """Pauses a stream that exceeds its quota. Rejecting a batch instead would make all batches
-        behind it fail their sequence check.
+        """Pauses a stream that exceeds its quota. Rejecting a batch instead would make all later
+        batches fail their sequence check.
 
-        After HOLD_S of pauses the stream ends with THROTTLED, before its client takes the node
-        for hung.
+        After HOLD_S of consecutive pauses the stream ends with THROTTLED, before the client
+        concludes that the node hangs.
         """
-        principal, paused_s = ticket.context.principal, 0.0
+        principal = ticket.context.principal
+        paused_s = 0.0  # since the last request that needed no pause
         read = partial(anext, aiter(requests), None)
         while (received := await ticket.guard(read)) is not None:
             self._quotas.check(principal, Traffic.PRODUCE, wait_s_max=max(0.0, HOLD_S - paused_s))

@@ -1,5 +1,4 @@
-"""The lifecycle of a produced batch of records for one partition, and the limit on pending batches,
-which keeps producers from exhausting the node's memory.
+"""A batch of records on its way to one partition, and its conversion to an Append command.
 
     QUEUED ──► SENT ──► DONE       SENT: an attempt is in flight, proposed locally or forwarded
       ▲─────────┘                  to the leader's node
@@ -9,10 +8,10 @@ A batch goes back to QUEUED when it is certainly not stored, or when storing it 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from enum import IntEnum, auto
+from enum import Enum, IntEnum, auto
+from typing import NamedTuple
 
 from cluster import features
 from node.base.records.compression import COMPRESSED, decompressed
@@ -46,15 +45,25 @@ _NEXT = {
 }
 
 
-@dataclass(slots=True)
-class Checked:
-    """Holds the outcome of a batch's check: an error, the parts that replace it, or neither."""
+class CheckState(Enum):
+    RUNNING = auto()  # It has not yet yielded to the event loop.
+    AWAITED = auto()  # The send queue has paused, and must be resumed at the end.
+    DONE = auto()
 
-    is_done: bool = False
-    is_awaited: bool = False
-    error: pb.Error | None = None
-    places: Sequence[range] = ()
-    parts: Sequence[bytes] = ()
+
+class BatchParts(NamedTuple):
+    """The parts of a batch that cannot be stored by one command."""
+
+    places: Sequence[range]  # the positions of each part's records in the whole batch
+    data: Sequence[bytes]
+
+
+@dataclass(slots=True)
+class PacedCheck:
+    """A validation that may take several iterations of the event loop."""
+
+    state: CheckState = CheckState.RUNNING
+    obstacle: pb.Error | BatchParts | None = None  # None if the batch can be proposed as it is
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -86,7 +95,7 @@ class ProducedBatch:
     ingested: Ingested | None = None  # This is set if the sender has validated the batch.
 
     state: State = State.QUEUED
-    checked: Checked | None = None  # This is set while and after the leader checks it.
+    paced_check: PacedCheck | None = None  # set until the leader has used its result
     append: Append | None = None  # The check builds this command.
     attempt: int = 0  # Replies to earlier attempts are ignored.
     in_doubt: bool = False  # An earlier attempt may have stored the batch.
@@ -97,20 +106,23 @@ class ProducedBatch:
         self.state = state
 
     def check_at_once(self, machine_version: int) -> bool:
-        """Replaces `check` and returns True if the batch is known to be valid, or trivially so, and
-        has no dedup ids."""
+        """Sets `append` without the cost of `check`, if the batch is already validated or has one
+        plain record. Returns False if `check` is needed, as it is for any dedup id."""
         if machine_version < features.PROTOCOLS:
             return False
         settings = settings_of(self.topic)
         ingested = self.ingested or ingest_lone(self.batch, settings.limits)
-        if ingested is None or ingested[1]:
+        if ingested is None:
             return False
-        self._set_append(ingested[0], settings)
+        whole, dedup_ids = ingested
+        if dedup_ids:
+            return False
+        self._set_append(whole, settings)
         return True
 
     def check(self, machine_version: int) -> Steps[list[range]]:
-        """Sets `append` if one command stores the batch. Otherwise returns the places of the parts
-        to divide it into. Raises BatchRefused."""
+        """Validates the batch and sets `append`. If one command cannot store the batch, returns the
+        record positions of each part instead. Raises BatchRefused."""
         allows_protocol_data = machine_version >= features.PROTOCOLS
         if self.ingested is not None and allows_protocol_data:
             whole, ids = self.ingested
@@ -122,16 +134,17 @@ class ProducedBatch:
                 allows_protocol_data=allows_protocol_data,
             )
             self._check_ids(whole, ids)
-        count, is_shared = whole.record_count, machine_version >= features.SHARED_DEDUP
+        count = whole.record_count
+        allows_many_ids = machine_version >= features.SHARED_DEDUP
         if self.transaction is not None:
             if any(ids):  # The id of an aborted record would suppress its retry.
                 text = "records in a transaction cannot have a dedup_id"
                 raise BatchRefused(commands.Reason.BAD_REQUEST, text)
         elif count > 1 and any(ids):
-            step = COMMAND_RECORDS_MAX if is_shared else _DIVIDED_RECORDS_MAX
+            step = COMMAND_RECORDS_MAX if allows_many_ids else _DIVIDED_RECORDS_MAX
             if count > step:
                 return [range(first, min(first + step, count)) for first in range(0, count, step)]
-            if not is_shared:
+            if not allows_many_ids:
                 return list(run_places(ids))
             whole.dedup_ids = tuple(ids)
             if whole.features & COMPRESSED:  # Readers cut the skipped records out.
@@ -144,10 +157,12 @@ class ProducedBatch:
 
     def _set_append(self, whole: Append, settings: TopicSettings) -> None:
         if self.transaction is not None:
-            whole.transaction, whole.commits = self.transaction, self.commits
+            whole.transaction = self.transaction
+            whole.commits = self.commits
         if settings.uses_append_time:
             mark_batch(whole, APPEND_TIMED)
-        whole.producer, whole.expected_next_offset = self.producer, self.expected_next_offset
+        whole.producer = self.producer
+        whole.expected_next_offset = self.expected_next_offset
         self.append = whole
 
     def is_repeatable(self) -> bool:
@@ -192,53 +207,3 @@ class ProducedBatch:
                 request.producer.transaction = codec.encode_transaction(self.transaction)
                 request.producer.commits_transaction = self.commits
         return request
-
-
-# During a memory alarm, the publishers of a partition wait while it has this much unconfirmed.
-# A smaller limit for the whole node would let one partition without a leader block all others.
-ALARMED_BYTES_MAX = 64 << 10
-
-
-class Budget:
-    """Limits bytes and requests. A request of any size fits into an empty budget."""
-
-    def __init__(self, *, bytes_max: int, requests_max: int = 1 << 30) -> None:
-        self.bytes_max = bytes_max
-        self.requests_max = requests_max
-        self.bytes = 0
-        self.requests = 0
-        self._waiting: list[asyncio.Future[None]] = []
-
-    def fits(self, size: int) -> bool:
-        if not self.requests:
-            return True
-        return self.bytes + size <= self.bytes_max and self.requests < self.requests_max
-
-    def take(self, size: int) -> None:
-        self.bytes += size
-        self.requests += 1
-
-    def add(self, size: int) -> None:
-        """Charges more bytes to an accepted request, even if that exceeds the budget."""
-        self.bytes += size
-
-    def give(self, size: int) -> None:
-        self.bytes -= size
-        self.requests -= 1
-        assert self.bytes >= 0, f"{size} bytes given back, {self.bytes} are left"
-        if self._waiting:
-            waiting, self._waiting = self._waiting, []
-            for waiter in waiting:
-                if not waiter.done():
-                    waiter.set_result(None)
-
-    async def empty(self) -> None:
-        """Waits until all requests have been released."""
-        while self.requests:
-            await self.given()
-
-    async def given(self) -> None:
-        """Waits until the next request is released."""
-        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.append(waiter)
-        await waiter

@@ -28,7 +28,8 @@ from node.base.records.ingest import (
 )
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.work.steps import Steps, in_turns
-from node.log.produce.batch import Budget, ProducedBatch
+from node.log.produce.batch import ProducedBatch
+from node.log.produce.budget import Budget
 from node.log.produce.fan_out_window import FanOutWindow, WindowPlace
 from node.log.produce.identity_retry import final_refusal, is_identity_lost
 from node.log.produce.overflow import Overflow, overflow_of
@@ -38,7 +39,8 @@ from node.log.produce.publications import (
     PendingRecord,
     PublishedRecord,
 )
-from node.log.produce.service import ProduceService, draining
+from node.log.produce.send_queues import draining
+from node.log.produce.service import ProduceService
 from node.partition.commands import ProducerSequence
 from node.store.metadata.partition_router import topic_deleted
 from node.store.metadata.topics.model import Topic
@@ -187,7 +189,7 @@ class PartitionBatcher:
     def end_withdrawn(self) -> None:
         """Stops repeating the current batch if all its records have been withdrawn."""
         if self._offered is not None and self._offered[0].is_withdrawn:
-            self._node.produce.expire(self._offered[1])
+            self._node.produce.queues.expire(self._offered[1])
 
     def flush(self) -> None:
         """Sends the waiting records now, unless they have to wait for an earlier batch."""
@@ -359,7 +361,7 @@ class PartitionBatcher:
             answer_by=shipment.answer_by,
         )
         self._is_sending, self._offered = True, (shipment, batch)
-        is_taken = self._node.produce.offer(batch)
+        is_taken = self._node.produce.queues.offer(batch)
         self._is_sending = False
         if is_taken:
             shipment.ingested = None
@@ -368,7 +370,7 @@ class PartitionBatcher:
         else:
             self._offered = None
             # The publisher has accepted these records, and some of its callers cannot retry.
-            self._send_after(partial(self._node.produce.room_for, batch), shipment)
+            self._send_after(partial(self._node.produce.queues.room_for, batch), shipment)
 
     def _send_after(self, work: Callable[[], Awaitable[None]], shipment: _Shipment) -> None:
         def ended(task: asyncio.Task[RequestRefused | None]) -> None:

@@ -22,7 +22,7 @@ from node.base.rpc.errors import bad_request, of_reply
 from node.base.work.runners import PacedItems
 from node.base.work.steps import in_turns
 from node.log.produce.batch import ProducedBatch
-from node.log.produce.send_queue import SendContext
+from node.log.produce.send_context import SendContext
 from node.partition.commands import (
     Append,
     Appended,

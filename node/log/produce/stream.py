@@ -8,10 +8,12 @@ from collections import deque
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Send
 from node.base.rpc.errors import RequestRefused, reason_of
-from node.log.produce.batch import Budget, ProducedBatch
+from node.log.produce.batch import ProducedBatch
+from node.log.produce.budget import Budget
 from node.store.metadata.topics.model import Topic
 from node.v1 import wire_pb2 as wire
 
+_CACHED_TOPICS_MAX = 256
 # These estimate the memory of a response and of each result in it. A compressed request of 70 bytes
 # can hold 100,000 records, whose results take 7 MB.
 ANSWER_BYTES = 512
@@ -37,6 +39,30 @@ class StreamRequest:
         self.is_first = True
 
 
+class TopicCache:
+    """The topics that a stream's requests have resolved to, in one version of the catalog.
+
+    The producer id is part of the key, because resolving a request also validates that id.
+    """
+
+    def __init__(self) -> None:
+        self._topics: dict[tuple[str, str, int], Topic] = {}
+        self._catalog_version = 0
+
+    def get(self, request: wire.ProduceRequest, catalog_version: int) -> Topic | None:
+        """Returns the topic if it is cached and has the request's partition."""
+        if catalog_version != self._catalog_version:
+            return None
+        topic = self._topics.get((request.topic, request.topic_id, request.producer.producer_id))
+        return topic if topic is not None and request.partition < topic.partitions else None
+
+    def add(self, request: wire.ProduceRequest, catalog_version: int, topic: Topic) -> None:
+        if catalog_version != self._catalog_version or len(self._topics) > _CACHED_TOPICS_MAX:
+            self._topics.clear()
+            self._catalog_version = catalog_version
+        self._topics[request.topic, request.topic_id, request.producer.producer_id] = topic
+
+
 class ProduceSession:
     """Holds the state of one stream. `budget` counts each request until its response is written, so
     a client that reads no responses is blocked. `counters` counts the errors in responses."""
@@ -45,9 +71,7 @@ class ProduceSession:
         self.budget = Budget(bytes_max=bytes_max, requests_max=requests_max)
         self.reader: asyncio.Task[None] | None = None
         self.refusal: RequestRefused | None = None  # the reason why reading has stopped
-        # These are the topics that requests have named in this version of the catalog.
-        self.topics: dict[tuple[str, str, int], Topic] = {}
-        self.catalog_version = 0
+        self.topics = TopicCache()
         self.unfinished: dict[StreamRequest, None] = {}
         self._counters = counters
         self._last: dict[int, StreamRequest] = {}  # unanswered, by partition's group

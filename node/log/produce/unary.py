@@ -17,7 +17,8 @@ from node.base.rpc.produce_request import ReceivedProduce
 from node.log.produce.overflow import overflow_of
 from node.log.produce.publications import RECORD_OVERHEAD_BYTES, PublishedRecord
 from node.log.produce.publisher import BatchingPublisher
-from node.log.produce.service import ProduceService, check_request
+from node.log.produce.requests import check_request
+from node.log.produce.service import ProduceService
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.v1 import wire_pb2 as wire
@@ -121,7 +122,7 @@ class UnaryProduce:
         is_routed = not request.HasField("partition")
         if self._router.leadership(group_id) is None:
             return None
-        if not self._service.has_room(group_id, len(encoded)):
+        if not self._service.queues.has_room(group_id, len(encoded)):
             return None
         try:
             publication = self._publisher.submit_anonymous(

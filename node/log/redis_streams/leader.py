@@ -20,7 +20,7 @@ from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import of_reply
 from node.base.work.steps import reporting
-from node.log.produce.send_queue import SendContext
+from node.log.produce.send_context import SendContext
 from node.log.read.held_back import (
     TRANSACTION_WAIT_S,
     await_transactions,

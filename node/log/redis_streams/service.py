@@ -29,8 +29,8 @@ from node.base.records.ingest import BatchLimits
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.log.events.service import EventLog
-from node.log.produce.batch import Budget
-from node.log.produce.service import draining, no_room
+from node.log.produce.budget import Budget
+from node.log.produce.send_queues import draining, no_room
 from node.log.redis_streams.batch import EntryBatch, IdOrFailure, NewEntry, added_of, pause_if_large
 from node.log.redis_streams.expiry import StreamExpiry
 from node.log.redis_streams.leader import RedisStreamLeader

@@ -23,7 +23,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import NotQuick
 from node.log.produce.fan_out_window import is_wide
-from node.log.produce.service import draining, no_room
+from node.log.produce.send_queues import draining, no_room
 from node.messaging.live.model import LiveMessage, SpaceKind
 from node.messaging.live.service import LiveFanOut
 from node.messaging.mqtt.message import MqttMessage, live_space, record_of

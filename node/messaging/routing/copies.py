@@ -29,7 +29,7 @@ from node.log.produce.fan_out_window import is_wide
 from node.log.produce.group_batcher import GroupCopies, Lane
 from node.log.produce.publications import RECORD_OVERHEAD_BYTES, Outcome
 from node.log.produce.publisher import BatchingPublisher
-from node.log.produce.service import no_room
+from node.log.produce.send_queues import no_room
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.queues.transient.service import TransientQueues

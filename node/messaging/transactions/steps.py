@@ -24,9 +24,10 @@ from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.rpc.fan_out import ask_all
 from node.log.events.unroutable import UnroutableMessages
-from node.log.produce.batch import Budget
+from node.log.produce.budget import Budget
 from node.log.produce.group_requests import GroupRequests
-from node.log.produce.service import ProduceService, draining, no_room
+from node.log.produce.send_queues import draining, no_room
+from node.log.produce.service import ProduceService
 from node.messaging.routing.copies import RoutedMessage
 from node.messaging.transactions.coordinators import Caller, Coordinators
 from node.messaging.transactions.driver import RunningAttempts

@@ -144,18 +144,18 @@ def test_a_wide_fan_out_keeps_its_window_and_the_order_of_each_queue(monkeypatch
             await channel.declare(name)
             await channel.call(m.QueueBind(queue=name, exchange="amq.fanout"))
         producing, widths = cluster.nodes[1].services._producing, []
-        send = producing._send
+        send = producing.queues._send
         append = producing.groups.append
 
         def count_batches(batch):
             send(batch)
-            widths.append(producing._budget.requests)
+            widths.append(producing.queues.budget.requests)
 
         def count_requests(*arguments):
             widths.append(len(cluster.nodes[1].services._publisher.groups._in_flight))
             return append(*arguments)
 
-        monkeypatch.setattr(producing, "_send", count_batches)
+        monkeypatch.setattr(producing.queues, "_send", count_batches)
         monkeypatch.setattr(producing.groups, "append", count_requests)
         channel.publish("", b"first", exchange="amq.fanout")
         assert await confirmed(channel, 1) == [True]

@@ -10,7 +10,7 @@ import pytest
 from node.api.mqtt.client import MqttClient
 from node.delivery.queue.leader.dispatcher import Dispatcher
 from node.delivery.queue.leader.queue_leader import QueueLeader
-from node.log.produce import publisher
+from node.log.produce import batcher_table
 from node.messaging.live.model import LiveSubscription
 from node.messaging.mqtt.owners.lease import Claim
 from node.messaging.mqtt.sessions.session import PersistentSession
@@ -33,9 +33,9 @@ CACHED = 8  # No cache may have more of them.
 
 @pytest.fixture(autouse=True)
 def small_caches(monkeypatch):
-    monkeypatch.setattr(publisher, "_BATCHERS_PRUNED_MIN", 2)
-    monkeypatch.setattr(publisher, "IDLE_BATCHERS_MAX", 1)
-    monkeypatch.setattr(publisher, "IDENTITIES_MAX", 2)
+    monkeypatch.setattr(batcher_table, "_BATCHERS_PRUNED_MIN", 2)
+    monkeypatch.setattr(batcher_table, "IDLE_BATCHERS_MAX", 1)
+    monkeypatch.setattr(batcher_table, "IDENTITIES_MAX", 2)
     monkeypatch.setattr(directory, "CACHED_QUEUES_MAX", 2)
     monkeypatch.setattr(router, "CACHED_ITEMS_MAX", 12)
     monkeypatch.setattr(entry_adding, "_WRITERS_MAX", 2)

@@ -21,7 +21,7 @@ from cluster.tasks import TaskGroupClosing
 from node.base.background.timing import RETRY_S, retry
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.log.produce.service import draining
+from node.log.produce.send_queues import draining
 from node.messaging.mqtt.routing.matching import SLICE_QUEUES
 from node.messaging.mqtt.sessions.calls import SessionContext
 from node.messaging.mqtt.sessions.names import SESSION_PREFIX

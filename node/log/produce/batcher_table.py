@@ -1,0 +1,128 @@
+"""Finds the batcher of each published record, and discards the batchers that are not needed.
+
+An idle batcher is kept, because its producer id occupies the partition until it expires, and a new
+batcher would need another. There may be a million shared topics, however. Of those, only the most
+recent keep a batcher, and further ones keep its *identity*: the producer id and next sequence.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from math import inf
+
+from cluster.api import RandomSource
+from node.base.records.groups import ordering_key
+from node.log.produce.batcher import BatcherContext, PartitionBatcher
+from node.log.produce.budget import ALARMED_BYTES_MAX, Budget
+from node.log.produce.group_batcher import GroupBatcher
+from node.log.produce.group_requests import GroupRequests
+from node.log.produce.publications import PublicationTimeouts
+from node.store.metadata.shared.model import FIRST_INSTANCE_ID
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.producer_ids import ProducerIds
+from quorumq.v1.records_pb2 import Record
+
+_BATCHERS_PRUNED_MIN = 64
+IDLE_BATCHERS_MAX = 512  # of shared topics, after a pruning
+IDENTITIES_MAX = 30_000  # of the batchers that were dropped
+
+
+class BatcherTable:
+    """The batchers of a node: up to two for each partition, and `groups` for the shared groups."""
+
+    def __init__(
+        self,
+        context: BatcherContext,
+        producer_ids: ProducerIds,
+        timeouts: PublicationTimeouts,
+        random: RandomSource,
+    ) -> None:
+        self._context = context
+        self._producer_ids = producer_ids
+        self._random = random
+        # The keys are the group id, and whether the batcher has an identity.
+        self._batchers: dict[tuple[int, bool], PartitionBatcher] = {}
+        self._identities: OrderedDict[int, tuple[int, int]] = OrderedDict()  # by group id
+        self._prune_at = _BATCHERS_PRUNED_MIN  # a number of batchers
+        requests = GroupRequests(context.catalog, context.produce.groups, producer_ids)
+        self.groups = GroupBatcher(context, requests, timeouts, self._batchers)
+
+    def __iter__(self) -> Iterator[PartitionBatcher]:
+        return iter(self._batchers.values())
+
+    def of_records(self, topic: Topic, records: Sequence[Record]) -> list[PartitionBatcher]:
+        """Chooses partitions as Produce does: by key or group, else by dedup id, else at random."""
+        if topic.partitions == 1:
+            return [self.of_partition(topic, 0)] * len(records)
+        random_partition = self._random.randrange(0, topic.partitions)
+        batchers = []
+        for record in records:
+            key = ordering_key(record)
+            if key is None and record.dedup_id:
+                key = record.dedup_id.encode()
+            if key is None:
+                partition = random_partition
+            else:
+                partition = topic.partition_of_slot(zlib.crc32(key) % topic.hash_slots)
+            batchers.append(self.of_partition(topic, partition))
+        return batchers
+
+    def of_partition(
+        self, topic: Topic, partition: int, *, has_identity: bool = True
+    ) -> PartitionBatcher:
+        """Returns the partition's batcher, which is created if necessary."""
+        group_id = topic.group_ids[partition]
+        batcher = self._batchers.get((group_id, has_identity))
+        if batcher is None:
+            if len(self._batchers) >= self._prune_at:
+                self._prune()
+            ids = self._producer_ids if has_identity else None
+            batcher = PartitionBatcher(self._context, topic.number, partition, ids)
+            if has_identity and group_id in self._identities:
+                batcher.identity = self._identities.pop(group_id)
+            self._batchers[group_id, has_identity] = batcher
+        if has_identity and group_id in self.groups.backlogs:
+            self.groups.give_way(group_id, batcher)
+        return batcher
+
+    def _prune(self) -> None:
+        """Drops the batchers of deleted topics, and the oldest idle ones of shared topics."""
+        idle = []
+        for key, batcher in list(self._batchers.items()):
+            group_id, _ = key
+            if group_id >= FIRST_INSTANCE_ID:
+                if batcher.is_idle:
+                    idle.append(key)
+            elif self._context.catalog.is_group_deleted(group_id):
+                del self._batchers[key]
+        excess = max(0, len(idle) - IDLE_BATCHERS_MAX)
+        for group_id, has_identity in idle[:excess]:
+            batcher = self._batchers.pop((group_id, has_identity))
+            producer_id, _ = batcher.identity
+            if producer_id:
+                self._identities[group_id] = batcher.identity
+        while len(self._identities) > IDENTITIES_MAX:
+            self._identities.popitem(last=False)
+        self._prune_at = max(_BATCHERS_PRUNED_MIN, 2 * len(self._batchers))
+
+    def full_budget(self, topic: Topic | None) -> Budget | None:
+        """Returns a budget that a publisher to the topic has to wait for, if there is one."""
+        node_budget = self._context.budget
+        if not node_budget.fits(1):
+            return node_budget
+        if topic is None:
+            return None
+        is_alarmed = self._context.produce.node.counters.memory_alarm_now
+        bytes_max = ALARMED_BYTES_MAX if is_alarmed else inf
+        for group_id in topic.group_ids:
+            batcher = self._batchers.get((group_id, True))
+            if batcher is not None and (
+                not batcher.budget.fits(1) or batcher.budget.bytes > bytes_max
+            ):
+                return batcher.budget
+            has_backlog = group_id in self.groups.backlogs
+            if has_backlog and (node_budget.bytes > bytes_max or self.groups.is_full(group_id)):
+                return node_budget
+        return None

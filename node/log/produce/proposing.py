@@ -1,0 +1,127 @@
+"""Turns a produced batch into a Raft proposal, on the leader of its partition.
+
+    check the disk ─► validate ─► stamp ─► apply the queues' length limits ─► add leases ─► propose
+
+Any step may refuse or delay the batch. The send queue acts on the result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from enum import Enum, auto
+
+from cluster.api import RaftRefused
+from node.base.records.batches import divide
+from node.base.rpc.errors import ReadOnly, RequestRefused, refused_of
+from node.base.work.steps import Steps, completed
+from node.log.produce.batch import BatchParts, CheckState, PacedCheck, ProducedBatch
+from node.log.produce.send_context import SendContext
+from node.partition.append_runs import run_places
+from node.partition.commands import Append
+from node.store.replica import codec
+from node.store.replica.instance_group import propose_commands
+from node.store.replica.local import LocalReplica
+from quorumq.v1 import errors_pb2 as pb
+
+
+class Delay(Enum):
+    """Why a batch cannot be proposed yet."""
+
+    BUSY = auto()  # The storage engine or a queue's leader has to catch up.
+    VALIDATING = auto()
+    RAFT_REFUSED = auto()  # The leadership has moved, or too much is uncommitted.
+    PARKED = auto()  # The partition of a shared topic has to be loaded first.
+
+
+# The future of the machine's reply, or the reason why nothing was proposed.
+ProposalResult = asyncio.Future[object] | Delay | BatchParts | pb.Error
+
+
+def propose_batch(
+    node: SendContext, local: LocalReplica, batch: ProducedBatch, resume: Callable[[], None]
+) -> ProposalResult:
+    """Proposes the batch if possible. After Delay.VALIDATING, `resume` is called when the caller
+    should try again. For a parked instance, `local` is the replica of its shared group."""
+    try:
+        node.router.refuse_if_full(local, disk_full=node.disk.full)
+    except RequestRefused as refused:
+        return refused.error
+    if node.engine.pressure >= 1.0:
+        return Delay.BUSY  # The budgets fill up meanwhile, which slows the producers.
+    if batch.append is None and batch.paced_check is None:
+        # An older node could lead the partition later, and could not dead-letter the record.
+        version = max(
+            node.router.catalog.counters.machine_version, local.store.machine.machine_version
+        )
+        if not batch.check_at_once(version):
+            batch.paced_check = PacedCheck()
+            node.pace(_validate(batch, batch.paced_check, version, resume))
+    check = batch.paced_check
+    if check is not None:
+        if check.state is not CheckState.DONE:
+            check.state = CheckState.AWAITED
+            return Delay.VALIDATING
+        batch.paced_check = None
+        if check.obstacle is not None:
+            return check.obstacle
+    return _propose_validated(node, local, batch)
+
+
+def _validate(
+    batch: ProducedBatch, check: PacedCheck, version: int, resume: Callable[[], None]
+) -> Steps[None]:
+    try:
+        places = yield from batch.check(version)
+        if places:
+            data = yield from divide(batch.batch, places)
+            check.obstacle = BatchParts(places, data)
+    except Exception as error:  # Bugs are logged by refused_of.
+        check.obstacle = refused_of(error).error
+    if check.state is CheckState.AWAITED:
+        asyncio.get_running_loop().call_soon(resume)
+    check.state = CheckState.DONE
+
+
+def _propose_validated(
+    node: SendContext, local: LocalReplica, batch: ProducedBatch
+) -> ProposalResult:
+    assert batch.append is not None
+    if batch.attempt:
+        batch.append = replace(batch.append)  # The log may still hold the earlier attempt.
+    store = local.store
+    term = store.leader_term
+    append = batch.append
+    append.stamp = store.stamp()
+    append.partition_epoch = batch.partition_epoch
+    if store.group_id != batch.group_id:
+        return _propose_parked(node, local, batch.topic.number, append)
+    try:
+        if not node.gate(local, append):
+            return Delay.BUSY
+    except RequestRefused as refused:
+        if not append.dedup_ids:
+            return refused.error
+        # A full queue still confirms duplicates, so each dedup id needs its own answer.
+        places = list(run_places(append.dedup_ids))
+        return BatchParts(places, completed(divide(batch.batch, places)))
+    append.grants = store.grants(append) if store.granters else ()
+    try:
+        return local.group.propose(codec.encode_append(append), append, expected_term=term)
+    except ReadOnly as error:
+        return refused_of(error).error
+    except RaftRefused:
+        return Delay.RAFT_REFUSED
+
+
+def _propose_parked(
+    node: SendContext, host: LocalReplica, topic_number: int, append: Append
+) -> ProposalResult:
+    """Proposes an append to the partition of a shared topic without loading that partition."""
+    topic = node.router.catalog.topic(topic_number)
+    if topic is not None and (command := node.parked.prepare(host, topic, append)):
+        with suppress(RaftRefused):
+            return propose_commands(host.raft, host.store, [command])
+    return Delay.PARKED
