@@ -35,7 +35,7 @@ from node.store.objects.store import StoreFailed
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.offloads import first_movable
 from node.store.tiering.cache import RemoteCache
-from node.store.tiering.errors import RemoteDamaged, RemoteFailure
+from node.store.tiering.errors import NotCached, RemoteDamaged, RemoteFailure
 from node.store.tiering.remote import RemoteStore
 from node.store.tiering.segment import PieceRef
 from quorumq.v1.admin_pb2 import NodeInfo, OwnRemoteStoreRequest, OwnRemoteStoreResponse
@@ -44,7 +44,7 @@ REPORT = peer_method("tiering.report", Empty, NodeInfo)  # It fills the fields a
 TAKE_OWNERSHIP = peer_method("tiering.take", OwnRemoteStoreRequest, OwnRemoteStoreResponse)
 CHECK_OWNERSHIP = peer_method("tiering.check", Empty, Empty)
 RECHECK_DAMAGE_S = 60.0
-_RECHECKED_PIECES_MAX = 16
+_FAILED_RECHECKS_MAX = 16  # in one round
 _REPORTED_OBJECTS_MAX = 16
 _PARTITIONS_PER_YIELD = 64
 _READING = "reading"
@@ -340,8 +340,22 @@ class TieringService:
         async for _ in every(RECHECK_DAMAGE_S):
             if not (pieces := self._damaged.pieces()):
                 return
-            for ref in pieces[:_RECHECKED_PIECES_MAX]:
-                self._cache.request(ref)  # A prefetch would be skipped after an outage.
+            failures = 0
+            for ref in pieces:
+                if not await self._is_readable(ref):
+                    failures += 1
+                if failures == _FAILED_RECHECKS_MAX:
+                    break
+
+    async def _is_readable(self, ref: PieceRef) -> bool:
+        """Fetches the piece, which reports the outcome to `_fetched`."""
+        try:
+            self._cache.get(ref)
+        except NotCached as missing:
+            with suppress(NotCached):
+                await missing.fetch()
+            return missing.failure is None
+        return True
 
 
 def _removal_state(local: LocalReplica) -> tuple[str, int]:

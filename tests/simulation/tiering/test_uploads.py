@@ -356,6 +356,21 @@ def test_an_object_that_is_put_back_during_an_outage_is_noticed_without_a_reader
         with_tiering.run(scenario, nodes=1)
 
 
+@pytest.mark.exhaustive
+@with_tiering(nodes=1)
+async def test_one_check_notices_any_number_of_objects_that_were_put_back(scene):
+    await scene.create()
+    await scene.send(200)
+    await scene.offloaded()
+    intact = {name: scene.store.lose(name) for name in scene.used()}
+    for offset in range(0, 180, 4):
+        with pytest.raises(QuorumqError, match="is missing"):
+            await scene.client.admin.get_record("t", 0, offset)
+    assert len(scene.leader_node().broker.tiering.status().damaged_objects) > 32
+    scene.store.objects.update(intact)
+    await scene.reports("")
+
+
 @pytest.mark.parametrize("has_store", [True, False])
 def test_a_standby_offloads_by_itself_or_keeps_everything(has_store):
     stores = [SimRemoteStore(Random(1))] * 2 if has_store else [SimRemoteStore(Random(1)), False]
