@@ -51,7 +51,7 @@ def families() -> list[Metric]:
             peers=(),
             leader_of=lambda _group_id: None,
             clock_ahead_ms=lambda: 0,
-            time=SimpleNamespace(jump_ms=0, now_ms=lambda: 0),
+            time=SimpleNamespace(jump_ms=0, may_be_downtime=False, now_ms=int, confirmed_ms=int),
             groups=lambda: (group,),
             host=SimpleNamespace(transfers=Transfers()),
         ),
@@ -75,7 +75,9 @@ def families() -> list[Metric]:
         disk=SimpleNamespace(full=False, set_aside=(), encryption=encryption),
         services=SimpleNamespace(inflight_bytes=0, held_requests=0, mirrors=mirrors),
         tls=SimpleNamespace(
-            material=SimpleNamespace(certificate=certificate, authorities=[certificate]),
+            material=SimpleNamespace(
+                certificate=certificate, authorities=[certificate], intermediates=[]
+            ),
             reload_error="",
             plaintext_connections=0,
             failures=0,

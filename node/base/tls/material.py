@@ -49,7 +49,9 @@ class TlsMaterial:
         """Raises TlsFileError unless peers with the same CAs would accept this node. Blocks."""
         self._files = files
         self.contents = contents
-        self.certificate = parse_certificates(contents.certificate, files.certificate)[0]
+        chain = parse_certificates(contents.certificate, files.certificate)
+        self.certificate = chain[0]
+        self.intermediates = chain[1:]
         self.authorities = parse_certificates(contents.authorities, files.authorities)
         self._check_certificate(node_id)
         self.peer_client = self._context(ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED)

@@ -152,10 +152,10 @@ def encryption_metrics(encryption: Encryption | None) -> Iterator[Metric]:
 
 def tls_metrics(tls: TlsTerminator) -> Iterator[Metric]:
     material = tls.material
-    ca_expiry = min(ca.not_valid_after_utc for ca in material.authorities)
+    ca_expiry = min(ca.not_valid_after_utc for ca in material.authorities + material.intermediates)
     yield gauge(
         "tls_expiry_timestamp_seconds",
-        "Unix time at which the node's certificate, or the first of its trusted CAs, expires.",
+        "Unix time at which the node's certificate, or the first of its CAs, expires.",
         {"node": material.certificate.not_valid_after_utc.timestamp(), "ca": ca_expiry.timestamp()},
         "certificate",
     )
