@@ -29,6 +29,7 @@ class Prometheus:
         groups = []
         for number, cluster in enumerate(clusters):
             labels = {"job": f"quorumq-{number}"} if number else {}
+            labels["__scheme__"] = "https" if cluster.secure else "http"
             targets = [node.metrics_endpoint for node in cluster.nodes.values()]
             groups.append({"targets": targets, "labels": labels})
         self.instances = {target for group in groups for target in group["targets"]}
@@ -52,10 +53,10 @@ def _configure(folder, cluster, rules):
     config = yaml.safe_load((ROOT / "deploy/prometheus.yml").read_text())
     config["global"] = dict.fromkeys(("scrape_interval", "evaluation_interval"), f"{INTERVAL_S}s")
     (job,) = config["scrape_configs"]
-    if cluster.secure:
+    if cluster.tls.ca_file.exists():
         job["tls_config"]["ca_file"] = str(cluster.tls.ca_file)
     else:
-        del job["scheme"], job["tls_config"]
+        del job["tls_config"]
     del job["static_configs"]
     job["file_sd_configs"] = [{"files": ["targets.json"], "refresh_interval": "5s"}]
     (folder / "prometheus.yml").write_text(yaml.dump(config))

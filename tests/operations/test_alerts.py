@@ -13,6 +13,7 @@ import pytest
 from tests.operations.programs import CACHE
 from tests.operations.prometheus import ALERTS, RULES
 from tests.tidy.source import ROOT
+from tests.tiers import tiered
 
 DAY_S = 86_400
 
@@ -29,13 +30,14 @@ class AlertCase:
     """`series` holds a metric, its labels, and its values in the firing and in the quiet scenario.
 
     Values are per minute, in promtool's notation. The alert must first fire in `minute`, with these
-    `labels` and with `value` in its summary.
+    `labels` and with `value` in its summary. It must be over after `lasts_minutes`, if given.
     """
 
     minute: int
     series: list[tuple[str, dict[str, str], str, str]]
     labels: dict[str, str] = field(default_factory=lambda: NODE)
     value: str = ""
+    lasts_minutes: int | None = None
 
 
 def gauge(metric, minute, firing, quiet, value="", labels=NODE):
@@ -51,6 +53,11 @@ def hourly_total(metric):
         (metric, other, "0x70 4x100", "2x170"),
     ]
     return AlertCase(71, series, JOB, "7")
+
+
+def retention_losses(minute, firing, quiet):
+    series = [("quorumq_retention_dropped_records_total", NODE, firing, quiet)]
+    return AlertCase(minute, series, JOB, lasts_minutes=5)
 
 
 def expiry(days_left, quiet_days_left, value=""):
@@ -156,6 +163,7 @@ CASES = {
     "QuorumqClockJumped": AlertCase(
         0, [("quorumq_clock_jump_seconds", NODE, "30+0x200", "0+0x200")], JOB, "30s"
     ),
+    "QuorumqLongDowntime": gauge("quorumq_clock_downtime_seconds", 0, 900, 0, "15m 0s", JOB),
     "QuorumqThrottling": AlertCase(
         11, [("quorumq_throttled_requests_total", NODE, "0+1x200", "0 50x200")]
     ),
@@ -197,7 +205,8 @@ CASES = {
     ),
     "QuorumqDeadLetters": hourly_total("quorumq_dead_letters_total"),
     "QuorumqDeadLettersLost": hourly_total("quorumq_lost_dead_letters_total"),
-    "QuorumqRetentionDropsRecords": hourly_total("quorumq_retention_dropped_records_total"),
+    "QuorumqRetentionDropsRecords": retention_losses(3, "0x2 3x30", "5x2 0x30"),
+    "QuorumqRecordsLostToRetention": hourly_total("quorumq_retention_dropped_records_total"),
     "QuorumqRecordsExpire": hourly_total("quorumq_ttl_dropped_records_total"),
     "QuorumqAttemptLimitReached": hourly_total("quorumq_attempt_limit_dropped_records_total"),
     "QuorumqDeadLettersWait": gauge(
@@ -308,6 +317,22 @@ def beside(name, *quiet_series):
     return name, replace(CASES[name], series=CASES[name].series + series)
 
 
+def unless_stopped(*, downtime_s, ahead_s):
+    """In the quiet scenario the clocks are right, and one node is late to accept the downtime."""
+    series = [
+        ("quorumq_clock_jump_seconds", NODE, "900x30", "900x10 0x20"),
+        ("quorumq_clock_timestamp_seconds", NODE, f"{ahead_s}+60x30", "1+60x30"),
+        ("quorumq_clock_downtime_seconds", JOB | SECOND_NODE, f"{downtime_s}x30", "900x9 0x20"),
+    ]
+    return "QuorumqClockJumped", AlertCase(0, series, JOB, "15m 0s")
+
+
+DOWNTIME_CASES = [
+    unless_stopped(downtime_s=900, ahead_s=900),
+    unless_stopped(downtime_s=0, ahead_s=0),  # The clock of Prometheus has jumped too.
+    # A gap in the scrapes neither hides a loss nor repeats an old one.
+    ("QuorumqRetentionDropsRecords", retention_losses(21, "5 _x20 3x30", "5 _x20 5x30")),
+]
 SUMMED = {**NODE, "topic": "(others)", "subscription": "(others)"}
 FALSE_ALARM_CASES = [
     unless_passive("QuorumqNobodyConsumes"),
@@ -372,6 +397,8 @@ def scenario(name, case, *, fires):
         labels = {**case.labels, **RULES[name]["labels"]}
         alert = {"exp_labels": labels, "exp_annotations": {"summary": summary}}
         checks.append({"alertname": name, "eval_time": f"{case.minute}m", "exp_alerts": [alert]})
+    if case.lasts_minutes:
+        checks.append({"alertname": name, "eval_time": f"{case.minute + case.lasts_minutes}m"})
     return {"interval": "1m", "input_series": series, "alert_rule_test": checks}
 
 
@@ -384,7 +411,10 @@ async def test_every_alert_has_a_case():
     assert CASES.keys() == RULES.keys()
 
 
-@pytest.mark.parametrize(("name", "case"), [*CASES.items(), *DELAY_CASES, *FALSE_ALARM_CASES])
+@pytest.mark.parametrize(
+    ("name", "case"),
+    [*CASES.items(), *DELAY_CASES, *FALSE_ALARM_CASES, *tiered(DOWNTIME_CASES, quick=0)],
+)
 async def test_an_alert_fires_on_time_and_only_when_it_should(promtool, tmp_path, name, case):
     groups = [scenario(name, case, fires=fires) for fires in (True, False)]
     # promtool would evaluate every rule of the file in every scenario.

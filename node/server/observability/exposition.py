@@ -57,6 +57,7 @@ class NodeCollector(Collector):
         broker = self._sources.broker
         services = self._sources.services
         yield from self._node()
+        yield from self._clock()
         yield from _declared(broker.counters)
         yield from _protocols(broker.counters)
         yield from _schedules(broker.counters.schedules)
@@ -105,6 +106,9 @@ class NodeCollector(Collector):
             "peer_alive", "1 while this node hears from the other node, else 0.", alive, "peer_id"
         )
         yield from _membership(sources)
+
+    def _clock(self) -> Iterator[Metric]:
+        cluster = self._sources.broker.cluster
         yield gauge(
             "clock_skew_seconds",
             "This node's wall clock minus the median of all nodes' clocks.",
@@ -114,6 +118,16 @@ class NodeCollector(Collector):
             "clock_jump_seconds",
             "How far the clocks of most nodes have jumped, until the cluster has accepted that.",
             cluster.time.jump_ms / 1000,
+        )
+        yield gauge(
+            "clock_downtime_seconds",
+            "The size of the clock jump if the cluster may have been stopped that long, else 0.",
+            cluster.time.jump_ms / 1000 if cluster.time.may_be_downtime else 0,
+        )
+        yield gauge(
+            "clock_timestamp_seconds",
+            "The median of all nodes' wall clocks, as a Unix time.",
+            (cluster.time.confirmed_ms() + cluster.time.jump_ms) / 1000,
         )
 
     def _disk(self) -> Iterator[Metric]:

@@ -35,6 +35,7 @@ LARGEST = frozenset(
         *("remote_store_unowned", "subscription_last_removal_timestamp_seconds"),
         *("encryption_clear_text", "encryption_problems", "encryption_key_info"),
         *("transfer_remaining_seconds", "shared_topics", "memory_alarm"),
+        *("clock_downtime_seconds", "clock_timestamp_seconds"),
     )
 )
 SMALLEST = frozenset(

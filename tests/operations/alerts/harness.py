@@ -1,7 +1,7 @@
 """Watches the alerts of real nodes while a test causes a failure and follows its runbook.
 
 The rules are those of deploy/alerts.yml with shorter waits; test_alerts.py checks the real ones.
-The windows of `increase` keep their length, so a loss or an error during a runbook fails the test.
+Tickets that count events keep their windows, so a loss or an error during a runbook fails the test.
 """
 
 import asyncio
@@ -17,6 +17,8 @@ import pytest
 
 from quorumq import connect
 from tests.integration.command import quorumq
+from tests.integration.metrics import get
+from tests.integration.watching import until_none
 from tests.operations.prometheus import INTERVAL_S, RULES, scraping
 
 SOON_DEAD = {"dead_after_ms": 3_000}
@@ -58,6 +60,8 @@ class Alerts:
 
     async def until_quiet(self, *, except_for=None):
         """Waits until no alert has been pending or firing for two scrapes of every node."""
+        if except_for:
+            assert RULES[f"Quorumq{except_for}"]["labels"]["severity"] == "ticket"
         quiet_since = time.time()
         async for active in self._polls("alerts remain"):
             names = {alert["alertname"].removeprefix("Quorumq") for alert in active}
@@ -79,6 +83,8 @@ class Alerts:
 
 def _shortened(rule):
     expression = re.sub(r"(rate\([^[]+)\[\w+]", rf"\1[{3 * INTERVAL_S}s]", rule["expr"])
+    if rule["labels"]["severity"] == "page":
+        expression = re.sub(r"\b5m\b", f"{5 * INTERVAL_S}s", expression)
     return rule | {"expr": expression, "for": f"{INTERVAL_S if 'for' in rule else 0}s"}
 
 
@@ -101,15 +107,31 @@ async def watched(cluster):
 
 
 async def run(cluster, command):
-    """Runs a `quorumq` command. Like an operator, it repeats one that came too early."""
+    """Returns the output of a `quorumq` command, which is repeated if it came too early."""
     deadline = time.monotonic() + WITHIN_S
     while (ended := await quorumq(cluster, *command.split())).code:
         assert time.monotonic() < deadline, ended
         assert "Usage:" not in ended.err, ended
         await asyncio.sleep(INTERVAL_S)
+    return ended.out
 
 
 async def restart(cluster, node_id, **settings):
     await cluster.stop_node(node_id)
     cluster.nodes[node_id].settings |= settings
     await cluster.restart(node_id, timeout_s=WITHIN_S)
+
+
+async def restart_until_ready(cluster, node_id, **settings):
+    async def unready():
+        status, reason = await get(cluster.nodes[node_id], "/readyz")
+        return None if status == 200 else (status, reason)
+
+    await restart(cluster, node_id, **settings)
+    await until_none(unready, within_s=WITHIN_S)
+
+
+async def restart_and_check(cluster, node_id, **settings):
+    """Takes one step of a rolling restart, as in operations.md."""
+    await restart_until_ready(cluster, node_id, **settings)
+    await run(cluster, "cluster health")

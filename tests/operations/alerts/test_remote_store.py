@@ -8,8 +8,9 @@ import pytest
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from quorumq.errors import Corrupt
+from tests.integration.test_salvage import records_of
 from tests.integration.watching import until_none
-from tests.operations.alerts.harness import run, scenario, watched
+from tests.operations.alerts.harness import restart_until_ready, run, scenario, watched
 
 pytestmark = pytest.mark.exhaustive
 
@@ -35,10 +36,17 @@ async def local_offset(client):
 
 
 async def offload(client):
-    async def is_local():
-        return not await local_offset(client)
-
     await client.admin.create_topic("tiered", local_retention_bytes=65_536)
+    await offload_more(client)
+
+
+async def offload_more(client):
+    """Appends records, and waits until the first of them is only in the store."""
+
+    async def is_local():
+        return await local_offset(client) <= first.offset
+
+    first = await client.send("tiered", b"first")
     await fill(client)
     await until_none(is_local)
 
@@ -81,3 +89,25 @@ async def test_a_restored_directory_is_given_the_store(cluster, tmp_path):
         await alerts.until_firing("RemoteStoreUnowned")
         await run(cluster, "cluster own-remote-store --yes")
         await alerts.until_quiet()
+
+
+@scenario(fires=["RemoteObjectDamaged"], follows=["tiered-storage.md#when-the-store-fails"])
+async def test_a_cluster_moves_to_another_store_while_it_is_written_and_read(store):
+    cluster = LocalCluster(settings={"remote_store": store, "retention_interval_ms": 500})
+    new_store = store.with_name("new")
+    async with watched(cluster) as alerts, connect(cluster.servers) as client:
+        await offload(client)
+        shutil.copytree(store, new_store)
+        await offload_more(client)
+        for node_id in cluster.nodes:
+            await restart_until_ready(cluster, node_id, remote_store=new_store)
+            await fill(client)
+        with pytest.raises(Corrupt):
+            await records_of(client, "tiered")
+        await alerts.until_firing("RemoteObjectDamaged")
+        shutil.copytree(store, new_store, dirs_exist_ok=True)
+        shutil.rmtree(store)
+        await offload_more(client)
+        await alerts.until_quiet(except_for="DamagedRecords")  # It reports the failed read.
+        last = await client.send("tiered", b"last")
+        assert list(await records_of(client, "tiered")) == list(range(last.offset + 1))

@@ -30,6 +30,25 @@ async def test_a_clock_is_corrected(tmp_path):
         await alerts.until_quiet()
 
 
+@scenario(fires=["LongDowntime", "ClockJumped"], follows=["clocks.md#starting-after-a-downtime"])
+async def test_a_long_stop_pages_only_if_the_clock_is_wrong(tmp_path):
+    clock = tmp_path / "clock"
+    cluster = LocalCluster(1, environment=faked_clock(clock))
+    set_clock(clock, "-86400")
+    async with watched(cluster) as alerts:
+        await cluster.stop()
+        set_clock(clock, "+0")
+        await cluster.start()
+        await alerts.until_firing("LongDowntime")
+        await alerts.until_quiet(except_for="LongDowntime")
+        await cluster.stop()
+        set_clock(clock, "+86400")
+        await cluster.start()
+        await alerts.until_firing("ClockJumped")
+        set_clock(clock, "+0")
+        await alerts.until_quiet(except_for="LongDowntime")
+
+
 @scenario(
     fires=["CertificateAboutToExpire"],
     follows=["tls.md#reloading-and-expiry", "tls.md#rotating-the-ca"],

@@ -159,10 +159,18 @@ groups:
           summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off the others'."
       - alert: QuorumqClockJumped
         # It does not wait, because data is safe only for clock_jump_grace_ms.
-        expr: max by (job) (quorumq_clock_jump_seconds) > 0
+        # A node cannot tell a long stop from a wrong clock, so the clock of Prometheus decides.
+        # The range covers nodes that are scraped just before and after the grace period ends.
+        expr: max by (job) (quorumq_clock_jump_seconds > 0 unless (quorumq_clock_timestamp_seconds - timestamp(quorumq_clock_timestamp_seconds) < 60 and on (job) max_over_time(quorumq_clock_downtime_seconds[2m]) > 0))
         labels: {severity: page}
         annotations:
           summary: "The clocks of {{ $labels.job }} jumped forward by {{ $value | humanizeDuration }}, or the cluster was stopped for that long. If the clocks are wrong, correct them before retention and expiry delete data."
+      - alert: QuorumqLongDowntime
+        # This is the only warning if the clock of Prometheus is as wrong as those of the nodes.
+        expr: max by (job) (quorumq_clock_downtime_seconds) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "By its clocks, {{ $labels.job }} was stopped for {{ $value | humanizeDuration }}. Retention and expiry count that time after clock_jump_grace_ms."
       - alert: QuorumqThrottling
         expr: rate(quorumq_throttled_requests_total[5m]) > 0
         for: 10m
@@ -211,8 +219,15 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} dead letters were lost within an hour. Check that each dead-letter exchange exists and routes to a queue that has room."
       - alert: QuorumqRetentionDropsRecords
-        expr: round(sum by (job) (increase(quorumq_retention_dropped_records_total[1h]))) > 0
+        # Five minutes is Alertmanager's default group_interval, so it sends even a single loss.
+        # The comparison finds a loss between two distant scrapes, as at the start after a long stop.
+        expr: count by (job) (increase(quorumq_retention_dropped_records_total[5m]) > 0 or (quorumq_retention_dropped_records_total > 0) != last_over_time(quorumq_retention_dropped_records_total[1d] offset 5m))
         labels: {severity: page}
+        annotations:
+          summary: "Retention is removing unsettled records. `quorumq lag` shows the subscription: raise its topic's retention, or add consumers."
+      - alert: QuorumqRecordsLostToRetention
+        expr: round(sum by (job) (increase(quorumq_retention_dropped_records_total[1h]))) > 0
+        labels: {severity: ticket}
         annotations:
           summary: "{{ $value | humanize }} unsettled records were removed by retention within an hour. `quorumq lag` shows the subscription."
       - alert: QuorumqRecordsExpire
