@@ -14,6 +14,8 @@ from node.local_cluster import LocalCluster
 from tests.operations.console.driver import PATIENCE_MS, TRACK_ROUTES, Console
 from tests.real_nodes import cluster_fixture
 
+# The first has no windows to build, and needs much less CPU time.
+_PROGRAMS = ("chromium-headless-shell", "chromium", "chromium-browser")
 _FLAGS = (
     "--disable-gpu",
     "--disable-quic",
@@ -29,7 +31,7 @@ _FLAGS = (
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def browser() -> AsyncIterator[Browser]:
     assert libraries.is_installed(), "run `python -m node.console.libraries`"
-    chromium = shutil.which("chromium") or shutil.which("chromium-browser")
+    chromium = next(filter(None, map(shutil.which, _PROGRAMS)), None)
     assert chromium, "these tests need chromium on PATH"
     expect.set_options(timeout=PATIENCE_MS)
     async with async_playwright() as playwright:
