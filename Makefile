@@ -6,6 +6,8 @@ PY := .venv/bin/python
 PROTOS := $(shell find proto -name '*.proto' | LC_ALL=C sort)
 IN_PROCESS_TESTS := tests/simulation tests/conformance tests/unit tests/scenarios tests/tidy tests/fuzz
 GENERATOR := clients/python/hatch_build.py
+# Container images often set this. Every tool would then compile its modules in each run.
+unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := setup
 .PHONY: help setup proto generate lint released format test test-integration test-in-process test-all \
@@ -19,18 +21,25 @@ help: ## List these targets
 
 setup: .venv/.installed .venv/.generated ## Create .venv with the locked dependencies and this checkout (default)
 
+# pip would compile every module, on one core. Python compiles the parts of the large tools that are used.
+# As with pip, a dependency may have files that do not compile.
+INSTALL_LOCKED := $(PY) -m pip install --quiet --disable-pip-version-check --no-compile --require-hashes -r
+COMPILE := $(PY) -m compileall -q -j 0
+LARGE_TOOLS := celery|graphql|mypy|mypyc|pip|playwright|prompt_toolkit|pygments/lexers|schemathesis|setuptools|wcwidth
+
 # The locked pip comes first, because the one of Python 3.11 takes twice as long to install the rest.
 $(PY):
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed")'
 	$(PYTHON) -m venv .venv
 	sed -n '/^pip==/,/# via/p' requirements.lock > .venv/pip.lock
-	$(PY) -m pip install --quiet --disable-pip-version-check --require-hashes -r .venv/pip.lock
+	$(INSTALL_LOCKED) .venv/pip.lock
 
-# The build requirements are in the lock, so that the second line needs no network.
+# The build requirements are in the lock, so that installing the checkout needs no network.
 # The client's __init__.py holds the version.
 .venv/.installed: requirements.lock pyproject.toml clients/python/quorumq/__init__.py \
   node/console/package-lock.json | $(PY)
-	cmp -s requirements.lock $@ || $(PY) -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements.lock
+	cmp -s requirements.lock $@ || $(INSTALL_LOCKED) requirements.lock
+	$(COMPILE) -x 'site-packages/($(LARGE_TOOLS))/' .venv/lib || true
 	$(PY) -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --no-index -e .
 	cp requirements.lock $@
 
@@ -44,7 +53,7 @@ FORCE:
 # Without the bytecode, every node and test worker that starts first would compile the broker.
 .venv/.generated: .venv/.installed .venv/.protos $(PROTOS) $(GENERATOR)
 	$(PY) $(GENERATOR) .
-	$(PY) -m compileall -q -x node_modules cluster node clients/python/quorumq
+	$(COMPILE) -x node_modules cluster node clients/python/quorumq
 	touch $@
 
 # Generates the protobuf modules into the tree $(OUT), whether or not they are up to date.
@@ -81,9 +90,9 @@ PYTEST_IN_PROCESS = $(PYTEST) --numprocesses auto --maxprocesses 8 --dist workst
 CLUSTERS ?= 3
 PYTEST_REAL_NODES = $(PYTEST) --numprocesses $(CLUSTERS) --dist loadfile --max-worker-restart 0
 
-# Lint and the in-process tests use the CPU that the real nodes leave idle.
+# The in-process tests take longest, and use the CPU that the real nodes and then lint leave idle.
 test: setup ## Run lint and the tests that every change must pass
-	@$(MAKE) --no-print-directory --jobs 2 --output-sync=target test-integration lint test-in-process
+	@$(MAKE) --no-print-directory --jobs 2 --output-sync=target test-in-process test-integration lint
 
 test-integration: setup
 	$(PYTEST_REAL_NODES) -m '$(QUICK)' tests/integration

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import os
 import sys
+from collections.abc import Generator
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
 from node.cli.framework.context_file import CONTEXT_VARIABLE, FILE_VARIABLE
 from node.local_node import PORT_SHARE_VARIABLE
@@ -21,6 +25,9 @@ settings.register_profile(
     "quorumq", max_examples=500 if os.environ.get("EXHAUSTIVE") else 30, deadline=None
 )
 settings.load_profile("quorumq")
+if not os.environ.get("EXHAUSTIVE"):
+    # Each worker would parse the whole broker for constants to try. No setting turns that off.
+    providers.is_local_module_file = lambda _path: False
 
 
 def pytest_configure() -> None:
@@ -43,6 +50,23 @@ def pytest_configure() -> None:
         count = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
         # The replacement of a crashed worker gets a number beyond the count.
         os.environ[PORT_SHARE_VARIABLE] = f"{int(worker.removeprefix('gw')) % count}/{count}"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Lets one worker compile a new test module, so that the others can load its bytecode."""
+    path = collector.path
+    if not isinstance(collector, pytest.Module) or _has_bytecode(path):
+        return (yield)
+    with path.open("rb") as source:
+        fcntl.flock(source, fcntl.LOCK_EX)
+        if not _has_bytecode(path):
+            return (yield)
+    return (yield)
+
+
+def _has_bytecode(source: Path) -> bool:
+    return any(source.parent.glob(f"__pycache__/{source.stem}.*"))
 
 
 def pytest_pycollect_makeitem(name: str, obj: object) -> None:
