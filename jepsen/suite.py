@@ -54,7 +54,7 @@ TWO_SITES = (
     IN_TURN,
 )
 SUITES = {
-    # Every protocol meets faults once. Kafka, AMQP and Redis share the third run.
+    # Every protocol meets faults once. Runs are shared, because starting and draining are slow.
     "ci": (
         CI_SECONDS,
         (
@@ -66,8 +66,7 @@ SUITES = {
                 (*KAFKA, IN_TURN, "--nodes=3", "--rate=600"),
                 30,
             ),
-            Mix("stomp", THREE_FAULTS, (IN_TURN, "--nodes=3", "--rate=600"), 20),
-            Mix("mqtt", THREE_FAULTS, (IN_TURN, "--nodes=3", "--rate=400"), 20),
+            Mix("stomp,mqtt", THREE_FAULTS, (IN_TURN, "--nodes=3", "--rate=600"), 20),
         ),
     ),
     "full": (
