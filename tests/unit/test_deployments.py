@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from tests.deployments import model, vocabulary
 from tests.deployments.choices import Repertoire
 from tests.deployments.generator import generate
@@ -21,6 +23,7 @@ def test_a_seed_always_draws_the_same_deployment():
     assert generate(1, EVERYTHING) == generate(1, EVERYTHING) != generate(2, EVERYTHING)
 
 
+@pytest.mark.longer
 def test_every_step_and_argument_is_drawn():
     assert drawn(EVERYTHING, range(60)) >= {
         *model.Step.__subclasses__(),

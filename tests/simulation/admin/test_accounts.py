@@ -40,6 +40,7 @@ async def traced(cluster, topic, offset):
     return (await api_of(cluster).admin.trace_record(request, ANYONE)).traces[0]
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_each_cause_is_counted_and_traced(cluster):
     queue = await declared(cluster, length_max=10, delivery_limit=0)

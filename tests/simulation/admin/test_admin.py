@@ -221,6 +221,7 @@ async def test_deleting_a_topic(cluster: SimCluster) -> None:
     assert error.reason == "TOPIC_REPLACED"
 
 
+@pytest.mark.longer
 @simulated
 async def test_listing_in_pages_that_stay_right_while_topics_come_and_go(cluster: SimCluster):
     for name in ("b", "a", "d", "c", "other/a", "other/ab"):
@@ -272,6 +273,7 @@ async def test_metadata_of_what_is_not_there(cluster: SimCluster) -> None:
     assert error.reason == "BAD_REQUEST"
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_node_does_other_work_while_it_looks_at_many_topics(cluster, *, monkeypatch):
     """A topic may have 1,000 partitions, which take it 10 ms; and some clients repeat names."""
@@ -319,6 +321,7 @@ async def test_the_cluster_as_every_node_tells_it(cluster: SimCluster) -> None:
         assert list(limits) == sorted(limits)
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_dead_node_and_what_it_takes_along_is_shown(cluster: SimCluster) -> None:
     await create(cluster, 1, "t", partitions=3)

@@ -149,6 +149,7 @@ async def test_a_session_is_kicked_though_the_answers_of_its_leader_get_lost(clu
             assert error.reason == "SESSION_NOT_FOUND"
 
 
+@pytest.mark.longer
 @with_topic(partitions=2)
 async def test_what_was_done_nowhere_is_not_in_doubt(cluster: SimCluster) -> None:
     await create_queue(cluster)
@@ -163,6 +164,7 @@ async def test_what_was_done_nowhere_is_not_in_doubt(cluster: SimCluster) -> Non
         assert (error.reason, error.outcome_known) == ("NO_LEADER", True)
 
 
+@pytest.mark.longer
 @with_topic(partitions=3)
 async def test_released_leases_go_to_others_and_their_consumer_learns_it_when_it_settles(cluster):
     await create_queue(cluster)
@@ -270,6 +272,7 @@ async def test_a_consumer_learns_of_a_seek_though_the_leader_dies_meanwhile(clus
         assert consumer.offsets() == list(range(5))
 
 
+@pytest.mark.longer
 @with_topic(partitions=3)
 async def test_a_stream_subscription_moves_too(cluster: SimCluster) -> None:
     config = pb.SubscriptionConfig(kind=pb.SUBSCRIPTION_KIND_STREAM)
@@ -289,6 +292,7 @@ async def test_a_stream_subscription_moves_too(cluster: SimCluster) -> None:
     assert error.reason == "BAD_REQUEST"
 
 
+@pytest.mark.longer
 @with_topic
 async def test_who_had_a_partition_of_a_stream_can_not_undo_a_seek(cluster: SimCluster) -> None:
     config = pb.SubscriptionConfig(kind=pb.SUBSCRIPTION_KIND_STREAM)
@@ -312,6 +316,7 @@ async def test_who_had_a_partition_of_a_stream_can_not_undo_a_seek(cluster: SimC
     assert result.error.reason == errors_pb2.REASON_STALE_GENERATION
 
 
+@pytest.mark.longer
 @with_topic(partitions=3)
 async def test_what_a_seek_is_refused_for_moves_nothing(cluster: SimCluster) -> None:
     await create_queue(cluster)

@@ -47,6 +47,7 @@ async def history(cluster, member_id, **fields):
     return await api_of(cluster, member_id).admin.get_statistics_history(request, ANYONE)
 
 
+@pytest.mark.longer
 @recording(nodes=1)
 async def test_an_incident_shows_in_every_scope_and_range(cluster, client):
     ask = client.admin.get_statistics_history
@@ -97,6 +98,7 @@ async def test_a_change_that_is_not_sampled_yet_is_unknown_instead_of_zero(clust
         assert (found["backlog_records"][0], found["backlog_records"][-1]) == (0, UNKNOWN)
 
 
+@pytest.mark.longer
 @recording(nodes=1)
 async def test_an_idle_cluster_samples_nothing_and_a_point_is_bounded(cluster, client):
     for count, name in enumerate("abc", start=1):
@@ -114,6 +116,7 @@ async def test_an_idle_cluster_samples_nothing_and_a_point_is_bounded(cluster, c
     assert set(figures(await ask("a", "q"))["backlog_records"]) == {UNKNOWN}
 
 
+@pytest.mark.longer
 @recording(nodes=1)
 async def test_the_history_survives_a_restart_and_never_outgrows_a_day(cluster, client):
     await send(client, 5)

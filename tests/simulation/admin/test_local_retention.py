@@ -154,6 +154,7 @@ def test_an_existing_topic_is_tiered_grows_and_keeps_its_remote_records_when_tur
     assert {"local", "remote"} <= set(capsys.readouterr().out.lower().split())
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("has_store", [False, pytest.param(True, marks=pytest.mark.longer)])
 @with_remote_store
 async def test_a_restore_keeps_the_settings(cluster, client, *, has_store):

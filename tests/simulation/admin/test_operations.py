@@ -172,6 +172,7 @@ async def test_a_drained_node_stays_while_the_controller_cannot_do_without_it(cl
     assert sorted(await states(cluster, 1)) == [1, 2]
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_drain_is_cancelled(cluster: SimCluster) -> None:
     await create(cluster, 1, "t", partitions=2)
@@ -210,6 +211,7 @@ async def test_a_removal_that_waits_for_a_silent_node_is_cancelled(cluster: SimC
     assert cancelled.state == pb.OPERATION_STATE_CANCELLED
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_drained_node_takes_part_again(cluster: SimCluster) -> None:
     drain = pb.DrainNodeRequest(node_id=3)
@@ -220,6 +222,7 @@ async def test_a_drained_node_takes_part_again(cluster: SimCluster) -> None:
     assert (await states(cluster, 2))[3] == pb.NODE_STATE_ACTIVE
 
 
+@pytest.mark.longer
 @simulated
 async def test_what_adding_a_node_is_refused_for(cluster: SimCluster) -> None:
     async def why(node_id: int, endpoint: str) -> tuple[str, str]:
@@ -302,6 +305,7 @@ async def test_another_replication_factor_is_an_operation(cluster: SimCluster) -
     assert not again.HasField("operation_id")
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_leadership_is_handed_over_to_the_node_asked_for(cluster: SimCluster) -> None:
     await create(cluster, 1, "t", partitions=1)
@@ -330,6 +334,7 @@ async def test_the_controllers_leadership_is_handed_over(cluster: SimCluster) ->
     assert told.controller.node_id == before
 
 
+@pytest.mark.longer
 @simulated
 async def test_what_a_transfer_is_refused_for(cluster: SimCluster) -> None:
     await create(cluster, 1, "t", partitions=1, replication_factor=1)
@@ -412,6 +417,7 @@ async def test_draining_the_last_active_node_is_refused(cluster: SimCluster) -> 
     assert error.reason == "NOT_ENOUGH_NODES"
 
 
+@pytest.mark.longer
 @simulated
 async def test_operations_in_pages_and_only_running_ones(cluster: SimCluster) -> None:
     await create(cluster, 1, "t", partitions=1)

@@ -23,6 +23,7 @@ async def describe(cluster: SimCluster, node_id: int, name: str) -> pb.DescribeT
     return await ask(cluster, node_id, methods.DESCRIBE_TOPIC, pb.DescribeTopicRequest(name=name))
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_description_comes_from_the_leaders_and_holds_all_that_is_known(cluster):
     topic = await create(cluster, 1, "t", partitions=3)
@@ -69,6 +70,7 @@ async def test_a_replica_that_is_gone_is_shown_as_behind(cluster: SimCluster) ->
     assert states == {1: (True, True), 2: (True, True), gone: (False, False)}
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_partition_without_leader_has_an_error_and_hides_no_other(cluster: SimCluster):
     await create(cluster, 1, "t", partitions=3, replication_factor=1)
@@ -104,6 +106,7 @@ async def test_many_partitions_without_leader_hide_no_other_either(cluster: SimC
     assert sum(row.HasField("error") for row in found.results) == 40
 
 
+@pytest.mark.longer
 @simulated
 async def test_offsets_at_the_ends_and_by_time(cluster: SimCluster) -> None:
     await create(cluster, 1, "t", partitions=2)
@@ -213,6 +216,7 @@ async def test_a_record_that_is_gone_and_one_that_is_not_there_yet(cluster: SimC
     assert (await what(0, topic_id="another"))[0] == "TOPIC_REPLACED"
 
 
+@pytest.mark.longer
 @simulated
 async def test_records_are_deleted_for_readers_and_queues_alike(cluster: SimCluster) -> None:
     await create(cluster, 1, "t", partitions=2)
@@ -246,6 +250,7 @@ def _group_ids(cluster: SimCluster, topic: pb.TopicInfo) -> tuple[int, ...]:
     return row.group_ids
 
 
+@pytest.mark.longer
 @simulated
 async def test_producers_of_all_partitions_in_pages(cluster: SimCluster) -> None:
     await create(cluster, 1, "t", partitions=3)

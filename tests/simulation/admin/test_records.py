@@ -183,6 +183,7 @@ async def test_a_record_that_is_due_at_the_end_of_time_says_so(cluster: SimClust
     assert (found.state, found.due_at_ms) == (DELAYED, NUMBER_MAX)
 
 
+@pytest.mark.longer
 @with_topic(partitions=2)
 async def test_records_are_found_by_key_and_header(cluster: SimCluster) -> None:
     await create_queue(cluster)

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.delivery.dead_letters.targets import partition_of_key
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
@@ -16,6 +18,7 @@ async def trace(cluster, topic, partition, offset):
     return await api_of(cluster).admin.trace_record(request, ANYONE)
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_statistics_count_unsettled_failures_but_no_delays(cluster):
     dead, work = await declared(cluster, "dead"), await declared(cluster, "work", **into("dead"))

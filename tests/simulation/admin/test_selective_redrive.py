@@ -51,6 +51,7 @@ async def test_groups_are_counted_in_pages_and_redriven_exactly(s):
     assert found == [("", 1), ("", 3), ("anonymous", 0), ("anonymous", 0)]
 
 
+@pytest.mark.longer
 @shop(partitions=2)
 async def test_only_the_selected_positions_are_redriven_and_only_once(s):
     await s.queue()

@@ -50,6 +50,7 @@ async def test_statistics_add_up_over_nodes_and_put_problems_first(s):
     assert (only.totals.topics, only.totals.subscriptions) == (1, 0)
 
 
+@pytest.mark.longer
 @shop(partitions=3, dead_copies=1)
 async def test_an_unreachable_node_is_named_without_waiting_for_it(s):
     loop = asyncio.get_running_loop()
@@ -66,6 +67,7 @@ async def test_an_unreachable_node_is_named_without_waiting_for_it(s):
     assert (jobs.leaderless_partitions, jobs.under_replicated_partitions) == (0, 3)
 
 
+@pytest.mark.longer
 @shop(partitions=4)
 async def test_polling_wakes_no_partition_and_shares_one_sample(s):
     await s.queue()
@@ -92,6 +94,7 @@ async def test_too_many_subscriptions_give_partial_figures(s):
     assert response.topics[0].reported_partitions == 3
 
 
+@pytest.mark.longer
 @shop(partitions=4)
 async def test_descriptions_can_be_limited_to_some_partitions(s):
     await s.queue()

@@ -66,6 +66,7 @@ async def test_a_subscription_begins_where_it_was_created_whenever_it_is_first_r
             assert full.oldest_unsettled_ms >= (0 if name == "late" else 1)
 
 
+@pytest.mark.longer
 @simulated
 async def test_the_same_subscription_again_is_fine_and_stays_where_it_is(cluster: SimCluster):
     await create(cluster, 1, "t")
@@ -248,6 +249,7 @@ async def test_a_subscription_is_deleted_though_the_controllers_answers_get_lost
         await ask(cluster, follower, methods.DELETE_SUBSCRIPTION, request, timeout_s=60)
 
 
+@pytest.mark.longer
 @simulated
 async def test_what_a_subscription_leaves_in_a_partition_without_leader_goes_when_there_is_one(
     cluster,
@@ -277,6 +279,7 @@ async def test_what_a_subscription_leaves_in_a_partition_without_leader_goes_whe
     await cluster.until(lambda: all(map(only_what_is_left, row.group_ids)), "what is left")
 
 
+@pytest.mark.longer
 @simulated
 async def test_listing_subscriptions_and_seeing_them_in_their_topic(cluster: SimCluster) -> None:
     for topic, name in (("b", "s"), ("a", "z"), ("a", "a"), ("a.b", "s")):
@@ -307,6 +310,7 @@ async def test_listing_subscriptions_and_seeing_them_in_their_topic(cluster: Sim
     assert error.reason == "TOPIC_NOT_FOUND"
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_partition_without_leader_leaves_the_create_in_doubt_and_a_repeat_finishes_it(
     cluster,

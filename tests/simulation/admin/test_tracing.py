@@ -20,6 +20,7 @@ def positions(traces):
     return [(trace.topic, trace.partition, trace.offset) for trace in traces]
 
 
+@pytest.mark.longer
 @shop
 async def test_a_record_is_followed_through_failures_a_dead_letter_and_a_redrive(s):
     await s.queue(failed_attempts_max=2, retry_delay_ms=5_000)
@@ -71,6 +72,7 @@ async def test_a_record_is_followed_through_failures_a_dead_letter_and_a_redrive
         assert (response.traces[0].origin.kind, list(response.originals)) == (kind, [trace])
 
 
+@pytest.mark.longer
 @shop
 async def test_equal_records_and_other_subscriptions_are_not_confused(s):
     await s.queue("q")
@@ -104,6 +106,7 @@ async def test_equal_records_and_other_subscriptions_are_not_confused(s):
     assert (await s.current(0)).dead_letter.reason == "new"
 
 
+@pytest.mark.longer
 @shop
 async def test_a_waiting_record_says_why(s):
     await s.queue("keys", ordered_by_key=True)
@@ -134,6 +137,7 @@ async def test_a_waiting_record_says_why(s):
         assert await s.waits(1, "limit") == ["LEASE_LIMIT"]
 
 
+@pytest.mark.longer
 @shop
 async def test_an_oversized_record_and_a_missing_dead_letter_topic_are_named(s):
     await s.queue(dead_letter_topic="missing")
@@ -155,6 +159,7 @@ async def test_an_oversized_record_and_a_missing_dead_letter_topic_are_named(s):
         assert await s.waits(3) == ["PAUSED_BY_DEAD_LETTERS", "NO_CONSUMER"]
 
 
+@pytest.mark.longer
 @shop
 async def test_skipped_records_are_told_from_settled_ones_only_where_that_is_certain(s):
     await s.send(b"old", subject="eu.order")
@@ -173,6 +178,7 @@ async def test_skipped_records_are_told_from_settled_ones_only_where_that_is_cer
     assert "acknowledged or excluded by a filter" in acknowledged.notes[0]
 
 
+@pytest.mark.longer
 @shop(partitions=2)
 async def test_a_stream_reports_its_position_and_owner(s):
     await s.admin.create_subscription("jobs", "s", kind="stream", start="earliest")
@@ -190,6 +196,7 @@ async def test_a_stream_reports_its_position_and_owner(s):
     assert (waiting.position, waiting.holder.consumer_name) == (1, "indexer")
 
 
+@pytest.mark.longer
 @shop(retention_consumed=True)
 async def test_a_deleted_record_still_leads_to_its_dead_letter(s):
     await s.queue()
@@ -210,6 +217,7 @@ async def test_a_deleted_record_still_leads_to_its_dead_letter(s):
     assert (future.presence, len(future.subscriptions)) == (RecordPresence.NOT_WRITTEN, 0)
 
 
+@pytest.mark.longer
 @shop(partitions=2, dedup_window_count=1)
 async def test_searches_are_paged_and_say_how_far_they_looked(s):
     for partition in (0, 1):
@@ -240,6 +248,7 @@ async def test_searches_are_paged_and_say_how_far_they_looked(s):
         assert page.from_dedup_window == from_window
 
 
+@pytest.mark.longer
 @shop(dead_copies=1)
 async def test_an_unreadable_dead_letter_topic_is_never_reported_as_success(s):
     await s.queue()
@@ -266,6 +275,7 @@ async def test_an_unreadable_dead_letter_topic_is_never_reported_as_success(s):
     assert (await s.admin.trace("dead", key=b"a")).scanned[0].HasField("error")
 
 
+@pytest.mark.longer
 @shop
 async def test_without_a_majority_the_local_replica_answers(s):
     await s.queue()

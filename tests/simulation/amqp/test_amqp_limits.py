@@ -107,6 +107,7 @@ async def test_a_client_that_never_reads_its_replies_is_evicted(cluster):
     assert sending.total == 0
 
 
+@pytest.mark.longer
 def test_large_deliveries_wait_for_memory_and_only_stalled_readers_are_closed(monkeypatch):
     monkeypatch.setattr(sending, "SENDING_BYTES_MAX", 4 * MIB)
     monkeypatch.setattr(sending, "SENDING_BYTES_HIGH", MIB)

@@ -117,6 +117,7 @@ async def test_a_transaction_without_messages_commits_at_the_storage_quota(clust
     assert await channel.call(m.TxCommit()) == m.TxCommitOk()
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("nodes", [1, 3])
 @with_amqp(services={"produce": ProduceLimits(node_bytes_max=250_000)})
 async def test_a_fan_out_that_exceeds_the_memory_for_batches_waits_instead_of_failing(

@@ -118,6 +118,7 @@ async def test_vhosts_are_separate_and_exclusive_queues_end_with_their_connectio
         await (await cluster.channel(vhost="/prod")).count("q")
 
 
+@pytest.mark.longer
 @with_amqp
 async def test_declarations_wait_for_an_election(cluster):
     leader = cluster.nodes[1].broker.controller.leader_node

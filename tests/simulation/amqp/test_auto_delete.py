@@ -69,6 +69,7 @@ async def test_a_client_starts_again_after_its_node_was_killed(cluster, *, exclu
     assert (await channel.declare("display", passive=True)).consumer_count == 1
 
 
+@pytest.mark.longer
 @with_amqp
 async def test_the_queue_stays_until_its_last_consumer_on_any_node_has_gone(cluster):
     channels = [await cluster.channel(node_id) for node_id in (1, 1, 2)]

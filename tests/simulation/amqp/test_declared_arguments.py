@@ -158,6 +158,7 @@ async def test_what_cannot_be_honoured_or_stored_is_refused(cluster, channel, cl
     assert (await listed(cluster))["native"] == CLASSIC
 
 
+@pytest.mark.longer
 @with_clients
 async def test_an_export_keeps_limits_that_were_changed_after_the_declaration(
     cluster, channel, client

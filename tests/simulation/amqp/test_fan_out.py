@@ -73,6 +73,7 @@ async def test_publishers_share_the_link_to_a_healthy_node_without_refusals(clus
     assert queue.message_count == 20
 
 
+@pytest.mark.longer
 def test_a_silent_node_pauses_only_the_publishers_of_its_queues(monkeypatch):
     monkeypatch.setattr(link, "LINK_BYTES_MAX", 8 << 20)
 

@@ -198,6 +198,7 @@ async def test_a_publisher_above_its_quota_is_blocked_and_loses_nothing(cluster)
         await channel.failure()
 
 
+@pytest.mark.longer
 def test_messages_that_are_costly_to_route_keep_their_order_and_have_a_limit(monkeypatch):
     async def scenario(cluster):
         channel = await confirming(cluster)

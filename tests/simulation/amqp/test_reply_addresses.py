@@ -3,6 +3,8 @@
 import json
 import random
 
+import pytest
+
 from node.api.access.reply_topics import _hidden_addresses
 from node.api.records import WireProtocol, encode_batch, protocol_data
 from node.base.rpc.produce_request import ReceivedProduce
@@ -41,6 +43,7 @@ async def teams(cluster, setup):
     return login, shop, [*FOREIGN, server_named]
 
 
+@pytest.mark.longer
 @with_amqp_logins
 async def test_every_form_is_refused_over_amqp(cluster, setup):
     login, _, names = await teams(cluster, setup)
@@ -69,6 +72,7 @@ async def test_every_form_is_refused_over_amqp(cluster, setup):
     assert await (await cluster.channel(**login)).count("shop-requests") == 0
 
 
+@pytest.mark.longer
 @with_amqp_logins
 async def test_own_and_unknown_addresses_pass(cluster, setup):
     login, _, _ = await teams(cluster, setup)
@@ -83,6 +87,7 @@ async def test_own_and_unknown_addresses_pass(cluster, setup):
     assert all(await confirmed(channel, len(names)))
 
 
+@pytest.mark.longer
 @with_amqp_logins
 async def test_other_protocols_cannot_name_it_either(cluster, setup):
     _, shop, names = await teams(cluster, setup)

@@ -42,6 +42,7 @@ async def drained(channel, queue):
     return found
 
 
+@pytest.mark.longer
 @with_amqp(nodes=1)
 async def test_a_commit_settles_deliveries_of_every_kind(cluster):
     letters = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "b"}
@@ -71,6 +72,7 @@ async def test_a_commit_settles_deliveries_of_every_kind(cluster):
     assert found == [[b"3", b"4", b"5"], [], [b"result"], [b"2"]]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("overflow", ["reject-publish", "reject-publish-dlx"])
 @with_amqp(nodes=1)
 async def test_a_full_queue_aborts_everything(cluster, *, overflow):
@@ -106,6 +108,7 @@ async def test_the_only_message_of_an_aborted_transaction_is_no_dead_letter(clus
     assert await drained(await channel.client.channel(), "b") == []
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("overflow", ["reject-publish", "reject-publish-dlx"])
 @pytest.mark.parametrize("others", [(), ("a",)], ids=["alone", "mixed"])
 @with_amqp(nodes=2)
@@ -242,6 +245,7 @@ async def test_one_commit_acknowledges_more_messages_than_a_request_holds(cluste
     assert await (await cluster.channel()).count("in") == 0
 
 
+@pytest.mark.longer
 @simulated(kind=AmqpCluster, nodes=1, machine_version={1: features.TRANSACTIONS - 1})
 async def test_a_cluster_below_the_machine_version_commits_in_parts(cluster):
     channel = await with_jobs(cluster, b"first", b"second")

@@ -64,6 +64,7 @@ async def test_at_the_limit_a_slow_consumer_continues_and_a_stuck_one_gets_an_er
     assert await (await channel.client.channel()).count("q") == 58
 
 
+@pytest.mark.longer
 @pytest.mark.usefixtures("small_limits")
 def test_a_limit_at_the_leader_is_reported_too(monkeypatch):
     monkeypatch.setattr("node.store.metadata.topics.queue_settings.LEASED_RECORDS_MAX", 12)
@@ -130,6 +131,7 @@ async def test_the_next_single_active_consumer_begins_with_the_returned_message(
         await active.close()
 
 
+@pytest.mark.longer
 @with_amqp
 async def test_a_large_delivery_limit_and_a_needless_unbind_are_accepted(cluster):
     owner, other = await cluster.channel(1), await cluster.channel(2)

@@ -184,6 +184,7 @@ async def test_a_browser_sees_nothing_that_was_acknowledged_before(_cluster, ses
         assert await browser.drain(9) == []
 
 
+@pytest.mark.longer
 @with_queue
 async def test_a_drain_does_not_wait_for_the_messages_of_others(_cluster, session, _channel):
     management = await Management.on(session)

@@ -97,6 +97,7 @@ async def test_a_message_that_is_too_large_for_a_receiver_stays(_cluster, sessio
         assert await channel.count("q") == 1
 
 
+@pytest.mark.longer
 @with_queue
 async def test_a_bad_transfer_detaches_only_its_link(cluster, session, channel):
     for condition, payload, fields in [

@@ -67,6 +67,7 @@ async def test_each_outcome_has_its_effect(_cluster, session, channel):
     assert bodies_of(await (await session.receiver(QUEUE, 9)).take(2)) == ["rejected", "elsewhere"]
 
 
+@pytest.mark.longer
 @with_queue
 async def test_unsettled_messages_return_unless_the_client_ends_with_another_default(
     cluster, session, channel
@@ -109,6 +110,7 @@ async def test_refusals_and_deletions_reach_their_link(_cluster, session, channe
     assert await sender.send("d") == p.RELEASED
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(12))
 @with_amqp10
 async def test_credit_and_drains_are_exact_while_the_leader_fails(cluster, *, seed):

@@ -14,6 +14,7 @@ def counts_of(deliveries):
     return [(one.body, one.message.header.delivery_count) for one in deliveries]
 
 
+@pytest.mark.longer
 @with_queue
 async def test_prefetched_messages_return_after_a_rollback(_cluster, session, channel):
     await channel.declare("log", {"x-queue-type": "stream"}, durable=True)

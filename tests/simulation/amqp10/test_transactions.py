@@ -13,6 +13,7 @@ from tests.simulation.api.secured import Secured
 at_both_addresses = pytest.mark.parametrize("address", [QUEUE, "q"])
 
 
+@pytest.mark.longer
 @at_both_addresses
 @with_queue
 async def test_sends_and_outcomes_take_effect_together(_cluster, session, channel, *, address):

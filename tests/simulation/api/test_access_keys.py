@@ -36,6 +36,7 @@ def who(setup, context):
     return setup.api.security.who_am_i(pb.WhoAmIRequest(), context())
 
 
+@pytest.mark.longer
 @secured
 async def test_a_key_only_signs_and_a_token_never_does(setup):
     await setup.user("ada")
@@ -69,6 +70,7 @@ async def test_a_key_only_signs_and_a_token_never_does(setup):
     assert secret not in f"{listed} {audit} {catalog.tokens[key_id]!r}"
 
 
+@pytest.mark.longer
 @secured
 async def test_expiry_revocation_and_a_disabled_user_end_long_polls(setup):
     await setup.user("ada", "consume shop/jobs")

@@ -53,6 +53,7 @@ async def test_patterns_match_topics_prefixes_and_namespaces(s):
                     await s.api.publish(batch(topic), who())
 
 
+@pytest.mark.longer
 @secured
 async def test_a_subscription_right_opens_nothing_else_of_the_topic(s):
     worker = await s.user("worker", "consume shop/jobs queue")
@@ -72,6 +73,7 @@ async def test_a_subscription_right_opens_nothing_else_of_the_topic(s):
         await s.api.receive(pull(subscription_id=other.subscription_id), worker())
 
 
+@pytest.mark.longer
 @secured
 async def test_a_denial_does_not_tell_whether_the_topic_exists(s):
     nobody = await s.user("nobody")
@@ -80,6 +82,7 @@ async def test_a_denial_does_not_tell_whether_the_topic_exists(s):
             await s.api.admin.get_metadata(admin.GetMetadataRequest(topics=[topic]), nobody())
 
 
+@pytest.mark.longer
 @secured
 async def test_forwarded_batches_are_authorized_by_the_node_that_receives_them(s):
     nobody, sender = await s.user("nobody"), await s.user("sender", "produce shop/jobs")
@@ -92,6 +95,7 @@ async def test_forwarded_batches_are_authorized_by_the_node_that_receives_them(s
         assert "lacks the right" in (await responses.get()).produced.error.message
 
 
+@pytest.mark.longer
 @secured
 async def test_listings_show_only_what_the_caller_may_describe(s):
     for topic in ("shop/a", "shop/b", "shop/dead", "zoo/a"):
@@ -120,6 +124,7 @@ async def test_listings_show_only_what_the_caller_may_describe(s):
         await s.api.admin.get_operation(foreign, user())
 
 
+@pytest.mark.longer
 @secured
 async def test_a_dead_letter_target_needs_produce(s):
     owner = await s.user("owner", "admin shop/jobs")
@@ -135,6 +140,7 @@ async def test_a_dead_letter_target_needs_produce(s):
     assert created.subscription.config.dead_letter_topic == "bank/ledger"
 
 
+@pytest.mark.longer
 @secured
 async def test_a_redrive_needs_rights_on_both_ends(s):
     await s.topic("shop/dead")
@@ -158,6 +164,7 @@ async def test_a_redrive_needs_rights_on_both_ends(s):
     assert (await redrive(**source)).operation.topic == "shop/dead"
 
 
+@pytest.mark.longer
 @secured
 async def test_a_move_needs_the_right_to_produce_wherever_records_may_go(s):
     await s.topic("shop/dead", "review")
@@ -178,6 +185,7 @@ async def test_a_move_needs_the_right_to_produce_wherever_records_may_go(s):
         await s.api.admin.cancel_operation(cancel, owner())
 
 
+@pytest.mark.longer
 @secured
 async def test_a_reply_topic_must_be_open_to_the_requester(s):
     await s.topic("bank/ledger")
@@ -204,6 +212,7 @@ async def test_a_reply_topic_must_be_open_to_the_requester(s):
         assert [answer.HasField("error") for answer in answers] == [True, False]
 
 
+@pytest.mark.longer
 @secured
 async def test_a_receipt_is_authorized_as_its_subscription(s):
     worker = await s.user("worker", "consume shop/jobs queue")
@@ -221,6 +230,7 @@ async def test_a_receipt_is_authorized_as_its_subscription(s):
     assert result.outcome == pb.SETTLEMENT_OUTCOME_SETTLED
 
 
+@pytest.mark.longer
 @secured
 async def test_a_session_belongs_to_its_principal(s):
     alice, bob = [await s.user(name, "consume shop/jobs") for name in ("alice", "bob")]
@@ -239,6 +249,7 @@ async def test_a_session_belongs_to_its_principal(s):
                 pass
 
 
+@pytest.mark.longer
 @secured
 async def test_an_unnamed_producer_belongs_to_its_principal(s):
     alice, bob = [await s.user(name, "produce shop/jobs") for name in ("alice", "bob")]
@@ -251,6 +262,7 @@ async def test_an_unnamed_producer_belongs_to_its_principal(s):
     assert [(one.base_offset, one.duplicate) for one in stored] == [(0, False), (0, True)]
 
 
+@pytest.mark.longer
 @secured
 async def test_a_producer_name_belongs_to_its_first_principal(s):
     alice, bob = [await s.user(name, "produce shop/jobs") for name in ("alice", "bob")]
@@ -309,6 +321,7 @@ async def test_permissive_mode_restricts_only_callers_with_credentials(s):
     assert s.cluster.nodes[2].broker.counters.anonymous_requests == 2
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "right",
     ["produce shop/jobs queue", "consume sh*p/x", "consume shop*/x", "admin cluster queue"],
@@ -320,6 +333,7 @@ async def test_a_meaningless_entry_is_rejected(s, *, right):
     assert not (await s.api.security.list_acls(security.ListAclsRequest(), root())).entries
 
 
+@pytest.mark.longer
 @secured
 async def test_activating_a_copy_needs_more_than_altering_it(s):
     nobody = await s.user("nobody")

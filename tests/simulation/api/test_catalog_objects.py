@@ -65,6 +65,7 @@ class Objects:
         return await self._store.delete(find, Deadline(HOLD_S))
 
 
+@pytest.mark.longer
 @with_api
 async def test_compare_and_set_loses_no_update_and_objects_survive_checkpoints(cluster):
     async def count(objects):
@@ -82,6 +83,7 @@ async def test_compare_and_set_loses_no_update_and_objects_survive_checkpoints(c
     assert (await objects.put("c")).revision > last.revision
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_hit_needs_no_controller_and_a_miss_is_never_guessed(cluster):
     objects = Objects(cluster)
@@ -103,6 +105,7 @@ async def test_a_hit_needs_no_controller_and_a_miss_is_never_guessed(cluster):
         await api_of(cluster).queues.find("b", ANYONE)
 
 
+@pytest.mark.longer
 @with_api
 async def test_an_object_is_deleted_with_its_topic_or_subscription(cluster):
     api, objects = api_of(cluster), Objects(cluster)

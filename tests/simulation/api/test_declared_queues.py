@@ -48,6 +48,7 @@ class SharedSession:
         return not response.presence_result.is_refused
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_declaration_is_repeatable_and_reports_the_setting_that_differs(cluster):
     queue = Declared(cluster, "a b/c")
@@ -92,6 +93,7 @@ async def test_a_policy_applies_without_being_declared_again(cluster):
     assert await queue.values() == numbers(5)
 
 
+@pytest.mark.longer
 @with_api
 async def test_purge_and_delete_count_ready_messages_only(cluster):
     queue, api = await declared(cluster), api_of(cluster, 2)
@@ -216,6 +218,7 @@ def test_an_older_node_prevents_typed_declarations_only():
     with_api.run(scenario, prepare=prepare)
 
 
+@pytest.mark.longer
 @secured
 async def test_a_dead_letter_exchange_needs_the_right_to_publish_to_it(setup):
     owner = await setup.user("owner", "admin shop/q")

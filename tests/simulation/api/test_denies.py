@@ -170,6 +170,7 @@ async def test_a_deny_binds_the_owner_of_a_transactional_id(s):
             await call
 
 
+@pytest.mark.longer
 @secured
 async def test_a_deny_of_delete_stops_the_trimming_of_redis_streams(s):
     ada = await s.user("ada", "produce events", "consume events")
@@ -181,6 +182,7 @@ async def test_a_deny_of_delete_stops_the_trimming_of_redis_streams(s):
         await trim(ada())
 
 
+@pytest.mark.longer
 @secured
 async def test_a_restore_gives_an_existing_user_its_denies_but_not_its_rights(s):
     await s.user("ada")

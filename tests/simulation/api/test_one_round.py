@@ -78,6 +78,7 @@ def test_a_waiting_consumer_is_leased_a_message_by_its_append(config):
     with_queue.run(scenario, **config)
 
 
+@pytest.mark.longer
 @with_queue(nodes=3, priority_max=9)
 async def test_such_a_message_keeps_its_priority_and_expiry_on_every_replica(queue):
     receiver = await consumer(queue, 4)

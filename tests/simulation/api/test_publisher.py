@@ -138,6 +138,7 @@ async def test_keys_go_to_the_partitions_that_produce_chooses(cluster):
     assert len({(await send(api)).partition for _ in range(30)}) > 1
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_duplicate_gets_the_original_offset_and_a_full_window_spoils_nothing(cluster):
     await create(
@@ -260,6 +261,7 @@ async def test_a_cancelled_caller_takes_back_what_is_unsent_and_disturbs_nobody(
     assert held_bytes(cluster) == 0
 
 
+@pytest.mark.longer
 def test_a_partition_without_a_leader_holds_bounded_memory_and_answers_in_time():
     def prepare(cluster):
         cluster.service_options = replace(cluster.service_options, queue_bytes_max=10_000)
@@ -284,6 +286,7 @@ def test_a_partition_without_a_leader_holds_bounded_memory_and_answers_in_time()
     with_api.run(scenario, prepare=prepare)
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_stopping_node_stores_what_it_has_accepted(cluster):
     await create(cluster)
@@ -296,6 +299,7 @@ async def test_a_stopping_node_stores_what_it_has_accepted(cluster):
         await send(api)
 
 
+@pytest.mark.longer
 @secured
 async def test_each_caller_has_its_own_rights_and_quota(setup):
     publish = setup.api.publisher.publish

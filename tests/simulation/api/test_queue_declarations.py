@@ -39,6 +39,7 @@ async def resources(api):
     }
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_queue_is_usable_through_every_node_at_once_and_leaves_nothing_behind(cluster):
     queue, is_new = await api_of(cluster).queues.declare("orders", SPEC, ANYONE)
@@ -60,6 +61,7 @@ async def test_a_queue_is_usable_through_every_node_at_once_and_leaves_nothing_b
     assert not cluster.nodes[3].broker.catalog.objects
 
 
+@pytest.mark.longer
 @with_api
 async def test_of_concurrent_declarations_exactly_one_wins(cluster):
     def spec(number):
@@ -133,6 +135,7 @@ async def test_an_existing_topic_keeps_its_settings_and_survives(cluster):
     assert await resources(api) == {"default/events": []}
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_subscription_called_queue_is_a_queue_and_others_can_be_named(cluster):
     api = api_of(cluster)
@@ -178,6 +181,7 @@ async def test_names_are_escaped_and_kept_within_their_namespace(cluster):
         await api.queues.declare("", SPEC, shop)
 
 
+@pytest.mark.longer
 @with_api
 async def test_concurrent_changes_all_apply_and_a_refused_one_changes_nothing(cluster):
     queues = api_of(cluster).queues
@@ -214,6 +218,7 @@ async def test_concurrent_changes_all_apply_and_a_refused_one_changes_nothing(cl
     assert not reset.topic_config.retention_ms
 
 
+@pytest.mark.longer
 @secured
 async def test_rights_follow_the_topic_and_changes_are_audited(setup):
     def shop(who):

@@ -108,6 +108,7 @@ async def busy_unused_queue(cluster):
     assert 0 < machine.next_offset < 200
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_queue_with_a_lifetime_keeps_its_one_partition(cluster):
     growth = admin.AlterTopicRequest(name="q", config={"partitions": 2})

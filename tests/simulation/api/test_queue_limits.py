@@ -90,6 +90,7 @@ async def test_drop_head_counts_ready_messages_and_bytes(cluster):
             assert (values, (await empty.info()).ready_messages) == (numbers(2), 0)
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_full_queue_refuses_only_the_messages_that_do_not_fit(cluster):
     dead = await declared(cluster, "dead")
@@ -223,6 +224,7 @@ async def test_dead_letters_without_a_route_are_discarded(cluster):
         assert state.done_below == 1
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("moment", [pytest.param("decided", marks=pytest.mark.longer), "stored"])
 @with_api
 async def test_dead_letters_arrive_once_and_in_order_when_the_source_leader_dies(

@@ -38,6 +38,7 @@ async def test_a_caller_that_obeys_retry_after_gets_its_rate(s):
     assert throttled <= stored / 1_000
 
 
+@pytest.mark.longer
 @secured
 async def test_a_stream_is_paused_and_then_ends_with_what_it_answered_stored(s):
     user = await s.user("user", "produce shop/jobs")
@@ -54,6 +55,7 @@ async def test_a_stream_is_paused_and_then_ends_with_what_it_answered_stored(s):
     assert (await s.api.publish(batch(), root())).base_offset == responses.qsize()
 
 
+@pytest.mark.longer
 @secured
 async def test_a_principals_own_limit_overrides_the_default_and_zero_removes_it(s):
     user = await s.user("user", "produce shop/jobs")

@@ -21,6 +21,7 @@ async def alter(queue, **config):
     await asyncio.sleep(0.1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("overflow", [{}, REJECT, REJECT_DLX], ids=["drop", "reject", "dlx"])
 @with_api(nodes=1)
 async def test_messages_that_are_not_ready_take_no_room(cluster, *, overflow):
@@ -102,6 +103,7 @@ async def test_a_consumer_with_room_gets_due_messages_before_the_limit_applies(
         assert values == [*numbers(5), b"retried"]
 
 
+@pytest.mark.longer
 @with_api
 async def test_cancelled_messages_free_their_bytes(cluster):
     queue = await declared(cluster, length_bytes_max=6, **REJECT)
@@ -113,6 +115,7 @@ async def test_cancelled_messages_free_their_bytes(cluster):
     assert await queue.values() == [b"a", b"other"]
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_full_queue_applies_a_costly_selector_over_several_turns(cluster):
     queue = await declared(cluster, "q", length_max=1, **REJECT)

@@ -111,6 +111,7 @@ async def test_a_produce_stream_outlives_the_loss_of_one_of_its_topics(s):
         assert [await fails(TOPIC), await fails("shop/mail")] == [False, True]
 
 
+@pytest.mark.longer
 @secured
 async def test_the_root_token_follows_its_file(s):
     stream = asyncio.create_task(read(s, root))
@@ -126,6 +127,7 @@ async def test_the_root_token_follows_its_file(s):
             await s.api.security.who_am_i(WHO, caller(token)())
 
 
+@pytest.mark.longer
 @secured
 async def test_without_a_controller_known_callers_work_and_others_may_retry(s):
     user = await s.user("user", "describe shop/jobs")
@@ -141,6 +143,7 @@ async def test_without_a_controller_known_callers_work_and_others_may_retry(s):
         await s.api.security.who_am_i(WHO, caller("unknown")())
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("end", [revoke_token, disable_user, revoke_right])
 @secured
 async def test_a_restart_does_not_undo_a_revocation(s, *, end):
@@ -162,6 +165,7 @@ async def test_a_restart_does_not_undo_a_revocation(s, *, end):
         await s.api.admin.get_metadata(request, user())
 
 
+@pytest.mark.longer
 @secured
 async def test_failed_attempts_are_limited_per_host(s):
     user, guess = await s.user("user"), caller(s.tokens["user"].secret[:-4] + "AAAA")

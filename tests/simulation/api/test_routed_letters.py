@@ -51,6 +51,7 @@ def keyed(count):
     return [Record(key=b"k%d" % n, value=b"%d" % n) for n in range(count)]
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_a_fanout_stores_one_entry_in_each_queue(cluster):
     teams = [await declared(cluster, f"team-{n}") for n in range(4)]
@@ -66,6 +67,7 @@ async def test_a_fanout_stores_one_entry_in_each_queue(cluster):
         assert await team.values() == numbers(500)
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_a_letter_follows_a_binding_that_changes_while_it_waits(cluster):
     stuck, other = await declared(cluster, "stuck"), await declared(cluster, "other")
@@ -84,6 +86,7 @@ async def test_a_letter_follows_a_binding_that_changes_while_it_waits(cluster):
     assert await stuck.values() == [b"a", b"a"]
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_partitions_that_are_added_between_two_attempts_get_no_repeat(cluster):
     await create(cluster, "wide", partitions=2)
@@ -175,6 +178,7 @@ async def test_a_letter_does_not_circulate_between_queues_that_share_a_topic(clu
     assert received == ["", "twin"]
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_letters_from_memory_wait_for_their_destination(cluster):
     dead, overflow = await declared(cluster, "dead"), "QUEUE_OVERFLOW_REJECT_PUBLISH_DLX"

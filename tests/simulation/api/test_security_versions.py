@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from cluster import features
 from node.api.context import RequestContext
 from quorumq.v1 import security_pb2 as security
@@ -28,6 +30,7 @@ def test_a_change_that_arrives_before_the_cluster_has_formed_waits():
     run_simulation(main, seed=1, until_s=600)
 
 
+@pytest.mark.longer
 def test_nothing_is_stored_until_the_last_node_is_upgraded():
     async def main(random):
         cluster = SimCluster(random, nodes=3)

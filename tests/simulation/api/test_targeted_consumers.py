@@ -105,6 +105,7 @@ def test_groups_stay_with_consumers_of_one_node_and_fail_over(is_transient):
     with_queue.run(scenario, is_transient=is_transient, message_groups=True, priority_max=9)
 
 
+@pytest.mark.longer
 def test_many_consumers_share_a_session_until_a_group_appears():
     async def sessions(queue):
         request = admin.ListSessionsRequest(topic="q", subscription="queue")
@@ -135,6 +136,7 @@ def test_many_consumers_share_a_session_until_a_group_appears():
     with_queue.run(scenario, is_transient=False, message_groups=True, auto_delete=True)
 
 
+@pytest.mark.longer
 @with_queue(is_transient=False, message_groups=True)
 async def test_a_consumer_can_leave_at_any_step_of_its_move(queue):
     receivers = [await queue.consumer(0) for _ in range(30)]
@@ -168,6 +170,7 @@ def test_a_closed_group_can_move(is_transient):
     with_queue.run(scenario, is_transient=is_transient, message_groups=True)
 
 
+@pytest.mark.longer
 @both_kinds
 def test_the_oldest_consumer_that_takes_over_gets_everything(is_transient):
     async def scenario(queue):

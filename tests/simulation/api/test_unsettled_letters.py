@@ -121,6 +121,7 @@ async def test_a_late_subscription_settles_only_what_it_has_received(cluster):
     assert await source.values() == [b"before"]
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_a_keyed_letter_returns_to_the_partition_that_owns_its_key(cluster):
     await create(cluster, "dead", partitions=1)
@@ -148,6 +149,7 @@ async def test_a_keyed_letter_returns_to_the_partition_that_owns_its_key(cluster
         assert all(partition == partition_of_key(topic, key) for partition, key in placed)
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_compaction_keeps_letters_at_their_source_and_in_their_topic(cluster):
     config = {"partitions": 1, "compaction": True, "compaction_lag_ms": 0}

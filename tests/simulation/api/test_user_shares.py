@@ -134,6 +134,7 @@ async def transaction(api, context):
     await api.transactions.transact(step, context)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "send",
     tiered(

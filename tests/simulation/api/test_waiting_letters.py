@@ -61,6 +61,7 @@ async def test_a_record_without_a_subject_is_routed_by_the_name_of_its_queue(clu
     assert deaths_of(letter.record).deaths[0].routing_keys == ["orders"]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("by_policy", [False, True])
 @with_api(nodes=1)
 async def test_at_least_once_waits_for_room_and_repeats_no_copy(cluster, *, by_policy):

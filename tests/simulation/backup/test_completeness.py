@@ -125,6 +125,7 @@ def is_check(request):
     return isinstance(request, pb.InspectPartitionRequest) and not request.capture_id
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("step", tiered(["capture", "copied", "catalog", "check"], longer=3))
 @with_backups
 async def test_a_topic_that_is_deleted_and_created_again_is_reported_and_included(scene, *, step):
@@ -196,6 +197,7 @@ async def test_a_backup_ends_while_queues_come_and_go(scene):
         assert len(await client.routing.list_queues()) == len(scene.backup.topics)
 
 
+@pytest.mark.longer
 @with_backups
 async def test_restoring_a_topic_without_its_dead_letter_target_warns(scene):
     await declare_all(scene.client)

@@ -113,6 +113,7 @@ async def test_an_unfinished_growth_is_reported_and_the_topic_stays_usable(scene
     assert len(await drain(scene.client, "copy")) == KEYS + 1
 
 
+@pytest.mark.longer
 def test_a_subscription_that_an_added_partition_has_not_opened_misses_nothing(monkeypatch):
     async def open_nothing(
         _self, _local, _request: growth_pb2.OpenAddedRequest

@@ -14,6 +14,7 @@ from tests.simulation.mirrors.test_confinement import copy, may
 from tests.simulation.mqtt.harness import MqttCluster
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "placement", ["shared", pytest.param("dedicated", marks=pytest.mark.longer)]
 )

@@ -153,6 +153,7 @@ async def test_a_schedule_that_has_published_during_the_hold_is_kept(scene):
     assert await restored_parts(scene) == (1, 2)
 
 
+@pytest.mark.longer
 @with_backups
 async def test_a_topic_under_a_new_name_gets_no_schedules(scene):
     client = scene.client

@@ -20,6 +20,7 @@ from tests.simulation.api.secured import root
 from tests.simulation.backup.harness import DictStore, drain, is_release, once, with_backups
 
 
+@pytest.mark.longer
 def test_ids_that_share_an_entry_are_restored_without_their_repeats():
     async def publish(client, ids):
         records = [Record(value=one.encode(), subject="jobs", dedup_id=one) for one in ids]

@@ -28,6 +28,7 @@ async def given_up(cluster, count):
     return Declared(cluster, "dead")
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_a_purge_deletes_settled_letters_and_an_empty_result_is_explained(cluster):
     dead = await given_up(cluster, 5)
@@ -45,6 +46,7 @@ async def test_a_purge_deletes_settled_letters_and_an_empty_result_is_explained(
     assert (await redrive(cluster, discard=True)).progress.startswith("Nothing was deleted")
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_the_count_of_several_queues_is_what_a_redrive_returns(cluster):
     await create(cluster, "dead", "first", partitions=1)

@@ -19,6 +19,7 @@ async def numbered(count):
         yield b"%d" % number
 
 
+@pytest.mark.longer
 @with_backend(nodes=1)
 async def test_lines_are_published_in_order_until_a_queue_refuses_one(backend):
     async with await backend.connect() as client:

@@ -99,6 +99,7 @@ async def test_applications_declare_the_imported_topology_unchanged(cluster, *, 
         assert entry.topic == "default/orders"
 
 
+@pytest.mark.longer
 @with_amqp(nodes=1)
 async def test_a_refused_item_leaves_out_only_what_depends_on_it(cluster, *, capsys):
     async with await ClusterBackend(cluster).connect() as client:

@@ -6,6 +6,7 @@ from quorumq import errors
 from tests.simulation.client.test_reader import as_client
 
 
+@pytest.mark.longer
 @as_client
 async def test_topics_from_creation_to_deletion(client):
     created = await client.admin.create_topic("t", partitions=3)

@@ -157,6 +157,7 @@ async def test_who_waits_for_an_outcome_hears_that_the_consumer_has_ended(backen
         await consumer.close()
 
 
+@pytest.mark.longer
 @with_backend
 async def test_who_stops_while_no_node_answers_does_not_wait_for_one(backend: DeliveryBackend):
     assert isinstance(backend, ClusterBackend)

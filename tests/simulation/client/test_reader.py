@@ -90,6 +90,7 @@ async def test_where_to_begin(client: quorumq.Client) -> None:
     assert _values(await _read(client, start=13, **one)) == list(range(20, 30))
 
 
+@pytest.mark.longer
 @as_client
 async def test_the_end_is_the_one_when_reading_began(client: quorumq.Client) -> None:
     await _fill(client, [10])
@@ -111,6 +112,7 @@ async def test_a_count_ends_it_inside_a_batch(client: quorumq.Client) -> None:
     assert _values([record async for record in rest]) == list(range(13, 30))
 
 
+@pytest.mark.longer
 @as_client
 async def test_what_does_not_exist(client: quorumq.Client) -> None:
     await _fill(client, [10])
@@ -192,6 +194,7 @@ async def test_positions_can_be_kept_in_a_subscription(client: quorumq.Client) -
 # -------------------------------------------------------------------------------------- batches
 
 
+@pytest.mark.longer
 @as_client
 async def test_batches_as_they_were_stored(client: quorumq.Client) -> None:
     await _fill(client, [25])
@@ -207,6 +210,7 @@ async def test_batches_as_they_were_stored(client: quorumq.Client) -> None:
     assert [len(batch) async for batch in counted.batches()] == [10, 10]
 
 
+@pytest.mark.longer
 @as_client
 async def test_batches_go_on_where_records_were_left(client: quorumq.Client) -> None:
     await _fill(client, [20])

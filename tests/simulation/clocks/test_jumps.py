@@ -41,6 +41,7 @@ def pending(*queues):
     return [one.pending_records(m.next_offset) for m in machines for one in m.queues]
 
 
+@pytest.mark.longer
 @ONE_OR_THREE
 @pytest.mark.parametrize("jump_ms", [DAY_MS, -DAY_MS])
 def test_a_short_jump_is_reported_and_has_no_effect(nodes, jump_ms, caplog):
@@ -61,6 +62,7 @@ def test_a_short_jump_is_reported_and_has_no_effect(nodes, jump_ms, caplog):
     assert "the clocks jumped" in caplog.text
 
 
+@pytest.mark.longer
 @ONE_OR_THREE
 @pytest.mark.parametrize("restarts", [False, True])
 @with_clocks
@@ -133,6 +135,7 @@ async def test_one_node_that_restarts_with_a_wrong_clock_is_outvoted(cluster, *,
     assert pending(kept, expiring) == [1, 1]
 
 
+@pytest.mark.longer
 @ONE_OR_THREE
 @with_clocks(ahead_ms=DAY_MS, machine_version=features.TIME_CORRECTION - 1)
 async def test_times_that_an_older_version_stored_in_the_future_are_corrected(cluster, *, nodes):

@@ -124,6 +124,7 @@ def test_more_keys_than_the_map_holds_take_several_rounds(monkeypatch: pytest.Mo
     with_compaction.run(scenario, compaction=False, tombstone_retention_ms=1_000, nodes=1)
 
 
+@pytest.mark.longer
 @with_compaction(retention_bytes=1 << 20, nodes=1)
 async def test_retention_by_size_counts_only_the_survivors(topic: CompactedTopic) -> None:
     await topic.write_keys("a")

@@ -245,6 +245,7 @@ async def test_who_comes_back_through_another_node_keeps_what_it_holds(cluster: 
         await second.until(12 - held)
 
 
+@pytest.mark.longer
 @with_topic(partitions=2)
 async def test_who_comes_back_gets_nothing_beyond_its_window_though_a_leader_is_missing(cluster):
     """Only that leader knows that the window is full."""
@@ -285,6 +286,7 @@ async def test_a_new_leader_counts_the_bytes_that_a_consumer_holds(cluster: SimC
         assert len(consumer.offsets()) == 10
 
 
+@pytest.mark.longer
 @with_topic
 async def test_a_node_that_was_cut_off_does_not_take_the_session_back(cluster: SimCluster) -> None:
     """It still believes to serve the consumer, who is served by another one by then."""
@@ -315,6 +317,7 @@ async def test_a_node_that_was_cut_off_does_not_take_the_session_back(cluster: S
             assert second.error is None
 
 
+@pytest.mark.longer
 @with_topic
 async def test_a_consumer_that_dies_gives_back_what_it_held(cluster: SimCluster) -> None:
     await create_queue(cluster)
@@ -399,6 +402,7 @@ async def test_the_rest_of_a_delivery_is_what_was_not_settled_a_moment_before(cl
         assert consumer.offsets(0) == consumer.offsets(1) == [0, 1, 1]
 
 
+@pytest.mark.longer
 @with_topic
 async def test_a_lease_with_a_time_expires_unless_it_is_extended(cluster: SimCluster) -> None:
     await create_queue(cluster, lease_ms=2_000)

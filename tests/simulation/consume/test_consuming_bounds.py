@@ -60,6 +60,7 @@ def queue_leader(cluster: SimCluster) -> QueueLeader:
     return dispatcher.queue(queue.subscription_id)
 
 
+@pytest.mark.longer
 @with_topic
 async def test_what_is_due_between_two_looks_at_the_clock_is_delivered(cluster: SimCluster) -> None:
     await create_newest(cluster)
@@ -272,6 +273,7 @@ async def test_whoever_pulls_and_dies_leaves_nothing_behind(cluster: SimCluster)
     assert not leader.sessions.closings.timeouts
 
 
+@pytest.mark.longer
 @with_topic
 async def test_nothing_asked_of_a_leader_that_was_replaced_waits_for_ever(cluster: SimCluster):
     await create_queue(cluster)

@@ -87,6 +87,7 @@ async def test_a_record_that_no_consumer_takes_holds_up_its_key_alone(cluster: S
             )
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("is_trimmed", [False, True])
 @with_topic
 async def test_a_retry_that_is_taken_away_frees_its_key(cluster: SimCluster, *, is_trimmed: bool):
@@ -117,6 +118,7 @@ async def test_a_record_that_nobody_takes_holds_up_its_key_until_it_expires(clus
         await cluster.until(lambda: consumer.offsets() == [1], "next record", within_s=10)
 
 
+@pytest.mark.longer
 def test_a_key_with_many_records_holds_up_others_only_beyond_the_bound(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -223,6 +223,7 @@ async def test_what_has_expired_is_not_delivered(cluster: SimCluster) -> None:
     assert [queue.settled.floor for queue in local.store.machine.queues] == [3]
 
 
+@pytest.mark.longer
 @with_topic
 async def test_a_subscription_gets_the_subjects_that_it_wants(cluster: SimCluster) -> None:
     await create_queue(cluster, subject_filter="order.*.paid")

@@ -45,6 +45,7 @@ def processed(consumers: Iterable[StreamConsumer], partition: int) -> list[int]:
     return sorted(offset for consumer in consumers for offset in consumer.offsets(partition))
 
 
+@pytest.mark.longer
 @with_topic
 async def test_records_come_in_order_and_the_position_is_kept(cluster: SimCluster) -> None:
     await create_stream(cluster)
@@ -63,6 +64,7 @@ async def test_records_come_in_order_and_the_position_is_kept(cluster: SimCluste
         assert second.assigned[0].generation > first.generations[0]
 
 
+@pytest.mark.longer
 @with_topic
 async def test_who_comes_before_the_subscription_has_begun_everywhere_waits_for_it(cluster):
     """Else it would read everything, though the subscription is to begin at the end."""
@@ -113,6 +115,7 @@ async def test_the_window_counts_what_is_not_committed(cluster: SimCluster) -> N
         await consumer.until(12)
 
 
+@pytest.mark.longer
 @with_topic(partitions=2)
 async def test_a_paused_partition_waits_and_the_others_go_on(cluster: SimCluster) -> None:
     await create_stream(cluster)
@@ -170,6 +173,7 @@ async def test_a_planned_hand_over_repeats_nothing(cluster: SimCluster, *, seed:
         await consumer.__aexit__()
 
 
+@pytest.mark.longer
 @with_topic(partitions=2)
 async def test_who_does_not_finish_in_time_loses_the_partition_and_its_late_commit(cluster):
     await create_stream(cluster, revoke_timeout_ms=3_000)
@@ -351,6 +355,7 @@ async def test_who_loses_its_node_with_the_leader_of_partition_0_keeps_its_parti
                 assert [c.has for c in again] == [c.has for c in there]
 
 
+@pytest.mark.longer
 @with_topic
 async def test_a_seek_moves_the_consumer_that_reads_the_partition(cluster: SimCluster) -> None:
     await create_stream(cluster)
@@ -386,6 +391,7 @@ async def test_a_session_that_is_opened_again_ends_its_older_stream(cluster: Sim
             assert set((await owners(cluster)).values()) == {session_id}
 
 
+@pytest.mark.longer
 @with_topic(partitions=3)
 async def test_a_consumer_may_want_only_some_partitions(cluster: SimCluster) -> None:
     await create_stream(cluster)
@@ -397,6 +403,7 @@ async def test_a_consumer_may_want_only_some_partitions(cluster: SimCluster) -> 
             assert list(picky.assigned) == [2]
 
 
+@pytest.mark.longer
 @with_topic
 async def test_a_deleted_subscription_ends_its_consumers(cluster: SimCluster) -> None:
     await create_stream(cluster)

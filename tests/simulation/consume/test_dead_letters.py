@@ -347,6 +347,7 @@ async def test_a_topic_that_can_never_take_them_is_refused(cluster: SimCluster, 
     assert (await refused(cluster, 2, methods.ALTER_SUBSCRIPTION, request)).reason == ("BAD_CONFIG")
 
 
+@pytest.mark.longer
 @with_topic
 async def test_headers_that_could_not_be_stored_are_refused_at_once(cluster: SimCluster) -> None:
     await create_queue(cluster, dead_letter_topic="dead")

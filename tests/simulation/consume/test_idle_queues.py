@@ -59,6 +59,7 @@ def test_unused_queues_get_no_visits_beside_a_busy_one(monkeypatch, idle_s):
     with_api.run(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_a_resting_queue_expires_on_time_and_a_use_restarts_the_time(monkeypatch):
     ticks = counted(monkeypatch, Dispatcher, "tick")
 
@@ -93,6 +94,7 @@ async def test_a_message_expires_in_a_queue_that_nobody_touches_after_a_restart(
     assert await dead.values() == [b"late"]
 
 
+@pytest.mark.longer
 def test_the_controller_checks_its_reach_only_while_it_misses_a_member(monkeypatch):
     checks = counted(monkeypatch, LeaderReach, "_successor")
 

@@ -238,6 +238,7 @@ async def test_runs_keep_key_order_whatever_workers_and_leaders_do(cluster, *, s
     assert done == {key: [n for n, its in enumerate(keys) if its == key] for key in done}
 
 
+@pytest.mark.longer
 @with_topic(nodes=1)
 async def test_pulls_serve_a_small_tenant_behind_a_large_backlog(cluster: SimCluster) -> None:
     queue = await ReceiptQueue(cluster).create(tenant_header="tenant")

@@ -79,6 +79,7 @@ async def fill(cluster: SimCluster, count: int, config=None, **fields) -> None:
     await store(cluster, batch_of([record(b"job", **fields)] * count))
 
 
+@pytest.mark.longer
 @with_topic(nodes=1)
 async def test_jobs_share_entries_and_a_stuck_worker_keeps_only_its_window(cluster: SimCluster):
     await fill(cluster, 500)

@@ -80,6 +80,7 @@ async def test_skipped_records_stay_in_order_and_views_say_why(cluster: SimClust
             assert other.offsets() == [1, 3, 5]
 
 
+@pytest.mark.longer
 @with_topic(partitions=3)
 async def test_a_window_of_one_follows_its_records_through_partitions_and_leaders(cluster):
     await create_queue(cluster)

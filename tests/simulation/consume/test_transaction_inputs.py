@@ -72,6 +72,7 @@ async def fail_over(cluster: SimCluster) -> None:
     await asyncio.sleep(3)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("end", [COMMIT, ABORT])
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.longer)])
 @with_topic

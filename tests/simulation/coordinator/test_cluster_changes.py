@@ -27,6 +27,7 @@ from tests.simulation.harness import simulated
 from tests.simulation.replication.test_claims import grow
 
 
+@pytest.mark.longer
 def test_transactions_are_refused_until_the_last_node_is_upgraded():
     def prepare(cluster):
         cluster.nodes[3].machine_version_max = features.TRANSACTIONS - 1

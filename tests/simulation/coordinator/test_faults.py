@@ -137,6 +137,7 @@ async def test_transactions_stay_whole_under_random_faults(cluster, *, seed):
     assert stored
 
 
+@pytest.mark.longer
 @with_api
 async def test_the_death_of_a_node_aborts_its_step_long_before_the_timeout(cluster):
     await Client(cluster).topics("a", "b")

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.api.exchanges.publishing import RoutedMessage
 from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1 import routing_pb2 as routing
@@ -50,6 +52,7 @@ async def test_every_bound_queue_gets_its_copies_or_none_does(cluster):
     assert await client.values("picky") == [b"1"]
 
 
+@pytest.mark.longer
 @with_api
 async def test_an_exclusive_queue_gets_its_copies_after_a_commit_through_any_node(cluster):
     receiver = await RecordingReceiver.of(await OwningConnection(cluster, 3).declare("mine"))

@@ -27,6 +27,7 @@ from tests.simulation.coordinator.harness import (
 )
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_records_acknowledgements_and_positions_commit_together(cluster):
     client = Client(cluster)

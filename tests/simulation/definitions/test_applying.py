@@ -178,6 +178,7 @@ async def test_pruning_stays_within_the_file_and_spares_the_caller(root):
     assert [user.name for user in await ci.client.security.list_users()] == ["ci"]
 
 
+@pytest.mark.longer
 @as_root
 async def test_a_file_of_rabbitmq_changes_arguments_in_place(root):
     def file(length, age):

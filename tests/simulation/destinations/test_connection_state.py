@@ -31,6 +31,7 @@ async def test_a_client_id_is_unique_but_follows_its_client(cluster):
     await cluster.named("app", 1)
 
 
+@pytest.mark.longer
 @with_destinations(nodes=3)
 async def test_request_and_reply_across_nodes(cluster):
     requester, responder = cluster.jms(1, connection_id="ID:a"), cluster.jms(2)

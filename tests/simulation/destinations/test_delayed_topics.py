@@ -35,6 +35,7 @@ async def jobs(jms, action, **fields):
     await jms.send(MANAGEMENT, None, properties={"AMQ_SCHEDULER_ACTION": action}, **fields)
 
 
+@pytest.mark.longer
 @with_destinations
 async def test_the_message_reaches_exactly_those_who_are_subscribed_when_it_is_due(cluster):
     jms, topic, body = await cluster.named("app"), "topic://VirtualTopic.t", "x" * 100_000

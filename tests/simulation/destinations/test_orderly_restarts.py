@@ -57,6 +57,7 @@ async def test_the_messages_of_a_stomp_client_do_not_count(cluster, *, nodes):
         assert not any("redelivered" in one.headers for one in await client.take(2))
 
 
+@pytest.mark.longer
 @each_size
 @with_amqp
 async def test_amqp_messages_are_flagged_but_keep_their_delivery_limit(cluster, *, nodes):

@@ -160,6 +160,7 @@ async def test_records_of_other_protocols_become_messages(cluster):
     assert len({one.message_id for one in (text, *others)}) == 3
 
 
+@pytest.mark.longer
 @with_destinations(nodes=3)
 async def test_a_send_that_is_repeated_on_another_node_is_stored_once(cluster):
     for node_id in (1, 2):
@@ -285,6 +286,7 @@ async def test_patterns_and_composites_follow_the_catalog(cluster):
     assert consumer.error.problem is Problem.INVALID_DESTINATION
 
 
+@pytest.mark.longer
 @with_destinations
 async def test_bad_messages_fail_alone(cluster):
     jms = cluster.jms()

@@ -29,6 +29,7 @@ async def test_a_delayed_message_goes_to_whoever_consumes_when_it_is_due(cluster
     assert message.expires_at_ms == message.timestamp_ms + 3_000 > cluster.now_ms()
 
 
+@pytest.mark.longer
 @with_destinations
 async def test_each_occurrence_is_a_message_of_its_own(cluster):
     jms = cluster.jms()

@@ -35,6 +35,7 @@ def test_wildcards(pattern, matching, others):
     assert [name for name in matching + others if matches(pattern, name)] == matching
 
 
+@pytest.mark.longer
 @with_destinations(nodes=3)
 async def test_subscribers_get_all_later_messages_and_share_a_read(cluster):
     jms = cluster.jms(3)
@@ -180,6 +181,7 @@ async def test_a_durable_subscription_is_resumed_replaced_and_removed(cluster):
         await cluster.jms().subscribe("topic://t", durable_name="d")
 
 
+@pytest.mark.longer
 @with_destinations
 async def test_a_durable_pattern_covers_topics_that_appear_while_it_is_away(cluster):
     jms = await cluster.named("app")

@@ -64,6 +64,7 @@ async def test_an_mqtt_session_says_why_it_ended(cluster):
     ]
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_drops_name_their_limit_and_its_policy(cluster):
     api = api_of(cluster)

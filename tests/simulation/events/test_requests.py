@@ -72,6 +72,7 @@ async def test_only_real_changes_of_limits_are_recorded(cluster):
     ]
 
 
+@pytest.mark.longer
 @with_every_client
 async def test_the_clients_of_other_protocols_are_named(clients):
     for create in (creators.amqp_classic, creators.sqs_standard, creators.redis):

@@ -47,6 +47,7 @@ async def test_a_failover_keeps_members_generation_and_offsets(cluster):
         await second.commit(1, partition=1)
 
 
+@pytest.mark.longer
 @with_api
 async def test_members_that_never_return_expire_on_the_next_coordinator(cluster):
     await filled_topic(cluster)
@@ -57,6 +58,7 @@ async def test_members_that_never_return_expire_on_the_next_coordinator(cluster)
     assert (await member.describe()).state is GroupState.EMPTY
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_coordinator_that_is_cut_off_refuses_waiting_joins_and_commits(cluster):
     await filled_topic(cluster)
@@ -74,6 +76,7 @@ async def test_a_coordinator_that_is_cut_off_refuses_waiting_joins_and_commits(c
     assert await SimulatedMember(cluster).committed() == {(TOPIC, 0): 1}
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_delayed_commit_of_a_deposed_coordinator_does_not_overwrite_a_newer_one(cluster):
     await filled_topic(cluster)
@@ -125,6 +128,7 @@ async def test_the_controller_of_an_old_cluster_moves_to_a_node_with_a_kafka_por
     assert coordinator_of(cluster) == node.node_id
 
 
+@pytest.mark.longer
 @with_api(prepare=lambda cluster: setattr(cluster.nodes[3], "machine_version_max", 7))
 async def test_groups_wait_until_every_node_is_upgraded(cluster):
     with fails("COORDINATOR_NOT_AVAILABLE"):

@@ -48,6 +48,7 @@ async def rebalanced(member):
     await member.enter()
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("count", "nodes"), [(16, 1), pytest.param(1_000, 3, marks=pytest.mark.exhaustive)]
 )

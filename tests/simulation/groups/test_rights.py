@@ -95,6 +95,7 @@ async def test_a_revoked_topic_does_not_lock_a_group_out_of_its_other_topics(set
     await SimulatedMember(setup.cluster, "billing", "shop/new", context=alice).enter()
 
 
+@pytest.mark.longer
 @secured
 async def test_a_topic_that_a_member_may_not_read_does_not_become_the_groups(setup):
     await setup.topic(OTHER)
@@ -112,6 +113,7 @@ async def test_a_topic_that_a_member_may_not_read_does_not_become_the_groups(set
     await member.commit(0, topic=OTHER)
 
 
+@pytest.mark.longer
 @secured
 async def test_a_denied_topic_is_no_error_of_a_classic_group(setup):
     denial = f"deny read {TOPIC}"

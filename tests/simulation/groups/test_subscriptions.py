@@ -24,6 +24,7 @@ async def subscriptions(cluster):
     return [(row.topic, row.name) for row in listed.subscriptions]
 
 
+@pytest.mark.longer
 @with_api
 async def test_lag_and_members_appear_in_the_subscription_of_each_topic(cluster):
     api = api_of(cluster, 2)
@@ -133,6 +134,7 @@ async def test_offsets_follow_added_partitions_and_end_with_their_topic(cluster)
     assert await member.committed((TOPIC, 0)) == {}
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_offsets_do_not_expire_while_members_come_and_go_without_committing(cluster):
     await filled_topic(cluster, partitions=1)

@@ -129,6 +129,7 @@ async def test_a_busy_coordinator_answers_members_with_codes_that_they_expect(cl
     assert (await client.call(api.HeartbeatRequest(**member), 4)).error_code == 0
 
 
+@pytest.mark.longer
 @with_kafka
 async def test_a_restarted_static_leader_does_not_assign_again(cluster):
     client = cluster.connect(await coordinator_for(cluster, "g"))

@@ -125,6 +125,7 @@ async def test_a_stream_does_not_wait_for_redriven_dead_letters(cluster):
     await cancel(consumer)
 
 
+@pytest.mark.longer
 @with_api
 async def test_statistics_include_added_partitions(cluster):
     await create(cluster, 1)

@@ -98,6 +98,7 @@ async def test_a_connection_stops_reading_at_its_limit(cluster, echo):
     assert await asyncio.gather(*answers) == list(range(200))
 
 
+@pytest.mark.longer
 @one_node
 async def test_connections_share_a_budget_for_requests(cluster, echo):
     clients = [await opened(cluster) for _ in range(20)]
@@ -120,6 +121,7 @@ async def test_large_long_polls_wait_for_each_other_and_delay_nothing_else(clust
     assert await asyncio.gather(*answers) == list(range(6))
 
 
+@pytest.mark.longer
 @one_node
 async def test_endless_large_polls_are_closed_only_if_others_need_the_memory(cluster, echo):
     size = budget.OTHER_BYTES_MAX // 4
@@ -131,6 +133,7 @@ async def test_endless_large_polls_are_closed_only_if_others_need_the_memory(clu
     assert [client.is_closed for client in pollers] == [True, False, False, False]
 
 
+@pytest.mark.longer
 @one_node
 async def test_unfinished_requests_give_way_to_others(cluster, echo):
     pipelining = await opened(cluster)
@@ -146,6 +149,7 @@ async def test_unfinished_requests_give_way_to_others(cluster, echo):
     assert await asyncio.gather(*answers) == [0, 1]
 
 
+@pytest.mark.longer
 @one_node
 async def test_a_slow_reader_is_paused_and_closed_only_if_others_need_the_memory(cluster, echo):
     slow = await opened(cluster)

@@ -145,6 +145,7 @@ async def test_a_repeated_or_unknown_partition_does_not_delay_the_others(cluster
     assert results == [{0: b"a"}, "INVALID_REQUEST", "UNKNOWN_TOPIC_OR_PARTITION"]
 
 
+@pytest.mark.longer
 @with_kafka
 async def test_a_stopping_node_answers_a_waiting_fetch_and_a_closed_one_stops_listening(cluster):
     await cluster.connect().create_topic(TOPIC)
@@ -174,6 +175,7 @@ async def test_offsets_by_time_ignore_deleted_records(cluster):
     assert found == [(6, -1), (1, -1), (4, 50), (1, 10), (4, 50), (-1, -1)]
 
 
+@pytest.mark.longer
 @with_kafka(nodes=1)
 async def test_a_consumer_passes_the_gaps_of_a_compacted_topic(cluster):
     client = cluster.connect()

@@ -124,6 +124,7 @@ async def test_every_mechanism_accepts_right_credentials_only(cluster, setup):
     assert (await old.expect(), await is_served(old)) == (b"", True)
 
 
+@pytest.mark.longer
 @with_kafka_logins
 async def test_nothing_else_is_served_before_a_login(cluster, setup):
     assert not await is_served(cluster.connect())

@@ -93,6 +93,7 @@ async def test_names_and_ids_of_topics(cluster):
         await metadata(client, *["orders"] * (NAMES_MAX + 1))
 
 
+@pytest.mark.longer
 def test_topics_are_created_if_both_sides_allow_it():
     async def scenario(cluster):
         unknown = (await metadata(cluster.connect(), "orders")).topics[0]

@@ -37,6 +37,7 @@ async def exhaust_attempts(cluster):
     return last
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("digest", ["sha256", pytest.param("sha512", marks=pytest.mark.longer)])
 @with_kafka_logins
 async def test_a_former_password_is_refused_without_being_counted(cluster, setup, *, digest):

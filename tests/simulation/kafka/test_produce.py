@@ -50,6 +50,7 @@ async def test_pipelined_batches_keep_their_order_on_any_node_and_with_any_acks(
     assert await read_all(cluster.connect(followers[1])) == expected
 
 
+@pytest.mark.longer
 @with_kafka
 async def test_a_batch_waits_for_its_predecessor_from_another_node(cluster):
     numbered, leader, followers = await prepared(cluster)
@@ -85,6 +86,7 @@ async def test_a_producer_continues_in_a_topic_that_was_created_again(cluster):
     assert await asyncio.gather(*(produce(client, numbered(n)) for n in (1, 2))) == [0, 1]
 
 
+@pytest.mark.longer
 @with_kafka
 async def test_refusals(cluster):
     client = cluster.connect()
@@ -141,6 +143,7 @@ async def test_no_false_gap_and_no_duplicate_under_faults(cluster, *, seed):
     assert await read_all(cluster.connect(leader)) == [b"%d" % n for n in range(count)]
 
 
+@pytest.mark.longer
 def test_batches_that_grow_keep_their_reservation_until_they_are_queued(monkeypatch):
     # The repetitions lie beyond the window with which the node compresses.
     plain = batch_of(random.Random(1).randbytes(700_000) * 6)

@@ -56,6 +56,7 @@ async def test_rights_and_ownership(setup, user):
     assert values_in((await asyncio.wait_for(waiting, 3))[0]) == denied
 
 
+@pytest.mark.longer
 @with_kafka_users
 async def test_a_denied_topic_neither_fails_nor_hastens_the_fetch_of_another(setup, user):
     await setup.topic("default/secret")
@@ -103,6 +104,7 @@ async def test_each_batch_is_charged_once_even_if_it_is_refused(setup, user):
     assert loop.time() - began < 1
 
 
+@pytest.mark.longer
 @with_kafka_users
 async def test_denials_do_not_keep_a_produce_beyond_its_timeout(setup, user):
     client, data = await user("reader", "consume"), ProduceRequest.TopicProduceData

@@ -178,6 +178,7 @@ def test_a_binding_is_refused_rather_than_widened(given, reason):
         rule_of(given)
 
 
+@pytest.mark.longer
 @with_kafka_logins
 async def test_filters_select_the_entries_of_every_protocol(cluster, setup):
     client = await as_root(cluster)
@@ -206,6 +207,7 @@ async def test_filters_select_the_entries_of_every_protocol(cluster, setup):
     assert [entry.subscription for entry in left.entries] == ["queue"]
 
 
+@pytest.mark.longer
 @with_kafka_logins
 async def test_bindings_allow_no_more_than_in_kafka(cluster, setup):
     client, topic = await as_root(cluster), "default/orders"
@@ -329,6 +331,7 @@ async def test_each_change_of_a_topic_has_its_own_operation(cluster, setup):
     await api.admin.delete_topic(admin.DeleteTopicRequest(name=topic), context())
 
 
+@pytest.mark.longer
 @with_kafka_logins
 async def test_scram_credentials_are_the_password_of_a_user(cluster, setup):
     client = await as_root(cluster)
@@ -361,6 +364,7 @@ async def test_scram_credentials_are_the_password_of_a_user(cluster, setup):
     assert first["request"] == {"kind": "set SCRAM-SHA-512", "name": "ada"}
 
 
+@pytest.mark.longer
 def test_the_quotas_of_users_are_the_byte_rates_of_principals():
     entry = wire.AlterClientQuotasRequest.EntryData
 

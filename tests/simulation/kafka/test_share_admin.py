@@ -137,6 +137,7 @@ async def test_offsets_are_reset_and_deleted_only_while_nobody_consumes(cluster)
     assert [await group.beat(), await group.reset(0)] == ["GROUP_ID_NOT_FOUND"] * 2
 
 
+@pytest.mark.longer
 @with_shares
 async def test_an_operator_cannot_move_the_queue_under_its_members(cluster):
     group, admin = await filled(cluster), api_of(cluster).admin
@@ -297,6 +298,7 @@ async def test_each_request_needs_its_right(cluster, setup):
         assert operation in audit
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("right", ["admin cluster", "consume default/*"])
 @with_kafka_logins
 async def test_a_denied_topic_is_no_error_of_the_group(cluster, setup, *, right):

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from cluster import features
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of
@@ -40,6 +42,7 @@ async def dead_letters(cluster, wait_ms=0):
     return list(values_in(partition).values())
 
 
+@pytest.mark.longer
 @with_shares
 async def test_a_dead_letter_without_its_record_is_not_redriven(cluster):
     group = await configured_group(cluster, errors_deadletterqueue_copy_record_enable="false")
@@ -57,6 +60,7 @@ async def test_a_dead_letter_without_its_record_is_not_redriven(cluster):
     assert "without a copy of its record" in ended.error.message
 
 
+@pytest.mark.longer
 @simulated(kind=KafkaCluster, nodes=1, machine_version={1: features.BARE_LETTERS - 1})
 async def test_a_dead_letter_keeps_its_record_until_the_upgrade(cluster):
     await configured_group(cluster, errors_deadletterqueue_copy_record_enable="false")

@@ -44,6 +44,7 @@ async def with_two_partitions(cluster):
     yield cluster, client
 
 
+@pytest.mark.longer
 @both_protocols
 @with_two_partitions
 async def test_records_and_offsets_take_effect_together(cluster, client, *, is_old):
@@ -196,6 +197,7 @@ async def test_a_deposed_group_coordinator_does_not_acknowledge_a_staged_offset(
     assert await step.send(successor) == "UNKNOWN_MEMBER_ID"
 
 
+@pytest.mark.longer
 def test_tools_find_and_abort_a_whole_transaction():
     async def mark(client, producer, *, commit):
         entry = WriteTxnMarkersRequest.WritableTxnMarker

@@ -94,6 +94,7 @@ async def test_a_delayed_message_arrives_when_it_is_due(clients, *, create):
     assert seen == dict.fromkeys(seen, (["prompt"], names(delaying)))
 
 
+@pytest.mark.longer
 @each_creator(creators.subscription)
 @with_every_client
 async def test_a_browser_sees_the_messages_and_takes_none(clients, *, create):

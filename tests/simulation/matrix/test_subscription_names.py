@@ -1,5 +1,7 @@
 """Tests the name TOPIC::SUBSCRIPTION, which turns any queue subscription into a named queue."""
 
+import pytest
+
 from node.api.context import RequestContext
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, DeleteQueueRequest
@@ -42,6 +44,7 @@ async def test_other_names_with_two_colons_are_ordinary_queues(clients):
     assert (await clients.api.queues.find("jobs::log", RequestContext())).owns_topic
 
 
+@pytest.mark.longer
 @secured
 async def test_only_an_administrator_of_the_topic_can_name_its_subscription(setup):
     namespace, _, topic = TOPIC.partition("/")

@@ -34,6 +34,7 @@ async def work(channel, count):
     return bodies
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("bytes_max", [0, 4 * MIB])
 @with_amqp(nodes=1)
 async def test_cursors_drop_what_they_have_read_ahead_and_skip_nothing(cluster, *, bytes_max):

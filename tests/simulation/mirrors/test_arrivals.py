@@ -25,6 +25,7 @@ async def promote_anyway(site, **how):
     return await site.until(lambda one: one.state == pb.MIRROR_STATE_PROMOTED)
 
 
+@pytest.mark.longer
 @PLACEMENTS
 @two_sites(nodes=1)
 async def test_a_forced_promotion_under_the_standbys_own_policy_needs_a_confirmation(
@@ -135,6 +136,7 @@ async def test_messages_that_arrive_during_a_promotion_need_the_confirmation_too
     assert "deletes 3 messages" in str((await promote_anyway(site)).promotion.notes)
 
 
+@pytest.mark.longer
 @with_backlog
 async def test_a_promotion_that_has_begun_takes_a_confirmation(_source, site):
     await site.client.policies.set_policy("idle", "", idle_expiry_ms=6_000)

@@ -128,6 +128,7 @@ async def test_two_mirrors_of_a_source_share_its_definitions(east, west):
     assert await kept_of_five(west.client, "own", "b", "c") == [5, 2, 2]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("kind", ["fanout", pytest.param("consistent-hash", marks=longer)])
 @two_sites(nodes=1)
 async def test_bindings_route_nothing_before_the_promotion(east, west, *, kind):

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.messaging.mirrors.run import MirrorRun, SourceError
 from node.partition.commands import UNSTAMPED, AwaitPlaces, LogPlace
 from node.store.metadata.partition_router import propose
@@ -17,6 +19,7 @@ def leader(site, topic):
     return site.cluster.leader(site.catalog.topic_by_name(f"default/{topic}").group_ids[0])
 
 
+@pytest.mark.longer
 @PLACEMENTS
 @two_sites(nodes=1)
 async def test_a_transaction_with_a_topic_that_has_not_arrived_is_aborted(

@@ -242,6 +242,7 @@ async def test_attached_consumers_are_ended_and_lose_nothing_if_the_drain_is_can
         assert pulled.failed_attempts == 0
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("is_old", [False, pytest.param(True, marks=pytest.mark.longer)])
 @with_clients
 async def test_kafka_groups_and_producers_continue(source, standby, old, new, *, is_old):

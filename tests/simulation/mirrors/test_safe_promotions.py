@@ -78,6 +78,7 @@ async def test_a_promotion_whose_problem_shows_later_is_cancelled(source, standb
     await send(source, "jobs", [4])
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "placement", ["dedicated", pytest.param("shared", marks=pytest.mark.longer)]
 )

@@ -246,6 +246,7 @@ async def test_an_added_partition_does_not_finish_the_move_of_a_copy(source, sta
     assert await standby.read("jobs") == [(0, 0, b"0"), (0, 1, b"1"), (1, 0, b"2")]
 
 
+@pytest.mark.longer
 @two_sites(nodes=(1, 3))
 async def test_a_copy_has_a_replication_factor_of_its_own(source, standby):
     await create_queue(source, "jobs", "dedicated")

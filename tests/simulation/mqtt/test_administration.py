@@ -16,6 +16,7 @@ from tests.simulation.mqtt.administered import administered
 TAKEN_OVER = 0x8E
 
 
+@pytest.mark.longer
 def test_sessions_are_listed_in_pages_with_their_backlogs_and_deleted(caplog):
     caplog.set_level(logging.DEBUG, "node.protocols.connection.client")
 
@@ -87,6 +88,7 @@ async def test_sessions_move_between_workers_and_outlast_one_that_retires(cluste
     assert await kept.payloads(2) == [b"stored", b"will"]
 
 
+@pytest.mark.longer
 @secured
 async def test_mappings_need_the_whole_namespace_and_show_only_visible_targets(setup):
     api = setup.api.mqtt_admin

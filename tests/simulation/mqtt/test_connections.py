@@ -93,6 +93,7 @@ VIOLATIONS = {
 }
 
 
+@pytest.mark.longer
 @with_mqtt
 async def test_a_violation_closes_only_its_connection_and_publishes_its_will(cluster):
     watcher = await cluster.connect("watcher")
@@ -126,6 +127,7 @@ async def test_a_limit_refuses_one_packet_where_the_version_can_say_so(cluster):
         await old.publish(long)
 
 
+@pytest.mark.longer
 @with_mqtt(settings={"mqtt_keep_alive_ms_max": 20_000})
 async def test_silence_closes_a_connection_after_one_and_a_half_intervals(cluster):
     limited = await cluster.connect("limited")
@@ -174,6 +176,7 @@ def scram_proof(first, challenge, password):
     return bare + b",p=" + b64encode(bytes(a ^ b for a, b in zip(key, signature, strict=True)))
 
 
+@pytest.mark.longer
 @with_mqtt(auth=AuthMode.REQUIRED)
 async def test_passwords_tokens_and_sasl_log_a_client_in(cluster):
     async def scram(cluster, password):
@@ -296,6 +299,7 @@ def slow_retaining(monkeypatch):
     monkeypatch.setattr(RetainedMessages, "copy", slow_copy)
 
 
+@pytest.mark.longer
 @pytest.mark.usefixtures("slow_retaining")
 @pytest.mark.parametrize("blocked", ["publish", "subscribe", "unread"])
 @with_mqtt

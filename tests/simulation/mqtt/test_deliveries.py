@@ -52,6 +52,7 @@ async def test_overlapping_subscriptions_share_one_copy_and_keep_their_options(c
     assert await seen(other, "a/b") == [(0, True, [3])]
 
 
+@pytest.mark.longer
 @both_sessions
 @with_mqtt
 async def test_retained_messages_follow_suback_as_the_option_asks(cluster, *, expiry):
@@ -165,6 +166,7 @@ async def test_a_packet_id_of_qos_2_is_published_once_until_it_is_released(clust
     assert [one.payload for one in await client.take_within(1)] == [b"1", b"2"]
 
 
+@pytest.mark.longer
 @with_mqtt
 async def test_receive_maximum_binds_a_client_that_does_not_release(cluster):
     client = await cluster.connect("c")
@@ -228,6 +230,7 @@ def test_the_subscriptions_of_a_user_share_a_bound(monkeypatch):
     with_mqtt.run(scenario, services={"mqtt": SubscriptionLimits(user_bytes_max=3 * each)})
 
 
+@pytest.mark.longer
 @both_sessions
 def test_retained_messages_that_a_client_does_not_read_are_read_again(monkeypatch, expiry):
     monkeypatch.setattr(deliveries, "NODE_WAITING_BYTES_MAX", 700_000)

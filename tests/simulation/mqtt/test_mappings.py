@@ -22,6 +22,7 @@ async def pulled(client, queue):
     return [(one.record.subject, one.record.key, one.record.value) for one in found]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("placement", ["dedicated", "shared"])
 @administered
 async def test_a_topic_gets_each_message_once_and_none_returns(cluster, client, *, placement):
@@ -171,6 +172,7 @@ def test_a_new_leader_repeats_a_batch_without_duplicates(monkeypatch, placement)
     administered.run(scenario, nodes=3)
 
 
+@pytest.mark.longer
 @administered
 async def test_kafkas_hash_and_the_client_id_apply_to_every_qos_and_to_wills(cluster, client):
     await client.admin.create_topic("data", partitions=3)

@@ -114,6 +114,7 @@ def owners(monkeypatch):
     return Owners(monkeypatch)
 
 
+@pytest.mark.longer
 def test_a_takeover_closes_the_old_connection_and_publishes_its_will_first(owners):
     async def scenario(_cluster):
         old = await owners.connect(1, will=b"gone")
@@ -149,6 +150,7 @@ def test_a_will_is_discarded_delayed_cancelled_or_hastened(owners):
     owners.run(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_a_slow_connection_or_a_stuck_will_delays_the_successor_only_briefly(owners):
     async def refuse():
         raise RequestRefused("NO_LEADER", "not yet")
@@ -324,6 +326,7 @@ def test_a_slow_cluster_keeps_its_connections(owners):
     owners.run(scenario)
 
 
+@pytest.mark.longer
 def test_a_new_leader_repeats_a_will_whose_outcome_is_unknown(owners):
     async def scenario(cluster):
         leader, second, _ = await owners.roles()

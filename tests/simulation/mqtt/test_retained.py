@@ -29,6 +29,7 @@ async def listed(client, topic_filter=""):
     return {one.topic: one.payload for one in await client.mqtt.list_retained(topic_filter)}
 
 
+@pytest.mark.longer
 def test_filters_match_across_pages_that_end_anywhere(monkeypatch):
     monkeypatch.setattr(leader, "_SCANNED_MAX", 1)
 
@@ -110,6 +111,7 @@ async def test_the_index_follows_compaction_trims_and_a_new_topic(cluster, clien
     assert await listed(client) == {"again": b"2"}
 
 
+@pytest.mark.longer
 @administered
 async def test_a_read_waits_for_the_transaction_before_an_acknowledged_message(cluster, client):
     device = await cluster.resume("device")

@@ -44,6 +44,7 @@ async def topics(client):
     return [message.topic for message in await client.take_within(0.5)]
 
 
+@pytest.mark.longer
 @with_mqtt_users
 async def test_one_entry_confines_each_device(site):
     await site.user("fleet", f"produce {OWN}", f"consume {OWN}")
@@ -68,6 +69,7 @@ async def test_one_entry_confines_each_device(site):
     assert denied == {"MqttConnect", "MqttPublish", "MqttSubscribe"}
 
 
+@pytest.mark.longer
 @with_mqtt_users
 async def test_deny_entries_and_revocations_apply_to_every_kind_of_delivery(site):
     await site.user("ann", f"consume {ALL}", "deny consume mqtt-topic:default/key/#")
@@ -150,6 +152,7 @@ async def test_a_mapped_request_cannot_direct_its_reply_to_a_foreign_queue(site)
     assert await device.publish("unmapped", response_topic="payments") == 0
 
 
+@pytest.mark.longer
 @with_mqtt_users
 async def test_quotas_count_every_stored_copy_and_spare_what_is_not_stored(site):
     await site.user("ann", f"admin {ALL}")

@@ -58,6 +58,7 @@ async def test_a_new_binding_gives_a_waiting_reader_nothing_that_is_denied(site)
         await waiting
 
 
+@pytest.mark.longer
 @with_mqtt_users
 async def test_a_deny_on_mqtt_topics_covers_what_they_are_mapped_to_unless_that_is_granted_by_name(
     site,
@@ -115,6 +116,7 @@ def to_queue(name):
     return {"dead_letter_exchange": "", "dead_letter_routing_key": name}
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(("shared", "is_early"), [(True, True), (True, False), (False, False)])
 @with_mqtt_users
 async def test_a_deny_follows_dead_letters_by_their_keys_and_through_further_queues(
@@ -211,6 +213,7 @@ def test_many_denied_queues_neither_hide_a_target_nor_close_other_queues(monkeyp
     with_mqtt_users.run(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("target", [{"topic": "pay"}, {"exchange": "amq.fanout"}])
 @with_mqtt_users
 async def test_a_deny_follows_an_outbound_mapping(site, *, target):

@@ -32,6 +32,7 @@ async def offline(cluster, client_id, *filters, node_id=1, **options):
     await client.disconnect()
 
 
+@pytest.mark.longer
 @with_mqtt
 async def test_overlapping_subscriptions_get_one_copy_with_all_their_options(cluster):
     device = await cluster.resume("device")
@@ -183,6 +184,7 @@ async def test_the_members_of_a_share_compete_and_take_over_unacknowledged_messa
     assert [(one.payload, one.qos) for one in await worker.take()] == [(b"fleeting", 0)]
 
 
+@pytest.mark.longer
 @with_mqtt
 async def test_a_share_lasts_while_any_session_has_it(cluster):
     sender, visitor = await cluster.connect("sender"), await cluster.connect("visitor")

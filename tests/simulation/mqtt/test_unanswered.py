@@ -84,6 +84,7 @@ async def test_a_refused_qos_2_message_spares_those_in_its_transaction(cluster, 
     assert [one.value for one in await records_of(client, "small")] == [b"0", b"1", b"2"]
 
 
+@pytest.mark.longer
 @administered
 async def test_the_settings_of_a_bound_queue_do_not_fail_a_device(cluster, client):
     await client.routing.declare_queue("small")

@@ -59,6 +59,7 @@ def test_a_will_needs_the_rights_that_its_user_has_when_it_is_due(monkeypatch, i
     with_mqtt_users.run(scenario)
 
 
+@pytest.mark.longer
 @with_mqtt_users
 async def test_sessions_count_against_their_user_and_are_deleted_with_it(site):
     for user in ("ann", "bob"):

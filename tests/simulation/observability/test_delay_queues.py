@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
@@ -41,6 +43,7 @@ async def test_a_delay_queue_reports_no_trouble(cluster):
     assert counted(cluster) == [0, 0, 0]
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_every_loss_is_counted(cluster):
     await declared(cluster, "full", length_max=0, **REJECT)

@@ -51,6 +51,7 @@ async def test_empty_queues_do_not_hide_a_backlog(cluster):
     assert (await by_topic(cluster, "topic_backlog_records"))["stuck"] == 2
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("is_delayed", [False, True])
 @with_api(nodes=1)
 async def test_larger_and_older_healthy_backlogs_do_not_hide_a_stuck_one(cluster, *, is_delayed):
@@ -64,6 +65,7 @@ async def test_larger_and_older_healthy_backlogs_do_not_hide_a_stuck_one(cluster
     assert backlogs == {"stuck": 1, "crowd-0": 5, "crowd-1": 5, OTHERS: 10}
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_abandoned_queues_hide_neither_a_hung_consumer_nor_a_loss(cluster):
     await crowd(cluster, backlog=5)
@@ -86,6 +88,7 @@ async def test_a_node_with_too_many_subscriptions_omits_only_the_totals(cluster,
     assert await by_topic(cluster, "subscription_received_records") == {}
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_an_idle_backlog_is_found_among_too_many_to_survey(cluster, *, monkeypatch):
     monkeypatch.setattr(survey, "SURVEYED_MAX", SHOWN)
@@ -97,6 +100,7 @@ async def test_an_idle_backlog_is_found_among_too_many_to_survey(cluster, *, mon
     assert await by_topic(cluster, "subscription_backlog_records") == {"stuck": 2}
 
 
+@pytest.mark.longer
 @simulated
 async def test_healthy_topics_do_not_hide_a_missing_leader_or_replica(cluster):
     for number in range(SHOWN + 1):  # These are on node 1 alone.

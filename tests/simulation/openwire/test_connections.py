@@ -43,6 +43,7 @@ async def test_the_node_offers_no_encoding_option_and_names_the_clients_exceptio
             await client.consume(None)
 
 
+@pytest.mark.longer
 @with_openwire
 async def test_keep_alives_flow_and_a_silent_client_is_disconnected(cluster):
     client, mute = (
@@ -94,6 +95,7 @@ async def test_bad_input_closes_only_its_own_connection(cluster):
     assert len(cluster.nodes[1].openwire.connections) == 1
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("text", ["a\ud800", "a\0", "é" * 20_000], ids=["half", "nul", "long"])
 def test_any_java_string_is_accepted_or_refused_without_a_bug(text):
     async def scenario(cluster):
@@ -136,6 +138,7 @@ def test_any_java_string_is_accepted_or_refused_without_a_bug(text):
     with_openwire.run(scenario)
 
 
+@pytest.mark.longer
 @with_openwire(auth=AuthMode.REQUIRED)
 async def test_logins_and_rights_apply_and_operators_see_the_connection(cluster):
     setup = Secured(cluster)

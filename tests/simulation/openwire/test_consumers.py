@@ -26,6 +26,7 @@ async def left_in(client, destination):
     return {text_of(one): one.redeliveries for one in got}
 
 
+@pytest.mark.longer
 @with_openwire
 async def test_acknowledgements_settle_their_range_and_widen_the_window(cluster):
     client = await cluster.connect()
@@ -49,6 +50,7 @@ async def test_acknowledgements_settle_their_range_and_widen_the_window(cluster)
     assert client.errors == []
 
 
+@pytest.mark.longer
 @with_openwire
 async def test_single_acknowledgements_in_one_read_settle_exactly_their_messages(cluster):
     client = await cluster.connect()
@@ -73,6 +75,7 @@ async def test_a_range_in_another_order_settles_no_message_that_it_may_not_inclu
     assert await left_in(client, QUEUE) == {"b": 0, "c": 0}
 
 
+@pytest.mark.longer
 @with_openwire
 async def test_poisoned_and_expired_messages_leave_their_queue(cluster):
     client = await cluster.connect()
@@ -92,6 +95,7 @@ async def test_poisoned_and_expired_messages_leave_their_queue(cluster):
     assert (counts["dead_rejection"], counts["dead_ttl"]) == (2, 1)
 
 
+@pytest.mark.longer
 @with_openwire
 async def test_a_queue_without_dead_letters_counts_what_the_client_poisons_or_lets_expire(cluster):
     queue, client = await declared(cluster, "orders"), await cluster.connect()
@@ -105,6 +109,7 @@ async def test_a_queue_without_dead_letters_counts_what_the_client_poisons_or_le
     assert list(await left_in(client, DLQ)) == ["a"]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("ending", ["session", "connection", "socket"])
 @with_openwire
 async def test_messages_count_as_redelivered_if_the_application_may_have_seen_them(
@@ -144,6 +149,7 @@ async def test_a_consumer_without_prefetch_gets_one_message_for_each_pull(cluste
     assert texts(await consumer.rest()) == "de"
 
 
+@pytest.mark.longer
 @with_openwire
 async def test_a_browser_ends_with_an_empty_dispatch_and_takes_nothing(cluster):
     client = await cluster.connect()
@@ -160,6 +166,7 @@ async def test_a_browser_ends_with_an_empty_dispatch_and_takes_nothing(cluster):
     assert await left_in(client, QUEUE) == dict.fromkeys("abcd", 0)
 
 
+@pytest.mark.longer
 @with_openwire
 async def test_selectors_exclusive_consumers_and_no_local_reach_the_model(cluster):
     client, other = await cluster.connect(), await cluster.connect()
@@ -176,6 +183,7 @@ async def test_selectors_exclusive_consumers_and_no_local_reach_the_model(cluste
     assert got == ["abcd", "", "f", "e"]
 
 
+@pytest.mark.longer
 @with_openwire
 async def test_a_consumer_is_told_of_the_first_message_that_it_gets_of_a_group(cluster):
     client = await cluster.connect()

@@ -30,6 +30,7 @@ PROPERTIES = {
 }
 
 
+@pytest.mark.longer
 @with_openwire
 async def test_a_message_arrives_as_it_was_sent(cluster):
     client = await cluster.connect()
@@ -57,6 +58,7 @@ async def test_a_message_arrives_as_it_was_sent(cluster):
     assert typed == {name: (type(value), value) for name, value in PROPERTIES.items()}
 
 
+@pytest.mark.longer
 @with_openwire
 async def test_text_and_bytes_are_inflated_and_other_bodies_stay_as_they_are(cluster):
     packed = zlib.compress(b"not read")
@@ -117,6 +119,7 @@ async def test_asynchronous_sends_free_the_window_and_report_errors_to_the_liste
     assert error.startswith("jakarta.jms.MessageFormatException")
 
 
+@pytest.mark.longer
 @with_openwire
 async def test_commands_that_precede_a_disconnect_are_executed(cluster):
     client, texts = await cluster.connect(), [str(n) for n in range(50)]

@@ -52,6 +52,7 @@ async def test_a_failed_asynchronous_send_fails_the_commit(cluster):
             await client.call(c.TransactionCommand(client.id, c.XaTransactionId(), step))
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("fails_over", [False, True])
 @with_openwire
 async def test_a_commit_of_a_message_that_is_not_held_ends_the_connection(cluster, *, fails_over):
@@ -69,6 +70,7 @@ async def test_a_commit_of_a_message_that_is_not_held_ends_the_connection(cluste
     assert [await contents(cluster, one) for one in (INPUT, OUTPUT)] == ["b", ""]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("loses_ack", [False, True])
 @with_openwire
 async def test_a_repeated_transaction_commits_only_if_no_command_was_lost(cluster, *, loses_ack):

@@ -63,6 +63,7 @@ SCRIPT = [
 ]
 
 
+@pytest.mark.longer
 @with_backups
 async def test_replies_are_those_of_redis(scene):
     redis = Member(scene.cluster)

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.delivery.redis_groups.early_read import EarlyRead
 from tests.simulation.entries.harness import leading
 from tests.simulation.pending.harness import Member
@@ -35,6 +37,7 @@ def test_a_read_returns_what_its_command_has_delivered_whatever_was_prepared(mon
     with_group.run(scenario)
 
 
+@pytest.mark.longer
 @with_group
 async def test_prepared_entries_are_not_sent_without_a_majority(cluster):
     await Member(cluster).fill(20)

@@ -87,6 +87,7 @@ async def test_a_moved_queue_forgets_a_ttl_that_was_deleted_while_it_was_parked(
     assert await queue.values() == [b"kept"]
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_a_new_leader_reviews_the_ttl_of_an_inherited_lease(cluster):
     queue = await declared(cluster)
@@ -172,6 +173,7 @@ async def test_a_subscription_keeps_its_priorities_and_its_dead_letter_topic(clu
     assert await Declared(cluster, "failed").values() == [b"excess"]
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_a_dead_letter_does_not_circulate_through_its_own_topic(cluster):
     await create(cluster, "jobs", "workers")
@@ -183,6 +185,7 @@ async def test_a_dead_letter_does_not_circulate_through_its_own_topic(cluster):
     assert cluster.leader(queue.group_id).store.machine.next_offset <= 3
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_an_extension_ends_at_the_acknowledgement_timeout(cluster):
     queue = await declared(cluster)

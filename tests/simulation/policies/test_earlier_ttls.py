@@ -26,6 +26,7 @@ async def ready_after(client, seconds):
     return (await client.routing.get_queue("jobs")).ready_messages
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("placement", "change"),
     [

@@ -97,6 +97,7 @@ async def test_unused_queues_expire_and_those_with_consumers_stay(clients):
     assert topics == {"q-subscription", "q-redis", "q-kafka", "q-unnamed"}
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("kind", tiered([Native, Sqs, Amqp, Amqp10, Stomp, OpenWire], longer=5))
 @with_every_client
 async def test_a_stuck_consumer_loses_its_message_until_the_delivery_limit(clients, *, kind):

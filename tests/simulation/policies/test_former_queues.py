@@ -30,6 +30,7 @@ async def audited(client, name="events"):
     return [one.record.value for one in await client.pull(name, "audit", 9, wait_ms=500)]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "settings", [{"placement": "shared"}, {"placement": "dedicated"}, SHORT_STREAM], ids=str
 )

@@ -29,6 +29,7 @@ async def test_naming_a_subscription_does_not_change_its_policies(cluster):
     assert await effective(cluster, queue="jobs::workers") == before
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("name", "other"),
     [("work", "other"), ("work", "jobs::work"), (escape("a::b"), "other"), ("w.esc", "other")],
@@ -52,6 +53,7 @@ def test_a_redrive_returns_a_letter_to_its_unnamed_subscription(name, other):
     with_every_client.run(lambda clients: scenario(clients.cluster))
 
 
+@pytest.mark.longer
 @with_every_client
 async def test_the_dead_letter_queue_of_jms_clients_does_not_expire(clients):
     queue = await creators.stomp(clients, "q")
@@ -80,6 +82,7 @@ async def test_a_holding_queue_has_the_replicas_of_its_topic(cluster):
     assert factors() == [3, 3]
 
 
+@pytest.mark.longer
 @with_api(nodes=1)
 async def test_the_own_expiry_of_a_subscription_keeps_its_topic(cluster):
     queue, api = await declared(cluster, "q"), api_of(cluster)

@@ -68,6 +68,7 @@ def test_a_limit_that_is_not_reached_changes_no_reply_of_a_redis_group(seed):
     with_every_client.run(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "cause", tiered(["limit", "native consumer", "delay", "later id"], longer=3)
 )
@@ -96,6 +97,7 @@ async def test_trimming_to_the_last_delivered_id_spares_unread_entries(cell, *, 
     assert group[b"lag"] == 3
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "policy", tiered([TO_DEAD, {}, {"is_operator": True, "priority": 1}], longer=2)
 )
@@ -116,6 +118,7 @@ async def test_a_policys_ttl_uses_the_queues_own_dead_letter_queue(cell, *, poli
     assert (await cell.drain(), await cell.letters()) == ([], [])
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("placement", tiered(["PLACEMENT_SHARED", "PLACEMENT_DEDICATED"]))
 @pytest.mark.parametrize("is_retry", tiered([False, True], longer=1))
 @pytest.mark.parametrize(
@@ -170,6 +173,7 @@ def test_a_virtual_topics_queue_stops_expiring_when_a_wildcard_adopts_it(placeme
     with_cell.run(scenario, consumer="virtual", placement=placement)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("kind", tiered(["mqtt-session", "mqtt-share"], longer=1))
 def test_a_record_without_an_mqtt_topic_is_not_moved_to_mqtt_clients(kind):
     async def scenario(cell):

@@ -60,6 +60,7 @@ def without_room(random: Random) -> SimCluster:
     return cluster
 
 
+@pytest.mark.longer
 def test_r19_a_follower_without_disk_room_lives_on_and_takes_small_entries_only() -> None:
     """A shorter retention must reach it, or its disk could never be freed."""
 

@@ -109,6 +109,7 @@ async def test_a_node_that_stops_under_load_leaves_nobody_in_doubt(cluster: SimC
     assert told.keys() == {"stored", "NODE_DRAINING"}, told
 
 
+@pytest.mark.longer
 def test_what_a_leader_stored_of_a_forwarded_request_is_finished_by_the_next_one() -> None:
     """The first one splits it by dedup id, stores a part, and hands over."""
 

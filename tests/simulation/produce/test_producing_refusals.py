@@ -35,6 +35,7 @@ async def opened(
     return await channel.unary(methods.OPEN_PRODUCER, request, timeout_s=5.0)
 
 
+@pytest.mark.longer
 @with_topic
 async def test_bad_requests_are_refused_by_name(cluster: SimCluster) -> None:
     big = batch(bytes(1_048_577))
@@ -99,6 +100,7 @@ async def test_a_topic_that_is_not_there(cluster: SimCluster) -> None:
         assert ("quorumq-reason", reason) in caught.value.trailers  # type: ignore[attr-defined]
 
 
+@pytest.mark.longer
 @with_topic
 async def test_sequences_are_exact(cluster: SimCluster) -> None:
     first = await produce(
@@ -115,6 +117,7 @@ async def test_sequences_are_exact(cluster: SimCluster) -> None:
     assert await stored(cluster, 2) == [b"a", b"b"]
 
 
+@pytest.mark.longer
 @with_topic
 async def test_a_named_producer_goes_on_and_fences_its_older_process(cluster: SimCluster) -> None:
     old = await opened(cluster, 1, name="etl")
@@ -172,6 +175,7 @@ async def test_dedup_ids_answer_per_record(cluster: SimCluster) -> None:
     assert await stored(cluster, 2) == [b"a", b"b"]
 
 
+@pytest.mark.longer
 @with_topic(partitions=4)
 async def test_a_batch_without_partition_is_split_by_key(cluster: SimCluster) -> None:
     whole = records_pb2.RecordBatch(record_count=40)
@@ -191,6 +195,7 @@ async def test_a_batch_without_partition_is_split_by_key(cluster: SimCluster) ->
     assert places == [(one.partition, one.base_offset + n) for n in range(2)]
 
 
+@pytest.mark.longer
 @with_topic
 async def test_without_a_leader_a_request_is_held_and_then_refused(cluster: SimCluster) -> None:
     for node_id in (1, 2):
@@ -208,6 +213,7 @@ async def test_without_a_leader_a_request_is_held_and_then_refused(cluster: SimC
     assert await stored(cluster, 2) == [b"held"]
 
 
+@pytest.mark.longer
 @with_topic
 async def test_in_doubt_without_identity_is_told_and_with_one_is_repaired(cluster: SimCluster):
     await cluster.until(lambda: cluster.leader(2), "a leader")

@@ -123,6 +123,7 @@ async def test_compaction_rewrites_an_entry_with_skipped_records(topic):
     await topic.becomes([1, 3, 4, topic.end - 1])
 
 
+@pytest.mark.longer
 @with_backups
 async def test_a_backup_has_the_stored_records_and_their_ids(scene):
     await scene.client.admin.create_topic("t")
@@ -136,6 +137,7 @@ async def test_a_backup_has_the_stored_records_and_their_ids(scene):
         assert (repeat.offset, repeat.duplicate) == (3, True)
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_queue_sees_the_priorities_of_the_stored_records(cluster):
     queue = await declared(cluster, priority_max=9)
@@ -144,6 +146,7 @@ async def test_a_queue_sees_the_priorities_of_the_stored_records(cluster):
     assert await queue.values() == [b"c", b"a", b"b"]
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_waiting_consumer_gets_the_stored_records(cluster):
     queue = await declared(cluster)
@@ -156,6 +159,7 @@ async def test_a_waiting_consumer_gets_the_stored_records(cluster):
         assert b"".join(values) == b"abcdef"
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_full_queue_accepts_repeats_and_what_fits(cluster):
     overflow = queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH

@@ -77,6 +77,7 @@ async def test_what_one_node_stored_every_node_tells(cluster: SimCluster) -> Non
     assert [p.partition for p in await positions(cluster, 1, 2, 0)] == [0, 2]
 
 
+@pytest.mark.longer
 @with_topic(partitions=2)
 async def test_a_position_may_go_back_but_not_beyond_the_end(cluster: SimCluster) -> None:
     await subscribe(cluster)

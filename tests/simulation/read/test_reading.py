@@ -161,6 +161,7 @@ async def test_without_a_quorum_what_is_here_is_read_and_the_rest_is_waited_for(
 # --- where it begins and ends --------------------------------------------------------------------
 
 
+@pytest.mark.longer
 @with_topic
 async def test_without_follow_it_ends_where_the_partition_ended_when_it_was_asked(cluster):
     await store_values(cluster, 30)
@@ -170,6 +171,7 @@ async def test_without_follow_it_ends_where_the_partition_ended_when_it_was_aske
         assert ends(responses) == {0: 30}
 
 
+@pytest.mark.longer
 @with_topic
 async def test_batches_that_begin_or_end_outside_are_cut(cluster: SimCluster) -> None:
     await store_values(cluster, 30)
@@ -253,6 +255,7 @@ async def test_an_offset_beyond_the_end_refuses_the_call(cluster: SimCluster) ->
     assert ends(await read(cluster, 1, start={"offset": 6})) == {0: 6, 1: 6}
 
 
+@pytest.mark.longer
 @with_topic
 async def test_what_is_trimmed_is_passed_over(cluster: SimCluster) -> None:
     await store_values(cluster, 30)

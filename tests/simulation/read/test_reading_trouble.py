@@ -51,6 +51,7 @@ async def test_a_silent_stream_has_a_heartbeat_every_15_s(cluster: SimCluster) -
         stream.cancel()
 
 
+@pytest.mark.longer
 @with_topic
 async def test_a_node_that_drains_ends_its_streams_and_takes_no_more(cluster: SimCluster) -> None:
     """Not with OK: who does not follow would take it for the end of the partition."""

@@ -111,6 +111,7 @@ async def test_connections_end_without_harm_to_others(cluster):
         await waiting
 
 
+@pytest.mark.longer
 def test_a_client_that_does_not_read_is_no_longer_served(monkeypatch):
     monkeypatch.setattr(connection, "UNREAD_BYTES_MAX", 1 << 20)
 
@@ -145,6 +146,7 @@ async def test_large_reads_of_many_clients_take_turns(cluster):
     assert await client.call("XLEN", "s") == 16
 
 
+@pytest.mark.longer
 def test_streams_are_refused_while_the_cluster_has_older_nodes():
     def hold_back(cluster):
         cluster.nodes[3].machine_version_max = features.REDIS_STREAMS - 1

@@ -129,6 +129,7 @@ async def test_the_deadline_outlasts_a_failover_and_a_restart(cluster):
     assert _topic(cluster, "b") is None
 
 
+@pytest.mark.longer
 @with_redis(nodes=1)
 async def test_an_abort_undoes_the_deadline_and_foreign_topics_get_none(cluster):
     client, admin = cluster.connect(), cluster.nodes[1].services.api.admin
@@ -174,6 +175,7 @@ def test_the_commands_fail_until_all_nodes_know_them():
     with_redis.run(scenario, nodes=1, prepare=before_start)
 
 
+@pytest.mark.longer
 def test_a_reader_of_a_missing_key_sleeps_until_that_key_appears(monkeypatch):
     reads, read = [], StreamEntriesApi.read
     monkeypatch.setattr(StreamEntriesApi, "read", lambda *args: reads.append(1) or read(*args))

@@ -9,6 +9,7 @@ from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.redis.harness import ErrorReply, with_redis
 
 
+@pytest.mark.longer
 def test_any_key_works_and_only_streams_can_be_deleted(monkeypatch):
     monkeypatch.setattr(key_listing, "SCANNED_TOPICS_MIN", 2)
     keys = [b"", b"a:b/c", b"\xff", b"k" * 1_024, b"other#2"]

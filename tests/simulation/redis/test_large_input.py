@@ -38,6 +38,7 @@ async def test_an_entry_that_would_be_too_large_as_json_is_stored_as_headers(clu
         assert await values(native, "s") == [b'{"data":"\\u0000"}', *[b""] * 5]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "data",
     [
@@ -59,6 +60,7 @@ def test_the_parser_takes_several_turns_for_much_input(data):
     assert (turns >= 4, parser.size) == (True, 0)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("field", [b"text", b"\n", b"\xff"])
 def test_many_fields_are_converted_in_many_steps(field):
     fields = [field] * 20_000
@@ -145,6 +147,7 @@ async def test_large_entries_and_replies_wait_for_a_reservation(cluster):
         pass
 
 
+@pytest.mark.longer
 def test_a_command_in_many_steps_may_outlast_the_deadline_of_one(monkeypatch):
     async def slow_propose(*arguments):
         await asyncio.sleep(2)

@@ -67,6 +67,7 @@ async def test_a_connection_has_the_rights_of_its_latest_login(cluster, setup):
     assert (client.is_closed, silent.is_closed) == (True, True)
 
 
+@pytest.mark.longer
 def test_removing_records_of_another_protocols_topic_needs_delete_and_is_audited():
     def removals(key):
         lines = ("XDEL {} 1", "XDELEX {} IDS 1 2", "XACKDEL {} g IDS 1 3", "XTRIM {} MAXLEN 1")

@@ -70,6 +70,7 @@ async def test_one_of_several_transactions_acknowledges_an_entry(cluster):
     assert await clients[0].call("XLEN", "out") == 10
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("version", [15, features.MACHINE_VERSION])
 def test_an_exec_that_loses_an_input_to_another_client_still_stores_its_output(version):
     def limit_version(cluster):
@@ -89,6 +90,7 @@ def test_an_exec_that_loses_an_input_to_another_client_still_stores_its_output(v
     with_redis.run(scenario, nodes=1, prepare=limit_version)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("how", [["7"], ["7-*"], ["IDMP", "p", "job", "*"]])
 @with_redis(nodes=1)
 async def test_a_rolled_back_entry_can_be_added_again(cluster, *, how):
@@ -107,6 +109,7 @@ async def test_a_rolled_back_entry_can_be_added_again(cluster, *, how):
     assert group[-2:] == [b"lag", 0]
 
 
+@pytest.mark.longer
 @with_redis(nodes=1)
 async def test_an_id_that_an_open_transaction_holds_is_refused_only_if_that_commits(cluster):
     client, reader = cluster.connect(), cluster.connect()

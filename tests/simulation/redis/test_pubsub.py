@@ -28,6 +28,7 @@ def counters(cluster, node_id):
     return cluster.nodes[node_id].services._counters
 
 
+@pytest.mark.longer
 @with_redis
 async def test_messages_cross_nodes_in_order_and_only_to_those_with_subscribers(cluster):
     publisher = cluster.connect(1)
@@ -57,6 +58,7 @@ async def test_messages_cross_nodes_in_order_and_only_to_those_with_subscribers(
     assert {("a", 301), ("[ab]", 300)} < set(found)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(("publisher", "subscriber"), [(4, 5), (5, 4), (2, 5)])
 @with_redis
 async def test_a_joining_node_misses_no_message(cluster, *, publisher, subscriber):

@@ -62,6 +62,7 @@ def forget_leading(group: Group) -> None:
     group.core.leadership = None
 
 
+@pytest.mark.longer
 def test_a_bug_found_by_the_clock_stops_one_replica() -> None:
     async def scenario(random: Random) -> None:
         cluster, failed, other = await with_two_groups(random)
@@ -71,6 +72,7 @@ def test_a_bug_found_by_the_clock_stops_one_replica() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_a_bug_found_after_a_flush_stops_one_replica() -> None:
     async def scenario(random: Random) -> None:
         cluster, failed, other = await with_two_groups(random)
@@ -113,6 +115,7 @@ def host_of(cluster: SimCluster, local: LocalReplica) -> Host:
     )
 
 
+@pytest.mark.longer
 def test_a_bug_found_by_a_checkpoint_stops_one_replica() -> None:
     async def scenario(random: Random) -> None:
         cluster, failed, other = await with_two_groups(random)
@@ -123,6 +126,7 @@ def test_a_bug_found_by_a_checkpoint_stops_one_replica() -> None:
     run_simulation(scenario, seed=6)
 
 
+@pytest.mark.longer
 def test_a_bug_found_by_the_look_for_due_checkpoints_stops_one_replica() -> None:
     async def scenario(random: Random) -> None:
         cluster, failed, other = await with_two_groups(random)
@@ -151,6 +155,7 @@ def test_a_replica_that_is_deleted_before_its_checkpoint_begins_leaves_nothing()
     run_simulation(scenario, seed=8)
 
 
+@pytest.mark.longer
 def test_a_replica_that_this_code_can_not_open_costs_no_other() -> None:
     async def scenario(random: Random) -> None:
         cluster, failed, other = await with_two_groups(random)
@@ -173,6 +178,7 @@ def test_a_replica_that_this_code_can_not_open_costs_no_other() -> None:
     run_simulation(scenario, seed=9)
 
 
+@pytest.mark.longer
 def test_of_a_turn_in_which_a_replica_stops_nothing_of_it_is_written() -> None:
     """What others put into the same batch is."""
 
@@ -202,6 +208,7 @@ def rows(local: LocalReplica) -> int:
     return len(list(local.group.engine.scan(prefix, keys.prefix_end(prefix))))
 
 
+@pytest.mark.longer
 @simulated(seed=5)
 async def test_a_node_whose_controller_replica_stopped_is_not_ready(cluster):
     """It sees who leads, and none of what is decided."""

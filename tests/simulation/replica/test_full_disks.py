@@ -60,6 +60,7 @@ async def write(cluster: Members, producer_id: int) -> None:
         await asyncio.wait_for(Writer(cluster, group_id, producer_id).write(5), 60.0)
 
 
+@pytest.mark.longer
 def test_r19_fewer_replicas_are_those_on_nodes_that_have_room() -> None:
     async def scenario(random: Random) -> None:
         cluster = await started(random, 3, *(1, 2, 3), *(3, 1, 2), *(1, 3, 2))
@@ -135,6 +136,7 @@ def test_r19_a_partition_does_not_change_to_replicas_that_could_commit_nothing()
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_r19_two_full_disks_of_three_take_no_records_and_can_be_freed() -> None:
     """The followers would refuse a large entry, and a trim would wait behind it for ever."""
 
@@ -165,6 +167,7 @@ def test_r19_two_full_disks_of_three_take_no_records_and_can_be_freed() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_r19_a_full_disk_takes_no_records_for_a_dead_node() -> None:
     """The one that is left would refuse a large record, and a trim would wait behind it."""
 

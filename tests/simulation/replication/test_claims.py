@@ -113,6 +113,7 @@ async def test_a_second_cluster_that_is_unused_is_abandoned(cluster: SimCluster)
     assert (await mistake(cluster)).is_unused
 
 
+@pytest.mark.longer
 @simulated(nodes=1)
 async def test_a_second_cluster_with_data_serves_only_at_another_address(cluster: SimCluster):
     first = await found_unseen(cluster)
@@ -130,6 +131,7 @@ async def test_a_second_cluster_with_data_serves_only_at_another_address(cluster
     assert [topic.name for topic in listed.topics] == ["default/stray"]
 
 
+@pytest.mark.longer
 @simulated(nodes=1)
 async def test_an_unrelated_cluster_at_the_address_keeps_running_and_is_named(cluster: SimCluster):
     first = await lose_first_disk(cluster)

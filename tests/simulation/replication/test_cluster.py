@@ -137,6 +137,7 @@ async def test_three_empty_nodes_found_one_cluster_and_replicate(cluster):
     assert len({node.cluster_id for node in cluster.nodes.values()}) == 1
 
 
+@pytest.mark.longer
 @with_partition
 async def test_r15_a_leader_that_applies_what_it_proposed_agrees_with_those_that_read_it(
     cluster, group_id
@@ -214,6 +215,7 @@ async def test_a_bad_network_loses_and_repeats_nothing(cluster, *, seed: int):
     check_exactly_once(cluster, group_id, writers)
 
 
+@pytest.mark.longer
 @simulated(seed=217)
 async def test_a_group_between_two_leaders_gets_one_again(cluster):
     """All replicas hold the same, nobody writes, and the leader has just stepped down: the next one

@@ -110,6 +110,7 @@ async def test_a_node_that_avoids_leadership_is_given_no_leadership(cluster):
     assert {g for g, node_id in now.items() if node_id == unwilling} <= set(before)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 @simulated
 async def test_nodes_that_avoid_leadership_lead_when_nobody_else_can(cluster, *, seed: int):

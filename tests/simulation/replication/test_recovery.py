@@ -109,6 +109,7 @@ async def test_a_recovered_partition_gets_its_replicas_back_though_the_lost_ones
     await cluster.until(has_three, "new replicas for the lost ones")
 
 
+@pytest.mark.longer
 @simulated
 async def test_two_of_three_nodes_are_lost_and_with_them_the_controller(cluster: SimCluster):
     await create(cluster, 1, "t", partitions=1)

@@ -178,6 +178,7 @@ async def test_an_empty_node_waits_where_the_last_copy_would_be_lost(cluster, *,
     await cluster.until(lambda: cluster.nodes[2].cluster_id, "the emptied node to join")
 
 
+@pytest.mark.longer
 @with_partition(seed=3)
 async def test_a_node_whose_peers_are_all_of_another_cluster_stops(cluster, _):
     """It joined a cluster, saw nothing of it yet, and was then told the peers of another one."""
@@ -209,6 +210,7 @@ async def with_a_lone_cluster(cluster, _):
     yield cluster, alone
 
 
+@pytest.mark.longer
 @with_a_lone_cluster(seed=6)
 async def test_a_node_with_the_data_of_another_cluster_stops_before_it_serves(cluster, alone):
     """It would lead all that its old cluster had, and take what clients send to the other one."""
@@ -223,6 +225,7 @@ async def test_a_node_with_the_data_of_another_cluster_stops_before_it_serves(cl
     cluster.failures.clear()
 
 
+@pytest.mark.longer
 @with_a_lone_cluster(seed=7)
 async def test_a_node_with_the_data_of_another_cluster_stops_when_it_meets_its_peers(
     cluster, alone
@@ -265,6 +268,7 @@ async def test_a_former_address_of_a_member_that_moved_keeps_nobody_from_startin
     await alone.crash()
 
 
+@pytest.mark.longer
 @with_partition(seed=3)
 async def test_a_foreign_node_at_a_former_members_address_ends_nobody(cluster, _):
     await cluster.nodes[3].crash()

@@ -60,6 +60,7 @@ async def test_r17_what_was_decided_in_a_former_term_is_refused(cluster, _, loca
     assert [body for _, body in stored(cluster, local.group_id)] == [b"a"]
 
 
+@pytest.mark.longer
 @with_leader(seed=2)
 async def test_r18_a_proposal_that_another_entry_replaced_is_certainly_not_stored(
     cluster, node, local

@@ -27,6 +27,7 @@ from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
 
 
+@pytest.mark.longer
 @simulated(machine_version={3: features.MACHINE_VERSION_MIN})
 async def test_the_version_rises_when_the_last_node_is_upgraded(cluster):
     old = cluster.nodes[3]
@@ -58,6 +59,7 @@ async def test_the_version_rises_when_the_last_node_is_upgraded(cluster):
     )
 
 
+@pytest.mark.longer
 def test_a_new_partition_begins_at_the_version_of_the_cluster() -> None:
     """On every node, and again when its log is applied anew from the first entry."""
 
@@ -78,6 +80,7 @@ def test_a_new_partition_begins_at_the_version_of_the_cluster() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_node_of_older_software_is_told_to_stop(cluster):
     old = cluster.nodes[3]
@@ -142,6 +145,7 @@ async def test_expired_records_wait_until_their_partition_can_make_dead_letters_
     assert [letter.value for letter in await dead_letters(cluster)] == [b"0"]
 
 
+@pytest.mark.longer
 def test_a_topic_has_the_features_that_all_nodes_know() -> None:
     async def scenario(random: Random) -> None:
         cluster = SimCluster(random)

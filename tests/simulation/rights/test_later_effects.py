@@ -85,6 +85,7 @@ async def waiting_readers(world, user):
     return tasks
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("change", "mode", "is_busy"),
     [
@@ -122,6 +123,7 @@ def test_a_waiting_reader_gets_nothing_after_a_change(monkeypatch, change, mode,
     with_world.run(scenario, auth=mode)
 
 
+@pytest.mark.longer
 @with_world
 async def test_a_renaming_lifts_no_deny_entry(world):
     await world.user("boss", "admin default/*")
@@ -162,6 +164,7 @@ async def test_a_renaming_neither_takes_over_nor_plants_a_subscription(world):
     assert await ann.call("RENAME", "a", "b") == "OK"
 
 
+@pytest.mark.longer
 @with_world
 async def test_the_dead_letter_topic_of_a_share_group_gets_only_what_its_author_may_read(world):
     async def reject(topic):
@@ -257,6 +260,7 @@ async def test_a_wildcard_consumer_continues_after_a_grant_and_repeats_nothing(
     assert [one.body for one in await ann.take_within(2)] == [*kept, b"after"]
 
 
+@pytest.mark.longer
 @with_world
 async def test_a_deny_follows_the_dead_letters_of_share_groups_and_exclusive_queues(world):
     await world.user("boss", "admin default/*", f"admin consumer-group:{GROUP}")

@@ -264,6 +264,7 @@ async def test_with_hidden_names_only_rights_decide_about_a_reply_address(world)
         await send(address.format("shop.replies"))
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("hides_names", [False, True])
 def test_with_hidden_names_a_temporary_queue_is_announced_only_to_its_users(hides_names):
     async def scenario(world):

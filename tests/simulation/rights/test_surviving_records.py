@@ -82,6 +82,7 @@ async def test_such_a_queue_closes_its_later_targets_after_a_restart(site, *, mo
     await check(site, closed=["dead"])
 
 
+@pytest.mark.longer
 @with_mqtt_users(nodes=1)
 async def test_a_redrive_closes_its_destination_as_far_as_its_source_is_denied(site):
     await site.user("ann", "consume default/*", "deny consume pay")
@@ -101,6 +102,7 @@ async def test_a_redrive_closes_its_destination_as_far_as_its_source_is_denied(s
     await check(site, closed=["all", "from-pay"], readable=["from-shop", "shop"])
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("deleted", ["mapping", pytest.param("queue", marks=longer)])
 @with_mqtt_users(nodes=1)
 async def test_sessions_withhold_the_messages_of_a_deleted_mapping(site, *, deleted):
@@ -154,6 +156,7 @@ async def test_an_exclusive_queue_stays_closed_too(users):
         await channel.get("own")
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("placement", ["shared", pytest.param("dedicated", marks=longer)])
 @two_sites(nodes=1)
 async def test_restored_and_mirrored_copies_stay_closed(east, west, *, placement, monkeypatch):

@@ -47,6 +47,7 @@ async def test_mqtt_messages_behind_a_full_window_are_checked_again(site, *, ret
     assert await topics(ann) == ["open"]
 
 
+@pytest.mark.longer
 @with_mqtt_users(nodes=1)
 async def test_mqtt_deliveries_wait_until_the_node_has_followed_the_deny_entries(
     site, *, monkeypatch

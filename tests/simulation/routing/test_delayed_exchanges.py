@@ -73,6 +73,7 @@ async def test_messages_arrive_when_due_and_their_ttls_begin_then(cluster, *, fl
     assert [one.body for one in await fetched(channel, "q")] == [b"last"]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("flags", [{"durable": True}, {"exclusive": True}])
 @with_amqp(nodes=1)
 async def test_a_dead_letter_is_delayed_once_and_only_behind_the_delayed_exchange(

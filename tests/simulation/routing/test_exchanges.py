@@ -16,6 +16,7 @@ from tests.simulation.routing.exchanges import RoutingCaller
 from tests.simulation.transient.harness import OwningConnection
 
 
+@pytest.mark.longer
 @with_api
 async def test_each_queue_gets_one_copy_over_all_paths(cluster):
     one, other = RoutingCaller(cluster, 1), RoutingCaller(cluster, 2)
@@ -123,6 +124,7 @@ async def test_copies_keep_their_order_and_only_a_refused_one_fails_its_message(
         assert await Declared(cluster, name).values() == [b"once"]
 
 
+@pytest.mark.longer
 @with_api
 async def test_an_exclusive_queue_is_bound_by_its_owner_and_its_bindings_die_with_its_node(cluster):
     caller = RoutingCaller(cluster)

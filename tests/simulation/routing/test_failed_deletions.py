@@ -35,6 +35,7 @@ async def test_an_exclusive_queue_that_cannot_be_reached_keeps_its_bindings(clus
     assert len(cluster.nodes[1].broker.catalog.bindings) == BINDINGS
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("end", ["queue", "exchange"])
 @pytest.mark.parametrize("trouble", ["cancellation", "outage"])
 @with_amqp

@@ -31,6 +31,7 @@ async def cut_off(cluster, node_id):
     await asyncio.sleep(LEASE_S + 1)
 
 
+@pytest.mark.longer
 @with_destinations(nodes=3)
 async def test_sends_to_a_named_queue_continue_and_all_others_wait(cluster):
     alone = await lone_queue(cluster, "jobs")

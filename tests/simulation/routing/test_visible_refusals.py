@@ -44,6 +44,7 @@ async def test_each_result_separates_the_queues_that_stored_from_those_that_refu
     assert (list(failed.queues), list(failed.refusals)) == ([], [refusal])
 
 
+@pytest.mark.longer
 @secured
 async def test_a_refusal_does_not_reveal_a_foreign_queue(setup):
     owner = RoutingCaller(setup.cluster, 1, root)

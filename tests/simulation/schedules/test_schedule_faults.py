@@ -107,6 +107,7 @@ async def test_a_catalog_that_has_lost_progress_loses_no_occurrence(cluster, cli
     assert await numbers(client, "t") == [1, 1, 2, 2, 3, 3, 4, 4, 5, 6]
 
 
+@pytest.mark.longer
 @with_schedules
 async def test_an_outage_delays_or_skips_occurrences(cluster, client):
     await client.admin.create_topic("t")

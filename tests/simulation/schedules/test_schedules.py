@@ -58,6 +58,7 @@ async def test_a_cron_expression_starts_a_series_in_a_queue(cluster, client):
     assert [one.record.header_map["schedule-due-at"] % 60_000 for one in pulled] == [0, 1_000] * 2
 
 
+@pytest.mark.longer
 @with_schedules
 async def test_a_short_period_is_published_in_batches(cluster, client):
     await client.admin.create_topic("t", batch_bytes_max=20_000, record_bytes_max=2_000)
@@ -152,6 +153,7 @@ async def test_bad_requests_and_limits_are_refused(cluster, client):
             await create(topic="t")
 
 
+@pytest.mark.longer
 @with_schedules
 async def test_a_full_queue_blocks_its_schedule_until_it_has_room(cluster, client):
     await client.routing.declare_queue("q", length_max=2, overflow="reject-publish")
@@ -173,6 +175,7 @@ async def test_a_full_queue_blocks_its_schedule_until_it_has_room(cluster, clien
     await finished(client)
 
 
+@pytest.mark.longer
 def test_schedules_are_refused_until_the_last_node_is_upgraded():
     def prepare(cluster):
         cluster.nodes[3].machine_version_max = features.SCHEDULES - 1

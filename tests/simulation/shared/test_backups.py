@@ -138,6 +138,7 @@ async def test_streams_keep_their_ids_groups_and_deadlines(cluster):
     assert cluster.brokers()[0].catalog.shared.counters.topics == 1
 
 
+@pytest.mark.longer
 @with_backups
 async def test_single_queues_are_restored_from_packs(scene):
     client = scene.client
@@ -155,6 +156,7 @@ async def test_single_queues_are_restored_from_packs(scene):
     assert "lacks the dead-letter target default/q1" in warning
 
 
+@pytest.mark.longer
 @with_backups
 async def test_packs_are_reused_pruned_verified_and_compared(scene):
     store, calls = scene.store, HookedCalls(scene.client)
@@ -216,6 +218,7 @@ async def test_an_interrupted_restore_is_aborted_or_resumed(scene, *, step):
     await cluster.close()
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("trouble", tiered([None, "restart", "overflow", "growth"], longer=3))
 def test_a_letter_that_moves_between_two_packs_is_restored(monkeypatch, trouble):
     async def scenario(scene):
@@ -326,6 +329,7 @@ async def test_a_queue_that_was_deleted_before_the_backup_is_not_reported(scene)
     assert (scene.backup.packed_topics, scene.backup.packed_records) == (1, 1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("step", [pb.ExportStateRequest, pb.ExportRecordsRequest])
 def test_a_queue_that_moves_while_its_capture_is_copied_keeps_its_records(monkeypatch, step):
     """After an abort, records that a capture does not show would be taken for aborted ones."""
@@ -386,6 +390,7 @@ async def test_a_name_that_passes_to_another_stream_during_the_backup_is_stored_
     assert await redis.call("XRANGE", "live", "-", "+") == [[b"1-1", [b"f", b"next"]]]
 
 
+@pytest.mark.longer
 @with_backups
 async def test_import_requests_that_arrive_twice_at_once_store_each_record_once(
     scene, *, monkeypatch

@@ -49,6 +49,7 @@ async def back_up_and_delete(cluster, client):
     return scene
 
 
+@pytest.mark.longer
 @with_redis(nodes=1)
 async def test_a_restore_takes_one_entry_and_keeps_sizes(cluster, *, built):
     async with await ClusterBackend(cluster).connect() as client:
@@ -69,6 +70,7 @@ async def test_a_restore_takes_one_entry_and_keeps_sizes(cluster, *, built):
         assert await cluster.connect().call("XRANGE", key, "-", "+") == [ENTRY]
 
 
+@pytest.mark.longer
 @with_redis(nodes=1)
 async def test_what_is_restored_expires_without_being_used(cluster):
     async with await ClusterBackend(cluster).connect() as client:
@@ -110,6 +112,7 @@ async def test_an_image_equals_the_result_of_its_commands(cluster, *, monkeypatc
     assert await page_violations(cluster, {}) == []
 
 
+@pytest.mark.longer
 @two_sites(nodes=1)
 async def test_a_standby_copies_old_and_new_topics_without_loading_them(source, standby):
     await fill(source.cluster, source.client, KEYS[:4], "old")

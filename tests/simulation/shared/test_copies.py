@@ -60,6 +60,7 @@ def backlogs(copies):
     return [queue.backlog_records(one.stable_offset) for one in machines for queue in one.queues]
 
 
+@pytest.mark.longer
 @with_api
 async def test_one_entry_reaches_all_queues_and_restores_none_of_them(cluster, *, monkeypatch):
     limits = {"length_max": 9, "length_bytes_max": 9_000, "message_ttl_ms": 600_000}
@@ -90,6 +91,7 @@ async def checkpoint_all(cluster):
         await unload(broker, host)
 
 
+@pytest.mark.longer
 @with_api
 async def test_a_repeat_stores_nothing_and_lists_the_same_exceptions(cluster):
     copies = await parked_queues(cluster, {}, REJECTING | {"length_max": 1}, {}, {}, {})
@@ -157,6 +159,7 @@ async def test_bad_requests_store_nothing(cluster, *, monkeypatch):
     assert await copies.values() == [[], []]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("limit", [{"length_max": 3}, {"length_bytes_max": 350}])
 @with_api
 async def test_limits_count_the_copies_in_flight(cluster, *, limit):
@@ -306,6 +309,7 @@ async def test_a_load_measures_the_backlog_of_a_byte_limit_in_steps(cluster, *, 
     assert max(map(len, steps)) < 500 < sum(map(len, steps))
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=exhaustive) for n in range(1, 8))])
 def test_what_a_replica_has_loaded_changes_nothing(seed, monkeypatch):
     """Node 1 loads instances at random, node 2 unloads them, and any node may crash."""

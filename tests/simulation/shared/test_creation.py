@@ -28,6 +28,7 @@ def controller_entries(cluster):
     return cluster.brokers()[0].cluster.host.groups[CONTROLLER_GROUP_ID].applied_index
 
 
+@pytest.mark.longer
 @with_redis
 async def test_concurrent_streams_share_entries_and_leave_the_caches_alone(cluster):
     clients, catalog = (
@@ -84,6 +85,7 @@ async def create_led_by(cluster, node_id):
     await broker.cluster.controller.propose(command, timeout_ms=5_000)
 
 
+@pytest.mark.longer
 @with_amqp
 async def test_a_queue_takes_one_entry_and_ends_a_cached_miss(cluster):
     first, second = await cluster.channel(1), await cluster.channel(2)

@@ -135,6 +135,7 @@ async def test_a_send_does_not_read_the_durable_subscribers_of_other_topics(
     assert [key for key in built_queues if "durable" in key] == []
 
 
+@pytest.mark.longer
 @pytest.mark.usefixtures("crowded")
 @with_destinations
 async def test_unsubscribing_deletes_more_members_than_one_search_finds(cluster):

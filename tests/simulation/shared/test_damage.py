@@ -41,6 +41,7 @@ def write_directly(node, rows):
     node.engine.write(batch)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "fault", ["command", "row", pytest.param("missing", marks=pytest.mark.longer)]
 )

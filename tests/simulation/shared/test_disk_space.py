@@ -15,6 +15,7 @@ def command_bytes(node, key):
     return sum(len(node.engine.get(one)) for one in instance_keys(node, key, b"e"))
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.longer)])
 @with_redis
 async def test_deleted_entries_are_swept_although_their_stream_is_parked(cluster, *, restarts):

@@ -78,6 +78,7 @@ def host_id(cluster):
     return shared_replicas(cluster)[0].group_id
 
 
+@pytest.mark.longer
 @with_amqp
 async def test_a_message_is_one_entry_from_any_node(cluster, *, requests):
     await bound(cluster)

@@ -87,6 +87,7 @@ def test_pages_have_each_queue_topic_and_subscription_once(is_crowded, request):
     with_api.run(scenario, nodes=1)
 
 
+@pytest.mark.longer
 @pytest.mark.usefixtures("crowded")
 @secured
 async def test_the_token_of_a_short_page_names_no_hidden_topic(s):

@@ -53,6 +53,7 @@ async def until_equal(cluster, topic, next_offset):
         assert len(local.store.read(0, bytes_max=1 << 20)) == next_offset
 
 
+@pytest.mark.longer
 @with_redis
 async def test_a_stream_keeps_its_entries_its_group_and_its_blocked_reader(cluster):
     client = cluster.connect(1)
@@ -81,6 +82,7 @@ async def test_a_stream_keeps_its_entries_its_group_and_its_blocked_reader(clust
         await alter(cluster, placement=pb.PLACEMENT_SHARED)
 
 
+@pytest.mark.longer
 @with_amqp
 async def test_a_consumer_keeps_its_deliveries_while_partitions_are_added(cluster):
     channel = await cluster.channel(2)
@@ -96,6 +98,7 @@ async def test_a_consumer_keeps_its_deliveries_while_partitions_are_added(cluste
     assert sorted(bodies) == [b"%d" % number for number in range(6)]
 
 
+@pytest.mark.longer
 @with_redis
 async def test_a_topic_without_any_command_moves_and_a_full_cluster_refuses(
     cluster, *, monkeypatch

@@ -25,6 +25,7 @@ def shared_group(cluster):
     return cluster.brokers()[0].catalog.shared_groups().group_ids[0]
 
 
+@pytest.mark.longer
 @with_amqp
 async def test_queues_are_built_when_they_are_consumed(cluster, *, built):
     declared = {
@@ -47,6 +48,7 @@ async def test_queues_are_built_when_they_are_consumed(cluster, *, built):
     assert len(built) == len(declared)
 
 
+@pytest.mark.longer
 @with_redis
 async def test_streams_are_built_when_they_are_read(cluster, *, built):
     client = cluster.connect(2)

@@ -26,6 +26,7 @@ async def highest(client, order, **search):
     return queue.name
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("is_crowded", [False, True])
 def test_each_order_finds_its_queue(is_crowded, monkeypatch):
     monkeypatch.setattr(ranking, "PAGE_SIZE_MAX", 1)
@@ -66,6 +67,7 @@ def test_each_order_finds_its_queue(is_crowded, monkeypatch):
     with_api.run(scenario, nodes=1)
 
 
+@pytest.mark.longer
 @secured
 async def test_a_ranked_list_has_only_what_the_caller_may_describe(s):
     for name, size in ("shop/a", 10), ("shop/b", 1_000), ("secret/c", 9_000):

@@ -71,6 +71,7 @@ def pages_of_second_body(node):
     }
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("point_deletes_max", [512, pytest.param(1, marks=longer)])
 @with_api(nodes=1, host=NO_TAIL)
 async def test_a_body_goes_with_its_last_copy(cluster, *, monkeypatch, point_deletes_max):

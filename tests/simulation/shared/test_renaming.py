@@ -58,6 +58,7 @@ async def lagging_follower(cluster):
     return group_id, node_id, stop_catalog(cluster, node_id)
 
 
+@pytest.mark.longer
 @with_redis(nodes=1)
 async def test_entries_groups_and_the_deadline_move_and_replace_the_destination(
     cluster, *, is_shared
@@ -123,6 +124,7 @@ async def test_a_namespace_over_its_partition_quota_can_rename(cluster, *, is_sh
     assert await client.call("KEYS", "*") == [b"c", b"new"]
 
 
+@pytest.mark.longer
 @with_redis
 async def test_blocked_readers_stay_with_their_names(cluster):
     client = cluster.connect(1)
@@ -206,6 +208,7 @@ async def test_a_change_that_a_rename_has_overtaken_spares_the_renamed_stream(cl
     assert await client.call("TTL", "b") == -1
 
 
+@pytest.mark.longer
 @with_redis
 async def test_a_leader_that_has_not_learned_of_a_rename_takes_no_entry_for_the_old_name(
     cluster, *, is_shared

@@ -46,6 +46,7 @@ def machine_of(broker, queue):
     return broker.router.local(queue.group_id).store.machine
 
 
+@pytest.mark.longer
 @with_fixed_delays
 async def test_commits_are_announced_only_while_a_follower_has_a_reader(cluster):
     async def announcements_of_ten():
@@ -71,6 +72,7 @@ async def test_commits_are_announced_only_while_a_follower_has_a_reader(cluster)
     assert await announcements_of_ten() == 0
 
 
+@pytest.mark.longer
 @with_fixed_delays
 async def test_publishes_that_are_forwarded_together_share_a_flush(cluster):
     queues = await open_queues(cluster, 8)
@@ -118,6 +120,7 @@ async def test_only_a_small_queue_in_steady_use_skips_trims(cluster, *, size, tr
     assert machine.first_offset == machine.next_offset
 
 
+@pytest.mark.longer
 @with_quick_trims
 async def test_the_trims_of_many_queues_are_spread_out(cluster):
     queues = await open_queues(cluster, 12)

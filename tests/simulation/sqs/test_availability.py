@@ -17,6 +17,7 @@ async def test_receives_in_flight_are_not_limited_like_consumers(sqs):
             assert bodies(await sqs.receive("jobs", 1)) == [str(number)]
 
 
+@pytest.mark.longer
 @with_sqs(nodes=3)
 async def test_attributes_can_be_read_without_a_leader(sqs):
     await sqs.create("jobs", VisibilityTimeout=600)

@@ -10,6 +10,7 @@ from tests.simulation.loop import run_simulation
 from tests.simulation.sqs.harness import Sqs, arn, bodies, fails, redrive, with_sqs
 
 
+@pytest.mark.longer
 @with_sqs(nodes=3)
 async def test_a_receipt_works_on_every_node_after_a_failover(sqs):
     await sqs.create("jobs", VisibilityTimeout=8)
@@ -24,6 +25,7 @@ async def test_a_receipt_works_on_every_node_after_a_failover(sqs):
     assert await sqs.counts("jobs") == (0, 2, 0)
 
 
+@pytest.mark.longer
 @with_sqs(nodes=3)
 async def test_a_queue_that_was_created_again_is_used_by_every_node_at_once(sqs):
     others = sqs.on(2), sqs.on(3)

@@ -34,6 +34,7 @@ async def ended(sqs, source="dead"):
     raise AssertionError(f"the task does not end: {task}")
 
 
+@pytest.mark.longer
 @with_sqs
 async def test_every_receive_counts_towards_the_dead_letter_queue(sqs):
     await sqs.create("dead")

@@ -88,6 +88,7 @@ async def test_fifo_parameters_are_checked(sqs):
     assert await sqs.counts(QUEUE) == (0, 0, 1)
 
 
+@pytest.mark.longer
 @with_sqs(nodes=3)
 async def test_an_attempt_id_repeats_a_receive_through_any_node(sqs):
     await sqs.create(QUEUE, **FIFO, VisibilityTimeout=4)
@@ -99,6 +100,7 @@ async def test_an_attempt_id_repeats_a_receive_through_any_node(sqs):
     assert bodies(await sqs.on(3).receive(QUEUE, ReceiveRequestAttemptId="y")) == ["b1"]
 
 
+@pytest.mark.longer
 @with_sqs(nodes=3)
 async def test_order_and_deduplication_survive_a_failover_with_several_partitions(sqs):
     await sqs.create_topic("other.fifo")

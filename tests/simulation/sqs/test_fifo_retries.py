@@ -44,6 +44,7 @@ async def test_a_middle_message_waits_only_for_earlier_ones(sqs):
     assert bodies(await sqs.receive(QUEUE)) == ["a2"]
 
 
+@pytest.mark.longer
 @with_sqs
 async def test_a_timeout_returns_the_messages_before_one_that_was_extended(sqs):
     _, a2, _ = await batch_in_flight(sqs)

@@ -236,6 +236,7 @@ async def test_bad_entries_fail_alone_and_bad_batches_change_nothing(sqs):
     assert await sqs.counts("jobs") == (0, 0, 0)
 
 
+@pytest.mark.longer
 @with_sqs
 async def test_messages_of_the_largest_size_pass(sqs):
     await sqs.create("jobs")

@@ -93,6 +93,7 @@ async def test_frames_are_executed_after_the_client_has_stopped_sending(cluster)
     assert (server.budget.receiving.total, server.budget.sending.total) == (0, 0)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("destination", ["/queue/a", "/topic/a"])
 @with_stomp
 async def test_deliveries_wait_for_a_client_that_does_not_read(cluster, *, destination):
@@ -131,6 +132,7 @@ async def test_large_bodies_take_turns_and_a_stalled_one_loses_its_place(cluster
     assert stalled[0].is_closed
 
 
+@pytest.mark.longer
 @with_stomp(nodes=3)
 async def test_a_stopping_node_answers_what_it_has_accepted_and_says_why_it_closes(cluster):
     client, other = await cluster.connect(1), await cluster.connect(2)
@@ -168,6 +170,7 @@ async def test_operators_see_and_close_a_connection(cluster):
     assert [one["redelivered"] for one in await again.take(2)] == ["true", "true"]
 
 
+@pytest.mark.longer
 @with_stomp(auth=AuthMode.REQUIRED)
 async def test_logins_rights_and_revocation_apply(cluster):
     setup = Secured(cluster)

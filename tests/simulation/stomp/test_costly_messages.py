@@ -6,6 +6,7 @@ from node.protocols.connection.intake import Intake
 from tests.simulation.stomp.harness import with_stomp
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("websocket", [False, True])
 @with_stomp
 async def test_a_receipt_and_the_close_follow_a_costly_message(cluster, *, websocket):

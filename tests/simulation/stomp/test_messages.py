@@ -47,6 +47,7 @@ async def test_a_message_comes_back_as_it_was_sent(cluster):
     assert (binary["priority"], "persistent" in binary.headers) == ("4", False)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("version", VERSIONS)
 @with_stomp
 async def test_each_mode_acknowledges_its_messages(cluster, *, version):
@@ -79,6 +80,7 @@ async def test_prefetch_is_the_window_and_nack_dead_letters_or_requeues(cluster)
     assert (dead.body, dead["original-destination"]) == (b"2", "/queue/a")
 
 
+@pytest.mark.longer
 @with_stomp(nodes=3)
 async def test_pipelined_sends_overlap_and_are_answered_in_order(cluster):
     client, loop = await cluster.connect(), asyncio.get_running_loop()
@@ -92,6 +94,7 @@ async def test_pipelined_sends_overlap_and_are_answered_in_order(cluster):
     assert [frame["receipt-id"] for frame in client.frames[-200:]] == receipts
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("command", ["SEND", "ACK"])
 @with_stomp(nodes=3)
 async def test_no_receipt_follows_a_frame_that_is_not_durable(cluster, *, command):
@@ -131,6 +134,7 @@ async def test_an_acknowledgement_whose_lease_was_lost_gets_no_receipt(cluster, 
     assert "RECEIPT" not in [frame.command for frame in late.frames[answered:]]
 
 
+@pytest.mark.longer
 @with_stomp
 async def test_transactions_commit_and_abort_independently(cluster):
     client = await cluster.connect()
@@ -164,6 +168,7 @@ async def test_a_transaction_does_not_commit_without_a_rejected_frame(cluster):
     assert await left_in(cluster, "/queue/a") == []
 
 
+@pytest.mark.longer
 @with_stomp(nodes=3)
 async def test_a_durable_subscription_lasts_until_it_is_removed(cluster):
     durable = {"subscriptionName": "news"}
@@ -195,6 +200,7 @@ async def test_a_browser_ends_with_a_mark_and_takes_nothing(cluster):
     assert await left_in(cluster, "/queue/a") == [b"1", b"2", b"3"]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("kind", ["queue", "topic"])
 @with_stomp(nodes=3)
 async def test_a_temporary_destination_has_another_name_on_other_connections(cluster, *, kind):

@@ -29,6 +29,7 @@ async def test_a_send_creates_a_queue_that_goes_when_it_is_unused(cluster):
     assert await left_in(cluster, "/queue/existing") == [b"first", b"late"]
 
 
+@pytest.mark.longer
 @with_stomp
 async def test_a_subscription_creates_a_queue_with_limits_and_a_dead_letter_target(cluster):
     client, creator = await cluster.connect(), await cluster.connect()

@@ -100,6 +100,7 @@ async def test_an_object_of_a_later_state_stops_collection_until_an_operator_dec
     await scene.until(lambda: not scene.stored(), "deletes")
 
 
+@pytest.mark.longer
 @with_tiering(nodes=1, remote_grace_ms=45_000)
 async def test_a_snapshot_from_before_a_deletion_restores_whole_and_displaces_the_former_owner(
     scene,

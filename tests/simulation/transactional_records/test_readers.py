@@ -53,6 +53,7 @@ async def end_offsets(writer: Transactor, **start: object) -> list[int]:
     return [result.offset for result in results]
 
 
+@pytest.mark.longer
 @with_transactor(nodes=4, replication_factor=3)
 async def test_reads_and_views_stop_at_the_oldest_open_transaction(writer: Transactor) -> None:
     """One of the four nodes has no replica, and relays."""
@@ -94,6 +95,7 @@ async def test_reads_and_views_stop_at_the_oldest_open_transaction(writer: Trans
     assert len((await ask(cluster, 1, methods.BROWSE_RECORDS, browse)).records) == 3
 
 
+@pytest.mark.longer
 @with_transactor(nodes=4, replication_factor=3)
 async def test_a_waiting_fetch_wakes_on_a_commit_and_not_on_hidden_records(writer: Transactor):
     async def fetch(writer: Transactor, node_id: int, offset: int, **options: bool) -> tuple:

@@ -74,6 +74,7 @@ async def test_each_copy_gets_the_answer_of_its_own_queue(cluster):
     assert [queue.message_count for queue in queues] == [2, 1]
 
 
+@pytest.mark.longer
 @with_api
 async def test_messages_for_a_live_queue_out_of_reach_are_bounded_and_refused(cluster):
     await OwningConnection(cluster, 1).declare("warm-up")

@@ -1,5 +1,7 @@
 """Tests how operators see exclusive queues."""
 
+import pytest
+
 from quorumq.v1 import queues_pb2 as pb
 from tests.simulation.api.adapters import with_api
 from tests.simulation.api.secured import refused, root, secured
@@ -44,6 +46,7 @@ async def test_exclusive_queues_are_listed_among_the_others_but_stay_locked(clus
     assert (await listed(caller)).queues[0] == described
 
 
+@pytest.mark.longer
 @secured
 async def test_an_exclusive_queue_is_hidden_from_users_without_a_right_on_it(setup):
     connection = OwningConnection(setup.cluster, 1, root())

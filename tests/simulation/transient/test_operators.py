@@ -34,6 +34,7 @@ async def test_force_purges_and_deletes_an_exclusive_queue_through_any_node(clus
         assert not names_in_catalog(cluster, 2)
 
 
+@pytest.mark.longer
 @secured
 async def test_a_forced_purge_needs_admin(setup):
     await OwningConnection(setup.cluster, 1, root()).declare("q")

@@ -130,6 +130,7 @@ async def test_the_queues_of_a_node_that_is_no_member_are_deleted(cluster):
     await cluster.until(lambda: names_in_catalog(cluster) == ["kept"], "its end", within_s=2)
 
 
+@pytest.mark.longer
 @with_api
 async def test_an_interrupted_declaration_leaves_nothing_behind(cluster):
     for step in range(12):
@@ -169,6 +170,7 @@ def test_exclusive_queues_wait_for_the_upgrade():
     with_api.run(scenario, prepare=prepare)
 
 
+@pytest.mark.longer
 @secured
 async def test_the_name_of_an_exclusive_queue_needs_rights(setup):
     context = (await setup.user("ann", "admin default/mine*"))()

@@ -39,6 +39,7 @@ async def declared(cluster, node_id, **config):
     return queue
 
 
+@pytest.mark.longer
 @with_api(nodes=2)
 async def test_every_limit_aborts_the_whole_transaction(cluster):
     client = Client(cluster)

@@ -173,6 +173,7 @@ async def test_a_frame_that_is_too_long_ends_the_connection_before_it_is_read() 
     await with_server(scenario)
 
 
+@pytest.mark.longer
 async def test_unknown_peers_are_bounded_and_keep_no_member_out() -> None:
     async def scenario(port: int) -> None:
         held = [await connected(port) for _ in range(PENDING_HANDSHAKES_MAX)]

@@ -445,6 +445,7 @@ def test_leaders_leave_draining_nodes_and_even_out() -> None:
     assert abs(counts[1] - counts[2]) <= 1
 
 
+@pytest.mark.longer
 @given(st.integers(0, 2**32 - 1))
 def test_whatever_happens_the_plan_comes_to_an_end_and_the_cluster_to_rest(seed: int) -> None:
     """Nodes join, die, return wiped, are drained and removed; topics come and go. With everybody up

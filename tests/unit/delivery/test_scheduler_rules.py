@@ -52,6 +52,7 @@ async def test_key_order_refuses_overflow_while_its_consumers_are_busy(tmp_path)
     assert q.scheduler.admit(ConsumerSelector(), append, q.settings, index=index) == Overflow(0, 1)
 
 
+@pytest.mark.longer
 async def test_unwanted_records_evict_nothing_while_keys_are_indexed(tmp_path, monkeypatch):
     monkeypatch.setattr(budget, "SLICE_US", 60)
     q = ScheduledQueue(tmp_path, ordered_by_key=True, subject_filter="job")

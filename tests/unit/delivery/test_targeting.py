@@ -120,6 +120,7 @@ class TargetedQueue(ScheduledQueue):
         raise AssertionError("the scheduler never comes to rest")
 
 
+@pytest.mark.longer
 async def test_a_long_backlog_is_searched_once_and_in_bounded_turns(tmp_path, monkeypatch) -> None:
     lookups, lookup = [], scan.selector_lookup
     monkeypatch.setattr(scan, "selector_lookup", lambda *a: lookups.append(0) or lookup(*a))

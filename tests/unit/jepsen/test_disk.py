@@ -116,6 +116,7 @@ def test_what_was_flushed_survives_and_the_rest_goes(tested: FaultyDisk, seed: i
     assert min(lost.values()) > 0, f"a disk that forgets nothing tests nothing: {lost}"
 
 
+@pytest.mark.longer
 def test_an_end_that_was_not_flushed_can_go_in_part(tested: FaultyDisk) -> None:
     path = tested.mount / "log"
     path.write_bytes(b"flushed")

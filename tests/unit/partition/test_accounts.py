@@ -156,6 +156,7 @@ def random_command(random, p):
     )
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seeds", tiered([range(30), range(30, 200), range(200, 4_000)], longer=1))
 def test_accounts_balance_after_every_command_and_survive_a_restart(seeds):
     for seed in seeds:
@@ -176,6 +177,7 @@ def test_accounts_balance_after_every_command_and_survive_a_restart(seeds):
         assert_replay_is_equal(p, checkpoint)
 
 
+@pytest.mark.longer
 def test_a_pooled_stream_has_the_counts_that_it_would_have_alone(monkeypatch):
     def run(seed, unpooled_max):
         monkeypatch.setattr(removals, "UNPOOLED_STREAMS_MAX", unpooled_max)

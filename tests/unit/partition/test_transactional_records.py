@@ -291,6 +291,7 @@ def test_retention_finds_a_long_aborted_tail_quickly_and_keeps_its_offsets() -> 
     assert (kept, len(probes) < 50) == (70_000, True)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("count", [2_000, pytest.param(1_000_000, marks=pytest.mark.exhaustive)])
 def test_memory_grows_by_about_a_bit_for_each_transaction(count: int) -> None:
     """Half of the transactions are aborted, and nothing is trimmed."""

@@ -36,6 +36,7 @@ def reconnect(clients, rounds, *, has_cycle=True, is_old=True):
     return most, gc.get_stats()[2]["collections"] - before
 
 
+@pytest.mark.longer
 async def test_reconnecting_clients_do_not_accumulate():
     most, collections = reconnect(100, 40)
     assert most <= UNFREED_MIN + 2 * 100

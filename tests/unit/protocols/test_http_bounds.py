@@ -82,6 +82,7 @@ async def test_monitoring_answers_a_probe_that_closes_its_side(request_bytes, st
     assert answer.endswith(ending)
 
 
+@pytest.mark.longer
 async def test_a_paused_parser_gets_its_input_after_the_body_is_read():
     body = asyncio.get_running_loop().create_future()
 

@@ -47,6 +47,7 @@ def test_an_ordinary_record_is_accepted_directly(record):
     assert ingest_lone(batch, BatchLimits()) == ingest(batch, BatchLimits(), has_producer=False)
 
 
+@pytest.mark.longer
 def test_what_is_accepted_directly_gets_the_same_command_from_the_full_check():
     random = Random(1)
     accepted = 0

@@ -22,6 +22,7 @@ async def attached(queue, selector="", **options):
     return receiver
 
 
+@pytest.mark.longer
 @hosted
 async def test_a_search_yields_and_leaves_spilled_messages_in_their_runs(host):
     without_memory(host, 1 << 20)

@@ -86,6 +86,7 @@ SUBJECTS = [Subject("", name, ResourceKind.CLASSIC_QUEUE) for name in ("a", "ba"
 CHANGES = st.tuples(POLICIES, st.booleans(), st.lists(st.sampled_from(SUBJECTS)))
 
 
+@pytest.mark.longer
 @given(st.lists(CHANGES, min_size=8))
 def test_a_set_that_continues_from_another_matches_like_a_new_one(changes):
     stored, current = {}, None

@@ -97,6 +97,7 @@ def test_a_table_without_its_index_keeps_its_blocks(crashed, directory):
     assert findings == [f"{table.name}: the end of the file is damaged or missing"]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("kind", ["table", "blob", "wal"])
 def test_a_destroyed_sector_costs_its_block(crashed, directory, kind):
     paths = sorted(directory.glob(file_damage.KINDS[kind]), key=lambda path: -path.stat().st_size)

@@ -141,6 +141,7 @@ def test_a_damaged_identity_is_never_taken_for_an_empty_folder(tmp_path: Path, t
     assert names(tmp_path) == before
 
 
+@pytest.mark.longer
 def test_one_process_at_a_time(tmp_path: Path) -> None:
     folder = opened(tmp_path)
     with pytest.raises(DataFolderInUse, match=f"process {os.getpid()}"):

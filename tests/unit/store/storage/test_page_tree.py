@@ -111,6 +111,7 @@ def test_the_pages_equal_a_model(seed):
     assert sum(key[8:9] == keys.CHECKPOINT_PAGE for key in stored(engine)) == 1  # the root
 
 
+@pytest.mark.longer
 def test_a_conversion_can_be_interrupted_after_any_batch():
     random, clear = Random(1), new_engine(is_encrypted=False)
     model, store = some_pages(random, 100), CheckpointStore(clear, GROUP)
