@@ -27,11 +27,12 @@ from node.store.metadata.shared.model import instance_id
 from node.store.metadata.topics.model import SHARED_TOPIC
 from node.store.metadata.write_gate import WriteGate
 from node.store.replica.attention import Attention
+from node.store.replica.clock import NodeTime
 from node.store.replica.instance_budget import InstanceBudget
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.reconciler import ReplicaReconciler
 from node.store.replica.shared_store import SharedStore
-from node.store.replica.store import NodeTime, PartitionStore
+from node.store.replica.store import PartitionStore
 from node.store.replica.sweeper import CompactionSweeper
 from node.store.replica.tiered import Tiering
 from node.store.replica.time_corrector import TimeCorrector

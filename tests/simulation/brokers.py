@@ -21,7 +21,7 @@ from cluster.raft.state import RaftOptions
 from node.log.produce.service import ProduceLimits
 from node.partition.commands import ADDRESSED
 from node.server.services import ServiceOptions
-from node.store.replica.store import row_features
+from node.store.replica.rows import row_features
 from tests.simulation.broker_faults import Faults
 from tests.simulation.callers import Caller, Mixed, Plain, Sequenced, Unary
 from tests.simulation.cluster import SimCluster, SimNode

@@ -19,7 +19,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
-from node.store.replica.store import row_columns, row_features
+from node.store.replica.rows import row_columns, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1 import command_pb2
 from node.v1 import monitoring_pb2 as pb

@@ -31,7 +31,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.replica.fetching import Fetcher
 from node.store.replica.leader_state import ProposedEntries
 from node.store.replica.local import LocalReplica
-from node.store.replica.store import row_bytes, row_features
+from node.store.replica.rows import row_bytes, row_features
 from node.store.storage.record_index import RecordRow
 from node.store.tiering.errors import NotCached
 from node.v1 import pending_pb2 as pb

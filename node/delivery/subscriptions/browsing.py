@@ -23,7 +23,7 @@ from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
-from node.store.replica.store import row_columns
+from node.store.replica.rows import row_columns
 from node.v1 import command_pb2
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import records_pb2

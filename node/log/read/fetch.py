@@ -31,7 +31,7 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.store.replica.fetching import Fetcher, until_miss
 from node.store.replica.local import LocalReplica
-from node.store.replica.store import row_bytes
+from node.store.replica.rows import row_bytes
 from node.store.tiering.errors import NotCached
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin

@@ -19,7 +19,7 @@ from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import runs
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.replica.local import LocalReplica
-from node.store.replica.store import row_bytes, row_columns, row_features
+from node.store.replica.rows import row_bytes, row_columns, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1 import wire_pb2 as wire
 from node.v1.command_pb2 import Columns

@@ -18,7 +18,7 @@ from node.partition.commands import RemoteBlock
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.replica.fetching import Fetcher, remote_blocks
 from node.store.replica.local import LocalReplica
-from node.store.replica.store import row_features
+from node.store.replica.rows import row_features
 from node.store.storage.record_index import RecordRow
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import RecordBatch

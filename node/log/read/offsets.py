@@ -24,7 +24,8 @@ from node.store.metadata.topics.model import Topic
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.store.replica.records import StoredBatch
-from node.store.replica.store import PartitionStore, row_features
+from node.store.replica.rows import row_features
+from node.store.replica.store import PartitionStore
 from node.store.tiering.errors import NotCached
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb

@@ -17,7 +17,8 @@ from node.partition.redis_groups.counters import StreamCounts
 from node.partition.redis_streams.aborts import entries_added
 from node.partition.redis_streams.ids import RUN_BYTES, PackedRuns, id_text, unpack_runs
 from node.store.replica.fetching import Fetcher
-from node.store.replica.store import PartitionStore, row_columns
+from node.store.replica.rows import row_columns
+from node.store.replica.store import PartitionStore
 from node.store.storage.record_index import RecordRow
 from node.store.tiering.errors import NotCached
 from node.v1.command_pb2 import Columns

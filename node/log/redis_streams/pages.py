@@ -23,7 +23,8 @@ from node.log.redis_streams.index import (
 from node.partition.commands import ADDRESSED
 from node.partition.machine import PartitionMachine
 from node.partition.redis_streams.ids import ID_MAX, pack_runs, unpack_runs
-from node.store.replica.store import PartitionStore, row_features
+from node.store.replica.rows import row_features
+from node.store.replica.store import PartitionStore
 from node.store.storage.record_index import RecordRow
 from node.store.tiering.errors import NotCached
 from node.v1.entries_pb2 import EntryPage

@@ -21,8 +21,8 @@ from node.partition.machine import PartitionMachine
 from node.store.replica.instance import InstanceStore, head_name, segment_name
 from node.store.replica.instance_index import InstanceIndex
 from node.store.replica.local import LocalReplica
+from node.store.replica.rows import row_features
 from node.store.replica.shared_store import SharedStore
-from node.store.replica.store import row_features
 from node.store.replica.transfers import copied_transactions
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.log_meta import unseal

@@ -47,7 +47,7 @@ from node.store.metadata.topics.model import TOPICS_MAX, Subscription, Topic
 from node.store.replica import codec
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
-from node.store.replica.store import row_bytes, row_columns, stored_batch
+from node.store.replica.rows import row_bytes, row_columns, stored_batch
 from node.store.storage.record_index import RecordRow
 from node.store.tiering.errors import NotCached
 from node.v1 import backup_pb2 as pb

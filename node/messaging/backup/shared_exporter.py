@@ -36,8 +36,8 @@ from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.store.replica.instance_index import InstanceIndex
 from node.store.replica.local import LocalReplica
+from node.store.replica.rows import row_bytes, row_columns, stored_batch
 from node.store.replica.shared_store import SharedStore
-from node.store.replica.store import row_bytes, row_columns, stored_batch
 from node.store.replica.transfers import above
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.record_index import RecordRow

@@ -61,12 +61,10 @@ from node.partition.commands import (
 from node.partition.machine import PartitionMachine
 from node.store.replica import codec
 from node.store.replica.attention import Attention
-from node.store.replica.clock import NodeTime as NodeTime
-from node.store.replica.clock import PartitionClock
+from node.store.replica.clock import NodeTime, PartitionClock
 from node.store.replica.records import PartitionRecords
 from node.store.replica.remote_part import RemotePart
-from node.store.replica.rows import index_row as index_row
-from node.store.replica.rows import produced_place as produced_place
+from node.store.replica.rows import index_row
 from node.store.replica.rows import row_bytes as row_bytes
 from node.store.replica.rows import row_columns as row_columns
 from node.store.replica.rows import row_features as row_features

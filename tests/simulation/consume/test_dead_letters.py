@@ -9,7 +9,7 @@ import pytest
 
 from node.base.records.ingest import HEADERS_MAX, SCHEDULED
 from node.delivery.dead_letters.mover import retry_after_s
-from node.store.replica.store import row_columns, row_features
+from node.store.replica.rows import row_columns, row_features
 from quorumq import methods
 from quorumq.errors import InvalidRequest
 from quorumq.v1 import admin_pb2 as admin

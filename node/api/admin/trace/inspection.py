@@ -34,7 +34,7 @@ from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica
 from node.store.replica.progress import sessionless_consumers_of, stream_position
-from node.store.replica.store import produced_place
+from node.store.replica.rows import produced_place
 from node.store.storage.record_index import RecordRow
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb

@@ -18,7 +18,7 @@ from node.partition.mirrors.table import Role
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.store.replica.records import StoredBatch
-from node.store.replica.store import row_features
+from node.store.replica.rows import row_features
 from node.store.storage.record_index import RecordRow
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import records_pb2

@@ -12,7 +12,8 @@ from itertools import islice
 from node.base.rpc.call import Deadline
 from node.partition.commands import ADDRESSED
 from node.store.replica.fetching import OptionalFetcher, remote_blocks, until_miss
-from node.store.replica.store import PartitionStore, row_features
+from node.store.replica.rows import row_features
+from node.store.replica.store import PartitionStore
 from node.store.tiering.errors import NotCached
 
 _ROWS_PER_TURN = 500

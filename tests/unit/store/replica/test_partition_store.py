@@ -32,7 +32,8 @@ from node.store.replica import codec
 from node.store.replica.attention import Attention
 from node.store.replica.clock import NodeTime
 from node.store.replica.due_commands import due_expiry, due_trim
-from node.store.replica.store import PartitionStore, row_bytes, row_columns, row_features
+from node.store.replica.rows import row_bytes, row_columns, row_features
+from node.store.replica.store import PartitionStore
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.engine import RocksEngine
 from node.store.storage.raft_log import RaftLog
