@@ -1,4 +1,9 @@
-"""Computes which member of a group should read which partitions, in steps of bounded cost."""
+"""Kafka's server-side assignors, which decide which member of a group reads which partitions.
+
+An assignor is a generator (`Steps`). It yields the estimated microseconds of its work, so that the
+caller can let other tasks run, and returns the assignments. Within an assignor, a member is an
+index into the sorted list of members, and its load is its number of partitions.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ _BALANCING_PASSES_MAX = 10
 
 
 class TopicRef(NamedTuple):
-    """Has the full name of a topic, and the id that tells it from a successor."""
+    """A topic's full name, and the id that distinguishes it from a later topic of that name."""
 
     name: str
     topic_id: str
@@ -30,10 +35,10 @@ Assignment = Mapping[TopicRef, frozenset[int]]
 
 
 class Subscriber(NamedTuple):
-    """Describes a member to an assignor. `order` survives the restart of a static member."""
+    """A member, as an assignor sees it."""
 
     member_id: str
-    order: tuple[bool, str]
+    order: tuple[bool, str]  # a sort key that survives the restart of a static member
     topics: tuple[str, ...]
     previous: Assignment
 
@@ -41,7 +46,7 @@ class Subscriber(NamedTuple):
 # Takes the members and the topics that exist, and returns the assignments by member id.
 Assignor = Callable[[Sequence[Subscriber], Mapping[str, TopicShape]], Steps[dict[str, Assignment]]]
 
-_Partition = tuple[int, TopicRef]
+_Partition = tuple[int, TopicRef]  # The number comes first, so that sorting interleaves the topics.
 
 
 class _Meter:
@@ -59,11 +64,11 @@ class _Meter:
 
 @dataclass(slots=True)
 class _Pool:
-    """Has the topics that have the same subscribers. Members are indexes into the sorted list."""
+    """Topics with the same subscribers, among whom their partitions can move freely."""
 
     members: list[int]
     topics: list[TopicShape] = field(default_factory=list)
-    owned: dict[int, list[_Partition]] = field(default_factory=dict)
+    owned: dict[int, list[_Partition]] = field(default_factory=dict)  # by member
 
 
 def assign_range(
@@ -76,9 +81,10 @@ def assign_range(
     result: list[dict[TopicRef, frozenset[int]]] = [{} for _ in members]
     for pool in (yield from _pools(members, topics, meter)):
         for ref, count in pool.topics:
-            (share, extra), start = divmod(count, len(pool.members)), 0
+            share, extra = divmod(count, len(pool.members))
+            start = 0
             for rank, index in enumerate(pool.members[:count]):
-                end = start + share + (rank < extra)
+                end = start + (share + 1 if rank < extra else share)
                 result[index][ref] = frozenset(range(start, end))
                 start = end
             yield from meter.spend(2 + count)
@@ -105,16 +111,23 @@ def assign_uniform(
             moves += yield from _balance(pool, loads, meter)
         if not moves or len(pools) == 1:
             break
-    lists: list[dict[TopicRef, list[int]]] = [{} for _ in members]
+    return (yield from _collect_assignments(members, pools, meter))
+
+
+def _collect_assignments(
+    members: Sequence[Subscriber], pools: Sequence[_Pool], meter: _Meter
+) -> Steps[dict[str, Assignment]]:
+    """Merges each member's partitions from all pools, and returns them by member id."""
+    by_member: list[dict[TopicRef, list[int]]] = [{} for _ in members]
     for pool in pools:
         for index, owned in pool.owned.items():
             for number, ref in owned:
-                lists[index].setdefault(ref, []).append(number)
+                by_member[index].setdefault(ref, []).append(number)
             yield from meter.spend(1 + len(owned) // 2)
     result: dict[str, Assignment] = {}
-    for member, given in zip(members, lists, strict=True):
-        result[member.member_id] = {ref: frozenset(numbers) for ref, numbers in given.items()}
-        yield from meter.spend(2 + len(given))
+    for member, by_topic in zip(members, by_member, strict=True):
+        result[member.member_id] = {ref: frozenset(numbers) for ref, numbers in by_topic.items()}
+        yield from meter.spend(2 + len(by_topic))
     return result
 
 
@@ -142,14 +155,15 @@ def _pools(
 def _keep_previous(
     members: Sequence[Subscriber], pools: Sequence[_Pool], loads: list[int], meter: _Meter
 ) -> Steps[dict[TopicRef, set[int]]]:
-    """Leaves each member the partitions that it may still have, and returns those."""
-    places = {ref: (pool, count) for pool in pools for ref, count in pool.topics}
-    taken: dict[TopicRef, set[int]] = {ref: set() for ref in places}
+    """Lets members keep those previous partitions that still exist and that they subscribe to.
+    Returns the partitions that have an owner now."""
+    pool_and_count = {ref: (pool, count) for pool in pools for ref, count in pool.topics}
+    taken: dict[TopicRef, set[int]] = {ref: set() for ref in pool_and_count}
     for index, member in enumerate(members):
         names = set(member.topics)
         for ref, numbers in member.previous.items():
-            if ref in places and ref.name in names:
-                pool, count = places[ref]
+            if ref in pool_and_count and ref.name in names:
+                pool, count = pool_and_count[ref]
                 kept = [n for n in numbers if n < count and n not in taken[ref]]
                 taken[ref].update(kept)
                 pool.owned.setdefault(index, []).extend((n, ref) for n in kept)
@@ -162,12 +176,13 @@ def _keep_previous(
 def _give_free(
     pool: _Pool, taken: Mapping[TopicRef, set[int]], loads: list[int], meter: _Meter
 ) -> Steps[None]:
+    """Gives each partition without an owner to the member with the lowest load."""
     lightest = sorted((loads[index], index) for index in pool.members)
     yield from meter.spend(1 + len(lightest) // 2)
     for ref, count in pool.topics:
         free = [number for number in range(count) if number not in taken[ref]]
         for number in free:
-            index = lightest[0][1]
+            _, index = lightest[0]
             pool.owned.setdefault(index, []).append((number, ref))
             loads[index] += 1
             heapq.heapreplace(lightest, (loads[index], index))
@@ -182,7 +197,11 @@ def _balance(pool: _Pool, loads: list[int], meter: _Meter) -> Steps[int]:
     moves = 0
     givers = set[int]()
     # A member that has given never has to take in the same pass, so stale entries do no harm.
-    while heaviest and loads[giver := heaviest[0][1]] - loads[taker := lightest[0][1]] > 1:
+    while heaviest:
+        _, giver = heaviest[0]
+        _, taker = lightest[0]
+        if loads[giver] - loads[taker] <= 1:
+            break
         owned = pool.owned[giver]
         if giver not in givers:
             givers.add(giver)

@@ -28,44 +28,50 @@ from node.delivery.kafka_groups.model import (
 )
 from node.v1.groups_pb2 import GroupAssignment, GroupRecord
 
-# Their user data serves only the assignor, so nothing is lost without it.
+# Conversion drops the user data of assignments. These protocols need it only for their assignor.
 _STANDARD_PROTOCOLS = ("range", "roundrobin", "sticky", "cooperative-sticky")
 _UPGRADE_FACTOR = 4  # A member costs this many times as much to convert as to load.
 
 
 class ClassicMembers:
-    """Offers the calls of GroupMachine on a consumer group. A generation is a member's epoch."""
+    """Serves JoinGroup, SyncGroup and Heartbeat for the classic members of a consumer group.
+
+    It has the same methods as GroupMachine, so `GroupMembership` can call either. A member's epoch
+    serves as its generation.
+    """
 
     def __init__(self, group: ConsumerGroupMachine) -> None:
         self._group = group
 
     def admit(self, request: GroupJoin, new_id: str, now_ms: int, room: int) -> EpochMember | None:
+        """Checks a join, and returns the member that it continues or replaces."""
         group = self._group
         is_shared = (group.supporters[name] == group.classic_members for name in request.protocols)
         if request.protocol_type != CONSUMER_PROTOCOL_TYPE or not any(is_shared):
             raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL)
         if not request.member_id:
-            known = group.static_member(request.instance_id)
+            existing = group.static_member(request.instance_id)
         elif request.instance_id is not None or request.member_id in group.members:
-            known = self._member(request.member_id, request.instance_id)
+            existing = self._member(request.member_id, request.instance_id)
         else:
-            known = None  # Nobody waits for an id that has been handed out, so none is recorded.
-        if known is None:
+            # Unlike a classic group, this one does not record the ids that it issues.
+            existing = None
+        if existing is None:
             group.check_vacancy()
             if request.requires_member_id and not request.member_id and request.instance_id is None:
                 raise GroupRefused(GroupError.MEMBER_ID_REQUIRED, member_id=new_id)
-        return known
+        return existing
 
     def join(
         self, request: GroupJoin, new_id: str, reply: JoinReply, now_ms: int, room: int
     ) -> None:
-        """Replies when the group's `assignment_steps` have run."""
+        """Adds or updates the member, and replies once the group has computed its targets."""
         group = self._group
         member_id = request.member_id or new_id
-        known = self.admit(request, new_id, now_ms, room)
-        instance_id = known.profile.instance_id if known else request.instance_id
+        existing = self.admit(request, new_id, now_ms, room)
+        instance_id = existing.profile.instance_id if existing else request.instance_id
         profile = _profile(request, instance_id)
-        member = group.put(known, member_id, profile, request.topics, now_ms, room)
+        member = group.put(existing, member_id, profile, request.topics, now_ms, room)
         member.heard_at_ms = now_ms
         member.deadline_ms = None
 
@@ -75,7 +81,7 @@ class ClassicMembers:
             if error is not None:
                 return reply(GroupRefused(error))
             group.reconcile(member, OwnedPartitions(dict(request.owned.items())), now_ms)
-            self._expect(member, now_ms)
+            self._start_rebalance_timeout(member, now_ms)
             joined = GroupJoined(
                 member_id=member_id,
                 generation=member.epoch,
@@ -85,8 +91,8 @@ class ClassicMembers:
             )
             reply(joined)
 
-        if (earlier := group.waiting.pop(member, None)) is not None:
-            earlier(GroupError.REBALANCE_IN_PROGRESS)
+        if (answer_earlier_join := group.waiting.pop(member, None)) is not None:
+            answer_earlier_join(GroupError.REBALANCE_IN_PROGRESS)
         group.waiting[member] = answer
 
     def sync(self, request: GroupSync, reply: SyncReply, now_ms: int, room: int) -> None:
@@ -97,7 +103,7 @@ class ClassicMembers:
             raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL)
         member.deadline_ms = None
         if member.epoch < self._group.generation and not member.is_revoking:
-            self._expect(member, now_ms)
+            self._start_rebalance_timeout(member, now_ms)
             raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)
         partitions = {ref.name: numbers for ref, numbers in member.assigned.items()}
         reply(GroupSynced(CONSUMER_PROTOCOL_TYPE, request.protocol or protocol, b"", partitions))
@@ -106,17 +112,18 @@ class ClassicMembers:
         group = self._group
         member = self._current_member(claim, now_ms)
         if member.epoch < group.generation or member.is_revoking or group.can_gain(member):
-            self._expect(member, now_ms)
+            self._start_rebalance_timeout(member, now_ms)
             raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)
 
-    def _expect(self, member: EpochMember, now_ms: int) -> None:
+    def _start_rebalance_timeout(self, member: EpochMember, now_ms: int) -> None:
         """Gives the member its rebalance timeout for its next JoinGroup or SyncGroup."""
         if member.deadline_ms is None:
             member.deadline_ms = now_ms + member.profile.rebalance_timeout_ms
         self._group.due_ms = min(self._group.due_ms, member.deadline_ms)
 
     def _member(self, member_id: str, instance_id: str | None) -> EpochMember:
-        if not (member := self._group.member(member_id, instance_id)).is_classic:
+        member = self._group.member(member_id, instance_id)
+        if not member.is_classic:
             raise GroupRefused(GroupError.UNKNOWN_MEMBER_ID, "it does not use the classic protocol")
         return member
 
@@ -180,7 +187,7 @@ def downgrade_steps(group: ConsumerGroupMachine, now_ms: int) -> Steps[GroupMach
 
 
 def _while_same(steps: Steps[object], state: Callable[[], object]) -> Steps[bool]:
-    """Returns whether the steps have ended before the state changed."""
+    """Runs the steps, but stops and returns False as soon as the result of `state` changes."""
     before = state()
     for cost_us in steps:
         yield cost_us
@@ -193,25 +200,29 @@ def _upgraded(old: GroupMember, generation: int, shapes: Mapping[str, TopicShape
     profile = _profile(old.request, old.request.instance_id)
     member = EpochMember(old.member_id, profile, old.heard_at_ms, old.request.topics)
     member.epoch = generation if old.carried_epoch is None else old.carried_epoch
-    given = {row.topic: frozenset(row.partitions) for row in old.assignment.topics}
+    assigned = {row.topic: frozenset(row.partitions) for row in old.assignment.topics}
     member.assigned = member.target = {
-        shapes[name].ref: numbers for name, numbers in given.items() if numbers and name in shapes
+        shapes[name].ref: numbers
+        for name, numbers in assigned.items()
+        if numbers and name in shapes
     }
     # A cooperative member may still be giving up what it reported in its last join.
     owned = {name: old.request.owned.get(name, frozenset()) for name in old.request.topics}
-    member.held = {
-        shapes[name].ref: dict.fromkeys(numbers, 0)
-        for name in sorted(shapes.keys() & {*given, *owned})
-        if (numbers := given.get(name, frozenset()) | owned.get(name, frozenset()))
-    }
+    held = {}
+    for name in sorted(shapes.keys() & {*assigned, *owned}):
+        numbers = assigned.get(name, frozenset()) | owned.get(name, frozenset())
+        if numbers:
+            held[shapes[name].ref] = dict.fromkeys(numbers, 0)  # held since epoch 0
+    member.held = held
     return member
 
 
 def _downgraded(old: EpochMember, now_ms: int) -> GroupMember:
     member = GroupMember.from_record(old.to_record(), CONSUMER_PROTOCOL_TYPE, now_ms)
-    member.carried_epoch, member.assignment = old.epoch, GroupAssignment()
-    for ref, since in sorted(old.held.items()):
-        member.assignment.topics.add(topic=ref.name, partitions=sorted(since))
+    member.carried_epoch = old.epoch
+    member.assignment = GroupAssignment()
+    for ref, partitions in sorted(old.held.items()):
+        member.assignment.topics.add(topic=ref.name, partitions=sorted(partitions))
     _ = member.request.size  # It is cached, and would otherwise be computed for all in one step.
     return member
 

@@ -1,4 +1,9 @@
-"""Serves the requests that commit and fetch a group's offsets."""
+"""Serves the requests that commit and fetch the offsets of a Kafka group.
+
+The coordinator checks that the caller is a current member. Each offset is stored in the partition
+that it refers to (see `offsets`). A write carries the coordinator's epoch and a sequence number, by
+which the partition ignores late writes.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,7 @@ Enlist = Callable[[Sequence[PartitionName]], Awaitable[TransactionRef]]
 
 
 class GroupCommits:
-    """Checks membership at the coordinator, and leaves the offsets to the partitions."""
+    """Commits and fetches offsets for the groups that this node coordinates."""
 
     def __init__(self, router: PartitionRouter, offsets: GroupOffsets) -> None:
         self._router = router
@@ -53,8 +58,11 @@ class GroupCommits:
         *,
         is_reset: bool = False,
     ) -> Failures:
-        """Returns the partitions that failed. The others have replicated their offsets, which
-        with `enlist` take effect when its transaction commits."""
+        """Commits offsets for the member that `claim` names, and returns the partitions that
+        failed.
+
+        With `enlist`, the offsets are staged: they take effect when the transaction commits.
+        """
         failures = self.unwritable_partitions(offsets)
         if len(failures) == len(offsets):
             return failures
@@ -76,13 +84,15 @@ class GroupCommits:
             group.use(topics)
             if enlist is not None:
                 return failures | await self._stage(term, group, valid, enlist)
-            group.committed_topics.update(name[0] for name in valid if valid[name].offset >= 0)
+            group.committed_topics.update(
+                topic for (topic, _), committed in valid.items() if committed.offset >= 0
+            )
             return failures | await self.write(term, group, valid, is_reset=is_reset)
 
     async def write(
         self, term: CoordinatorTerm, group: HostedGroup, offsets: Offsets, *, is_reset: bool = False
     ) -> Failures:
-        """Orders the offsets after all earlier writes, however long those take."""
+        """Writes offsets without checking membership. No earlier write can overwrite them."""
         deadline = Deadline(STEP_S)
         common = GroupOffsetRequest(sequence=term.next_sequence(), is_reset=is_reset)
         with group.committing():
@@ -116,17 +126,21 @@ class GroupCommits:
         deadline: Deadline,
     ) -> Failures:
         """Sends each offset to its partition, together with the fields of `common`."""
-        ids = await self._subscription_ids(group, offsets, deadline)
+        subscription_ids = await self._subscription_ids(group, offsets, deadline)
         keeps_epochs = self._router.catalog.counters.machine_version >= features.COMMITTED_EPOCHS
 
         async def write_one(name: PartitionName) -> GroupOffset | Failure:
-            if not isinstance(subscription_id := ids[name[0]], str):
-                return subscription_id
-            request = GroupOffsetRequest(subscription_id=subscription_id)
+            topic_name, _ = name
+            id_or_failure = subscription_ids[topic_name]
+            if not isinstance(id_or_failure, str):
+                return id_or_failure
+            committed = offsets[name]
+            request = GroupOffsetRequest(subscription_id=id_or_failure)
             request.MergeFrom(common)
-            request.offset, request.metadata = offsets[name].offset, offsets[name].metadata
-            if keeps_epochs and offsets[name].leader_epoch != NO_LEADER_EPOCH:
-                request.leader_epoch = offsets[name].leader_epoch
+            request.offset = committed.offset
+            request.metadata = committed.metadata
+            if keeps_epochs and committed.leader_epoch != NO_LEADER_EPOCH:
+                request.leader_epoch = committed.leader_epoch
             try:
                 return await self._write(term, self._group_id(name), request, deadline)
             except GroupRefused as refused:
@@ -134,7 +148,7 @@ class GroupCommits:
 
         answers = await ask_all(list(offsets), write_one, comes_last=self._lacks_leader)
         results = zip(offsets, answers, strict=True)
-        return {name: why for name, why in results if not isinstance(why, GroupOffset)}
+        return {name: answer for name, answer in results if not isinstance(answer, GroupOffset)}
 
     async def fetch(
         self, term: CoordinatorTerm, group: HostedGroup, names: Sequence[PartitionName]
@@ -151,16 +165,20 @@ class GroupCommits:
         conflicts: Failures = {}
 
         async def read(name: PartitionName) -> CommittedOffset:
-            found = self._offsets.find(group.key, name[0])
+            topic_name, partition = name
+            stream = self._offsets.find(group.key, topic_name)
             if group.machine.members and self._offsets.find(
-                group.key, name[0], SubscriptionKind.QUEUE
+                group.key, topic_name, SubscriptionKind.QUEUE
             ):
-                conflicts[name] = used_by_others(group.key, name[0])
-            if found is None or not 0 <= name[1] < found[0].partitions:
+                conflicts[name] = used_by_others(group.key, topic_name)
+            if stream is None:
                 return CommittedOffset()
-            stored = await self._offsets.read(found[0].group_ids[name[1]], found[1], deadline)
+            topic, subscription = stream
+            if not 0 <= partition < topic.partitions:
+                return CommittedOffset()
+            stored = await self._offsets.read(topic.group_ids[partition], subscription, deadline)
             if stored.has_owner and group.machine.members:
-                conflicts[name] = used_by_others(group.key, name[0])
+                conflicts[name] = used_by_others(group.key, topic_name)
                 return CommittedOffset()
             is_stable = not stored.is_staged
             epoch = leader_epoch_of(stored)
@@ -198,6 +216,8 @@ class GroupCommits:
     async def _subscription_ids(
         self, group: HostedGroup, names: Iterable[PartitionName], deadline: Deadline
     ) -> dict[str, str | Failure]:
+        """Returns the id of the group's subscription by topic, and creates missing ones."""
+
         async def ensure(name: str) -> str | GroupRefused:
             is_new = self._offsets.find(group.key, name) is None
             try:
@@ -214,6 +234,7 @@ class GroupCommits:
     async def _write(
         self, term: CoordinatorTerm, group_id: int, request: GroupOffsetRequest, deadline: Deadline
     ) -> GroupOffset:
+        """Writes one offset to the partition whose Raft group is `group_id`."""
         while True:
             request.epoch = term.epoch
             answer = await self._offsets.write(group_id, request, deadline)
@@ -229,10 +250,12 @@ class GroupCommits:
                 term.epoch = answer.epoch + 1
 
     def _group_id(self, name: PartitionName) -> int:
-        if (topic := self._router.catalog.topic_by_name(name[0])) is None:
+        topic_name, partition = name
+        if (topic := self._router.catalog.topic_by_name(topic_name)) is None:
             raise GroupRefused(GroupError.UNKNOWN_TOPIC_OR_PARTITION)
-        return self._router.group_id(topic, name[1])
+        return self._router.group_id(topic, partition)
 
     def _lacks_leader(self, name: PartitionName) -> bool:
-        topic = self._router.catalog.topic_by_name(name[0])
-        return topic is not None and self._router.lacks_leader(topic, name[1])
+        topic_name, partition = name
+        topic = self._router.catalog.topic_by_name(topic_name)
+        return topic is not None and self._router.lacks_leader(topic, partition)

@@ -25,7 +25,8 @@ ConfigEdit = Callable[[GroupConfigs], None]
 
 @dataclass(eq=False, repr=False)
 class GroupConfigChanges:
-    """Works on any node, without the group's coordinator."""
+    """Alters a Kafka group's configs in the catalog, from any node. `key` is the group's escaped
+    name."""
 
     _router: PartitionRouter
     _objects: CatalogObjects
@@ -43,8 +44,11 @@ class GroupConfigChanges:
     async def change(
         self, key: str, edit: ConfigEdit, names: Collection[str], deadline: Deadline
     ) -> None:
-        """The queues receive the configs in `names` even if their values stay the same, so that a
-        retry completes a change that was interrupted."""
+        """Stores the edited configs, or deletes their catalog object if none remain.
+
+        A share group's queues receive the configs in `names` even if their values stay the same, so
+        that a retry completes a change that was interrupted.
+        """
 
         def put(request_id: int) -> CatalogCommand | None:
             configs = self._edited(key, edit)
@@ -54,19 +58,21 @@ class GroupConfigChanges:
             value = configs.SerializeToString(deterministic=True)
             return PutObject.over(row, GROUP_CONFIG_KIND, object_name(key), value, request_id)
 
-        def emptied() -> StoredObject | None:
+        def row_to_delete() -> StoredObject | None:
             return None if self._edited(key, edit).values else config_row(self._catalog, key)
 
         await self._router.ensure_cluster_version(features.SHARE_GROUPS)
         if await self._objects.write(put, deadline) is None:
-            await self._objects.delete(emptied, deadline)
+            await self._objects.delete(row_to_delete, deadline)
         record = stored_group(self._catalog, key)
-        passed = [name for name in QUEUE_CONFIGS if name in names]
-        if passed and record is not None and record.type == STORED_GROUP_TYPE_SHARE:
+        queue_configs = [name for name in QUEUE_CONFIGS if name in names]
+        if queue_configs and record is not None and record.type == STORED_GROUP_TYPE_SHARE:
             await ask_each(
-                record.topics, lambda topic: self._queues.configure(key, topic, passed, deadline)
+                record.topics,
+                lambda topic: self._queues.configure(key, topic, queue_configs, deadline),
             )
 
     def _edited(self, key: str, edit: ConfigEdit) -> GroupConfigs:
-        edit(configs := stored_configs(self._catalog, key))
+        configs = stored_configs(self._catalog, key)
+        edit(configs)
         return configs

@@ -16,6 +16,7 @@ DEAD_LETTER_CONFIG = "errors.deadletterqueue.topic.name"
 COPY_RECORD_CONFIG = "errors.deadletterqueue.copy.record.enable"
 
 _NUMBER = r"([0-9]{1,12})"
+# An ISO 8601 duration. The groups are days, hours, minutes, seconds and the fraction of a second.
 _BY_DURATION = re.compile(
     rf"by_duration:(?i:P(?=.)(?:{_NUMBER}D)?"
     rf"(?:T(?=.)(?:{_NUMBER}H)?(?:{_NUMBER}M)?(?:{_NUMBER}(?:[.,]([0-9]{{0,9}}))?S)?)?)"
@@ -44,7 +45,7 @@ DEFAULT_SETTINGS = GroupSettings()
 
 
 def group_settings(catalog: TopicTables, key: str) -> GroupSettings:
-    """Is cheap enough for every request. `key` is the escaped name of the group."""
+    """Returns the effective settings of the group with this escaped name. Decoding is cached."""
     row = config_row(catalog, key)
     return DEFAULT_SETTINGS if row is None else _decode(row.value)
 
@@ -75,6 +76,6 @@ def _decode(value: bytes) -> GroupSettings:
     values = {}
     for name, text in given.items():
         if (default := getattr(DEFAULT_SETTINGS, name, None)) is not None:
-            is_flag = isinstance(default, bool)
-            values[name] = type(default)(text.lower() == "true" if is_flag else text)
+            setting_type = type(default)
+            values[name] = setting_type(text.lower() == "true" if setting_type is bool else text)
     return GroupSettings(**values)

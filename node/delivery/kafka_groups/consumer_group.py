@@ -38,20 +38,19 @@ _NO_HOLDERS: Counter[int] = Counter()
 
 
 class ConsumerGroupMachine(EpochGroup):
-    """Adds exclusive partitions, static members and the fencing of offsets.
-
-    `waiting` has the classic members whose joins are answered after the next assignment, each with
-    a function that takes None for that, or else an error.
-    """
+    """An EpochGroup with exclusive partitions, static members and the fencing of offsets."""
 
     group_type = GroupType.CONSUMER
 
     def __init__(self, record: GroupRecord, now_ms: int) -> None:
+        # The callbacks that answer the joins of classic members. They get None after the next
+        # assignment, or else an error.
         self.waiting: dict[EpochMember, Callable[[GroupError | None], None]] = {}
-        self.supporters: Counter[str] = Counter()  # of each classic protocol
+        self.supporters: Counter[str] = Counter()  # how many members offer each classic protocol
         self.classic_members = 0
-        self._static: dict[str, EpochMember] = {}
-        self._votes: Counter[str] = Counter()
+        self._static: dict[str, EpochMember] = {}  # by instance id
+        self._votes: Counter[str] = Counter()  # how many members ask for each assignor
+        # How many members hold each partition. A classic leader may have given one to two members.
         self._holders: dict[TopicRef, Counter[int]] = {}
         super().__init__(record, now_ms)
 
@@ -84,7 +83,8 @@ class ConsumerGroupMachine(EpochGroup):
         member = self.member(request.member_id, request.instance_id)
         if request.epoch != AWAY_EPOCH:
             return self.remove(member)
-        # Its successor starts anew, and may commit whatever it is given.
+        # A static member is restarting. Its next process starts at epoch 0, and may commit for all
+        # of these partitions.
         held = {ref: dict.fromkeys(numbers, 0) for ref, numbers in member.assigned.items()}
         member.epoch = AWAY_EPOCH
         member.heard_at_ms = now_ms
@@ -113,9 +113,10 @@ class ConsumerGroupMachine(EpochGroup):
         Otherwise a rebalance would abort the transactions of members that it does not affect."""
         member = self.members.get(claim.member_id)
         if member is not None and claim.generation != member.epoch:
-            held = {ref.name: since for ref, since in member.held.items()}
+            held_since = {ref.name: epochs for ref, epochs in member.held.items()}
             for topic, number in names:
-                if held.get(topic, {}).get(number, member.epoch) > claim.generation:
+                acquired_epoch = held_since.get(topic, {}).get(number, member.epoch)
+                if acquired_epoch > claim.generation:
                     raise _stale(member, claim)
 
     def check_fetch(self, claim: MemberClaim) -> None:
@@ -147,33 +148,44 @@ class ConsumerGroupMachine(EpochGroup):
         super().remove(member)
 
     def reconcile(self, member: EpochMember, owned: OwnedPartitions | None, now_ms: int) -> None:
-        """Takes the member's next step. Without `owned`, it may still read all that it holds."""
+        """Moves the member one step toward its target: it first loses partitions, and then gains.
+
+        `owned` has the partitions that it reports. If None, it may still read all that it holds.
+        """
         if self._is_reconciled(member):
             return
         if member.is_revoking and _owns_more(member, owned, member.assigned):
             return
-        target = member.target
-        held = member.held
-        kept = {
-            r: both for r, n in member.assigned.items() if (both := n & target.get(r, _NOTHING))
-        }
+        kept = _intersection(member.assigned, member.target)
         if kept != member.assigned and _owns_more(member, owned, kept):
-            if member.is_revoking and member.epoch + 1 < self.assignment_epoch:
-                # This fences late commits for the partitions that it has just given up.
-                member.previous_epoch, member.epoch = member.epoch, member.epoch + 1
-            self._hold(member, _restricted(held, member.assigned), kept, now_ms)
-            return self.touch(member)
-        self._advance(member)
-        grown = _restricted(held, kept)
-        for ref, numbers in target.items():
+            self._revoke(member, kept, now_ms)
+        else:
+            self._enter_assignment_epoch(member)
+            self._grant_free_partitions(member, kept, now_ms)
+
+    def _revoke(self, member: EpochMember, kept: Assignment, now_ms: int) -> None:
+        """Reduces the assignment to `kept`. The member holds the rest until it confirms."""
+        if member.is_revoking and member.epoch + 1 < self.assignment_epoch:
+            # This fences late commits for the partitions that it has just given up.
+            member.previous_epoch = member.epoch
+            member.epoch += 1
+        self._hold(member, _restricted(member.held, member.assigned), kept, now_ms)
+        self.touch(member)
+
+    def _grant_free_partitions(self, member: EpochMember, kept: Assignment, now_ms: int) -> None:
+        """Assigns `kept`, and the partitions of the target that no other member holds."""
+        held = _restricted(member.held, kept)
+        for ref, numbers in member.target.items():
+            holders = self._holders.get(ref, _NO_HOLDERS)
             # The target may have returned to a partition that the member has just given up.
-            taken = self._holders.get(ref, _NO_HOLDERS)
-            own = held.get(ref, {})
+            own = member.held.get(ref, {})
             wanted = numbers - kept.get(ref, _NOTHING)
-            if free := [number for number in wanted if taken[number] == (number in own)]:
-                grown.setdefault(ref, {}).update(dict.fromkeys(free, member.epoch))
-        if grown != held or member.is_revoking:
-            self._hold(member, grown, {r: frozenset(n) for r, n in grown.items()}, now_ms)
+            free = [number for number in wanted if holders[number] == (1 if number in own else 0)]
+            if free:
+                held.setdefault(ref, {}).update(dict.fromkeys(free, member.epoch))
+        if held != member.held or member.is_revoking:
+            assigned = {ref: frozenset(partitions) for ref, partitions in held.items()}
+            self._hold(member, held, assigned, now_ms)
             self.touch(member)
 
     def can_gain(self, member: EpochMember) -> bool:
@@ -199,10 +211,14 @@ class ConsumerGroupMachine(EpochGroup):
         return static
 
     def _lags(self, member: EpochMember, request: GroupHeartbeat) -> bool:
-        if (owned := request.owned) is None or not super()._lags(member, request):
+        """Also requires that the member holds every partition that it reports."""
+        owned = request.owned
+        if owned is None or not super()._lags(member, request):
             return False
-        known = (owned.of(ref).intersection(since) for ref, since in member.held.items())
-        return sum(map(len, known)) == owned.count()
+        owned_and_held = (
+            owned.of(ref).intersection(partitions) for ref, partitions in member.held.items()
+        )
+        return sum(map(len, owned_and_held)) == owned.count()
 
     def _is_full(self, request: GroupHeartbeat) -> bool:
         has_topics = request.names is not None or request.regex is not None
@@ -224,14 +240,15 @@ class ConsumerGroupMachine(EpochGroup):
         assigned: Assignment,
         now_ms: int,
     ) -> None:
-        """Holders are counted, because a classic leader may have given a partition to two."""
-        for ref, since in member.held.items():
+        """Replaces the member's partitions, and starts its rebalance timeout if it must give some
+        up."""
+        for ref, partitions in member.held.items():
             holders = self._holders[ref]
-            count_down(holders, since.keys() - held.get(ref, {}).keys())
+            count_down(holders, partitions.keys() - held.get(ref, {}).keys())
             if not holders:
                 del self._holders[ref]
-        for ref, since in held.items():
-            if gained := since.keys() - member.held.get(ref, {}).keys():
+        for ref, partitions in held.items():
+            if gained := partitions.keys() - member.held.get(ref, {}).keys():
                 self._holders.setdefault(ref, Counter()).update(gained)
         member.held = held
         member.assigned = assigned
@@ -242,8 +259,8 @@ class ConsumerGroupMachine(EpochGroup):
 
     def _end_waiting(self, members: Iterable[EpochMember], error: GroupError | None) -> None:
         for member in members:
-            if (end := self.waiting.pop(member, None)) is not None:
-                end(error)
+            if (answer_join := self.waiting.pop(member, None)) is not None:
+                answer_join(error)
 
     def _count(self, member: EpochMember) -> None:
         super()._count(member)
@@ -265,14 +282,20 @@ class ConsumerGroupMachine(EpochGroup):
 def _owns_more(member: EpochMember, owned: OwnedPartitions | None, kept: Assignment) -> bool:
     """Returns whether the member may still read a partition that it holds but cannot keep."""
     return owned is None or any(
-        owned.of(ref).intersection(since) - kept.get(ref, _NOTHING)
-        for ref, since in member.held.items()
+        owned.of(ref).intersection(partitions) - kept.get(ref, _NOTHING)
+        for ref, partitions in member.held.items()
     )
+
+
+def _intersection(first: Assignment, second: Assignment) -> Assignment:
+    common = {ref: numbers & second.get(ref, _NOTHING) for ref, numbers in first.items()}
+    return {ref: numbers for ref, numbers in common.items() if numbers}
 
 
 def _restricted(
     held: Mapping[TopicRef, Mapping[int, int]], kept: Assignment
 ) -> dict[TopicRef, dict[int, int]]:
+    """Returns a copy of `held` with only the partitions in `kept`."""
     return {ref: {n: held[ref][n] for n in numbers} for ref, numbers in kept.items()}
 
 

@@ -66,8 +66,11 @@ _CREATE_AGAIN_S = 10.0
 
 
 class GroupCoordinator:
-    """Exists on every node. `membership`, `commits` and `removal` work on a group that a
-    current term has opened."""
+    """A node's entry point to Kafka groups.
+
+    A request gets the group's term from `term_of`, opens the group in that term, and passes both to
+    `membership`, `commits` or `removal`.
+    """
 
     def __init__(
         self,
@@ -84,9 +87,9 @@ class GroupCoordinator:
         self._placement = CoordinatorPlacement(router, access, plan_topic, GROUPS_TOPIC)
         self._creating = asyncio.Lock()
         self._creation_pause = Deadline(0)
-        self._is_placed = asyncio.Event()
+        self._is_placed = asyncio.Event()  # set once the internal topic exists
         self._background = KeyedTasks(tasks, "consumer groups")
-        self._checked_changes = 0
+        self._checked_changes = 0  # the catalog's `object_changes` at the last `_watch`
         self._next_sweep = Deadline(_SWEEP_S)
         self._cleaned: dict[str, GroupSummary] = {}  # the groups that a cleanup has spared
         # Until the catalog or the shards change or this wall time comes, no group needs a cleanup.
@@ -110,15 +113,16 @@ class GroupCoordinator:
         """Returns the node of each group's coordinator. The first call creates the partitions."""
         await self._place()
         deadline = Deadline(FIND_S)
-        found = dict[int, int | GroupRefused]()
+        by_shard = dict[int, int | GroupRefused]()
         nodes = []
         async for key in PacedItems(keys, _GROUPS_PER_TURN):
-            if (shard := self.locator.shard_of(key)) not in found:
+            shard = self.locator.shard_of(key)
+            if shard not in by_shard:
                 try:
-                    found[shard] = await self.locator.find(key, deadline)
+                    by_shard[shard] = await self.locator.find(key, deadline)
                 except GroupRefused as refused:
-                    found[shard] = refused
-            nodes.append(found[shard])
+                    by_shard[shard] = refused
+            nodes.append(by_shard[shard])
         return nodes
 
     async def term_of(self, key: str) -> CoordinatorTerm:
@@ -132,9 +136,14 @@ class GroupCoordinator:
 
     def has_subscriptions(self, key: str, partitions: Iterable[PartitionName]) -> bool:
         """Returns whether the catalog has the partitions, and the group's subscription on each."""
-        last = dict(sorted(partitions))
-        found = ((self._offsets.find(key, topic), number) for topic, number in last.items())
-        return all(one is not None and number < one[0].partitions for one, number in found)
+        highest_partitions = dict(sorted(partitions))
+        for name, partition in highest_partitions.items():
+            if (subscribed := self._offsets.find(key, name)) is None:
+                return False
+            topic, _ = subscribed
+            if partition >= topic.partitions:
+                return False
+        return True
 
     def terms(self) -> list[CoordinatorTerm]:
         """Returns the terms that this node has begun and that have not ended."""
@@ -208,10 +217,11 @@ class GroupCoordinator:
             self._watch()
             if not self._has_old_nodes and not next_check.left_s():
                 next_check = Deadline(_SWEEP_S)
-                if any(one.has_members for one in group_summaries(catalog).values()):
+                if any(summary.has_members for summary in group_summaries(catalog).values()):
                     await self._place()
-            is_needed = self._has_old_nodes or self._creation_pause.left_s()
-            if (ticks := ticks + 1) % _HAND_OVER_TICKS == 0 and is_needed:
+            stays_coordinator = self._has_old_nodes or self._creation_pause.left_s()
+            ticks += 1
+            if ticks % _HAND_OVER_TICKS == 0 and stays_coordinator:
                 await self._move_to_a_listener()
 
     async def _move_to_a_listener(self) -> None:
@@ -230,15 +240,17 @@ class GroupCoordinator:
                 return
 
     def _watch(self) -> None:
-        """Follows the shards that this node should coordinate, whether or not clients ask."""
+        """Begins and ends terms as shards move, even without requests, and starts due cleanups."""
         shards = self._own_shards()
         terms = self._terms.current()
         for shard in terms.keys() - set(shards):
             self._terms.end(shard)
         for shard in shards:
-            if (term := terms.get(shard)) is None or not term.is_loaded or term.store.is_remote:
+            term = terms.get(shard)
+            if term is None or not term.is_loaded or term.store.is_remote:
                 self._background.start(shard, self._load_shard, shard)
-        if self._checked_changes != (changes := self._objects.catalog.object_changes):
+        changes = self._objects.catalog.object_changes
+        if self._checked_changes != changes:
             self._checked_changes = changes
             for term in self.terms():
                 for group in term.hosted():
@@ -262,7 +274,7 @@ class GroupCoordinator:
                 await asyncio.sleep(0)
                 await term.load(key)
                 with suppress(GroupRefused), term.open(key):
-                    pass
+                    pass  # Once opened, a group with members stays in memory.
             term.is_loaded = True
 
     def _has_subscription(self, key: str, summary: GroupSummary) -> bool:
@@ -288,6 +300,8 @@ class GroupCoordinator:
                 term.is_loaded = False  # A restore or an earlier term has written the object.
             if summary.has_members or self.membership.read_only(summary.topics):
                 continue
+            # A cleanup deletes only subscriptions without offsets, and groups without
+            # subscriptions.
             is_checked = summary.has_all_offsets or cleaned.get(key) is summary
             if is_checked and self._has_subscription(key, summary):
                 if not summary.has_all_offsets:
@@ -297,7 +311,7 @@ class GroupCoordinator:
             self._clean_until_ms = min(self._clean_until_ms, now_ms + left_ms)
             if not left_ms:
                 expired[key] = term, key, summary
-        await reap("consumer group", expired, lambda one: self._clean_up(*one), at_once=1)
+        await reap("consumer group", expired, lambda args: self._clean_up(*args), at_once=1)
 
     async def _clean_up(self, term: CoordinatorTerm, key: str, summary: GroupSummary) -> None:
         await asyncio.sleep(0)

@@ -35,8 +35,8 @@ from node.delivery.kafka_groups.model import (
 from node.v1.groups_pb2 import GroupRecord
 
 _FIRST_EPOCH = 1
-_PARTITION_BYTES = 64
-_EXPIRED_BYTES_MAX = 256 << 10  # of the members that one call removes
+_PARTITION_BYTES = 64  # the estimated memory of a subscribed partition
+_EXPIRED_BYTES_MAX = 256 << 10  # the size of the members that one call of `expire` removes
 # Members that change during a pass wait for the next save, so few are left for a later pass.
 _ENCODING_PASSES = 3
 
@@ -44,10 +44,14 @@ ShapeOf = Callable[[str], TopicShape | None]
 
 
 class EpochGroup(Machine):
-    """Serves a heartbeat in four calls, between which others may come: `admit`, `update`,
-    `assignment_steps` and `answer`. `generation` is the group's epoch.
+    """A group whose coordinator assigns the partitions.
 
-    Here a member gets its target at once, so a partition may have two readers for a while.
+    A heartbeat takes four calls: `admit`, `update`, `assignment_steps` and `answer`. Other requests
+    may run between them. `generation` is the group's epoch, and `assignment_epoch` is the epoch for
+    which the targets were computed. `room` is how many bytes the group may add.
+
+    This base class gives a member its target at once, so a partition may have two readers for a
+    while. ConsumerGroupMachine prevents that.
     """
 
     members: dict[str, EpochMember]
@@ -61,19 +65,22 @@ class EpochGroup(Machine):
         self._partitions = 0
         self._topic_lists: Counter[tuple[str, ...]] = Counter()  # Most members have the same one.
         self._readers: Counter[str] = Counter()  # how many of those lists have each topic
-        self._shapes: Mapping[str, TopicShape | None] = {}
-        self._observed_version: int | None = None
+        self._shapes: Mapping[str, TopicShape | None] = {}  # None for a topic that does not exist
+        self._observed_version: int | None = None  # the catalog version that `_shapes` reflects
         self._is_assigning = False
         self._lacks_targets = False
         for row in record.members:
             self.adopt(EpochMember.from_record(row, now_ms), now_ms)
-        self.changes = int(bool(record.active_topics) and not self.members)
+        # Topics that were saved without their members must be released by another save.
+        self.changes = 1 if record.active_topics and not self.members else 0
 
     @classmethod
     def loading_steps(cls, record: GroupRecord, now_ms: int) -> Steps[EpochGroup]:
         group = cls(GroupRecord(generation=record.generation), now_ms)
         members = (EpochMember.from_record(row, now_ms) for row in record.members)
-        yield from weighed(lambda one: group.adopt(one, now_ms), members, EpochMember.coding_us)
+        yield from weighed(
+            lambda member: group.adopt(member, now_ms), members, EpochMember.coding_us
+        )
         return group
 
     def adopt(self, member: EpochMember, now_ms: int) -> None:
@@ -161,10 +168,11 @@ class EpochGroup(Machine):
         now_ms: int,
         room: int,
     ) -> EpochMember:
-        """Stores a member that has been admitted, in the place of `known`."""
+        """Adds an admitted member, or updates `known`, which is the result of `admit`."""
         if known is None:
             self._check_growth(profile.size(topics), room)
-            self._add(member := EpochMember(member_id, profile, now_ms, topics))
+            member = EpochMember(member_id, profile, now_ms, topics)
+            self._add(member)
             if profile.names or profile.regex:
                 self._raise_epoch()
             self.touch(member)
@@ -174,22 +182,24 @@ class EpochGroup(Machine):
         old = known.profile
         peers = []
         if known.topics != topics and old.subscription == profile.subscription:
-            # The catalog has changed. One member alone would get all partitions of a new topic.
-            others = (one for one in self.members.values() if one is not known)
-            peers = [one for one in others if one.profile.subscription == old.subscription]
+            # The catalog has changed. Members with the same subscription are updated together, or
+            # else this one would get all partitions of a new topic.
+            others = (other for other in self.members.values() if other is not known)
+            peers = [other for other in others if other.profile.subscription == old.subscription]
         self._check_growth((profile.size(topics) - known.size) * (1 + len(peers)), room)
-        asked = (old.names, old.regex, old.assignor, known.topics)
-        if asked != (profile.names, profile.regex, profile.assignor, topics):
+        old_inputs = (old.names, old.regex, old.assignor, known.topics)
+        if old_inputs != (profile.names, profile.regex, profile.assignor, topics):
             self._raise_epoch()
         if known.member_id != member_id:
             self.members[member_id] = self.members.pop(known.member_id)
             known.member_id = member_id
             known.epoch = JOIN_EPOCH
-        for one in (known, *peers):
-            self._discount(one)
-            one.replace_topics(topics)
-            one.profile = profile if one is known else one.profile
-            self._count(one)
+        for member in (known, *peers):
+            self._discount(member)
+            member.replace_topics(topics)
+            if member is known:
+                member.profile = profile
+            self._count(member)
         self.touch(known)
         return known
 
@@ -206,7 +216,7 @@ class EpochGroup(Machine):
         self._partitions = sum(shape.partitions for shape in shapes.values() if shape)
 
     def assignment_steps(self) -> Steps[None]:
-        """Computes the targets if they are outdated and nobody else does so. Call `observe` first.
+        """Computes outdated targets, unless another request is doing so. Call `observe` first.
         Changes that arrive between the steps are left to the next call."""
         is_current = self.assignment_epoch == self.generation and not self._lacks_targets
         if is_current or self._is_assigning:
@@ -242,8 +252,8 @@ class EpochGroup(Machine):
         lags = request.epoch not in (JOIN_EPOCH, member.epoch)
         if not lags:  # Such a request may have been delayed, and then proves nothing.
             self._reconcile(member, request, now_ms)
-        is_unsure = lags or request.epoch == JOIN_EPOCH or self._is_full(request)
-        assignment = member.assigned if is_unsure or before != member.assigned else None
+        must_resend = lags or request.epoch == JOIN_EPOCH or self._is_full(request)
+        assignment = member.assigned if must_resend or before != member.assigned else None
         is_waiting = member.epoch != self.generation or member.assigned != member.target
         return HeartbeatAnswer(member.member_id, member.epoch, assignment, is_waiting)
 
@@ -291,17 +301,19 @@ class EpochGroup(Machine):
         return request.epoch == member.previous_epoch < member.epoch
 
     def _is_full(self, request: GroupHeartbeat) -> bool:
-        """A client repeats all fields after an error, and then needs its assignment again."""
+        """Returns whether the heartbeat repeats all fields. A client sends such a heartbeat after
+        an error, and then needs its assignment again."""
         return request.names is not None
 
     def _reconcile(self, member: EpochMember, request: GroupHeartbeat, now_ms: int) -> None:
         if member.epoch != self.assignment_epoch:
             member.assigned = member.target
-            self._advance(member)
+            self._enter_assignment_epoch(member)
 
-    def _advance(self, member: EpochMember) -> None:
+    def _enter_assignment_epoch(self, member: EpochMember) -> None:
         if member.epoch != self.assignment_epoch:
-            member.previous_epoch, member.epoch = member.epoch, self.assignment_epoch
+            member.previous_epoch = member.epoch
+            member.epoch = self.assignment_epoch
             self.touch(member)
 
     def _raise_epoch(self) -> None:
@@ -319,6 +331,7 @@ class EpochGroup(Machine):
         self.due_ms = min(self.due_ms, member.expires_at_ms)
 
     def _count(self, member: EpochMember) -> None:
+        """Adds the member to the group's totals. `_discount` reverses this."""
         member.size = member.profile.size(member.topics)
         self._member_bytes += member.size
         self._topic_lists[member.topics] += 1

@@ -1,4 +1,4 @@
-"""Defines the members of groups whose coordinator assigns the partitions, and their requests."""
+"""Defines the members of consumer groups (KIP-848) and share groups, and their heartbeats."""
 
 from __future__ import annotations
 
@@ -18,13 +18,15 @@ AWAY_EPOCH = -2  # A static member has stopped, and keeps its partitions for its
 DEFAULT_SESSION_TIMEOUT_MS = 45_000
 
 _NAME_OVERHEAD_BYTES = 64
+# The estimated time to encode or decode a member, and each topic of its assignment.
 _MEMBER_US = 40
 _ASSIGNED_TOPIC_US = 20
 
 
 @dataclass(frozen=True, slots=True)
 class OwnedPartitions:
-    """Has the partitions that a member says it reads. `key` returns how it names a topic."""
+    """The partitions that a member reports in a request. Requests identify topics by name or by id,
+    so `key` maps a topic to its key in `by_topic`."""
 
     by_topic: Mapping[Hashable, frozenset[int]]
     key: Callable[[TopicRef], Hashable] = lambda topic: topic.name
@@ -38,8 +40,8 @@ class OwnedPartitions:
 
 @dataclass(frozen=True, kw_only=True)
 class MemberProfile:
-    """Has what a member has said about itself. Only a classic member has `protocols`.
-    Members with the same `principal` have the same rights."""
+    """The settings and subscription that a member has sent. Members with the same `principal` have
+    the same rights."""
 
     instance_id: str | None = None
     rack_id: str | None = None
@@ -48,10 +50,10 @@ class MemberProfile:
     principal: str = ""
     session_timeout_ms: int = DEFAULT_SESSION_TIMEOUT_MS
     rebalance_timeout_ms: int = 0
-    names: tuple[str, ...] = ()
+    names: tuple[str, ...] = ()  # the topics that it subscribes to by name
     regex: str = ""
     assignor: str = ""
-    protocols: Mapping[str, bytes] = field(default_factory=dict)
+    protocols: Mapping[str, bytes] = field(default_factory=dict)  # only for a classic member
 
     @cached_property
     def subscription(self) -> tuple[tuple[str, ...], str, str]:
@@ -87,12 +89,16 @@ class GroupHeartbeat:
     owned: OwnedPartitions | None = None
 
     def applied_to(self, profile: MemberProfile) -> MemberProfile:
-        """Returns the same object if nothing changes."""
-        given = {name: getattr(self, name) for name in _PROFILE_FIELDS}
-        changed = {k: v for k, v in given.items() if v is not None and v != getattr(profile, k)}
-        return (
-            replace(profile, **changed, protocols={}) if changed or profile.protocols else profile
-        )
+        """Returns the profile with this heartbeat's changes, or the same object if there are
+        none."""
+        changes = {}
+        for name in _PROFILE_FIELDS:
+            value = getattr(self, name)
+            if value is not None and value != getattr(profile, name):
+                changes[name] = value
+        if changes or profile.protocols:
+            return replace(profile, **changes, protocols={})
+        return profile
 
 
 _PROFILE_FIELDS = tuple(name for name in MemberProfile.__dataclass_fields__ if name != "protocols")
@@ -100,17 +106,18 @@ _PROFILE_FIELDS = tuple(name for name in MemberProfile.__dataclass_fields__ if n
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatAnswer:
-    """Has no assignment if the member knows it. One that `is_waiting` should ask again soon."""
-
     member_id: str
     epoch: int
-    assignment: Assignment | None = None
-    is_waiting: bool = False
+    assignment: Assignment | None = None  # None if the member already knows it
+    is_waiting: bool = False  # The member has not reached its target, and should ask again soon.
 
 
 @dataclass(slots=True, eq=False)
 class EpochMember:
-    """Moves from `assigned`, which it has been told, to `target`, which is not saved.
+    """A member of an EpochGroup.
+
+    `assigned` has the partitions that the member has been told to read. `target` has those that the
+    assignor wants it to read, and is not saved.
 
     In a consumer group, `held` has the partitions that no other member can get, each with the
     epoch at which this one got it. Those that are not also assigned are being revoked. These
@@ -175,7 +182,8 @@ class EpochMember:
         return _MEMBER_US + len(self.topics) + assigned_us
 
     def replace_topics(self, topics: tuple[str, ...]) -> None:
-        """Keeps the encoded partitions if it can, because all members of a group may change."""
+        """Sets `topics`, and patches the cached record if possible. A new topic can change all
+        members at once, and encoding them all again would be slow."""
         old, self.record = self.record, None
         if old is not None and self.profile.names not in (self.topics, topics):
             self.record = GroupMemberRecord()
@@ -210,8 +218,8 @@ class EpochMember:
             assignor=profile.assignor,
             assigned=[_row(ref, numbers) for ref, numbers in sorted(self.assigned.items())],
             held=[
-                _row(ref, since, [since[number] for number in sorted(since)])
-                for ref, since in sorted(self.held.items())
+                _row(ref, epochs, [epochs[number] for number in sorted(epochs)])
+                for ref, epochs in sorted(self.held.items())
             ],
         )
 
@@ -240,7 +248,7 @@ def _row(ref: TopicRef, numbers: Iterable[int], epochs: Sequence[int] = ()) -> M
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EpochGroupDescription:
-    """Has copies of the members, which the group's later changes do not affect."""
+    """A snapshot of a group. The members are copies, which later changes do not affect."""
 
     state: GroupState
     epoch: int

@@ -43,8 +43,8 @@ _CHECK_EVERY_MS = 5_000
 
 
 class GroupMachine(Machine):
-    """Raises GroupRefused for a request that it rejects at once, and answers the others through
-    their `reply`, possibly much later.
+    """A classic group. Its methods raise GroupRefused for a request that they reject at once. Other
+    joins and syncs are answered through their `reply`, possibly much later.
 
     `room` is how many bytes the group may add. `edits` rises with every change of a member's
     request or assignment, whether or not that has to be saved.
@@ -64,18 +64,18 @@ class GroupMachine(Machine):
         self.edits = 0
         # All members join at once, so a join must not compute these totals from all the others.
         self._member_bytes = 0
-        self._supporters: Counter[str] = Counter()  # by protocol
+        self._supporters: Counter[str] = Counter()  # how many members offer each protocol
         for member in self.members.values():
             self._count(member)
         self.state = GroupState.STABLE if self.members else GroupState.EMPTY
         # Members that did not fit into the record are gone, and must release their topics.
-        self.changes = int(bool(record.active_topics) and not self.members)
+        self.changes = 1 if record.active_topics and not self.members else 0
         self.due_ms = now_ms
         self._protocol = record.protocol
         self._leader_id = record.leader_id
         self._reserved_ids: dict[str, int] = {}  # the deadline of each id that is not in use yet
         self._deadline_ms = now_ms  # of the joins, and afterwards of the syncs
-        self._delayed_until_ms = 0
+        self._delayed_until_ms = 0  # An empty group's first rebalance waits for more members.
         if self.members and not record.is_stable:
             self._start_rebalance(now_ms)
 
@@ -125,21 +125,21 @@ class GroupMachine(Machine):
 
     def admit(self, request: GroupJoin, new_id: str, now_ms: int, room: int) -> GroupMember | None:
         """Checks a join, and returns the member that it continues or replaces."""
-        known = None
+        existing = None
         if not request.member_id:
-            known = self._static_member(request.instance_id)
+            existing = self._static_member(request.instance_id)
         elif request.member_id not in self._reserved_ids or request.instance_id is not None:
-            known = self._member(request.member_id, request.instance_id)
+            existing = self._member(request.member_id, request.instance_id)
         self._check_protocols(request)
-        is_new = known is None and not request.member_id
+        is_new = existing is None and not request.member_id
         if is_new:
             self.check_vacancy(len(self._reserved_ids))
-        self._check_growth(request.size - (known.request.size if known else 0), room)
+        self._check_growth(request.size - (existing.request.size if existing else 0), room)
         if is_new and request.instance_id is None and request.requires_member_id:
             self._reserved_ids[new_id] = now_ms + request.session_timeout_ms
             self.due_ms = now_ms
             raise GroupRefused(GroupError.MEMBER_ID_REQUIRED, member_id=new_id)
-        return known
+        return existing
 
     def join(
         self, request: GroupJoin, new_id: str, reply: JoinReply, now_ms: int, room: int
@@ -237,9 +237,10 @@ class GroupMachine(Machine):
 
     def release_reserved_ids(self, member_id: str | None = None) -> None:
         """Stops waiting for one member id that has not been used yet, or for all."""
-        self._reserved_ids = {
-            k: at for k, at in self._reserved_ids.items() if member_id not in (None, k)
-        }
+        if member_id is None:
+            self._reserved_ids.clear()
+        else:
+            self._reserved_ids.pop(member_id, None)
         self.due_ms = 0
 
     def refuse_waiting(self, error: GroupError, now_ms: int) -> None:
@@ -261,7 +262,7 @@ class GroupMachine(Machine):
         raise GroupRefused(GroupError.UNKNOWN_MEMBER_ID)
 
     def _current_member(self, claim: MemberClaim, now_ms: int) -> GroupMember:
-        """Counts the request as a heartbeat."""
+        """Returns the member if its generation is current, and renews its session."""
         member = self._member(claim.member_id, claim.instance_id)
         if claim.generation not in (self.generation, member.carried_epoch):
             raise GroupRefused(GroupError.ILLEGAL_GENERATION)
@@ -269,6 +270,7 @@ class GroupMachine(Machine):
         return member
 
     def _count(self, member: GroupMember) -> None:
+        """Adds the member to the group's totals. `_discount` reverses this."""
         self.edits += 1
         self._member_bytes += member.size
         self._supporters.update(member.request.protocols.keys())
@@ -317,7 +319,8 @@ class GroupMachine(Machine):
         member.heard_at_ms = now_ms
         self._update(member, request)
         self.changes += 1
-        if was_leader := self._leader_id == old_id:
+        was_leader = self._leader_id == old_id
+        if was_leader:
             self._leader_id = new_id
         if self.state is not GroupState.STABLE or set(old_topics) != set(request.topics):
             return None
@@ -362,6 +365,11 @@ class GroupMachine(Machine):
         present = [key for key, member in self.members.items() if member.join_reply is not None]
         if self.members and not present:
             return
+        self._begin_generation(present, now_ms)
+
+    def _begin_generation(self, present: list[str], now_ms: int) -> None:
+        """Chooses a leader among the `present` members, which have joined, and answers the
+        joins."""
         self.generation = self.generation % _GENERATION_MAX + 1
         if not self.members:
             self.state = GroupState.EMPTY
@@ -382,7 +390,8 @@ class GroupMachine(Machine):
         """Each member votes for its favorite among the protocols that all support."""
         offers = (member.request.protocols for member in self.members.values())
         votes = Counter(next(filter(self._is_shared, offer)) for offer in offers)
-        return votes.most_common(1)[0][0]
+        protocol, _ = votes.most_common(1)[0]
+        return protocol
 
     def _joined(self, member: GroupMember) -> GroupJoined:
         shown = self.members.values() if member.member_id == self._leader_id else ()

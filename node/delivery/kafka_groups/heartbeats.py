@@ -86,26 +86,26 @@ class HeartbeatHandler:
         """Adds or changes the member, and derives its topics again if they may have changed."""
         request = self.request
         term = self.term
-        known = self._admit()
-        if known is not None and request.epoch != JOIN_EPOCH:
-            profile = request.applied_to(known.profile)
-            is_same = profile.subscription == known.profile.subscription
-            if is_same and known.checked_version == self.membership.catalog.version:
-                if profile is not known.profile:
-                    self._existing().update(request, known.topics, term.now_ms, term.room())
+        existing = self._admit()
+        if existing is not None and request.epoch != JOIN_EPOCH:
+            profile = request.applied_to(existing.profile)
+            same_subscription = profile.subscription == existing.profile.subscription
+            if same_subscription and existing.checked_version == self.membership.catalog.version:
+                if profile is not existing.profile:
+                    self._existing().update(request, existing.topics, term.now_ms, term.room())
                 return
         else:
             profile = request.applied_to(MemberProfile())
-            is_same = False
+            same_subscription = False
         # The member would otherwise never learn why it gets nothing of a topic.
-        if not is_same and not all(map(self.may_consume, profile.names)):
+        if not same_subscription and not all(map(self.may_consume, profile.names)):
             text = "the member may not consume one of the topics that it names"
             raise GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED, text)
-        if not is_same or known is None or known.checked_version is None:
+        if not same_subscription or existing is None or existing.checked_version is None:
             await term.store.confirm(Deadline(STEP_S))  # The member may know of newer topics.
         version = self.membership.catalog.version
         topics = await self._resolve(profile)
-        if not is_same:
+        if not same_subscription:
             self.require_join(topics)
         with self.group.claim(topics, self.owner):
             has_unopened = self.opener.unopened(self.group, topics)
@@ -126,7 +126,8 @@ class HeartbeatHandler:
         return tuple(sorted(topics))
 
     async def _subscribe(self, wanted: tuple[str, ...]) -> tuple[EpochMember, bool]:
-        """Gives the member the topics that the group can have, and returns whether that is all."""
+        """Subscribes the member to those wanted topics that the group can open. Returns the member,
+        and whether no topic refused to open."""
         term = self.term
         group = self.group
         read_only = self.membership.read_only(wanted)
@@ -141,11 +142,12 @@ class HeartbeatHandler:
         term.count(group)
         if opened:
             try:
-                # The saved topics keep native consumers out, but one may have been faster.
+                # Once saved, the group's topics are closed to native consumers. Opening them again
+                # detects a consumer that attached before the save.
                 machine.changes += 1
                 await group.save(Deadline(STEP_S))
-                opened, late = await self.opener.open(group, list(opened))
-                if late:  # The member's next attempt leaves that topic out.
+                opened, late_refusals = await self.opener.open(group, list(opened))
+                if late_refusals:  # The member's next attempt leaves that topic out.
                     raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
             except BaseException:
                 is_new = member.epoch == JOIN_EPOCH and not member.held
@@ -161,7 +163,8 @@ class HeartbeatHandler:
         if self.request.epoch != JOIN_EPOCH:
             return self._existing()
         async with self.group.converting:
-            if (classic := self._convertible()) and classic.members:
+            classic = self._convertible()
+            if classic and classic.members:
                 steps = upgrade_steps(classic, self.membership.shape_of, self.term.now_ms)
                 if (upgraded := await in_turns(steps)) is None:
                     text = "the classic members are changing"
@@ -171,10 +174,11 @@ class HeartbeatHandler:
         return self.group.machine_to_join(self.machine_type, self.term.now_ms)
 
     def _admit(self) -> EpochMember | None:
-        """Refuses what can be refused before any subscription is created."""
+        """Checks the heartbeat before any subscription is created. Returns its member, if known."""
         if self.request.epoch != JOIN_EPOCH:
             return self._existing().admit(self.request, self.term.now_ms)
-        if (classic := self._convertible()) and classic.members:
+        classic = self._convertible()
+        if classic and classic.members:
             check_upgrade(classic)
             return None
         machine = self.group.machine_to_join(self.machine_type, self.term.now_ms)
@@ -191,7 +195,7 @@ class HeartbeatHandler:
         return self.group.machine_of(self.machine_type, error)
 
     def _convertible(self) -> GroupMachine | None:
-        """Returns the machine of a classic group, if the request is one of a consumer group."""
+        """Returns the group's machine if it is classic and the request is for a consumer group."""
         machine = self.group.machine
         is_consumer = self.machine_type is ConsumerGroupMachine
         return machine if is_consumer and isinstance(machine, GroupMachine) else None

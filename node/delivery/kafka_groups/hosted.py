@@ -42,11 +42,12 @@ M = TypeVar("M", bound=Machine)
 
 
 class HostedGroup:
-    """Exists on the coordinator while the group has members, requests or unsaved changes.
+    """A group in its coordinator's memory, where it stays while it has members, requests or unsaved
+    changes.
 
     A group with members is saved in the `store` first, and then in its catalog object if that
-    would differ. An empty one is only in the catalog. Whatever the store has is therefore the
-    latest record. `is_kept` returns whether a group of a type has a subscription on a topic.
+    would differ. An empty group is only in the catalog. A record in the store is therefore always
+    the latest. `is_kept` returns whether a group of a type has a subscription on a topic.
     """
 
     def __init__(
@@ -65,7 +66,8 @@ class HostedGroup:
         self.machine = machine
         self._has_subscription = is_kept
         self.topics = set(filter(self.is_kept, record.topics)) | self.machine.active_topics()
-        # The cleanup can skip these topics. A mistake only leaves one to its idle expiry.
+        # The topics with committed offsets, which the cleanup skips. A wrong entry only leaves a
+        # subscription until its idle expiry.
         self.committed_topics = self.topics.intersection(record.committed_topics)
         # These subscription ids, by topic, are known to have no native consumers.
         self.opened: dict[str, str] = {}
@@ -80,9 +82,10 @@ class HostedGroup:
         self._claims: Counter[str] = Counter()  # topics that running requests are about to add
         self._saved_changes = 0
         self._saving = asyncio.Lock()
-        self._revision = self._row_revision()
-        # The save completes an interrupted one, or carries the group over from the controller.
-        if key in store.keys or record.has_members or (store.has_rows and record.members):
+        self._revision = self._row_revision()  # of the catalog object, as last loaded or saved
+        # Saving again completes an interrupted save, or moves the members out of the catalog.
+        has_members_to_move = store.has_rows and record.members
+        if key in store.keys or record.has_members or has_members_to_move:
             self.machine.changes += 1
 
     @property
@@ -113,8 +116,11 @@ class HostedGroup:
         return self.machine
 
     def machine_to_join(self, wanted: type[M], now_ms: int) -> M:
-        """Like `machine_of`, but first changes the type of a group that is new, or that is empty
-        and keeps offsets under both types. The result is valid only until the next await."""
+        """Returns a machine of the wanted type, valid until the next await, or raises GroupRefused.
+
+        A new group takes any type. An empty group can change between classic and consumer, which
+        store their offsets alike.
+        """
         has_offsets = GroupType.SHARE not in (wanted.group_type, self.group_type)
         may_change = not self.machine.members and (has_offsets or not self.exists)
         if may_change and not isinstance(self.machine, wanted):
@@ -126,7 +132,9 @@ class HostedGroup:
 
     def convert(self, machine: Machine) -> None:
         """Replaces the machine by one of another type. A new group is not saved for that alone."""
-        machine.changes = self.machine.changes + self.exists
+        machine.changes = self.machine.changes
+        if self.exists:
+            machine.changes += 1
         self.machine = machine
 
     def guarded_topics(self) -> set[str]:
@@ -135,7 +143,8 @@ class HostedGroup:
 
     @contextmanager
     def claim(self, topics: Collection[str], principal: str) -> Iterator[None]:
-        """Guards the topics while a request prepares them. Raises RequestRefused QUOTA."""
+        """Counts the topics among `guarded_topics` while a request prepares them, and makes the
+        principal the owner of an unused group. Raises RequestRefused QUOTA."""
         if self.row is None and self._objects.catalog.count_objects(GROUP_KIND) >= GROUPS_MAX:
             text = f"the cluster has {GROUPS_MAX} consumer groups, the maximum"
             raise RequestRefused("QUOTA", text, limit=("consumer_groups", GROUPS_MAX))
@@ -159,6 +168,7 @@ class HostedGroup:
 
     @contextmanager
     def committing(self) -> Iterator[None]:
+        """Registers an offset commit in `commits`, so that fetches can wait for it."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.commits[done] = None
         try:
@@ -193,19 +203,7 @@ class HostedGroup:
         await in_turns(self.machine.encoding_steps())
         changes = self.machine.changes
         record = self.machine.to_record()
-        active = set(record.active_topics)
-        self.topics = {
-            t for t in self.topics if t in active or t in self._claims or self.is_kept(t)
-        }
-        self.opened = {topic: known for topic, known in self.opened.items() if topic in active}
-        record.name = self.name
-        record.owner = self.owner
-        record.type = self.group_type.value
-        record.cluster_id = self._objects.catalog.cluster_id
-        record.topics.extend(sorted(self.topics))
-        self.committed_topics &= self.topics
-        if self._objects.catalog.counters.machine_version >= features.MANY_GROUPS:
-            record.committed_topics.extend(sorted(self.committed_topics))
+        self._complete_record(record)
         if record.members or self.key in self._store.keys:
             await self._store.put(self.key, record)
         if (entry := self._entry_to_write(record)) is not None:
@@ -214,6 +212,28 @@ class HostedGroup:
         if not record.members:
             await self._drop_rows()
         self._saved_changes = changes
+
+    def _complete_record(self, record: GroupRecord) -> None:
+        """Forgets unused topics, and fills in the fields that the machine does not know."""
+        active = set(record.active_topics)
+        self.topics = {
+            topic_name
+            for topic_name in self.topics
+            if topic_name in active or topic_name in self._claims or self.is_kept(topic_name)
+        }
+        self.opened = {
+            topic: subscription_id
+            for topic, subscription_id in self.opened.items()
+            if topic in active
+        }
+        record.name = self.name
+        record.owner = self.owner
+        record.type = self.group_type.value
+        record.cluster_id = self._objects.catalog.cluster_id
+        record.topics.extend(sorted(self.topics))
+        self.committed_topics &= self.topics
+        if self._objects.catalog.counters.machine_version >= features.MANY_GROUPS:
+            record.committed_topics.extend(sorted(self.committed_topics))
 
     def _entry_to_write(self, record: GroupRecord) -> GroupRecord | None:
         """Returns the new content of the catalog object, or None if it is up to date."""
@@ -245,8 +265,8 @@ class HostedGroup:
         self._store.check()
 
     async def _fenced_revision(self, deadline: Deadline) -> int:
-        """Returns a revision that no later term has written. A command that names it is void
-        once such a term has changed the object."""
+        """Returns the object's revision, and confirms that no later coordinator has written it.
+        A command that expects this revision fails once such a coordinator changes the object."""
         revision = self._row_revision()
         await self._store.confirm(deadline)
         return revision
@@ -256,7 +276,8 @@ class HostedGroup:
             await self._store.put(self.key, None)
 
     def _row_revision(self) -> int:
-        return 0 if (row := self.row) is None else row.revision
+        row = self.row
+        return 0 if row is None else row.revision
 
     def _row_at(self, revision: int) -> StoredObject | None:
         self._store.check()

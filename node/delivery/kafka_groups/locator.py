@@ -68,6 +68,7 @@ class CoordinatorLocator:
         return group_among(self.shards, key)
 
     def has_port(self, node_id: int) -> bool:
+        """Returns whether the node advertises a Kafka port."""
         return _PROTOCOL in endpoints_of(self._router.catalog, node_id)
 
     def node_at(self, shard: int) -> int:
@@ -76,13 +77,14 @@ class CoordinatorLocator:
         router = self._router
         if (leadership := router.leadership(shard)) is None:
             return 0
-        if shard == CONTROLLER_GROUP_ID or self.has_port(leadership[0]):
-            return leadership[0]
+        leader_id, _ = leadership
+        if shard == CONTROLLER_GROUP_ID or self.has_port(leader_id):
+            return leader_id
         nodes = sorted(member.node_id for member in router.catalog.members())
         others = [
             node_id for node_id in nodes if self.has_port(node_id) and router.reaches(node_id)
         ]
-        return others[shard % len(others)] if others else leadership[0]
+        return others[shard % len(others)] if others else leader_id
 
     async def find(self, key: str, deadline: Deadline) -> int:
         """Returns the coordinator's node id. It waits for an election, which is usually shorter
@@ -102,7 +104,8 @@ class CoordinatorLocator:
         """Removes a member, which may join again. Raises RequestRefused OUTCOME_UNKNOWN."""
         request = RemoveGroupMember(key=key, member_id=member_id)
         try:
-            if (node_id := await self.find(key, Deadline(FIND_S))) == self._router.node_id:
+            node_id = await self.find(key, Deadline(FIND_S))
+            if node_id == self._router.node_id:
                 await self._calls.answer(REMOVE_MEMBER.name, request.SerializeToString())
             else:
                 await self._calls.ask(node_id, REMOVE_MEMBER, request, timeout_s=_REMOVE_S)
@@ -111,6 +114,8 @@ class CoordinatorLocator:
             raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from error
 
     async def _reach(self, shards: Callable[[], Sequence[int]], deadline: Deadline) -> None:
+        """Waits until each shard has a reachable leader, or raises GroupRefused."""
+
         def is_reachable() -> bool:
             return self.is_enabled and all(map(self._router.reaches_leader, shards()))
 
@@ -122,6 +127,7 @@ class CoordinatorLocator:
 
 
 def record_of_rows(rows: Mapping[int, bytes]) -> GroupRecord:
+    """Assembles a stored group. Row 0 is its record, and each further row is a member."""
     record = GroupRecord.FromString(rows[0])
     for number in sorted(rows)[1:]:
         record.members.add().ParseFromString(rows[number])
@@ -129,6 +135,7 @@ def record_of_rows(rows: Mapping[int, bytes]) -> GroupRecord:
 
 
 async def records_here(local: LocalReplica, request: GroupKeys) -> GroupRecords:
+    """Returns groups from a local shard, without the members' opaque protocol data."""
     response = GroupRecords()
     async for key in PacedItems(request.keys, _GROUPS_PER_TURN):
         if rows := local.store.machine.group_rows.groups.get(key):
@@ -148,25 +155,30 @@ READ_RECORDS = PartitionOperation(
 async def saved_records(
     router: PartitionRouter, keys: Iterable[str], deadline: Deadline
 ) -> dict[str, GroupRecord]:
-    """Returns the records of the groups that exist, which the caller must not modify. One that
-    says `has_members` lacks them, because its partition has not answered."""
+    """Returns the records of the groups that exist, which the caller must not modify.
+
+    If a shard does not answer in time, its groups have the catalog's record, which sets
+    `has_members` instead of listing the members.
+    """
     catalog = router.catalog
     records = {
         key: record
         async for key in PacedItems(list(keys), _GROUPS_PER_TURN)
         if (record := stored_group(catalog, key)) is not None
     }
-    asked: dict[int, GroupKeys] = {}
+    keys_by_shard: dict[int, GroupKeys] = {}
     if (topic := catalog.internal_topic(GROUPS_TOPIC)) is not None:
         for key, record in records.items():
             if record.has_members or record.members:
-                asked.setdefault(group_among(topic.group_ids, key), GroupKeys()).keys.append(key)
-    within = Deadline(min(_WAIT_S, deadline.left_s()))
+                keys_by_shard.setdefault(
+                    group_among(topic.group_ids, key), GroupKeys()
+                ).keys.append(key)
+    shard_deadline = Deadline(min(_WAIT_S, deadline.left_s()))
 
     async def ask(group_id: int) -> GroupRecords:
-        return await router.ask(group_id, READ_RECORDS, asked[group_id], within)
+        return await router.ask(group_id, READ_RECORDS, keys_by_shard[group_id], shard_deadline)
 
-    for answer in await ask_all(list(asked), ask):
+    for answer in await ask_all(list(keys_by_shard), ask):
         if not isinstance(answer, RequestRefused):
             records.update(answer.records)
     return records

@@ -29,7 +29,8 @@ SyncReply = Callable[[GroupSynced | GroupRefused], None]
 
 @dataclass(slots=True)
 class GroupMember:
-    """Does not expire while it waits for a reply, because it sends no heartbeats then."""
+    """A member of a classic group. It does not expire while it waits for a reply, because it sends
+    no heartbeats then."""
 
     member_id: str
     request: GroupJoin

@@ -1,4 +1,9 @@
-"""Serves the requests with which members join, stay in and leave a group."""
+"""Serves JoinGroup, SyncGroup, Heartbeat and LeaveGroup of Kafka's classic group protocol.
+
+The group's machine decides the answers. This module does the I/O around it: it creates the
+subscriptions of a joining member's topics, and saves the group. A subscription serves either a
+group or native consumers, which read it without being members, but never both at once.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +55,7 @@ from node.store.metadata.topics.model import SubscriptionKind
 T = TypeVar("T")
 
 # A partition without a leader delays a join by this much, and is then left out of the check.
-_PROBE_S = 1.0
+_PROBE_TIMEOUT_S = 1.0
 
 
 class TopicOpener(ABC):
@@ -64,15 +69,18 @@ class TopicOpener(ABC):
         """Returns the existing topics whose subscription is not the one in `group.opened`."""
 
         def is_open(name: str) -> bool:
-            found = find_subscription(self.catalog, group.key, name, self._kind)
-            return found is not None and found[1].subscription_id == group.opened.get(name)
+            subscribed = find_subscription(self.catalog, group.key, name, self._kind)
+            if subscribed is None:
+                return False
+            _, subscription = subscribed
+            return subscription.subscription_id == group.opened.get(name)
 
         return [name for name in topics if self.catalog.topic_by_name(name) and not is_open(name)]
 
     async def open(
         self, group: HostedGroup, topics: Sequence[str]
     ) -> tuple[dict[str, str], dict[str, Failure]]:
-        """Returns the ids of the subscriptions, and why the group cannot have each other topic.
+        """Returns the subscription id of each opened topic, and the error of each refused one.
         Raises RequestRefused if a retry may help."""
         deadline = Deadline(STEP_S)
 
@@ -85,8 +93,9 @@ class TopicOpener(ABC):
                 return refused
 
         answers = dict(zip(topics, await ask_each(topics, attempt), strict=True))
-        opened = {name: one for name, one in answers.items() if isinstance(one, str)}
-        return opened, {name: one for name, one in answers.items() if not isinstance(one, str)}
+        opened = {name: answer for name, answer in answers.items() if isinstance(answer, str)}
+        refusals = {name: answer for name, answer in answers.items() if not isinstance(answer, str)}
+        return opened, refusals
 
     @abstractmethod
     async def _open_topic(self, key: str, name: str, deadline: Deadline) -> str:
@@ -104,6 +113,7 @@ class GroupMembership(TopicOpener):
     async def join(
         self, term: CoordinatorTerm, group: HostedGroup, request: GroupJoin, principal: str
     ) -> GroupJoined:
+        """Opens the member's topics, adds it to the group, and waits for the rebalance."""
         _check_join(request)
         await self.settle_protocol(term, group)
         request = _without(request, self.read_only(request.topics))
@@ -137,19 +147,24 @@ class GroupMembership(TopicOpener):
     async def heartbeat(
         self, term: CoordinatorTerm, group: HostedGroup, claim: MemberClaim
     ) -> None:
-        """Ends the members of a group whose topics have all become read-only."""
+        """Renews the member's session. Fails if all of the group's topics have become read-only."""
         await self.settle_protocol(term, group)
         self._joined(term, group).heartbeat(claim, term.now_ms)
         if self.catalog.mirrors:
             topics = group.machine.active_topics()
-            if (refusals := self.read_only(sorted(topics))) and len(refusals) == len(topics):
+            refusals = self.read_only(sorted(topics))
+            if refusals and len(refusals) == len(topics):
                 raise next(iter(refusals.values()))
 
     def read_only(self, names: Iterable[str]) -> dict[str, Failure]:
         """Returns the error for each of the topics that is read-only."""
         catalog = self.catalog
-        topics = filter(None, map(catalog.topic_by_name, names if catalog.mirrors else ()))
-        return {one.name: why for one in topics if (why := read_only_refusal(catalog, one.number))}
+        refusals: dict[str, Failure] = {}
+        if catalog.mirrors:  # Only a mirror makes a topic read-only.
+            for topic in filter(None, map(catalog.topic_by_name, names)):
+                if refusal := read_only_refusal(catalog, topic.number):
+                    refusals[topic.name] = refusal
+        return refusals
 
     async def sync(
         self, term: CoordinatorTerm, group: HostedGroup, request: GroupSync
@@ -211,27 +226,30 @@ class GroupMembership(TopicOpener):
             term.count(group)
 
     def _to_join(self, term: CoordinatorTerm, group: HostedGroup) -> GroupMachine | ClassicMembers:
+        """Returns the machine for a JoinGroup. An empty consumer group becomes classic."""
         if isinstance(group.machine, ConsumerGroupMachine) and group.machine.members:
             return self._joined(term, group)
         return group.machine_to_join(GroupMachine, term.now_ms)
 
     def _joined(self, term: CoordinatorTerm, group: HostedGroup) -> GroupMachine | ClassicMembers:
-        """Returns what serves the group's classic members until the next await."""
-        if isinstance(machine := group.machine, ConsumerGroupMachine):
+        """Returns the machine for existing classic members. It is valid until the next await."""
+        machine = group.machine
+        if isinstance(machine, ConsumerGroupMachine):
             machine.observe(self.catalog.version, self.shape_of)
             return ClassicMembers(machine)
         return group.machine_of(GroupMachine, GroupError.UNKNOWN_MEMBER_ID)
 
     async def _open_topic(self, key: str, name: str, deadline: Deadline) -> str:
         topic, row = await self._offsets.ensure(key, name, deadline)
-        if has_owner(await self._offsets.begin(topic, row, Deadline(_PROBE_S))):
+        if has_owner(await self._offsets.begin(topic, row, Deadline(_PROBE_TIMEOUT_S))):
             raise used_by_others(key, name)
         return row.subscription_id
 
     async def _exclude_others(
         self, term: CoordinatorTerm, group: HostedGroup, opened: dict[str, str], member_id: str
     ) -> None:
-        """Saves the record, which keeps native consumers out, and checks that none was faster."""
+        """Saves the group, which closes its topics to native consumers. Removes the member again if
+        the save fails, or if a native consumer attached before it."""
         group.machine.changes += 1
         try:
             await group.save(Deadline(STEP_S))
@@ -267,11 +285,12 @@ def _check_join(request: GroupJoin) -> None:
 
 
 def _resolve(future: asyncio.Future[T]) -> Callable[[T], None]:
-    """Returns a reply that tolerates a caller that has gone."""
+    """Returns a callback that sets the future's result, unless its waiter has been cancelled."""
     return lambda result: None if future.done() else future.set_result(result)
 
 
 async def _saved(group: HostedGroup, future: asyncio.Future[T | GroupRefused]) -> T:
+    """Waits for the machine's answer, and returns it once the group is saved."""
     result = await future
     if isinstance(result, GroupRefused):
         raise result

@@ -34,7 +34,7 @@ NO_OFFSET = -1
 
 
 class GroupError(Enum):
-    """Has the names and meanings of Kafka's error codes."""
+    """Kafka's error codes, by name."""
 
     COORDINATOR_LOAD_IN_PROGRESS = auto()
     COORDINATOR_NOT_AVAILABLE = auto()
@@ -74,7 +74,7 @@ class GroupRefused(Exception):
 
 
 class GroupType(Enum):
-    """Has the values of a group's record. Kafka's tools show the names in lower case."""
+    """The type of a group, with its stored value. Kafka's tools show the names in lower case."""
 
     CLASSIC = pb.STORED_GROUP_TYPE_UNSPECIFIED
     CONSUMER = pb.STORED_GROUP_TYPE_CONSUMER
@@ -82,7 +82,7 @@ class GroupType(Enum):
 
 
 class GroupState(Enum):
-    """Has the names that Kafka's tools show as its values."""
+    """The state of a group. The values are the names that Kafka's tools show."""
 
     EMPTY = "Empty"
     JOINING = "PreparingRebalance"
@@ -195,7 +195,8 @@ PartitionName = tuple[str, int]
 
 
 class Machine(ABC):
-    """Does no I/O, and raises GroupRefused for a request that it rejects.
+    """The state machine of a group of any type. It does no I/O, and raises GroupRefused for a
+    request that it rejects.
 
     `changes` rises whenever `to_record` must be saved before a client learns the result. The
     owner calls `expire` when `due_ms` has passed.
@@ -215,7 +216,8 @@ class Machine(ABC):
     @classmethod
     @abstractmethod
     def loading_steps(cls, record: GroupRecord, now_ms: int) -> Steps[Machine]:
-        """Does what the constructor does for a record with members."""
+        """Builds the machine in steps, so that a record with many members does not stall the
+        loop."""
 
     @abstractmethod
     def to_record(self) -> GroupRecord:

@@ -55,8 +55,11 @@ Offsets = Sequence[GroupOffset | RequestRefused]
 
 
 class GroupOffsets:
-    """Runs on every node, because partition leaders serve its operations. `key` is the escaped
-    name of a group, and `name` the full name of a topic."""
+    """Reads and writes offsets at the partitions' leaders, which run the `_here` methods.
+
+    `key` is the escaped name of a Kafka group, `name` is the full name of a topic, and `group_id`
+    identifies the Raft group of a partition.
+    """
 
     def __init__(self, router: PartitionRouter, access: CatalogAccess) -> None:
         self._router = router
@@ -82,7 +85,7 @@ class GroupOffsets:
         return found
 
     async def begin(self, topic: Topic, row: Subscription, deadline: Deadline) -> Offsets:
-        """Gives each partition without a position one that says that nothing is committed."""
+        """Creates the missing positions with NO_OFFSET, and returns each partition's answer."""
         request = GroupOffsetRequest(subscription_id=row.subscription_id, offset=NO_OFFSET)
         return await self._router.ask_all(topic.group_ids, self._write, request, deadline)
 
@@ -123,10 +126,12 @@ class GroupOffsets:
         return _offset_of(local, stored_id(self._catalog, local, request.subscription_id))
 
     async def _write_here(self, local: LocalReplica, request: GroupOffsetRequest) -> GroupOffset:
-        """May be repeated, because the mark makes a repeat void."""
+        """Commits an offset. The answer has `has_owner` if a native consumer prevents that, or a
+        higher epoch if a later coordinator does. A repeated request has no effect."""
         machine = local.store.machine
         subscription_id = request.subscription_id
-        if not request.sequence and machine.positions.get(subscription_id) is not None:
+        is_begin = not request.sequence
+        if is_begin and machine.positions.get(subscription_id) is not None:
             return await self._read_here(local, request)
         version = features.TRANSACTIONS if request.transaction else features.GROUPS
         if request.HasField("leader_epoch"):
@@ -145,8 +150,8 @@ class GroupOffsets:
             return GroupOffset(epoch=request.epoch)
         if result.reason is Reason.OPERATION_CONFLICT:
             return GroupOffset(has_owner=True)
-        known = machine.positions.get(subscription_id)
-        epoch = known.mark.epoch if known and known.mark else 0
+        stored = machine.positions.get(subscription_id)
+        epoch = stored.mark.epoch if stored and stored.mark else 0
         if result.reason is Reason.STALE_GENERATION and epoch > request.epoch:
             return GroupOffset(epoch=epoch)
         raise of_reply(result)
@@ -220,12 +225,12 @@ def _offset_of(local: LocalReplica, subscription_id: str) -> GroupOffset:
         return GroupOffset(offset=queue.settled.floor, has_owner=is_used, is_staged=is_staged)
     positions = local.store.machine.positions
     is_staged = positions.is_staged(subscription_id)
-    if (known := positions.get(subscription_id)) is None:
+    if (position := positions.get(subscription_id)) is None:
         return GroupOffset(offset=NO_OFFSET, is_staged=is_staged)
     return GroupOffset(
-        offset=known.group_offset,
-        metadata=known.metadata,
-        leader_epoch=known.leader_epoch,
+        offset=position.group_offset,
+        metadata=position.metadata,
+        leader_epoch=position.leader_epoch,
         has_owner=subscription_id in positions.owners,
         is_staged=is_staged,
     )

@@ -28,11 +28,12 @@ from node.delivery.kafka_groups.offsets import (
 from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm
 from node.store.metadata.topics.model import Subscription, Topic
 
-_PROBE_S = 1.0
+_PROBE_TIMEOUT_S = 1.0
 
 
 class GroupRemoval:
-    """Deletes subscriptions first and the record last, so that a retry finds what is left."""
+    """Runs deletions on the coordinator. Subscriptions go first and the group's record last, so
+    that a retry finds the remaining subscriptions."""
 
     def __init__(self, offsets: GroupOffsets, commits: GroupCommits) -> None:
         self._offsets = offsets
@@ -60,41 +61,45 @@ class GroupRemoval:
     async def _delete_subscriptions(
         self, term: CoordinatorTerm, group: HostedGroup, topics: set[str], deadline: Deadline
     ) -> list[str]:
-        found = self._subscriptions(group, topics)
+        subscribed = self._subscriptions(group, topics)
         offsets = await ask_each(
-            found, lambda one: self._offsets.read_all(*one, Deadline(_PROBE_S))
+            subscribed, lambda pair: self._offsets.read_all(*pair, Deadline(_PROBE_TIMEOUT_S))
         )
         if any(map(has_owner, offsets)):
             raise GroupRefused(GroupError.NON_EMPTY_GROUP, "its subscriptions have consumers")
         if any(map(is_staged, offsets)):
             raise GroupRefused(GroupError.NON_EMPTY_GROUP, "it has an open transaction")
         await term.store.confirm(deadline)
-        await ask_each(found, lambda one: self._offsets.delete(one[1], deadline))
-        return [topic.name for topic, _ in found]
+        rows = [row for _, row in subscribed]
+        await ask_each(rows, lambda row: self._offsets.delete(row, deadline))
+        return [topic.name for topic, _ in subscribed]
 
     async def delete_offsets(
         self, term: CoordinatorTerm, group: HostedGroup, names: Sequence[PartitionName]
     ) -> Failures:
-        """Also deletes a subscription that has no offset left, since it would hold records back."""
+        """Deletes committed offsets, and returns the partitions that failed. A subscription with no
+        offset left is deleted too, since it would hold records back."""
         if not group.exists or group.group_type is GroupType.SHARE:
             raise GroupRefused(GroupError.GROUP_ID_NOT_FOUND)
         if group.machine.members and group.machine.protocol_type != CONSUMER_PROTOCOL_TYPE:
             raise GroupRefused(GroupError.NON_EMPTY_GROUP)
         failures = self._commits.unwritable_partitions(names)
         active = group.machine.active_topics()
+        cleared = {}
         for name in names:
-            if name[0] in active:
+            topic_name, _ = name
+            if topic_name in active:
                 failures.setdefault(name, GroupRefused(GroupError.GROUP_SUBSCRIBED_TO_TOPIC))
-        stored = {
-            name: CommittedOffset()
-            for name in names
-            if name not in failures and self._offsets.find(group.key, name[0])
-        }
-        for name, why in (await self._commits.write(term, group, stored)).items():
-            is_native = isinstance(why, GroupRefused) and why.error is GroupError.UNKNOWN_MEMBER_ID
-            in_use = GroupRefused(GroupError.GROUP_SUBSCRIBED_TO_TOPIC)
-            failures[name] = in_use if is_native else why
-        await self._delete_unused(term, group, {topic for topic, _ in stored})
+            elif name not in failures and self._offsets.find(group.key, topic_name):
+                cleared[name] = CommittedOffset()
+        write_failures = await self._commits.write(term, group, cleared)
+        for name, failure in write_failures.items():
+            if isinstance(failure, GroupRefused) and failure.error is GroupError.UNKNOWN_MEMBER_ID:
+                # A native consumer is reading the partition.
+                failures[name] = GroupRefused(GroupError.GROUP_SUBSCRIBED_TO_TOPIC)
+            else:
+                failures[name] = failure
+        await self._delete_unused(term, group, {topic for topic, _ in cleared})
         return failures
 
     async def clean_up(self, term: CoordinatorTerm, group: HostedGroup) -> None:
@@ -112,12 +117,12 @@ class GroupRemoval:
     async def _delete_unused(
         self, term: CoordinatorTerm, group: HostedGroup, topics: set[str]
     ) -> None:
-        """Leaves a subscription alone if an operator has set it up, or if another request to the
-        group is running."""
+        """Deletes the subscriptions without offsets, except those that an operator has set up.
+        It deletes nothing while another request to the group is running."""
         for topic, row in self._subscriptions(group, topics):
             if not is_automatic(row):
                 continue
-            if not is_unused(await self._offsets.read_all(topic, row, Deadline(_PROBE_S))):
+            if not is_unused(await self._offsets.read_all(topic, row, Deadline(_PROBE_TIMEOUT_S))):
                 continue
             if group.users > 1 or topic.name in group.machine.active_topics():
                 continue
@@ -144,7 +149,7 @@ def _require_empty(group: HostedGroup) -> None:
 
 @contextmanager
 def exclusively(group: HostedGroup) -> Iterator[None]:
-    """Makes other requests to the group retry meanwhile."""
+    """Reserves the group for the calling request. Other requests are told to retry."""
     if group.users > 1:
         raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
     group.is_deleting = True

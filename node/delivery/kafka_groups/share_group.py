@@ -20,7 +20,8 @@ from node.delivery.kafka_groups.model import GroupType
 
 
 class ShareGroupMachine(EpochGroup):
-    """Leases keep members from reading the same record, so no partition has to be revoked."""
+    """A share group. Leases keep its members from reading the same record, so no partition has to
+    be revoked."""
 
     group_type = GroupType.SHARE
 
@@ -35,13 +36,15 @@ def assign_shared(
     subscribers: Sequence[Subscriber], topics: Mapping[str, TopicShape]
 ) -> Steps[dict[str, Assignment]]:
     """Shares the partitions of a topic that has more readers than partitions, so that no member is
-    idle. The other topics are divided as in a consumer group."""
+    idle. The other topics are divided as in a consumer group. Yields estimated microseconds."""
     readers: dict[str, list[Subscriber]] = {name: [] for name in sorted(topics)}
     for member in sorted(subscribers, key=lambda one: one.order):
         for name in filter(readers.__contains__, member.topics):
             readers[name].append(member)
         yield 1 + len(member.topics) // 4
-    divided = {name: one for name, one in topics.items() if len(readers[name]) <= one.partitions}
+    divided = {
+        name: topic for name, topic in topics.items() if len(readers[name]) <= topic.partitions
+    }
     uniform = yield from assign_uniform(subscribers, divided)
     result: dict[str, dict[TopicRef, frozenset[int]]] = {k: dict(v) for k, v in uniform.items()}
     for name, members in readers.items():
@@ -55,30 +58,37 @@ def assign_shared(
 def _share(topic: TopicShape, members: Sequence[Subscriber]) -> dict[str, set[int]]:
     """Gives each member a partition, and each partition the same number of members. Members keep
     their partitions where that is possible."""
-    wanted = -(-len(members) // topic.partitions)
-    counts = [0] * topic.partitions
-    given: dict[str, set[int]] = {member.member_id: set() for member in members}
+    readers_per_partition = -(-len(members) // topic.partitions)  # rounded up
+    reader_counts = [0] * topic.partitions
+    assigned: dict[str, set[int]] = {member.member_id: set() for member in members}
 
-    def give(member_id: str, number: int) -> None:
-        given[member_id].add(number)
-        counts[number] += 1
+    def give(member_id: str, partition: int) -> None:
+        assigned[member_id].add(partition)
+        reader_counts[partition] += 1
 
-    def keep_one(member: Subscriber) -> None:
-        previous = member.previous.get(topic.ref, frozenset()) - given[member.member_id]
-        vacant = [n for n in previous if n < len(counts) and counts[n] < wanted]
+    def keep_one_previous(member: Subscriber) -> None:
+        previous = member.previous.get(topic.ref, frozenset()) - assigned[member.member_id]
+        vacant = [
+            n for n in previous if n < topic.partitions and reader_counts[n] < readers_per_partition
+        ]
         if vacant:
-            give(member.member_id, min(vacant, key=lambda n: (counts[n], n)))
+            give(member.member_id, min(vacant, key=lambda n: (reader_counts[n], n)))
 
+    # Each member gets one partition: a previous one, or else the one with the fewest readers.
     for member in members:
-        keep_one(member)
-    emptiest = sorted((count, number) for number, count in enumerate(counts))
-    for member_id in [key for key, numbers in given.items() if not numbers]:
-        give(member_id, number := emptiest[0][1])
-        heapq.heapreplace(emptiest, (counts[number], number))
+        keep_one_previous(member)
+    emptiest = sorted((count, partition) for partition, count in enumerate(reader_counts))
+    for member_id in [key for key, partitions in assigned.items() if not partitions]:
+        _, partition = emptiest[0]
+        give(member_id, partition)
+        heapq.heapreplace(emptiest, (reader_counts[partition], partition))
+
+    # Partitions that still lack readers get previous ones, and then the members in rotation.
     for member in members:
-        keep_one(member)
-    turns = cycle(sorted(given, key=lambda key: len(given[key])))
-    for number, count in enumerate(counts):
-        for member_id in islice((key for key in turns if number not in given[key]), wanted - count):
-            give(member_id, number)
-    return given
+        keep_one_previous(member)
+    rotation = cycle(sorted(assigned, key=lambda key: len(assigned[key])))
+    for partition, count in enumerate(reader_counts):
+        candidates = (key for key in rotation if partition not in assigned[key])
+        for member_id in islice(candidates, readers_per_partition - count):
+            give(member_id, partition)
+    return assigned

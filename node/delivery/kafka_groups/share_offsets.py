@@ -1,4 +1,8 @@
-"""Reads and moves the start offsets of share groups, which are the floors of their queues."""
+"""Reads and moves the start offsets of Kafka's share groups.
+
+A share group has a queue subscription on each topic. Its start offset in a partition is the first
+offset that the queue has not settled, and moving it is a seek.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ class ShareOffset(NamedTuple):
 
 @dataclass(eq=False, repr=False)
 class ShareOffsets:
-    """Runs on the coordinator, which knows whether the group has members."""
+    """Serves the admin requests on the coordinator, which knows whether a group has members."""
 
     _queues: ShareQueues
     _subscriptions: QueueAdmin
@@ -47,11 +51,15 @@ class ShareOffsets:
                 if answer.reason in ("TOPIC_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND"):
                     continue
                 raise answer
-            for one in answer.partitions if group.is_kept(name) else ():
-                offsets[name, one.partition] = (
-                    RequestRefused.from_error(one.error)
-                    if one.HasField("error")
-                    else ShareOffset(one.ack_floor, one.backlog_records + one.leased_records)
+            if not group.is_kept(name):
+                continue
+            for progress in answer.partitions:
+                offsets[name, progress.partition] = (
+                    RequestRefused.from_error(progress.error)
+                    if progress.HasField("error")
+                    else ShareOffset(
+                        progress.ack_floor, progress.backlog_records + progress.leased_records
+                    )
                 )
         return offsets
 
@@ -92,18 +100,19 @@ class ShareOffsets:
         self, group: HostedGroup, name: str, starts: Mapping[int, int], call: Call
     ) -> Failures:
         deadline = Deadline(STEP_S)
-        await self._queues.begin(*await self._queues.ensure(group.key, name, deadline), deadline)
+        topic, subscription = await self._queues.ensure(group.key, name, deadline)
+        await self._queues.begin(topic, subscription, deadline)
         progress = (await self._progress(group, name, call)).partitions
         request = pb.SeekRequest(topic=name, subscription=group.key)
         failures = Failures()
         for partition, start in starts.items():
-            known = progress[partition]
-            if known.HasField("error"):
-                failures[name, partition] = RequestRefused.from_error(known.error)
-            elif 0 <= start <= known.next_offset:
+            current = progress[partition]
+            if current.HasField("error"):
+                failures[name, partition] = RequestRefused.from_error(current.error)
+            elif 0 <= start <= current.next_offset:
                 request.partitions.add(partition=partition, start={"offset": start})
             else:
-                text = f"the start offset must be from 0 to {known.next_offset}"
+                text = f"the start offset must be from 0 to {current.next_offset}"
                 failures[name, partition] = RequestRefused("OFFSET_OUT_OF_RANGE", text)
         if request.partitions:
             await self._subscriptions.seek(request, call)

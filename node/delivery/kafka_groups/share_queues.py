@@ -47,11 +47,11 @@ QUEUE_CONFIGS = {
 }
 
 # A partition without a leader delays a heartbeat by this much, and gets its queue later.
-_PROBE_S = 1.0
+_PROBE_TIMEOUT_S = 1.0
 
 
 class QueueAdmin(Protocol):
-    """Has what share groups need of AdminSubscriptions, which itself depends on this package."""
+    """The methods of AdminSubscriptions that share groups use. Importing it would be circular."""
 
     async def begin(self, topic: Topic, row: Subscription, deadline: Deadline) -> None: ...
 
@@ -83,9 +83,8 @@ class ShareQueues:
     def __post_init__(self) -> None:
         self._catalog = self._access.catalog
         self._find = partial(find_subscription, self._catalog, kind=SubscriptionKind.QUEUE)
-        self.begin = (
-            self._subscriptions.begin
-        )  # This opens a queue in each partition that lacks it.
+        # This opens a queue in each partition that lacks it.
+        self.begin = self._subscriptions.begin
 
     def require_available(self) -> None:
         if self._catalog.counters.machine_version < features.SHARE_GROUPS:
@@ -113,16 +112,18 @@ class ShareQueues:
             config = self._config(key, name)
             request = admin.AlterSubscriptionRequest(topic=name, config=config)
             request.update_mask.paths.extend(QUEUE_CONFIGS[one] for one in configs)
-            return self._subscriptions.alter_command(found[1].subscription_id, request)
+            _, subscription = found
+            return self._subscriptions.alter_command(subscription.subscription_id, request)
 
         with ignoring("SUBSCRIPTION_NOT_FOUND"):
             await self._access.command(make, t.SubscriptionAltered, deadline)
 
     async def _create(self, key: str, topic: Topic, deadline: Deadline) -> None:
-        used: list[GroupSettings] = []
+        attempted: list[GroupSettings] = []  # `make` runs again for each retry.
 
         def make() -> t.CreateSubscription:
-            used.append(settings := group_settings(self._catalog, key))
+            settings = group_settings(self._catalog, key)
+            attempted.append(settings)
             return t.CreateSubscription(
                 topic_id=topic.topic_id,
                 name=key,
@@ -134,11 +135,15 @@ class ShareQueues:
         with ignoring("ALREADY_EXISTS"):
             await self._access.command(make, t.SubscriptionCreated, deadline)
             logger.info("created subscription %s of %s for a share group", key, topic.name)
-            if used[-1] != group_settings(self._catalog, key):  # The change found no queue yet.
+            # A concurrent change of the configs may have found no queue to update.
+            if attempted[-1] != group_settings(self._catalog, key):
                 await self.configure(key, topic.name, QUEUE_CONFIGS, deadline)
 
     def _config(self, key: str, name: str) -> admin.SubscriptionConfig:
-        """Refusing the queue instead would let anybody who configures a free name block it."""
+        """Returns the queue's config, without a dead-letter topic that is not permitted.
+
+        Refusing the queue instead would let anybody block a group by configuring its name first.
+        """
         config = queue_config(group_settings(self._catalog, key), name)
         if config.dead_letter_topic:
             try:
@@ -183,7 +188,6 @@ class ShareTopics(TopicOpener):
     async def open(
         self, group: HostedGroup, topics: Sequence[str]
     ) -> tuple[dict[str, str], dict[str, Failure]]:
-
         if new := [name for name in topics if self._lacks_subscription(group.key, name)]:
             # The group's record comes first, so that changes of its configs and its deletion find
             # every queue, even if this coordinator stops here.
@@ -201,7 +205,7 @@ class ShareTopics(TopicOpener):
         if row.subscription_id in self._incomplete:
             return row.subscription_id
         try:
-            await self._queues.begin(topic, row, Deadline(_PROBE_S))
+            await self._queues.begin(topic, row, Deadline(_PROBE_TIMEOUT_S))
         except RequestRefused:
             with suppress(TaskGroupClosing):
                 self._tasks.start(self._complete(topic, row), name="open a share group's queue")
@@ -209,6 +213,7 @@ class ShareTopics(TopicOpener):
         return row.subscription_id
 
     async def _complete(self, topic: Topic, row: Subscription) -> None:
+        """Retries until every partition has the queue, or the subscription is deleted."""
         async for _ in every(RETRY_S):
             with suppress(RequestRefused):
                 if self.catalog.subscription_by_id(row.subscription_id) is not None:

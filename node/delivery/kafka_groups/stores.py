@@ -43,12 +43,13 @@ _NOT_LED = (NotLeader, ProposalLost, ProposalOutcomeUnknown, Throttled, Transfer
 
 
 class GroupStore(ABC):
-    """Raises GroupRefused NOT_COORDINATOR once the term has ended. Unless it `has_rows`, the
-    members are part of a group's catalog object."""
+    """The storage of one term. It raises GroupRefused NOT_COORDINATOR once the term has ended."""
 
     epoch: int
-    has_rows = False
-    is_remote = False  # Such a store learns of a later term only when it reads or writes.
+    has_rows = False  # If false, the members are part of each group's catalog object.
+    # Another node leads the shard, so the store learns of a later term only when it reads or
+    # writes.
+    is_remote = False
     _has_ended = False
 
     @property
@@ -80,8 +81,8 @@ class GroupStore(ABC):
 
 
 class ControllerStore(GroupStore):
-    """Lasts while this node leads the controller and the internal topic does not exist. The entry
-    that creates that topic therefore separates this term from those of its partitions."""
+    """The store of a term that lasts while this node leads the controller and the internal topic
+    does not exist. Creating the topic ends this term before any term of a partition begins."""
 
     def __init__(self, controller: Group, catalog: TopicTables) -> None:
         self.epoch = controller.term
@@ -127,6 +128,7 @@ class GroupRowStore(GroupStore):
 
     async def begin(self, deadline: Deadline) -> None:
         """Fences the earlier terms, and then reads what they have saved."""
+        # A change without an epoch asks for a new one. The answer is 0 if the leader refuses.
         self.epoch = self._writer.term = await self._change(GroupRowsChange(), deadline)
         request = ReadGroupRows(after="")
         while self.epoch:
@@ -170,9 +172,12 @@ class GroupRowStore(GroupStore):
         if record is not None:
             self._rows[key] = new
             self._numbers[key] = {}
-            last = max(old, default=0)
+            last_number = max(old, default=0)
             for member in record.members:
-                number = numbers.get(member.member_id) or (last := last + 1)
+                number = numbers.get(member.member_id)
+                if not number:
+                    last_number += 1
+                    number = last_number
                 self._numbers[key][member.member_id] = number
                 new[number] = member.SerializeToString(deterministic=True)
             head = {f.name: value for f, value in record.ListFields() if f.name != "members"}
@@ -198,7 +203,8 @@ class GroupRowStore(GroupStore):
     async def _read(self, request: ReadGroupRows, deadline: Deadline) -> GroupRows:
         """Returns a page of rows, or ends the term if the partition has a later epoch."""
         page = await self._ask(self._partitions.read, request, deadline)
-        self._has_ended |= page.epoch != self.epoch
+        if page.epoch != self.epoch:
+            self._has_ended = True
         self.check()
         return page
 
@@ -218,7 +224,7 @@ class GroupRowStore(GroupStore):
 
 
 class GroupPartitions:
-    """Exists on every node, and runs the operations of the partitions that are led there."""
+    """Serves the reads and writes of GroupRowStores for the shards that this node leads."""
 
     def __init__(self, router: PartitionRouter, locator: CoordinatorLocator) -> None:
         self.router = router
@@ -241,6 +247,7 @@ class GroupPartitions:
         return GroupRows(epoch=await propose_rows(local, change))
 
     async def _read_here(self, local: LocalReplica, request: ReadGroupRows) -> GroupRows:
+        """Returns the current epoch, and a page of whole groups if the request has `after`."""
         await local.group.read_index()
         table = local.store.machine.group_rows
         page = GroupRows(epoch=table.epoch)

@@ -50,12 +50,13 @@ from node.v1.groups_pb2 import GroupRecord
 
 logger = logging.getLogger(__name__)
 
-# Requests of a connection wait for each other, so this stays below the shortest session timeout.
+# The timeout of one storage operation. Requests of a connection wait for each other, so it stays
+# below the shortest session timeout.
 STEP_S = 5.0
 _GROUP_OVERHEAD_BYTES = 2_048
-_EXPIRED_BYTES_PER_US = 40
+_EXPIRED_BYTES_PER_US = 40  # the estimated speed at which expired members are removed
 
-_MACHINES = {one.group_type: one for one in (GroupMachine, ConsumerGroupMachine, ShareGroupMachine)}
+_MACHINES = {cls.group_type: cls for cls in (GroupMachine, ConsumerGroupMachine, ShareGroupMachine)}
 
 _TICK_S = 0.1
 
@@ -64,9 +65,8 @@ _TICK_S = 0.1
 class CoordinatorTerm:
     """Loads groups on demand, runs their timeouts, and ends with its `store`.
 
-    `now_ms` advances only while there are groups, and not while the process stands still. Commits
-    are ordered by `epoch` and `next_sequence`. `room` returns the bytes that the node's groups may
-    add. `wake` makes sure that `tick` is called, and that waiting requests end with the term.
+    `now_ms` is the clock of the members' timeouts. It advances only while there are groups, and not
+    while the process is stalled. Offset commits are ordered by `epoch` and `next_sequence`.
     """
 
     store: GroupStore
@@ -74,8 +74,8 @@ class CoordinatorTerm:
     _offsets: GroupOffsets
     _tasks: TaskGroup
     _sequence: int
-    room: Callable[[], int]
-    wake: Callable[[], None]
+    room: Callable[[], int]  # returns the bytes that the node's groups may add
+    wake: Callable[[], None]  # starts the timer that calls `tick`, and `end` once the term is over
 
     def __post_init__(self) -> None:
         self.now_ms = 0
@@ -91,15 +91,13 @@ class CoordinatorTerm:
         return self._sequence
 
     async def load(self, key: str) -> None:
-        """Precedes `open`, which would build all the saved members of a group without a pause."""
+        """Loads a saved group in steps. Call it before `open`, which would load without a pause."""
         if key in self._groups or key not in self.store.keys:
             return
         async with self._loads:
-            if (
-                self.store.is_current
-                and key not in self._groups
-                and (record := self.store.record(key))
-            ):
+            if not self.store.is_current or key in self._groups:
+                return
+            if record := self.store.record(key):
                 self._loading = key
                 try:
                     machine = await in_turns(loading_steps(record, self.now_ms))
@@ -146,7 +144,8 @@ class CoordinatorTerm:
         for group in self.hosted():
             if group.machine.due_ms <= self.now_ms:
                 await self._expire(group, pace)
-            if not group.is_saved and not group.users and group.exists and self._hosts(group):
+            needs_save = not group.is_saved and not group.users and group.exists
+            if needs_save and self._hosts(group):
                 group.users += 1
                 self._tasks.start(self._save(group), name="save group")
 
@@ -163,22 +162,26 @@ class CoordinatorTerm:
         return group
 
     def _hosts(self, group: HostedGroup) -> bool:
-        """During a pause, the group may have been dropped, or the term may have ended."""
+        """Returns False if the group was dropped, or the term ended, during an await."""
         return self._groups.get(group.key) is group and self.store.is_current
 
     async def _expire(self, group: HostedGroup, pace: WorkPace) -> None:
-        """After a failover, the members of all groups may time out in the same tick."""
+        """Removes timed-out members, with pauses: after a failover, all may expire in one tick."""
         while group.machine.due_ms <= self.now_ms and self._hosts(group):
             before = group.machine.size
             group.machine.expire(self.now_ms)
             self.count(group)
             self._release(group)
-            if (freed := before - group.machine.size) <= 0:
+            freed = before - group.machine.size
+            if freed <= 0:
                 return
             await pace.spend(freed // _EXPIRED_BYTES_PER_US)
 
     def _release(self, group: HostedGroup) -> None:
-        if not group.users and group.machine.is_idle and (group.is_saved or not group.exists):
+        """Drops the group from memory if nothing needs it, and otherwise keeps the timer
+        running."""
+        is_unused = not group.users and group.machine.is_idle
+        if is_unused and (group.is_saved or not group.exists):
             self.used_bytes -= group.counted_bytes
             self._groups.pop(group.key, None)
         elif self.store.is_current:
@@ -204,7 +207,7 @@ def loading_steps(record: GroupRecord, now_ms: int) -> Steps[Machine]:
 
 @dataclass(eq=False, repr=False)
 class CoordinatorTerms:
-    """Has at most one term for each shard. The terms share one timer and one memory budget."""
+    """This node's terms, at most one per shard. They share one timer and one memory budget."""
 
     _cluster: Cluster
     _router: PartitionRouter
@@ -231,7 +234,8 @@ class CoordinatorTerms:
             term.end()
 
     async def at(self, shard: int) -> CoordinatorTerm:
-        """Raises GroupRefused unless this node coordinates the groups of the shard."""
+        """Returns the shard's term, and begins one if necessary. Raises GroupRefused unless this
+        node coordinates the shard."""
         if (term := self._terms.get(shard)) is not None and term.store.is_current:
             return term
         self.end(shard)
@@ -265,6 +269,7 @@ class CoordinatorTerms:
         router = self._router
 
         def is_settled() -> bool:
+            """Returns False while this node has been elected but cannot serve yet."""
             return not router.elected_term(shard) or router.led_here(shard) is not None
 
         await poll_until(is_settled, QUICK_RETRY_S, deadline)
@@ -295,7 +300,8 @@ class CoordinatorTerms:
 
     async def _tick(self) -> None:
         async for elapsed_ms in every(_TICK_S):
-            if not (terms := [term for term in self.current().values() if term.used_bytes]):
+            terms = [term for term in self.current().values() if term.used_bytes]
+            if not terms:
                 break
             pace = WorkPace()
             for term in terms:

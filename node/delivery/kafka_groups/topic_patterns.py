@@ -38,7 +38,7 @@ def compile_regex(text: str) -> NamePattern:
             raise ValueError(f"is longer than {REGEX_BYTES_MAX} bytes")
         if found := _NOT_IN_RE2.search(text):
             raise ValueError(f"has {found[0]}, which is not RE2/J syntax")
-        NamePattern(text)  # Its brackets must not pair with those below.
+        NamePattern(text)  # Rejects unbalanced parentheses, which could escape the anchors below.
         return NamePattern(rf"\A(?:{text}\E)\z")
     except ValueError as error:
         why = f"the regular expression {error}"
@@ -53,7 +53,7 @@ class _Matches:
 
 
 class TopicPatterns:
-    """Tries each name once per expression, however many members and groups have that.
+    """An LRU cache of the topics that match each expression, shared by all groups.
 
     It keeps no compiled expression, which can be far larger than its text.
     """
@@ -67,42 +67,54 @@ class TopicPatterns:
         self._matches: dict[str, _Matches] = {}  # the most recently used come last
 
     async def matching(self, regex: str, spelling: Spelling) -> list[str]:
-        """Returns full names. All calls must have the same `spelling`."""
-        if (known := self._matches.pop(regex, None)) is None:
-            compile_regex(regex)
-        self._matches[regex] = known = known or _Matches()
-        await self._list()
-        async with known.lock:
+        """Returns the full names of the matching topics. All calls must pass the same
+        `spelling`."""
+        matches = self._matches.pop(regex, None)
+        if matches is None:
+            compile_regex(regex)  # An invalid expression must not enter the cache.
+            matches = _Matches()
+        self._matches[regex] = matches
+        await self._refresh_names()
+        async with matches.lock:
             serials = self._serials
             last_serial = self._last_serial
-            new = list(takewhile(lambda name: serials[name] > known.serial, reversed(serials)))
-            found = await _matching(regex, new, spelling) if new else []
-            kept = (
-                name for name in known.names if serials.get(name, last_serial + 1) <= known.serial
+            untried = list(
+                takewhile(lambda name: serials[name] > matches.serial, reversed(serials))
             )
-            known.names = [*kept, *found]
-            known.serial = last_serial
-            if found or len(self._matches) > _PATTERNS_KEPT:
+            added = await _matching(regex, untried, spelling) if untried else []
+            # A name that has gone and returned has a new serial, and was tried again above.
+            surviving = (
+                name
+                for name in matches.names
+                if name in serials and serials[name] <= matches.serial
+            )
+            matches.names = [*surviving, *added]
+            matches.serial = last_serial
+            if added or len(self._matches) > _PATTERNS_KEPT:
                 self._shrink()
-            return known.names
+            return matches.names
 
     def _shrink(self) -> None:
         matches = self._matches
         count = sum(len(one.names) for one in matches.values())
         while len(matches) > _PATTERNS_KEPT or (count > _NAMES_KEPT and len(matches) > 1):
-            count -= len(matches.pop(next(iter(matches))).names)
+            oldest = next(iter(matches))
+            count -= len(matches.pop(oldest).names)
 
-    async def _list(self) -> None:
+    async def _refresh_names(self) -> None:
         catalog = self._catalog
         async with self._listing:
-            if self._changes == (changes := (catalog.edits, catalog.shared.changes)):
+            changes = (catalog.edits, catalog.shared.changes)
+            if self._changes == changes:
                 return
             topics = PacedItems(await surveyed_topics(catalog), _NAMES_PER_TURN)
-            # A member would read delayed messages early, and again when they are due.
-            names = {one.name async for one in topics if held_for(catalog, one.name) is None}
+            # Topics that hold delayed messages are left out, or a member would read those early,
+            # and again when they are due.
+            names = {topic.name async for topic in topics if held_for(catalog, topic.name) is None}
             serials = {name: serial for name, serial in self._serials.items() if name in names}
             for name in sorted(names.difference(serials)):
-                serials[name] = self._last_serial = self._last_serial + 1
+                self._last_serial += 1
+                serials[name] = self._last_serial
             self._serials = serials
             self._changes = changes
 
