@@ -20,12 +20,14 @@ from node.v1.entries_pb2 import EntryPage
 PageEncoder = Callable[[EntryPage], Awaitable[list[bytes]]]
 
 _ENTRIES_MIN = 16  # Fewer take less time than it costs to overlap them.
-# The command is proposed, then sent and written, and then the flush thread needs the interpreter.
+# The event loop gets this many iterations first: to propose the command, to send and write it, and
+# to let the flush thread take the GIL.
 _SENDING_ITERATIONS = 3
 
 
 class EarlyRead:
-    """Belongs to one read, and has an effect only if its node leads the partition."""
+    """The guessed reply of one XREADGROUP. It is prepared only if the client's node leads the
+    partition."""
 
     def __init__(self, encode: PageEncoder) -> None:
         self.encoded: list[bytes] | None = None
@@ -53,9 +55,14 @@ class EarlyRead:
 
     def take(self, offsets: list[int], bodies: pb.EntryBodies) -> bool:
         """Fills in the bodies and sets `encoded`, if the guess was right."""
-        prepared, self._prepared, self.encoded = self._prepared, None, None
-        if prepared is None or prepared[0] != offsets:
+        prepared = self._prepared
+        self._prepared = None
+        self.encoded = None
+        if prepared is None:
             return False
-        bodies.CopyFrom(prepared[1])
-        self.encoded = prepared[2]
+        guessed_offsets, guessed_bodies, encoded = prepared
+        if guessed_offsets != offsets:
+            return False
+        bodies.CopyFrom(guessed_bodies)
+        self.encoded = encoded
         return True

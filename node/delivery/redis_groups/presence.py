@@ -25,15 +25,21 @@ class Connection(Protocol):
 
 
 class _Readers:
+    """This node's consumers of one group."""
+
     def __init__(self) -> None:
         # The loop time of the last read, by name and connection. The oldest is first.
         self.read_at: dict[tuple[bytes, Connection], float] = {}
-        self.waiting: dict[tuple[bytes, Connection], None] = {}
+        self.waiting: dict[tuple[bytes, Connection], None] = {}  # those in a blocking read
         self.has_grown = asyncio.Event()
 
 
 class ConnectedConsumers(Generic[G]):
-    """Has a task for each group with such consumers. `report` raises RequestRefused."""
+    """Tracks the Redis consumers that have recently read through an open connection.
+
+    A task for each group passes their names to `report`, periodically and when one is added. If
+    `report` raises RequestRefused, the next report makes up for it.
+    """
 
     def __init__(
         self, report: Callable[[G, Sequence[bytes]], Awaitable[object]], tasks: TaskGroup
@@ -58,7 +64,7 @@ class ConnectedConsumers(Generic[G]):
 
     @contextmanager
     def waiting(self, group: G, name: bytes, client: Connection) -> Iterator[None]:
-        """Lets a consumer whose read was just noted count for as long as it is blocked."""
+        """Keeps a consumer from counting as silent during a blocking read. Call `note` first."""
         waiting = self._groups[group].waiting if group in self._groups else {}
         waiting[name, client] = None
         try:
@@ -67,19 +73,20 @@ class ConnectedConsumers(Generic[G]):
             waiting.pop((name, client), None)
 
     async def _run(self, group: G, readers: _Readers) -> None:
-        """Ends after reporting that no consumer is left."""
+        """Reports the group's consumers, until it has reported that none is left."""
         try:
             while readers.read_at:
                 readers.has_grown.clear()
                 now = asyncio.get_running_loop().time()
                 readers.read_at.update(dict.fromkeys(readers.waiting, now))
                 readers.read_at = {
-                    key: at
-                    for key, at in readers.read_at.items()
-                    if at > now - SILENT_S_MAX and not key[1].is_closed
+                    (name, client): read_at
+                    for (name, client), read_at in readers.read_at.items()
+                    if read_at > now - SILENT_S_MAX and not client.is_closed
                 }
+                names = list(dict.fromkeys(name for name, _ in readers.read_at))
                 with suppress(RequestRefused):
-                    await self._report(group, list(dict.fromkeys(n for n, _ in readers.read_at)))
+                    await self._report(group, names)
                 await asyncio.sleep(_CHANGES_EVERY_S)
                 await wait_at_most(
                     REPORT_EVERY_S if readers.read_at else 0, readers.has_grown.wait()

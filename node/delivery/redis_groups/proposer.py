@@ -41,7 +41,7 @@ STEP_ENTRIES_MAX = 1_000
 _Step = pb.GroupStep
 _Queued = tuple[LocalReplica, pb.GroupStep, asyncio.Future[pb.StepResult]]
 _COMMAND_STEPS_MAX = 500
-_FEW_RUNS = 16
+_FEW_RUNS = 16  # An XACK with fewer runs of ids is as cheap as a read of new entries.
 # A scan visits each chunk of the pending list. Replacing a consumer visits all others.
 _SCANNED_ENTRIES_MAX = 4_000_000
 _REPLACED_CONSUMERS_MAX = 5
@@ -51,7 +51,7 @@ _CURSOR_MOVES = (_Step.KIND_CREATE, _Step.KIND_SET_ID)
 
 
 class StepProposer:
-    """Serves all groups that this node leads."""
+    """Queues and proposes the steps of all groups that this node leads."""
 
     def __init__(self, router: PartitionRouter, tasks: TaskGroup) -> None:
         self._router = router
@@ -68,6 +68,7 @@ class StepProposer:
         return result
 
     async def _propose_next(self, leader: QueueLeader, queued: deque[_Queued]) -> None:
+        """Proposes as many queued steps as one command may carry, and resolves their futures."""
         steps = list[pb.GroupStep]()
         futures = []
         work = 0.0
@@ -76,7 +77,8 @@ class StepProposer:
             if not future.done():  # Otherwise its caller has been cancelled.
                 steps.append(step)
                 futures.append(future)
-                work += _work_fraction(local, leader, step) if queued else 0
+                if queued:  # The cost matters only if another step could follow.
+                    work += _work_fraction(local, leader, step)
                 if _sets_last_id(step):  # Later reads need a window at the new cursor.
                     break
         try:
@@ -93,6 +95,7 @@ class StepProposer:
     async def _propose(
         self, local: LocalReplica, leader: QueueLeader, steps: list[pb.GroupStep]
     ) -> tuple[pb.StepResult, ...]:
+        """Adds to the steps what the state machine cannot look up, and replicates them."""
         store = local.store
         queue = leader.queue
         reads = [s for s in steps if s.kind == _Step.KIND_READ_NEW]
@@ -123,7 +126,8 @@ class StepProposer:
             add_stream_facts(leader, change.stream)
         if any(step.mode == _Step.MODE_ACKED for step in steps):
             add_needed_offset(self._router, local, change)
-        if has_moved := steps[-1].kind in _CURSOR_MOVES:
+        has_moved = steps[-1].kind in _CURSOR_MOVES
+        if has_moved:
             local.moves_back()
         next_row_id = queue.next_id
         command = ChangeGroup(store.stamp(), change.SerializeToString())
@@ -137,7 +141,7 @@ class StepProposer:
         elif not leader.is_idle or queue.next_id != next_row_id:
             leader.sync_from_state()
             leader.wake()
-        return tuple(one for one in reply.results if isinstance(one, pb.StepResult))
+        return tuple(result for result in reply.results if isinstance(result, pb.StepResult))
 
 
 def _work_fraction(local: LocalReplica, leader: QueueLeader, step: pb.GroupStep) -> float:

@@ -24,6 +24,9 @@ from node.store.tiering.errors import NotCached
 from node.v1 import pending_pb2 as pb
 
 _ROWS_PER_STEP = 1_000
+# The estimated time to describe a consumer and a group.
+_CONSUMER_US = 5
+_GROUP_US = 300
 
 
 async def describe_group(
@@ -34,7 +37,8 @@ async def describe_group(
     pace: WorkPace,
     fetcher: OptionalFetcher,
 ) -> None:
-    """Lists the consumers too if `seen` is given, which has the times of their empty reads."""
+    """Adds the group to `response`. With `seen`, it lists the consumers too; `seen` has the times
+    of their empty reads, which are not in the log."""
     may_fetch = True
     while True:
         try:
@@ -54,7 +58,7 @@ def _describe(
     response: pb.GroupInfoResponse,
     may_fetch: bool,
 ) -> Steps[None]:
-    """A miss leaves the response unchanged."""
+    """Yields estimated microseconds. If it raises NotCached, the response is unchanged."""
     group = queue.group or StreamGroup(queue.settled)
     last_id = yield from _last_delivered_id(store, queue, group, may_fetch)
     yield from group.pending.update_counts()
@@ -77,15 +81,15 @@ def _describe(
         info.last_pending.CopyFrom(id_message(pending.last_id))
     if seen is not None:
         counts = dict(pending.by_consumer)  # The group may change between steps.
-        for one in sorted(group.consumers, key=lambda one: one.name):
+        for consumer in sorted(group.consumers, key=lambda consumer: consumer.name):
             info.consumers.add(
-                name=one.name,
-                pending=counts.get(one.number, 0),
-                seen_at_ms=max(one.seen_at_ms, seen.get(one.name, 0)),
-                active_at_ms=one.active_at_ms,
+                name=consumer.name,
+                pending=counts.get(consumer.number, 0),
+                seen_at_ms=max(consumer.seen_at_ms, seen.get(consumer.name, 0)),
+                active_at_ms=consumer.active_at_ms,
             )
-            yield 5
-    yield 300
+            yield _CONSUMER_US
+    yield _GROUP_US
 
 
 def _last_delivered_id(
@@ -93,40 +97,47 @@ def _last_delivered_id(
 ) -> Steps[int]:
     """Returns an id below every entry that a read has yet to deliver, since clients trim up to it.
 
-    Under a TTL or a length limit, the queue's cursor is far ahead of these: they wait in rows.
+    Under a TTL or a length limit, the queue's cursor passes entries before they are delivered, and
+    keeps them in waiting rows. The group's own `last_id` can then be too high.
     """
     last_id = group.last_id or 0
-    first = cursor = queue.cursor
+    first_undelivered = cursor = queue.cursor
     rows = list(queue.waiting.values())
-    for at in range(0, len(rows), _ROWS_PER_STEP):
-        some = rows[at : at + _ROWS_PER_STEP]
-        first = min(first, *(row.base_offset + first_bit(row.bits) for row in some))
-        yield len(some)
-    if not may_fetch and first <= store.machine.local_offset:
-        return last_id if first == cursor else 0
-    is_ahead = first < cursor and last_id >= (index.id_at(store, first) or 0)
+    for start in range(0, len(rows), _ROWS_PER_STEP):
+        chunk = rows[start : start + _ROWS_PER_STEP]
+        first_undelivered = min(
+            first_undelivered, *(row.base_offset + first_bit(row.bits) for row in chunk)
+        )
+        yield len(chunk)
+    if not may_fetch and first_undelivered <= store.machine.local_offset:
+        return last_id if first_undelivered == cursor else 0
+    is_ahead = first_undelivered < cursor and last_id >= (
+        index.id_at(store, first_undelivered) or 0
+    )
     if not (is_ahead or group.is_shared):
         return last_id
-    offset = index.last_live_offset(store.machine, first)
-    passed_id = 0 if offset is None else index.id_at(store, offset) or 0
-    return passed_id if is_ahead else max(last_id, passed_id)
+    offset = index.last_live_offset(store.machine, first_undelivered)
+    preceding_id = 0 if offset is None else index.id_at(store, offset) or 0
+    return preceding_id if is_ahead else max(last_id, preceding_id)
 
 
 def pending_page(queue: Queue, query: pb.PendingQuery, now_ms: int) -> pb.PendingPage:
     if (group := queue.group) is None:
         return pb.PendingPage(now_ms=now_ms)
     entries = list(_selected(group, query, now_ms))
-    places = {n: at for at, n in enumerate(dict.fromkeys(one.consumer for one in entries))}
+    # The page lists each consumer's name once, and its entries refer to the name by index.
+    consumers = dict.fromkeys(entry.consumer for entry in entries)
+    name_indexes = {consumer: position for position, consumer in enumerate(consumers)}
     return pb.PendingPage(
         entries=pb.EntryColumns(
-            ms=[one.ms for one in entries],
-            seq=[one.seq for one in entries],
-            offsets=[one.offset for one in entries],
+            ms=[entry.ms for entry in entries],
+            seq=[entry.seq for entry in entries],
+            offsets=[entry.offset for entry in entries],
         ),
-        consumers=[places[one.consumer] for one in entries],
-        names=map(group.consumers.name_of, places),
-        delivered_at_ms=[one.delivered_at_ms if one.consumer else -1 for one in entries],
-        delivery_counts=[one.deliveries for one in entries],
+        consumers=[name_indexes[entry.consumer] for entry in entries],
+        names=map(group.consumers.name_of, name_indexes),
+        delivered_at_ms=[entry.delivered_at_ms if entry.consumer else -1 for entry in entries],
+        delivery_counts=[entry.deliveries for entry in entries],
         now_ms=now_ms,
     )
 

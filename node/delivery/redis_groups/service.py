@@ -74,7 +74,8 @@ class _BlockedReader(NamedTuple):
 
 
 class StepReply(NamedTuple):
-    """Has the result of a step, and `size` bytes of `pages` with its first `done` entries."""
+    """The result of a step, with the records of its first `done` entries in `pages`, which take
+    `size` bytes."""
 
     result: pb.StepResult
     pages: Sequence[EntryPage] = ()
@@ -86,8 +87,8 @@ class StepReply(NamedTuple):
 
 @dataclass(eq=False, repr=False)
 class RedisGroupService:
-    """Numbers the steps of this process, so that each takes effect once however often it is sent.
-    Methods raise RequestRefused."""
+    """The client's side of RedisGroupLeader. It numbers the steps of this process, so that each
+    takes effect once however often it is sent. Methods raise RequestRefused."""
 
     router: PartitionRouter
     access: CatalogAccess
@@ -99,9 +100,9 @@ class RedisGroupService:
         self._operations = RedisGroupLeader(self.router, self._find, self._tasks)
         self._blocked = Coalescer(self._tasks, "blocked readers", self._wait_at_leader)
         self.consumers = ConnectedConsumers(self._report_consumers, self._tasks)
-        self._caller = 0
+        self._caller = 0  # a random id of this process, chosen at its first step
         self._sequences = count(1)
-        self._awaited: dict[Group, dict[int, None]] = {}  # sequences, in rising order
+        self._awaited: dict[Group, dict[int, None]] = {}  # unanswered sequences, in rising order
         self._drained: dict[Group, None] = {}  # groups whose last read took all that was there
 
     async def step(
@@ -112,21 +113,23 @@ class RedisGroupService:
         *,
         is_confined: bool = False,
     ) -> StepReply:
-        """Divides a step with many entries among several log entries, so that no replica stalls.
+        """Runs a step. One with many entries is divided into parts, so that no replica stalls.
 
-        Each has its own deadline. A caller that `is_confined` has no right on the topic beyond the
-        subscription.
+        Each part has its own deadline. A caller that `is_confined` has no right on the topic beyond
+        the subscription.
         """
-        size = entries_max(step, self._queues_beside(group) if step.kind == _ACK_DELETE else 0)
+        part_size = entries_max(step, self._queues_beside(group) if step.kind == _ACK_DELETE else 0)
         if step.kind in _SEARCHES:
-            return await self._search(group, step, size, room)
-        if len(step.entries.ms) <= size:
+            return await self._search(group, step, part_size, room)
+        if len(step.entries.ms) <= part_size:
             return await self._step(group, step, room, is_confined)
         whole = StepReply(pb.StepResult())
         part = pb.GroupStep()
         part.CopyFrom(step)
-        for first in range(0, len(step.entries.ms), size):
-            ms, seq = (ids[first : first + size] for ids in (step.entries.ms, step.entries.seq))
+        for first in range(0, len(step.entries.ms), part_size):
+            ms, seq = (
+                ids[first : first + part_size] for ids in (step.entries.ms, step.entries.seq)
+            )
             part.entries.CopyFrom(pb.EntryColumns(ms=ms, seq=seq))
             try:
                 whole = _joined(whole, await self._step(group, part, room, is_confined))
@@ -141,6 +144,7 @@ class RedisGroupService:
         return whole
 
     def _queues_beside(self, group: Group) -> int:
+        """Returns the number of queues on the group's topic, including its own."""
         catalog = self.router.catalog
         row = catalog.subscription_by_id(group.subscription_id)
         return 0 if row is None else catalog.count_subscriptions(SubscriptionKind.QUEUE, row.topic)
@@ -155,23 +159,23 @@ class RedisGroupService:
     ) -> StepReply:
         """Runs a step that finds up to `count` entries itself, at most `size` at a time."""
         part = pb.GroupStep()
-        left = step.count
+        remaining = step.count
         whole = None
         part.CopyFrom(step)
         while True:
-            part.count = min(left, size)
+            part.count = min(remaining, size)
             try:
-                found = await self._step(group, part, room, is_confined=False, encode=encode)
+                reply = await self._step(group, part, room, is_confined=False, encode=encode)
             except RequestRefused as refused:
                 if whole is None or not refused.error.outcome_known:
                     raise
                 return whole
-            whole = found if whole is None else _joined(whole, found)
+            whole = reply if whole is None else _joined(whole, reply)
             encode = None  # Only a reply of one part can be encoded early.
             # XAUTOCLAIM also uses up its count by examining entries.
-            left -= part.count if step.kind == _AUTO_CLAIM else len(found.result.entries.ms)
+            remaining -= part.count if step.kind == _AUTO_CLAIM else len(reply.result.entries.ms)
             bytes_max = READ_BYTES if step.kind == _READ_NEW else REPLY_BYTES_MAX
-            if not left or whole.size >= bytes_max or not _continue_after(part, found):
+            if not remaining or whole.size >= bytes_max or not _continue_after(part, reply):
                 return whole
             await _reserve(room, whole.size)
 
@@ -219,7 +223,8 @@ class RedisGroupService:
             size = 0
             del answer
             await room.await_room()
-        while done < len(offsets := result.entries.offsets) and size < REPLY_BYTES_MAX:
+        offsets = result.entries.offsets
+        while done < len(offsets) and size < REPLY_BYTES_MAX:
             await _reserve(room, size)
             await asyncio.sleep(0)  # A leader in this process answers without waiting.
             rest = pb.EntryColumns(offsets=offsets[done:])
@@ -229,8 +234,8 @@ class RedisGroupService:
                 text = f"the entries were delivered, but could not be read: {refused}"
                 raise RequestRefused("OUTCOME_UNKNOWN", text) from refused
             pages.append(more.page)
-            done = done + more.done
-            size = size + more.page.ByteSize()
+            done += more.done
+            size += more.page.ByteSize()
         encoded = None if early is None else early.encoded
         return StepReply(result, pages, done, size, has_more, encoded)
 
@@ -288,9 +293,10 @@ class RedisGroupService:
                 answer = await self._ask(queue.group, self._operations.wait, request)
                 should_read = answer.should_read
         except RequestRefused as refused:
-            if not (should_read := refused.reason != "NO_LEADER"):
+            should_read = refused.reason != "NO_LEADER"  # The read reports any other error.
+            if not should_read:
                 await asyncio.sleep(RETRY_S)
-        first = next((one for one in readers if not one.woken.done()), None)
+        first = next((reader for reader in readers if not reader.woken.done()), None)
         if should_read and first is not None:
             first.woken.set_result(queue)
         await asyncio.sleep(0)  # This lets the reader leave its queues.
@@ -331,7 +337,10 @@ def _continue_after(step: pb.GroupStep, found: StepReply) -> bool:
         return found.result.HasField("next")
     is_full = len(entries.ms) == step.count
     if step.kind == _READ_HISTORY:
-        if not is_full or (last_id := entries.ms[-1] << 64 | entries.seq[-1]) == ID_MAX:
+        if not is_full:
+            return False
+        last_id = entries.ms[-1] << 64 | entries.seq[-1]
+        if last_id == ID_MAX:
             return False
         step.id.CopyFrom(id_message(last_id + 1))
         return True
