@@ -44,7 +44,7 @@ class PacedFilter:
         self.is_empty = not self._length
 
     async def excludes(self, body: bytes) -> bool:
-        """Takes a serialized record."""
+        """Returns whether the queue's filters reject this serialized record."""
         if self.is_empty:
             return False
         await self._pace.spend(self._length * (len(body) + _RECORD_OVERHEAD_BYTES) // _WORK_PER_US)

@@ -13,11 +13,13 @@ from quorumq.v1 import messaging_pb2 as pb
 
 RECEIPT_BYTES_MAX = 80  # in a message
 _HEX = "([0-9a-f]{1,14})"
+# subscription.partition.lease.offset.checksum, where the first group is all before the checksum
 _RECEIPT = re.compile(rf"(([\w-]+)\.([0-9a-f]{{1,4}})\.{_HEX}\.{_HEX}\.)([0-9a-f]{{8}})")
 
 
 def receipts_of(subscription_id: str, delivery: wire.Delivery) -> list[str]:
-    """Returns one for each record. The checksum keeps a truncated one from naming another."""
+    """Returns a receipt for each record. Its checksum keeps a truncated receipt from naming another
+    record."""
     head = f"{subscription_id}.{delivery.partition:x}.{delivery.lease_id:x}."
     head_crc = crc32(head.encode())
     ends = [
@@ -29,8 +31,9 @@ def receipts_of(subscription_id: str, delivery: wire.Delivery) -> list[str]:
 
 
 def subscription_of(receipt: str, name: str) -> str:
-    """Returns the subscription id. Raises RequestRefused."""
-    return _parsed(receipt, name)[0]
+    """Returns the subscription id. Raises RequestRefused about the request field `name`."""
+    subscription_id, *_ = _parsed(receipt, name)
+    return subscription_id
 
 
 def without_receipts(
@@ -41,12 +44,12 @@ def without_receipts(
         raise bad_request(f"{name}.receipts", "stand in place of partition, lease_id and ranges")
     parsed = []
     for number, receipt in enumerate(settlement.receipts):
-        place = f"{name}.receipts[{number}]"
-        of_subscription, *numbers = _parsed(receipt, place)
+        field_name = f"{name}.receipts[{number}]"
+        of_subscription, *numbers = _parsed(receipt, field_name)
         if of_subscription != subscription_id:
-            raise bad_request(place, "is of another subscription than the request")
+            raise bad_request(field_name, "is of another subscription than the request")
         parsed.append(numbers)
-    found = []
+    settlements = []
     action = pb.Settlement()
     action.CopyFrom(settlement)
     action.ClearField("receipts")
@@ -57,13 +60,14 @@ def without_receipts(
         for part in parts:
             by_lease = pb.Settlement(partition=partition, lease_id=lease_id, ranges=part)
             by_lease.MergeFrom(action)
-            found.append(by_lease)
-    return tuple(found)
+            settlements.append(by_lease)
+    return tuple(settlements)
 
 
 def _parsed(receipt: str, name: str) -> tuple[str, int, int, int]:
     """Returns the subscription id, the partition, the lease id and the offset."""
-    found = _RECEIPT.fullmatch(receipt)
-    if found is None or int(found[6], 16) != crc32(found[1].encode()):
-        raise bad_request(name, "has an invalid receipt. Pass it exactly as Pull returned it")
-    return found[2], int(found[3], 16), int(found[4], 16), int(found[5], 16)
+    if match := _RECEIPT.fullmatch(receipt):
+        checked, subscription_id, partition, lease_id, offset, checksum = match.groups()
+        if int(checksum, 16) == crc32(checked.encode()):
+            return subscription_id, int(partition, 16), int(lease_id, 16), int(offset, 16)
+    raise bad_request(name, "has an invalid receipt. Pass it exactly as Pull returned it")

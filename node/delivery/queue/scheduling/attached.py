@@ -27,6 +27,7 @@ _STARVED = pb.BACKLOG_STATE_STARVED
 
 # A consumer gets no further lease while this many wait for its link.
 _UNSENT_MAX = 64
+_NO_CREDIT = (0, 0)  # records and bytes
 
 
 class ConsumerPhase(Enum):
@@ -40,7 +41,7 @@ class ConsumerPhase(Enum):
     NEW = auto()  # The partition has no session for it.
     OPENING = auto()  # A turn has tried to open its session.
     SERVED = auto()  # Its session is open, and has a `number`.
-    STANDBY = auto()  # The same, but another session is exclusive or the single active one.
+    STANDBY = auto()  # Its session is open, but another is exclusive or the single active one.
     DETACHED = auto()  # `detached` holds the reason. The session may outlive it.
 
 
@@ -59,7 +60,7 @@ class _Renewal:
 
 @dataclass(slots=True)
 class _Isolation:
-    """Tracks whether a consumer can take a suspect, a record that may have crashed another one."""
+    """Tracks whether a consumer can take a suspect: a record that may have crashed a consumer."""
 
     requested: int = 0  # the number of the latest request for a window of one record
     confirmed: int = 0  # the number that its node has confirmed
@@ -70,7 +71,7 @@ class _Isolation:
 class _Rotation:
     """Holds a consumer's place in the weighted round robin of its queue."""
 
-    weight = 1  # the consumers that share its session
+    weight = 1  # the number of consumers that share its session
     turn_shares = 0  # granted since it last yielded to another consumer
     served_at = 0  # the queue's count of granted records after its latest grant
     has_spare_credit = False  # in any partition
@@ -85,13 +86,13 @@ class _Pace:
 
 
 def limits_of(session: pb.OpenConsumer) -> ReceiveLimits:
-    pulls = not session.session_timeout_ms  # its records come with receipts
-    receipt_bytes = RECEIPT_BYTES_MAX if pulls else 0
+    is_pull = not session.session_timeout_ms
+    receipt_bytes = RECEIPT_BYTES_MAX if is_pull else 0  # Only pulled records have receipts.
     return ReceiveLimits(session.message_bytes_max, session.accepts_zstd, receipt_bytes)
 
 
 class ConsumerProfile:
-    """Holds what never changes about a consumer. Copies are faster to read than its messages."""
+    """A consumer's fixed settings, copied because attributes are faster than protobuf fields."""
 
     def __init__(self, session: pb.OpenConsumer, request: pb.AttachPartition) -> None:
         self.session = session
@@ -180,7 +181,8 @@ class AttachedConsumer(ConsumerProfile):
 
     @property
     def has_credit(self) -> bool:
-        return self._unused()[0] > 0
+        unused_records, _ = self._unused()
+        return unused_records > 0
 
     @property
     def was_granted(self) -> bool:
@@ -189,7 +191,8 @@ class AttachedConsumer(ConsumerProfile):
     @property
     def window_share(self) -> int:
         """Returns the part of the consumer's window that this partition has."""
-        return self._state.held_records + self._unused()[0]
+        unused_records, _ = self._unused()
+        return self._state.held_records + unused_records
 
     @property
     def has_inherited_leases(self) -> bool:
@@ -202,18 +205,20 @@ class AttachedConsumer(ConsumerProfile):
         """Returns how many records it may be granted. One always fits into the remaining bytes."""
         if len(self.unsent) >= _UNSENT_MAX or (self.reserve is not None and self.reserve.is_in_use):
             return 0
-        return self._unused()[0] + self._renewal.records
+        unused_records, _ = self._unused()
+        return unused_records + self._renewal.records
 
     @property
     def bytes_left(self) -> int:
-        return self._unused()[1] + self._renewal.size
+        _, unused_bytes = self._unused()
+        return unused_bytes + self._renewal.size
 
     def _unused(self) -> tuple[int, int]:
         """Returns the unused credit in records and bytes, or zeros if either has run out."""
         state = self._state
         records = state.allowed_records - state.given_records
         size = state.allowed_bytes - state.given_bytes
-        return (records, size) if records > 0 and size > 0 else (0, 0)
+        return (records, size) if records > 0 and size > 0 else _NO_CREDIT
 
     # --- credit ----------------------------------------------------------------------------------
 
@@ -226,7 +231,7 @@ class AttachedConsumer(ConsumerProfile):
         self.isolation.volunteers = allow.volunteers
         state.allowed_records = max(allow.records, state.given_records)
         state.allowed_bytes = max(allow.bytes, state.given_bytes)
-        if is_recall or not self._unused()[0]:
+        if is_recall or self._unused() == _NO_CREDIT:
             self._report()
         elif state.backlog == _STARVED:
             state.backlog = _MORE_COMES  # so that a new starvation is reported
@@ -243,7 +248,8 @@ class AttachedConsumer(ConsumerProfile):
         state = self._state
         self._renewal.index = index
         self._renewal.records += records
-        self._renewal.size += records * max(1, -(-state.held_bytes // max(1, state.held_records)))
+        average_bytes = -(-state.held_bytes // max(1, state.held_records))  # rounded up
+        self._renewal.size += records * max(1, average_bytes)
         self.credit_changed(self)
 
     def propose(self, index: int, records: int, size: int) -> None:
@@ -275,7 +281,7 @@ class AttachedConsumer(ConsumerProfile):
         """Sends a lease of its reserve in place of an acknowledged record. Returns False if it is
         larger, so that the window may have no room for more."""
         state = self._state
-        freed = -(-state.held_bytes // max(1, state.held_records))
+        freed = -(-state.held_bytes // max(1, state.held_records))  # the average size, rounded up
         if size > freed:
             self._spend(0, size - freed)
         elif 2 * size < freed:
@@ -290,21 +296,24 @@ class AttachedConsumer(ConsumerProfile):
         state.held_records += records
         state.given_bytes += size
         state.held_bytes += size
-        if self.is_pooled and not self._unused()[0]:
+        if self.is_pooled and self._unused() == _NO_CREDIT:
             self._report()
 
     def not_proposed(self, index: int) -> None:
         """Discards what was prepared for a rejected entry. The next `sync` frees its credit."""
         while self._proposed and self._proposed[-1][0] >= index:
-            self.proposed_records -= self._proposed.pop()[1]
+            _, records = self._proposed.pop()
+            self.proposed_records -= records
             self._wake()
         if self._renewal.index >= index:
             self._end_renewal()
 
     def sync(self, applied_index: int, leased_records: int, leases: Mapping[int, Lease]) -> None:
-        """Takes the number of records that the session holds from the state machine."""
+        """Updates the held totals from `leased_records`, the state machine's count for the
+        session."""
         while self._proposed and self._proposed[0][0] <= applied_index:
-            self.proposed_records -= self._proposed.popleft()[1]
+            _, records = self._proposed.popleft()
+            self.proposed_records -= records
         if self._renewal.index > applied_index:
             return  # reporting its records as free would let their credit be spent twice
         state = self._state
@@ -344,7 +353,8 @@ class AttachedConsumer(ConsumerProfile):
 
     def begin_isolation(self) -> None:
         """Asks for a window of one record. The consumer is inactive until its node confirms."""
-        self._state.isolation = self.isolation.requested = self.isolation.requested + 1
+        self.isolation.requested += 1
+        self._state.isolation = self.isolation.requested
         self._report()
         self.credit_changed(self)
 
@@ -419,7 +429,7 @@ class AttachedConsumer(ConsumerProfile):
         """Records whether more credit would get this particular consumer more records."""
         backlog = _IDLE
         if has_more:
-            backlog = _MORE_COMES if self._unused()[0] else _STARVED
+            backlog = _STARVED if self._unused() == _NO_CREDIT else _MORE_COMES
         if backlog != self._state.backlog:
             self._state.backlog = backlog
             if backlog != _MORE_COMES:
@@ -444,7 +454,7 @@ class AttachedConsumer(ConsumerProfile):
         return state
 
     def _report(self) -> None:
-        """Has the consumer's state sent to its node."""
+        """Schedules a ConsumerState for the serving node."""
         # The serving node takes the first state as proof that the session is open.
         if self.number:
             self._is_state_due = True

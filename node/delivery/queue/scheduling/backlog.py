@@ -31,7 +31,7 @@ from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
 from node.store.metadata.topics.subscription_settings import QueueSettings
 
-_Record = tuple[int, int]  # row, and place in it
+_Record = tuple[int, int]  # a row id, and the record's place (its bit number) in that row
 
 
 class BacklogIndex:
@@ -45,25 +45,29 @@ class BacklogIndex:
         self, queue: Queue, reader: BatchReader, groups: GroupKeys, waived_below: int
     ) -> None:
         settings = groups.settings
-        self._waived_below = waived_below
+        self._waived_below = waived_below  # Suspects in rows with lower ids need no isolation.
         self._queue = queue
         self._budget = reader.budget
         self._tracked: dict[int, Waiting] = {}  # each row as the policies last saw it
         self._changed = OrderedDict.fromkeys(queue.waiting)  # rows to be tracked again
         self._stale: dict[int, None] = {}  # rows whose eligible bits are to be computed again
+        # The queue's counters at the last `_find_changes`.
         self._withdrawals = queue.withdrawals
         self._next_id = queue.next_id
         self.now_ms = 0  # the wall time of the last `sync_from_state`
+
         self.ready = ReadyRows()
-        self.suspects = ReadyRows()  # also ready, but only for isolated consumers
-        # Only a queue that drops its head keeps these: all that count toward its length.
+        # Ready records that may have crashed a consumer. Only isolated consumers get them.
+        self.suspects = ReadyRows()
+        # The records that count toward the queue's length, if it drops its head on overflow.
         self.evictable: ReadyRows | None = None
+
         self.classifier = Classifier(queue, reader, settings, groups)
         self.delay = DelayPolicy(queue, reader, weakly(self.mark_changed))
         self.expiry = ExpiryPolicy(queue, reader.budget, self._stale.setdefault)
         self.ttl_review = TtlReview(queue, reader, settings)
         self.oversized = OversizedRecords(self._stale.setdefault)
-        self.invalidate = self._stale.setdefault
+        self.invalidate = self._stale.setdefault  # makes a row stale
         self.key_order: KeyOrderPolicy | None = None
         self.groups: MessageGroups | None = None
         self._available: AvailableRows | None = None
@@ -93,8 +97,8 @@ class BacklogIndex:
     def has_work(self) -> bool:
         """Whether `ready` may lag behind the rows."""
         self._find_changes()
-        keyed = self.key_order or self.groups
-        return bool(self._changed or self._stale or (keyed and keyed.has_work))
+        key_policy = self.key_order or self.groups
+        return bool(self._changed or self._stale or (key_policy and key_policy.has_work))
 
     def publish_to(self, available: AvailableRows | None, groups: MessageGroups | None) -> None:
         """Keeps `available` current from now on. `groups` must be given before the first sync."""
@@ -110,7 +114,9 @@ class BacklogIndex:
         """The wall time at which the next row is due or expires."""
         due_ms = self.delay.next_at_ms
         expiry_ms = self.expiry.next_at_ms
-        return min(due_ms, expiry_ms) if due_ms and expiry_ms else due_ms or expiry_ms
+        if due_ms and expiry_ms:
+            return min(due_ms, expiry_ms)
+        return due_ms or expiry_ms
 
     @property
     def due_retry_records(self) -> int:
@@ -135,14 +141,18 @@ class BacklogIndex:
         """Returns whether `due_records` includes the row. Delayed ones must be promoted first."""
         if 0 < row.history.expires_at_ms <= self.now_ms:
             return False
-        return not row.due_at_ms or (
-            row.history.delivery_count > 0 and row.due_at_ms <= self.now_ms
-        )
+        if not row.due_at_ms:
+            return True
+        is_retry = row.history.delivery_count > 0
+        return is_retry and row.due_at_ms <= self.now_ms
 
     def is_current(self, now_ms: int) -> bool:
         """Returns whether `due_records` is exact at this time."""
         self._find_changes()
-        return not (self._changed or 0 < (self.next_at_ms or 0) <= now_ms)
+        if self._changed:
+            return False
+        next_at_ms = self.next_at_ms or 0
+        return not 0 < next_at_ms <= now_ms
 
     def _records_in(self, row_ids: Iterable[int]) -> int:
         return sum(row.bits.bit_count() for row in map(self._queue.waiting.get, row_ids) if row)
@@ -180,8 +190,8 @@ class BacklogIndex:
         """
         self.now_ms = now_ms
         self._find_changes()
-        keyed = self.key_order or self.groups
-        if not (self._tracked or self._changed or self._stale or keyed or self.next_at_ms):
+        has_rows = self._tracked or self._changed or self._stale
+        if not (has_rows or self.key_order or self.groups or self.next_at_ms):
             return True
         if self.groups is not None:
             self.groups.now_ms = now_ms
@@ -189,7 +199,7 @@ class BacklogIndex:
             return False
         self.delay.advance(now_ms)
         self.expiry.advance(now_ms)
-        if not self._track_changed():
+        if not self._track_changed():  # Fired timers mark their rows as changed.
             return False
         if self.key_order is not None:
             self.key_order.advance(settled, self.delay.overdue_from if can_promote else None)
@@ -198,7 +208,8 @@ class BacklogIndex:
         has_time = self._budget.time_slice()
         while self._stale and has_time():
             self._budget.spend(ROW_US)
-            self._refresh(self._stale.popitem()[0])
+            row_id, _ = self._stale.popitem()
+            self._refresh(row_id)
         return not self._stale
 
     def _find_changes(self) -> None:
@@ -254,7 +265,8 @@ class BacklogIndex:
         bits = row.bits
         for policy in self._policies:
             bits &= policy.eligible(row_id, row)
-        (self.suspects if self.needs_isolation(row_id, row) else self.ready).put(row_id, row, bits)
+        destination = self.suspects if self.needs_isolation(row_id, row) else self.ready
+        destination.put(row_id, row, bits)
         if self.evictable is not None:
             self.evictable.put(row_id, row, row.bits if self.is_due(row) else 0)
         if self._available is not None:
@@ -277,6 +289,7 @@ class OversizedRecords:
 
     def __init__(self, invalidate: Invalidate) -> None:
         self._invalidate = invalidate
+        # The withheld records, by the set of limits that they have exceeded.
         self._withheld: dict[frozenset[ReceiveLimits], OrderedDict[_Record, None]] = {}
         self._withheld_bits: dict[int, int] = {}  # by row
         # By row and place. This outlasts a new offer, or two consumers would reject it in turns.
@@ -313,7 +326,9 @@ class OversizedRecords:
     def offer(self, consumers: Iterable[AttachedConsumer]) -> None:
         """Releases as many records as consumers with untried limits have credit for."""
         for tried, records in list(self._withheld.items()):
-            credit = sum(one.records_left for one in consumers if one.limits not in tried)
+            credit = sum(
+                consumer.records_left for consumer in consumers if consumer.limits not in tried
+            )
             for _ in range(min(credit, len(records))):
                 self._release(*next(iter(records)))
 

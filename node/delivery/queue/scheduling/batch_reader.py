@@ -1,4 +1,8 @@
-"""Reads and decodes each stored batch once for all queues of its partition."""
+"""Reads and decodes each stored batch once for all queues of its partition.
+
+A batch is identified by its row in the record index, a RecordRow named `stored`. The BatchReader of
+a partition decodes the parts of a batch on demand, and keeps them in the node's BatchCache.
+"""
 
 from __future__ import annotations
 
@@ -40,12 +44,13 @@ _SEEK_BATCHES = 8  # a seek in the record index costs about as much as this many
 
 @dataclass(slots=True)
 class _SubjectMatches:
-    """Holds the matching places from `first` to `end`, for one generation of the trie."""
+    """The result of matching a batch's subjects, from place `first` to `end`, against all subject
+    filters of the partition."""
 
-    generation: int
+    generation: int  # of the SubjectTrie, whose later patterns are not covered
     first: int
     end: int
-    bits: dict[str, int] = field(default_factory=dict)
+    bits: dict[str, int] = field(default_factory=dict)  # the matching places, by pattern
     undecided: int = 0  # The trie gave up at these places, so each queue matches them itself.
 
 
@@ -69,7 +74,8 @@ class BatchCache:
     def __init__(self) -> None:
         self.size_bytes = 0
         self._batches: OrderedDict[tuple[object, int], DecodedBatch] = OrderedDict()
-        self._rows: dict[object, tuple[list[int], list[RecordRow]]] = {}  # sorted by base offset
+        # By owner, which stands for a partition: the sorted base offsets, and their rows.
+        self._rows: dict[object, tuple[list[int], list[RecordRow]]] = {}
         self._rows_bytes = 0
 
     def row_at(self, owner: object, offset: int) -> RecordRow | None:
@@ -104,7 +110,8 @@ class BatchCache:
         batch.size_bytes += size_bytes
         self.size_bytes += size_bytes
         while self.size_bytes > CACHE_BYTES_MAX and len(self._batches) > 1:
-            self.size_bytes -= self._batches.popitem(last=False)[1].size_bytes
+            _, evicted = self._batches.popitem(last=False)
+            self.size_bytes -= evicted.size_bytes
 
 
 class BatchReader:
@@ -124,8 +131,10 @@ class BatchReader:
     def lookup(self, offset: int) -> RecordRow | None:
         """Returns the batch that holds the offset, or None if it was trimmed."""
         stored = self._cached_row(offset)
-        if stored is None and (stored := self.store.find(offset)) is not None:
-            self._cache.add_row(self._owner, stored)
+        if stored is None:
+            stored = self.store.find(offset)
+            if stored is not None:
+                self._cache.add_row(self._owner, stored)
         return stored
 
     def find(self, offset: int) -> RecordRow:
@@ -168,7 +177,9 @@ class BatchReader:
             self.budget.spend(ROW_US)
             yield cached
             offset = self.store.machine.live_offset(cached.next_offset)
-        for stored in self.store.live_rows(offset) if offset < end else ():
+        if offset >= end:
+            return
+        for stored in self.store.live_rows(offset):
             if stored.base_offset >= end:
                 return
             self.budget.spend(BATCH_US)
@@ -178,7 +189,8 @@ class BatchReader:
                 return
 
     def split(self, base_offset: int, bits: int) -> Iterator[tuple[RecordRow, int]]:
-        """Yields each batch that holds some of these records, with its share of `bits`."""
+        """Yields each batch that holds some of these records, with its share of `bits`. Bit n
+        stands for the offset `base_offset + n`."""
         while bits:
             before = bits
             for stored in self.scan(base_offset + first_bit(bits)):
@@ -187,7 +199,7 @@ class BatchReader:
                     yield stored, share
                     bits ^= share
                 if not bits or first_bit(bits) - end > _SEEK_BATCHES * stored.record_count:
-                    break
+                    break  # A new scan reaches a distant record faster.
             assert bits != before, f"records from {base_offset} on are unsettled but not stored"
 
     def columns(self, stored: RecordRow) -> Columns:
@@ -214,12 +226,15 @@ class BatchReader:
         return batch.has_keys
 
     def names_groups(self, stored: RecordRow) -> bool:
-        """Checks a batch with the feature GROUPED. One with very many records is believed."""
+        """Returns whether a batch with the feature GROUPED really has a header that names a message
+        group. A very large batch is assumed to have one."""
         if stored.record_count > _SEARCHED_RECORDS_MAX:
             return True
         batch = self._cache.get(self._owner, stored.base_offset)
         if batch.names_groups is None:
-            batch.names_groups = any(named_group(one) is not None for one in self.records(stored))
+            batch.names_groups = any(
+                named_group(record) is not None for record in self.records(stored)
+            )
             self.budget.spend(HEADERS_US * stored.record_count)
         return batch.names_groups
 
@@ -254,23 +269,26 @@ class BatchReader:
             or not matches.first <= first <= matches.end
         ):
             matches = batch.matches = _SubjectMatches(trie.generation, first, first)
-        known = len(matches.bits)
+        patterns_before = len(matches.bits)
         while matches.end < end:
             patterns, steps = trie.match(records[matches.end].subject)
             if patterns is None:
                 matches.undecided |= 1 << matches.end
-            for found in patterns or ():
-                matches.bits[found] = matches.bits.get(found, 0) | 1 << matches.end
+            for matched in patterns or ():
+                matches.bits[matched] = matches.bits.get(matched, 0) | 1 << matches.end
             matches.end += 1
             self.budget.spend(RECORD_US * (1 + steps + len(patterns or ())))
             if not has_time():
                 break
-        self._cache.grow(batch, (len(matches.bits) - known) * (64 + stored.record_count // 8))
+        self._cache.grow(
+            batch, (len(matches.bits) - patterns_before) * (64 + stored.record_count // 8)
+        )
         bits = matches.bits.get(pattern, 0)
         end = min(end, matches.end)
         for place in offsets_of(0, matches.undecided & run_bits(first, end - first)):
             subject = records[place].subject
-            bits |= matches_subject(pattern, subject) << place
+            if matches_subject(pattern, subject):
+                bits |= 1 << place
             self.budget.spend(RECORD_US * len(subject) // 4)
             if not has_time():
                 return bits, place + 1

@@ -22,7 +22,7 @@ from node.v1 import wire_pb2 as wire
 # A turn of a queue reads this much, and finishes the batch that exceeds it.
 READ_BYTES_MAX = 1 << 20
 _BATCH_COST_BYTES = 4 << 10  # the fixed cost of reading a batch, expressed in bytes
-_KNOWN_MAX = 1_000  # batches
+_KNOWN_MAX = 1_000  # the batches whose decompressed size is remembered
 _COPY_DIVISOR = 4  # Copying a batch costs that much less than decoding it.
 
 # This covers the fields of a delivery besides its batch.
@@ -38,7 +38,8 @@ class BatchSizes:
         self._reader = reader
         self._decompressed: dict[int, int] = {}  # bytes, by base offset
         # The base offset and record sizes of one batch, which may become hundreds of leases.
-        self._measured: tuple[int, Sequence[int]] = -1, ()
+        self._measured_offset = -1
+        self._record_sizes: Sequence[int] = ()
 
     def load(self, stored: RecordRow) -> None:
         """Loads an offloaded batch before it is leased. Otherwise the lease would count as an
@@ -59,21 +60,21 @@ class BatchSizes:
         return size
 
     def estimate(self, stored: RecordRow, limits: ReceiveLimits) -> int:
-        """Returns that size for accounting, or the stored size once too much has been read."""
+        """Returns `whole`, or just the stored size once READ_BYTES_MAX is exceeded."""
         is_exhausted = self.read_bytes > READ_BYTES_MAX
         return row_bytes(stored) if is_exhausted else self.whole(stored, limits)
 
     def fitting(self, stored: RecordRow, offset: int, count: int, limits: ReceiveLimits) -> int:
         """Returns how many records from `offset` on, at most `count`, fit into one message."""
-        if self._measured[0] != stored.base_offset:
-            sizes = record_sizes(self._reader.batch(stored))
-            self.read_bytes += sum(sizes)
-            self._measured = stored.base_offset, sizes
-        left = limits.message_bytes_max - ENVELOPE_BYTES
-        place = offset - stored.base_offset
+        if self._measured_offset != stored.base_offset:
+            self._record_sizes = record_sizes(self._reader.batch(stored))
+            self._measured_offset = stored.base_offset
+            self.read_bytes += sum(self._record_sizes)
+        room_bytes = limits.message_bytes_max - ENVELOPE_BYTES
+        first = offset - stored.base_offset
         for number in range(count):
-            left -= self._measured[1][place + number] + limits.receipt_bytes
-            if left < 0:
+            room_bytes -= self._record_sizes[first + number] + limits.receipt_bytes
+            if room_bytes < 0:
                 return number
         return count
 
@@ -113,7 +114,7 @@ def leased_batch(
     if not (is_whole and fits_whole(len(batch), row.record_count, limits)):
         spans = [range(first - base_offset, last + 1 - base_offset) for first, last in runs]
         batch = reader.select(row, spans[0] if len(spans) == 1 else list(chain(*spans)))
-        base_offset = runs[0][0]
+        base_offset, _ = runs[0]
     if len(batch) >= LARGE_BYTES:
         reader.budget.spend(len(batch) // BYTES_PER_US)
     return base_offset, batch

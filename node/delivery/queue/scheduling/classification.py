@@ -44,7 +44,7 @@ from node.v1.command_pb2 import Columns
 ROW_OFFSETS_MAX = 4_096  # from the first to the last record of a row
 _SORTINGS_MAX = 16  # in one turn
 _FILTER_CHARACTERS_PER_US = 20
-_STALE_MAX = 1_000
+_STALE_MAX = 1_000  # entries of `_open_rows` whose rows are gone
 _HANDOVER_MS = 500  # for a record to reach the consumer that was ready for it
 _ATTRIBUTES = FEATURES["priority"] | FEATURES["ttl"]
 _TIMES = FEATURES["delay"] | FEATURES["ttl"]
@@ -112,9 +112,9 @@ class Classifier:
         self._defers = reader.store.machine.machine_version >= features.PROMOTION
         self._selector: Selector | None = None
         self._scanned_to = 0
-        # This is the offset, the filter and the progress of a record that is still undecided.
+        # A filter evaluation that a time slice has interrupted: ((offset, filter), its steps).
         self._deciding: tuple[tuple[int, str], Steps[bool]] | None = None
-        self._promised = 0
+        self._promised = 0  # see `classify`
         self._scheduled_end = 0  # Even plain records below this offset are classified.
         self._prioritized_end = 0  # the end of the last batch seen with priorities
         self._addressed_end = 0  # the end of the last redriven batch seen
@@ -146,7 +146,11 @@ class Classifier:
         key = SchedulingKey(history.priority, due_at_ms, history.expires_at_ms, history.tenant)
         self._open_rows[key, row.base_offset // ROW_OFFSETS_MAX] = row_id
         if len(self._open_rows) > 2 * len(waiting) + _STALE_MAX:
-            self._open_rows = {at: n for at, n in self._open_rows.items() if n in waiting}
+            self._open_rows = {
+                key_and_block: open_id
+                for key_and_block, open_id in self._open_rows.items()
+                if open_id in waiting
+            }
 
     def requeue_behind(self, row: Waiting) -> int:
         """Returns the offset below which records go before a new row, or 0 if it keeps its place.
@@ -159,11 +163,12 @@ class Classifier:
             return 0
         if settings.message_groups or self._groups.are_seen:
             return 0  # Later records of its group would overtake it.
-        self.require(end := self._reader.store.machine.stable_offset)  # Rows precede plain records.
+        end = self._reader.store.machine.stable_offset
+        self.require(end)  # As plain records, the newer ones would be leased after all rows.
         return end
 
     def scan_ahead(self) -> bool:
-        """Searches the backlog for batches that differ. Returns whether it reached the end."""
+        """Searches the backlog for batches that need rows. Returns whether it reached the end."""
         if self._is_always_needed:
             return True
         has_time = self._reader.budget.time_slice()
@@ -192,7 +197,9 @@ class Classifier:
         """Scans offloaded batches by their summaries. Returns False if the time has run out."""
         offset = max(self._scanned_to, self._queue.cursor)
         store = self._reader.store
-        for block in remote_blocks(store, offset) if offset < store.machine.local_offset else ():
+        if offset >= store.machine.local_offset:
+            return True
+        for block in remote_blocks(store, offset):
             if block.features & (SCHEDULED | ADDRESSED):
                 break
             if self.plain_priority:
@@ -205,8 +212,9 @@ class Classifier:
         return True
 
     def _shared_priority(self, stored: RecordRow) -> int | None:
-        """Returns None unless the batch can be leased from the cursor with one priority."""
-        if not (batch_features := row_features(stored)) & SCHEDULED:
+        """Returns the priority of all records of the batch, or None if the batch needs rows."""
+        batch_features = row_features(stored)
+        if not batch_features & SCHEDULED:
             return 0
         if batch_features & _TIMES:
             return None
@@ -218,12 +226,12 @@ class Classifier:
         return highest if lowest == highest else None
 
     def require_all_but_plain(self) -> None:
-        """Has all scanned batches classified for which `needs_classification` holds."""
+        """Schedules the classification of all scanned batches that `needs_classification`."""
         is_any = needs_classification(0, self._settings)
         self.require(self._reader.store.machine.stable_offset if is_any else self._prioritized_end)
 
     def require(self, end: int) -> None:
-        """Has all records below the offset classified, even plain ones."""
+        """Schedules the classification of all records below `end`, even plain ones."""
         self._scheduled_end = max(self._scheduled_end, end)
 
     def confirm_plain_ahead(self) -> bool:
@@ -261,7 +269,8 @@ class Classifier:
             return True
         if self._shared_priority(stored) != self.plain_priority:
             return True
-        if is_grouped := self._groups.detect_in(stored):
+        is_grouped = self._groups.detect_in(stored)
+        if is_grouped:
             # Batches with and without keys may alternate, and each change would end a turn.
             self.require(self._reader.store.machine.stable_offset)
         return is_grouped
@@ -274,16 +283,18 @@ class Classifier:
         self._promised = promised
         position = self._queue.cursor
         has_time = self._reader.budget.time_slice()
-        found = [Classification(position)]
+        spans = [Classification(position)]
         machine = self._reader.store.machine
         for stored in until_miss(self._needed_from(position)):
             position = max(position, stored.base_offset)  # the cursor skips holes too
             while (position := machine.compacted.skip(position)) < stored.next_offset:
-                last = found[-1]
+                last = spans[-1]
                 count = min(stored.next_offset - position, ROW_OFFSETS_MAX)
                 gap = position - last.first - last.count
-                if (gap and not machine.compacted) or last.count + gap + count > ROW_OFFSETS_MAX:
-                    found.append(last := Classification(position))
+                is_hole = gap and not machine.compacted
+                if is_hole or last.count + gap + count > ROW_OFFSETS_MAX:
+                    last = Classification(position)
+                    spans.append(last)
                 else:  # one command may span the gaps of compaction, which can be very many
                     last.unwanted_bits |= run_bits(last.count, gap)
                     last.count += gap
@@ -294,9 +305,9 @@ class Classifier:
                     self._group(last, stored, wanted << last.count, now_ms)
                 last.count += count
                 position += count
-                if not has_time() or len(found) >= _SORTINGS_MAX:
-                    return [self._sorting(one, now_ms) for one in found if one.count]
-        return [self._sorting(one, now_ms) for one in found if one.count]
+                if not has_time() or len(spans) >= _SORTINGS_MAX:
+                    return [self._sorting(span, now_ms) for span in spans if span.count]
+        return [self._sorting(span, now_ms) for span in spans if span.count]
 
     def classify_unread(self, now_ms: int) -> list[Sorting]:
         """Classifies the offloaded block at the cursor, if its summary shows that it is plain."""
@@ -314,14 +325,15 @@ class Classifier:
         end = min([end, *(hole.first_offset for hole in machine.holes.within(first, end))])
         if end <= first:
             return []
-        found = Classification(first, end - first)
-        found.unwanted_bits = machine.compacted.bits(first, found.count)
-        if wanted := run_bits(0, found.count) ^ found.unwanted_bits:
-            self._add_plain(found, wanted)
-        return [self._sorting(found, now_ms)]
+        span = Classification(first, end - first)
+        span.unwanted_bits = machine.compacted.bits(first, span.count)
+        if wanted := run_bits(0, span.count) ^ span.unwanted_bits:
+            self._add_plain(span, wanted)
+        return [self._sorting(span, now_ms)]
 
     def _needed_from(self, offset: int) -> Iterator[RecordRow]:
-        """Yields the next batches to classify, each with all that this has to read of it."""
+        """Yields the next batches to classify. An offloaded one is loaded if its records are
+        needed."""
         settings = self._settings
         is_filtered = settings.subject_filter or settings.filter or settings.selector
         for stored in self._reader.scan(offset):
@@ -347,16 +359,16 @@ class Classifier:
         """
         row = self._queue.waiting[row_id]
         has_time = self._reader.budget.time_slice()
-        found = Classification(row.base_offset, bits.bit_length())
+        span = Classification(row.base_offset, bits.bit_length())
         for stored, share in until_miss(self._shares(row, bits)):
             if row_features(stored) & _ATTRIBUTES or self._has_own_attributes:
-                self._group(found, stored, share, now_ms)
+                self._group(span, stored, share, now_ms)
             else:
-                self._add_plain(found, share)
+                self._add_plain(span, share)
             bits ^= share
             if not has_time():
                 break
-        sorting = self._sorting(found, now_ms, leased_rows)
+        sorting = self._sorting(span, now_ms, leased_rows)
         sorting.source = row_id
         sorting.source_due_at_ms = row.due_at_ms if bits else rest_due_ms
         return sorting
@@ -379,17 +391,27 @@ class Classifier:
         if wanted and settings.filter:
             wanted, count = self._apply_filter(stored, first, wanted, count)
         if wanted and settings.selector:
-            records = reader.records(stored)
-            has_time = reader.budget.time_slice()
-            if self._selector is None or self._selector.text != settings.selector:
-                self._selector = compile_selector(settings.selector)
-                reader.budget.spend(compiling_us(settings.selector))
-            for place in offsets_of(0, wanted):
-                if not self._selector.selects(values := selector_lookup(records[first + place])):
-                    wanted ^= 1 << place
-                reader.budget.spend(values.spent_us)
-                if not has_time():
-                    return wanted & run_bits(0, place + 1), place + 1
+            wanted, count = self._apply_selector(stored, first, wanted, count)
+        return wanted, count
+
+    def _apply_selector(
+        self, stored: RecordRow, first: int, wanted: int, count: int
+    ) -> tuple[int, int]:
+        """Narrows the result of `_filter` by the JMS selector, for one time slice."""
+        text = self._settings.selector
+        budget = self._reader.budget
+        records = self._reader.records(stored)
+        has_time = budget.time_slice()
+        if self._selector is None or self._selector.text != text:
+            self._selector = compile_selector(text)
+            budget.spend(compiling_us(text))
+        for place in offsets_of(0, wanted):
+            values = selector_lookup(records[first + place])
+            if not self._selector.selects(values):
+                wanted ^= 1 << place
+            budget.spend(values.spent_us)
+            if not has_time():
+                return wanted & run_bits(0, place + 1), place + 1
         return wanted, count
 
     def _skipped_by_group(self, stored: RecordRow, first: int) -> int:
@@ -414,13 +436,15 @@ class Classifier:
             key = stored.base_offset + first + place, text
             if self._deciding is None or self._deciding[0] != key:
                 self._deciding = key, passes.steps(records[first + place])
+            _, steps = self._deciding
             try:
                 while True:
-                    budget.spend(next(self._deciding[1]))
+                    budget.spend(next(steps))
                     if not has_time():
                         return wanted & run_bits(0, place), place
-            except StopIteration as end:
-                wanted ^= (not end.value) << place
+            except StopIteration as verdict:
+                if not verdict.value:
+                    wanted ^= 1 << place
             self._deciding = None
             budget.spend(cost_us)
             if not has_time():
@@ -433,26 +457,27 @@ class Classifier:
         rules = self._settings.rules
         return bool(self._settings.tenant_header or (rules and rules.message_ttl_ms is not None))
 
-    def _add_plain(self, found: Classification, bits: int) -> None:
-        found.add(_PLAIN, bits)
+    def _add_plain(self, span: Classification, bits: int) -> None:
+        span.add(_PLAIN, bits)
         if self._settings.ordered_by_key:  # keeps pace with the key index
             self._reader.budget.spend(RECORD_US * bits.bit_count())
 
-    def _group(self, found: Classification, stored: RecordRow, bits: int, now_ms: int) -> None:
+    def _group(self, span: Classification, stored: RecordRow, bits: int, now_ms: int) -> None:
         """Adds records of one batch under their scheduling keys."""
         if not row_features(stored) & SCHEDULED and not self._has_own_attributes:
             self._promised -= bits.bit_count()
-            self._add_plain(found, bits)
+            self._add_plain(span, bits)
             return
-        shift = found.first - stored.base_offset
+        shift = span.first - stored.base_offset
         places = offsets_of(shift, bits)
         columns = self._reader.columns(stored)
         self._reader.budget.spend(RECORD_US * len(places))
         due = wall_times_ms(stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, places)
-        if self._defers and (future := [due_ms for due_ms in due if due_ms > now_ms]):
-            found.deferred_until_ms = min(found.deferred_until_ms or future[0], *future)
+        future = [due_ms for due_ms in due if due_ms > now_ms] if self._defers else []
+        if future:
+            span.deferred_until_ms = min(span.deferred_until_ms or future[0], *future)
             places = [place for place, due_ms in zip(places, due, strict=True) if due_ms <= now_ms]
-            found.add(_DEFERRED, bits ^ bits_at([n - shift for n in places], bits.bit_length()))
+            span.add(_DEFERRED, bits ^ bits_at([n - shift for n in places], bits.bit_length()))
             due = [0] * len(places)
         keys = zip(
             self._priorities(columns, places),
@@ -463,19 +488,19 @@ class Classifier:
         )
         groups: dict[tuple[int, int, int, int], int] = {}
         for place, key in zip(places, keys, strict=True):
-            groups[key] = groups.get(key, 0) | 1 << place - shift
+            groups[key] = groups.get(key, 0) | (1 << (place - shift))
         self._reader.budget.spend(ROW_US * len(groups))
         for key, group_bits in groups.items():
-            found.add(SchedulingKey(*key), group_bits)
+            span.add(SchedulingKey(*key), group_bits)
 
     def _priorities(self, columns: Columns, places: Sequence[int]) -> Sequence[int]:
         priorities = columns.priorities
-        most = priority_max(self._settings)
-        if not (priorities and most):
-            return bytes(len(places))
+        highest = priority_max(self._settings)
+        if not (priorities and highest):
+            return bytes(len(places))  # all zeros
         if self._settings.high_priority_from:
-            return [most if priorities[place] >= most else 0 for place in places]
-        return [min(priorities[place], most) for place in places]
+            return [highest if priorities[place] >= highest else 0 for place in places]
+        return [min(priorities[place], highest) for place in places]
 
     def _expiries_ms(
         self, stored: RecordRow, columns: Columns, places: Sequence[int], now_ms: int
@@ -485,7 +510,8 @@ class Classifier:
             return wall_times_ms(appended_ms, columns.expires_at_ms, columns.ttl_ms, places)
         times = declared_expiries_ms(appended_ms, columns, places, rules.ttl_ms_of(appended_ms))
         for n in range(min(self._promised, len(times))):
-            times[n] = times[n] and max(times[n], now_ms + _HANDOVER_MS)
+            if times[n]:
+                times[n] = max(times[n], now_ms + _HANDOVER_MS)
         self._promised -= len(times)
         return times
 
@@ -495,29 +521,29 @@ class Classifier:
         self._reader.budget.spend(HEADERS_US * len(places))
         return tenants_of(self._reader.records_at(stored, places), self._settings.tenant_header)
 
-    def _sorting(self, found: Classification, now_ms: int, closed: Container[int] = ()) -> Sorting:
+    def _sorting(self, span: Classification, now_ms: int, closed: Container[int] = ()) -> Sorting:
         """Builds the command. Records join an existing row where they can, unless it is
         `closed`."""
-        groups = [RecordGroup(found.unwanted_bits, is_unwanted=True)] if found.unwanted_bits else []
-        for key, bits in found.groups.items():
+        groups = [RecordGroup(span.unwanted_bits, is_unwanted=True)] if span.unwanted_bits else []
+        for key, bits in span.groups.items():
             group = RecordGroup(bits, key.priority, key.due_at_ms, key.expires_at_ms)
             group.tenant = key.tenant
             if key == _DEFERRED:
-                group.due_at_ms = found.deferred_until_ms
+                group.due_at_ms = span.deferred_until_ms
                 group.is_deferred = True
             # A row with a shared due time may have a timetable by now, which is not read again.
             if not 0 < key.due_at_ms <= now_ms:
-                row_id = self._open_row(key, found)
+                row_id = self._open_row(key, span)
                 group.joins = 0 if row_id in closed else row_id
             groups.append(group)
-        return Sorting(found.first, found.count, tuple(groups))
+        return Sorting(span.first, span.count, tuple(groups))
 
-    def _open_row(self, key: SchedulingKey, found: Classification) -> int:
+    def _open_row(self, key: SchedulingKey, span: Classification) -> int:
         """Returns a row with this key whose span can include the records, or 0."""
-        block = found.first // ROW_OFFSETS_MAX
-        lowest = found.first + found.count - ROW_OFFSETS_MAX
+        block = span.first // ROW_OFFSETS_MAX
+        lowest = span.first + span.count - ROW_OFFSETS_MAX
         for row_id in (self._open_rows.get((key, at), 0) for at in (block, block - 1)):
             row = self._queue.waiting.get(row_id)
-            if row is not None and lowest <= row.base_offset <= found.first:
+            if row is not None and lowest <= row.base_offset <= span.first:
                 return row_id
         return 0

@@ -1,4 +1,8 @@
-"""Chooses the consumer for the next lease, at a cost that does not depend on idle consumers."""
+"""Chooses the consumer for a queue's next lease, at a cost that does not depend on idle consumers.
+
+A consumer's credit is the number of records that this partition may lease to it. A rank lists the
+consumers of one priority that have credit, and the next to be served comes first.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +31,8 @@ class ConsumerSelector:
 
     The scheduler offers records to `current`, then calls `charge` or `skip`. Length and iteration
     cover the consumers that may receive records now. The leader calls `update` whenever a
-    consumer's credit or weight has changed. A consumer's turn lasts for `weight` shares.
-    Consumers with a selector are only charged here; see Targeting.
+    consumer's credit or weight has changed. A consumer stays first until it has received `weight`
+    shares (see LeaseBuilder). Consumers with a JMS selector are in no rank: Targeting chooses them.
     """
 
     def __init__(self) -> None:
@@ -41,10 +45,11 @@ class ConsumerSelector:
         self._expected: dict[int, set[AttachedConsumer]] = {}
         self._without_zstd: set[AttachedConsumer] = set()
         self._weighted: set[AttachedConsumer] = set()
-        self._skipped = 0
+        self._skipped = 0  # calls of `skip` since the last grant
 
     def __bool__(self) -> bool:
-        return next(iter(self._ranks), -1) >= self.priority_min
+        highest_priority = next(iter(self._ranks), -1)
+        return highest_priority >= self.priority_min
 
     def __len__(self) -> int:
         return sum(map(len, self._eligible_ranks()))
@@ -56,7 +61,8 @@ class ConsumerSelector:
     def current(self) -> AttachedConsumer:
         if self._skipped:
             return next(islice(self, self._skipped % len(self), None))
-        return next(iter(next(iter(self._ranks.values()))))
+        highest_rank = next(iter(self._ranks.values()))
+        return next(iter(highest_rank))
 
     @property
     def priority_min(self) -> int:
@@ -76,7 +82,8 @@ class ConsumerSelector:
         """Returns `min(records, credit)`, and visits only as many consumers as that takes."""
         credit = 0
         for consumer in self:
-            if (credit := credit + consumer.records_left) >= records:
+            credit += consumer.records_left
+            if credit >= records:
                 return records
         return min(records, credit)
 

@@ -2,7 +2,8 @@
 
 From machine version 5 on, neighbouring future records share one deferred row, whatever their due
 times, priorities, expiries and tenants. The row carries only their earliest due time. When that
-comes, the leader reads the individual times and promotes the due records to ordinary rows.
+comes, the row is *overdue*. The leader then reads the individual times into a *timetable*, and
+*promotes* the due records to ordinary rows. Bit n of a row stands for `base_offset + n`.
 
 Older machines cannot promote. There, records share a row only if they have the same attributes and
 similar due times, and they are leased directly from it.
@@ -28,14 +29,15 @@ from node.store.replica.fetching import until_miss
 TICK_MS = 250
 TIMETABLES_MAX = 1_024  # of up to 32 KiB each; further ones are read again when they are needed
 _PLACE_BITS = 17  # enough for the largest batch
-_STALE_MAX = 1_000
+_STALE_MAX = 1_000  # obsolete timers in the heap
 
 
 def wall_times_ms(
     appended_ms: int, at_ms: Sequence[int], after_ms: Sequence[int], places: Sequence[int]
 ) -> list[int]:
-    """Combines a column of absolute times and one of relative times; 0 means no time.
+    """Returns the time of the records at these places of a batch, or 0 for a record without one.
 
+    Each record has an absolute time in `at_ms`, or a time after the append in `after_ms`.
     Times are rounded up to a tick, so that neighbours can share a row and none is early.
     """
     zeros = [0] * len(places)
@@ -54,9 +56,11 @@ def shared_due_ms(due_ms: int, now_ms: int) -> int:
 
     It is early by up to an eighth of the delay. An early time is marked by not being on a tick.
     """
-    doublings = ((due_ms - now_ms) // 8 // TICK_MS).bit_length() - 1
-    shared_ms = TICK_MS << max(0, doublings)
-    return due_ms if shared_ms == TICK_MS else due_ms // shared_ms * shared_ms - 1
+    slack_ticks = (due_ms - now_ms) // 8 // TICK_MS
+    step_ms = TICK_MS << max(0, slack_ticks.bit_length() - 1)  # a power of two of ticks
+    if step_ms == TICK_MS:
+        return due_ms
+    return due_ms // step_ms * step_ms - 1
 
 
 @dataclass(slots=True)
@@ -65,7 +69,7 @@ class _Timetable:
 
     end: int = 0
     due_bits: int = 0
-    # The other records in ascending order, each as its tick followed by its place in the row.
+    # The records that are not due, sorted. Each is `(tick << _PLACE_BITS) | place in the row`.
     entries: array[int] = field(default_factory=lambda: array("Q"))
 
     @property
@@ -73,7 +77,8 @@ class _Timetable:
         return (self.entries[0] >> _PLACE_BITS) * TICK_MS if self.entries else 0
 
     def advance(self, now_ms: int) -> None:
-        if count := bisect_left(self.entries, (now_ms // TICK_MS + 1) << _PLACE_BITS):
+        first_future_entry = (now_ms // TICK_MS + 1) << _PLACE_BITS
+        if count := bisect_left(self.entries, first_future_entry):
             places = [entry % (1 << _PLACE_BITS) for entry in self.entries[:count]]
             self.due_bits |= bits_at(places, self.end)
             del self.entries[:count]
@@ -109,11 +114,14 @@ class DelayPolicy:
             self._timer_of.pop(row_id, None)
             self._timetables.pop(row_id, None)
             self.due_retries.pop(row_id, None)
-        elif row.due_at_ms > self._now_ms or (
+            return
+        needs_timer = row.due_at_ms > self._now_ms or (
             self._has_timetable(row) and (self._promotes or row_id not in self._timetables)
-        ):
+        )
+        is_retry = row.due_at_ms and row.history.delivery_count
+        if needs_timer:
             self._set_timer(row_id, row.due_at_ms)
-        elif row.due_at_ms and row.history.delivery_count and row_id not in self.due_retries:
+        elif is_retry and row_id not in self.due_retries:
             self.due_retries[row_id] = None
             self._newly_due += row.bits.bit_count()
 
@@ -152,7 +160,7 @@ class DelayPolicy:
         """
         while self._overdue and has_time():
             self._reader.budget.spend(ROW_US)
-            row_id = self._overdue[0][1]
+            _, row_id = self._overdue[0]
             if (row := self._queue.waiting.get(row_id)) is not None:
                 timetable = self._timetables.setdefault(row_id, _Timetable())
                 if not self._read(timetable, row, has_time):
@@ -176,7 +184,9 @@ class DelayPolicy:
         return self._promotes or row.due_at_ms % TICK_MS != 0
 
     def _set_timer(self, row_id: int, at_ms: int) -> None:
-        if at_ms < self._timer_of.get(row_id, at_ms + 1):
+        """Sets the row's timer, unless it has an earlier one."""
+        current_ms = self._timer_of.get(row_id)
+        if current_ms is None or at_ms < current_ms:
             # A row that expires or is cancelled before it is due leaves its timer in the heap.
             if len(self._timers) > 2 * len(self._timer_of) + _STALE_MAX:
                 self._timers = [(due_ms, row) for row, due_ms in self._timer_of.items() if due_ms]
@@ -188,7 +198,8 @@ class DelayPolicy:
         """Adds the records that the timetable lacks. Returns whether it is complete."""
         end = timetable.end
         entries = list[int]()
-        for stored, bits in until_miss(self._reader.split(row.base_offset, row.bits >> end << end)):
+        unread_bits = row.bits >> end << end
+        for stored, bits in until_miss(self._reader.split(row.base_offset, unread_bits)):
             shift = row.base_offset - stored.base_offset
             places = offsets_of(shift, bits)
             columns = self._reader.columns(stored)
@@ -196,7 +207,7 @@ class DelayPolicy:
                 stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, places
             )
             entries += [
-                due_ms // TICK_MS << _PLACE_BITS | place - shift
+                ((due_ms // TICK_MS) << _PLACE_BITS) | (place - shift)
                 for due_ms, place in zip(times, places, strict=True)
             ]
             end = bits.bit_length()

@@ -20,7 +20,7 @@ from node.partition.queues.rows import Waiting
 from node.v1.command_pb2 import Columns
 
 _RETRY_MS = 1_000
-_STALE_MAX = 1_000
+_STALE_MAX = 1_000  # obsolete timers in the heap
 _TICK_MS_MAX = 256
 _TICKS_PER_TTL = 32
 
@@ -35,29 +35,32 @@ def declared_expiries_ms(
     """
 
     def expiry_ms(at_ms: int, after_ms: int, due_ms: int) -> int:
-        own_ms = at_ms - appended_ms if at_ms else after_ms or None
+        own_ms = at_ms - appended_ms if at_ms else (after_ms or None)
         queue_ms = queue_ttl_ms
         if queue_ms is not None and due_ms > appended_ms:
             queue_ms = due_ms - appended_ms + max(queue_ms, DELAYED_TTL_MS_MIN)
         ttl_ms = min((ms for ms in (own_ms, queue_ms) if ms is not None), default=None)
         if ttl_ms is None:
             return 0
-        if ttl_ms < -_TICK_MS_MAX:  # `rows_to_drop` must see that the producer has set this time.
+        if ttl_ms < -_TICK_MS_MAX:
+            # It expired before the append. `rows_to_drop` must see that the producer set this time.
             return max(1, at_ms - at_ms % _TICK_MS_MAX)
-        if ttl_ms <= 1:  # A record cannot say 0.
+        if ttl_ms <= 1:  # A record's TTL of 0 means none, so 1 stands for "at once".
             return appended_ms
-        tick_ms = min(_TICK_MS_MAX, 1 << max(0, (ttl_ms // _TICKS_PER_TTL).bit_length() - 1))
-        return -(-(appended_ms + ttl_ms) // tick_ms) * tick_ms
+        exponent = max(0, (ttl_ms // _TICKS_PER_TTL).bit_length() - 1)
+        tick_ms = min(_TICK_MS_MAX, 1 << exponent)
+        return -(-(appended_ms + ttl_ms) // tick_ms) * tick_ms  # rounded up to a tick
 
-    at = columns.expires_at_ms
-    after = columns.ttl_ms
+    absolute = columns.expires_at_ms
+    relative = columns.ttl_ms
     due = wall_times_ms(appended_ms, columns.deliver_at_ms, columns.delay_ms, places)
-    own = [
-        (at[place] if at else 0, after[place] if after else 0, due_ms)
+    record_times = [
+        (absolute[place] if absolute else 0, relative[place] if relative else 0, due_ms)
         for place, due_ms in zip(places, due, strict=True)
     ]
-    expiries = {times: expiry_ms(*times) for times in dict.fromkeys(own)}
-    return [expiries[times] for times in own]
+    # Records usually share their times, so each combination is computed once.
+    expiries = {times: expiry_ms(*times) for times in dict.fromkeys(record_times)}
+    return [expiries[times] for times in record_times]
 
 
 class ExpiryPolicy:
@@ -69,7 +72,7 @@ class ExpiryPolicy:
         self._invalidate = invalidate
         self._now_ms = 0
         self._timers: list[tuple[int, int]] = []  # heap of wall time and row
-        self._timer_of: dict[int, int] = {}
+        self._timer_of: dict[int, int] = {}  # the expiry of each row that still exists
         self.expired_rows: OrderedDict[int, None] = OrderedDict()  # until they have been dropped
         # Each expired row is either due to be dropped, or spared in a heap of wall time and row.
         self._to_drop: OrderedDict[int, None] = OrderedDict()
@@ -91,7 +94,9 @@ class ExpiryPolicy:
             self._to_drop.pop(row_id, None)
         elif row.history.expires_at_ms and row_id not in self._timer_of:
             if len(self._timers) > 2 * len(self._timer_of) + _STALE_MAX:
-                self._timers = [timer for timer in self._timers if timer[1] in self._timer_of]
+                self._timers = [
+                    (ms, other) for ms, other in self._timers if other in self._timer_of
+                ]
                 heapify(self._timers)
             at_ms = self._timer_of[row_id] = row.history.expires_at_ms
             heappush(self._timers, (at_ms, row_id))
@@ -112,18 +117,20 @@ class ExpiryPolicy:
                 self._invalidate(row_id)
 
     def rows_to_drop(self, records_max: int, *, confirmed_ms: int, newer_from: int) -> list[int]:
-        """Returns expired rows. Only the last one may exceed `records_max`.
+        """Returns the ids of expired rows, until they have `records_max` records or more.
 
-        A row that has not expired by `confirmed_ms` is spared, because the clocks may be ahead.
-        That does not apply from the offset `newer_from` on, which was appended after their jump,
-        unless the expiry is closer to the time before the jump and thus comes from the producer.
+        The clocks may have jumped ahead, so a row that has not expired by `confirmed_ms`, the
+        latest trusted time, is spared. Records from the offset `newer_from` on were appended after
+        the jump, and expire by the new time. If such an expiry is closer to `confirmed_ms` than to
+        now, it comes from the producer's clock, and the row is spared too.
         """
         rows = []
         spared = []
         has_time = self._budget.time_slice()
         while self._spared and self._spared[0][0] <= confirmed_ms and has_time():
             self._budget.spend(ROW_US)
-            if (row_id := heappop(self._spared)[1]) in self.expired_rows:
+            _, row_id = heappop(self._spared)
+            if row_id in self.expired_rows:
                 self._to_drop[row_id] = None
         has_time = self._budget.time_slice()
         for row_id in self._to_drop:
@@ -133,7 +140,8 @@ class ExpiryPolicy:
             if (row := self._queue.waiting.get(row_id)) is None:
                 continue
             at_ms = row.history.expires_at_ms
-            is_newer = row.base_offset >= newer_from and 2 * at_ms > confirmed_ms + self._now_ms
+            is_closer_to_now = at_ms - confirmed_ms > self._now_ms - at_ms
+            is_newer = row.base_offset >= newer_from and is_closer_to_now
             if at_ms > confirmed_ms and not is_newer:
                 heappush(self._spared, (at_ms, row_id))
                 spared.append(row_id)

@@ -19,7 +19,7 @@ from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.partition.offset_bits import first_bit
 from node.partition.queues.queue import Queue
 
-PATIENCE_MS = 2_000
+PATIENCE_MS = 2_000  # the time that an isolated consumer first gets to take a suspect
 STALL_MS_MAX = 300_000
 _SEARCH_INTERVAL_MS = 250
 # Other records go first in one turn of this many, in case the queue has no other consumer.
@@ -41,13 +41,13 @@ class SuspectIsolation:
         self._queue = queue
         self._consumers = consumers
         self._since_ms: dict[AttachedConsumer, int] = {}  # when each isolated one last progressed
-        self._exempt_until_ms: dict[AttachedConsumer, int] = {}
+        self._exempt_until_ms: dict[AttachedConsumer, int] = {}  # those that ran out of time
         self._patience_ms = PATIENCE_MS
-        self._search_at_ms = 0
+        self._search_at_ms = 0  # the earliest time to choose further consumers
         self._has_suspects = False
-        self._stalled_since_ms = 0
+        self._stalled_since_ms = 0  # No suspect has been leased since.
         self._free: list[AttachedConsumer] = []  # These can take a suspect in this turn.
-        self._turns = 0  # in which suspects have found such consumers
+        self._turns = 0  # the turns that had both suspects and free consumers
         self.waived_below = 0  # Rows with lower ids are leased without isolation.
 
     @property
@@ -68,7 +68,10 @@ class SuspectIsolation:
     def begin_turn(self, backlog: BacklogIndex, now_ms: int) -> bool:
         """Finds the isolated consumers. Returns whether suspects go before other records."""
         self._free = self._update(now_ms, backlog.suspects.records)
-        self._turns = self._turns + bool(self._free) if backlog.suspects else 0
+        if not backlog.suspects:
+            self._turns = 0
+        elif self._free:
+            self._turns += 1
         return self._turns % _ORDINARY_EVERY != 0
 
     def lease(
@@ -98,7 +101,7 @@ class SuspectIsolation:
                         break
                     consumer.skip(row.base_offset + place)
                 backlog.oversized.add(row_id, place, [consumer])
-                suspects.put(row_id, row, bits ^ 1 << place)
+                suspects.put(row_id, row, bits ^ (1 << place))
 
     def _update(self, now_ms: int, suspects: int) -> list[AttachedConsumer]:
         """Adapts to the number of ready suspects. Returns the consumers that can take one now."""
@@ -124,18 +127,23 @@ class SuspectIsolation:
                 self._since_ms[consumer] = now_ms
                 consumer.begin_isolation()
                 working += 1
-        missing = min(suspects, max(1, len(self._consumers) // 2)) - working
+        wanted = min(suspects, max(1, len(self._consumers) // 2))
+        missing = wanted - working
         if missing > 0 and now_ms >= self._search_at_ms:
             self._isolate(now_ms, missing)
-        # A pull has a session of its own, and a node of an earlier release cannot confirm.
+        return self._free_consumers()
+
+    def _free_consumers(self) -> list[AttachedConsumer]:
+        # Unpooled consumers qualify whenever they hold nothing. A pull has a session of its own,
+        # and a node of an earlier release cannot confirm an isolation.
         held_by = self._queue.held_by
         ready = [
-            one
-            for one in self._consumers.unpooled()
-            if not (held_by.get(one.number) or one.proposed_records)
+            consumer
+            for consumer in self._consumers.unpooled()
+            if not (held_by.get(consumer.number) or consumer.proposed_records)
         ]
-        ready += [one for one in self._since_ms if one.is_pooled]
-        return [one for one in ready if one.is_active and one.records_left > 0]
+        ready += [consumer for consumer in self._since_ms if consumer.is_pooled]
+        return [consumer for consumer in ready if consumer.is_active and consumer.records_left > 0]
 
     def _note_lease(self, consumer: AttachedConsumer, now_ms: int) -> None:
         """Records that the consumer is being leased a suspect."""
@@ -154,7 +162,8 @@ class SuspectIsolation:
                 del self._since_ms[consumer]
                 self._search_at_ms = 0
             elif self._holds_suspect(consumer) or (is_needed and not is_overdue):
-                working += not is_overdue
+                if not is_overdue:
+                    working += 1
                 consumer.await_suspect(is_needed)
             else:
                 del self._since_ms[consumer]
@@ -169,16 +178,16 @@ class SuspectIsolation:
         exempt = self._exempt_until_ms
         held_by = self._queue.held_by
 
-        def preference(one: AttachedConsumer) -> tuple[int, int, bool, str]:
+        def preference(consumer: AttachedConsumer) -> tuple[int, int, bool, str]:
             # The session id makes the leaders of all partitions prefer the same consumers.
-            is_busy = bool(held_by.get(one.number))
-            return exempt.get(one, 0), -one.priority, is_busy, one.session.session_id
+            is_busy = bool(held_by.get(consumer.number))
+            return exempt.get(consumer, 0), -consumer.priority, is_busy, consumer.session.session_id
 
         candidates = (
-            one
-            for one in self._consumers
-            if one.is_pooled and one.is_active and one not in self._since_ms
-            if exempt.get(one, 0) <= now_ms
+            consumer
+            for consumer in self._consumers
+            if consumer.is_pooled and consumer.is_active and consumer not in self._since_ms
+            if exempt.get(consumer, 0) <= now_ms
         )
         for consumer in nsmallest(count, candidates, key=preference):
             self._since_ms[consumer] = now_ms

@@ -83,7 +83,8 @@ class KeyOrderPolicy:
         self._groups: dict[int, list[_Group]] = {}
         self._rows: dict[int, _IndexedRow] = {}
         self._leases: dict[int, _IndexedLease] = {}
-        self._held: dict[int, dict[int, int]] = {}  # by key: lease ids by offset, never empty
+        # By key: the leased offsets, each with its lease id. No inner dict is empty.
+        self._held: dict[int, dict[int, int]] = {}
         self._horizon = 0  # the index is complete below this offset
         self.new_leases = deque((*queue.leases, *queue.prepared))  # The owner adds later ones.
         self._new_rows: list[tuple[int, int]] = []  # heap of first unindexed offset and row
@@ -110,12 +111,13 @@ class KeyOrderPolicy:
 
     def track(self, row_id: int, row: Waiting | None) -> None:
         indexed = self._rows.get(row_id)
-        if indexed is not None and (gone := indexed.head_bits & ~(row.bits if row else 0)):
-            indexed.head_bits ^= gone
-            offsets = offsets_of(indexed.base_offset, gone)
-            self._former_heads.update(
-                zip(offsets, map(indexed.head_keys.pop, offsets), strict=True)
-            )
+        if indexed is not None:
+            remaining = row.bits if row else 0
+            if gone := indexed.head_bits & ~remaining:
+                indexed.head_bits ^= gone
+                offsets = offsets_of(indexed.base_offset, gone)
+                keys = map(indexed.head_keys.pop, offsets)
+                self._former_heads.update(zip(offsets, keys, strict=True))
         if row is None:
             if indexed is not None:
                 del self._rows[row_id]
@@ -136,8 +138,9 @@ class KeyOrderPolicy:
                 return held
         first = offset
         for start, row_id, bits in self._groups.get(key, ()):
-            row = self._queue.waiting.get(row_id)
-            if row is not None and (live := bits & row.bits >> start - row.base_offset):
+            if (row := self._queue.waiting.get(row_id)) is None:
+                continue
+            if live := bits & (row.bits >> (start - row.base_offset)):
                 first = min(first, start + first_bit(live))
         return first if first < offset else None
 
@@ -145,7 +148,11 @@ class KeyOrderPolicy:
         """Returns the leases that hold records of the key, or None if some are not indexed."""
         if self.new_leases:
             return None
-        return {one for one in self._held.get(key, {}).values() if self._queue.held_row(one)}
+        return {
+            lease_id
+            for lease_id in self._held.get(key, {}).values()
+            if self._queue.held_row(lease_id)
+        }
 
     def followers(self, head_row_id: int, head: int) -> Iterator[tuple[int, int]]:
         """Yields the row and offset of the records that may join the head of a key, in order."""
@@ -159,11 +166,13 @@ class KeyOrderPolicy:
         frontier = [(*heap[0], 1)]
         while frontier and frontier[0][0] < self._horizon:
             offset, row_id, bits, child = heappop(frontier)
-            for at in range(child, min(child + 2, len(heap))) if child else ():
-                heappush(frontier, (*heap[at], 2 * at + 1))
-            row = self._queue.waiting.get(row_id)
-            bits &= 0 if row is None else row.bits >> offset - row.base_offset
-            if row is not None and bits & 1 and offset > head:
+            if child:
+                for at in range(child, min(child + 2, len(heap))):
+                    heappush(frontier, (*heap[at], 2 * at + 1))
+            if (row := self._queue.waiting.get(row_id)) is None:
+                continue
+            bits &= row.bits >> (offset - row.base_offset)
+            if bits & 1 and offset > head:
                 if held_from is not None and not _may_return(row, offset, held_from):
                     return
                 yield row_id, offset
@@ -196,24 +205,33 @@ class KeyOrderPolicy:
             self._index_next_row(has_time)
         horizon = sys.maxsize if overdue_from is None else overdue_from
         if self._new_rows:
-            horizon = min(horizon, self._new_rows[0][0])
+            first_unindexed, _ = self._new_rows[0]
+            horizon = min(horizon, first_unindexed)
         self._horizon = horizon
+        self._update_heads(horizon)
+        if self._unswept_keys or self._stale_groups > KEY_GROUPS_MAX // 5:
+            self._sweep()
+
+    def _update_heads(self, horizon: int) -> None:
+        """Finds the heads of changed keys, and of those that the horizon has passed, for one time
+        slice."""
+        budget = self._reader.budget
         changed = self._changed_keys
         has_time = budget.time_slice()
         while self._postponed and self._postponed[0][0] < horizon:
-            changed.append(heappop(self._postponed)[1])
+            _, key = heappop(self._postponed)
+            changed.append(key)
         while changed and has_time():
             count = min(len(changed), _KEYS_PER_STEP)
             budget.spend(RECORD_US * count)
             self._find_heads([changed.popleft() for _ in range(count)], horizon)
-        if self._unswept_keys or self._stale_groups > KEY_GROUPS_MAX // 5:
-            self._sweep()
 
     def _sweep(self) -> None:
         """Frees stale groups for one time slice. Those of a blocked key never reach the top."""
         budget = self._reader.budget
         rows = self._rows
-        self._unswept_keys, has_time = self._unswept_keys or list(self._groups), budget.time_slice()
+        self._unswept_keys = self._unswept_keys or list(self._groups)
+        has_time = budget.time_slice()
         while self._unswept_keys and has_time():
             key = self._unswept_keys.pop()
             heap = self._groups.pop(key, [])
@@ -265,7 +283,8 @@ class KeyOrderPolicy:
     def _index_lease(self, lease_id: int) -> None:
         """Blocks the keys of a new lease."""
         queue = self._queue
-        if (lease := queue.leases.get(lease_id) or queue.prepared.get(lease_id)) is None:
+        lease = queue.leases.get(lease_id) or queue.prepared.get(lease_id)
+        if lease is None:
             return
         offsets = offsets_of(lease.base_offset, lease.bits)
         keys: Sequence[int | None] = list(map(self._former_heads.get, offsets))
@@ -291,7 +310,7 @@ class KeyOrderPolicy:
         return bits if indexed is None else bits & ~indexed.indexed_bits
 
     def _index_next_row(self, has_time: Callable[[], bool]) -> None:
-        row_id = self._new_rows[0][1]
+        _, row_id = self._new_rows[0]
         if (row := self._queue.waiting.get(row_id)) is not None:
             indexed = self._rows.setdefault(row_id, _IndexedRow(row.base_offset))
             self._invalidate(row_id)
@@ -312,7 +331,7 @@ class KeyOrderPolicy:
         groups = self._groups
         for offset, key in records:
             if key is None:
-                indexed.keyless_bits |= 1 << offset - indexed.base_offset
+                indexed.keyless_bits |= 1 << (offset - indexed.base_offset)
                 continue
             if (heap := groups.get(key)) is None:
                 groups[key] = [(offset, row_id, 1)]
@@ -320,7 +339,7 @@ class KeyOrderPolicy:
             else:
                 first, last_row_id, bits = heap[-1]
                 if last_row_id == row_id and first < offset:
-                    heap[-1] = first, row_id, bits | 1 << offset - first
+                    heap[-1] = first, row_id, bits | (1 << (offset - first))
                     continue
                 if offset <= heap[0][0]:
                     self._revoke_head(key)
@@ -335,7 +354,7 @@ class KeyOrderPolicy:
             offset, row_id, _ = heap[0]
             indexed = self._rows.get(row_id)
             if indexed is not None and indexed.head_keys.pop(offset, None) is not None:
-                indexed.head_bits ^= 1 << offset - indexed.base_offset
+                indexed.head_bits ^= 1 << (offset - indexed.base_offset)
                 self._invalidate(row_id)
 
     def _find_heads(self, keys: Iterable[int], horizon: int) -> None:
@@ -350,14 +369,16 @@ class KeyOrderPolicy:
             while heap:
                 offset, row_id, bits = heap[0]
                 row = waiting.get(row_id)
-                if row is None or not (bits := bits & row.bits >> offset - row.base_offset):
+                if row is not None:
+                    bits &= row.bits >> (offset - row.base_offset)
+                if row is None or not bits:  # All records of the group have left.
                     heappop(heap)
                     if row_id in self._rows:
                         self._rows[row_id].group_count -= 1
                         self.group_count -= 1
                     else:
                         self._stale_groups -= 1
-                elif not bits & 1:
+                elif not bits & 1:  # Its first record has left.
                     gap = first_bit(bits)
                     heapreplace(heap, (offset + gap, row_id, bits >> gap))
                 elif key in held and not _may_return(row, offset, min(held[key])):
@@ -367,7 +388,7 @@ class KeyOrderPolicy:
                     break
                 else:
                     indexed = self._rows[row_id]
-                    indexed.head_bits |= 1 << offset - row.base_offset
+                    indexed.head_bits |= 1 << (offset - row.base_offset)
                     indexed.head_keys[offset] = key
                     changed_rows[row_id] = None
                     break

@@ -24,7 +24,7 @@ _ACKS_PER_TICK_MIN = 4
 # Slow Raft rounds keep the rate low, so this many prompt reactions in a row also show speed.
 PROMPT_STREAK = 8
 PROMPT_S = 0.02
-# With a shorter one, records would often expire while they are leased ahead.
+# With a shorter TTL, records would often expire while they are leased ahead.
 _TTL_MS_MIN = 1_000
 # Leased records do not count toward a length limit, so it must be far above what is leased ahead.
 _LENGTH_MIN = 4 * AHEAD_RECORDS_MAX
@@ -41,12 +41,13 @@ class LeaseAhead:
     def __init__(self, acks_per_tick_min: int = _ACKS_PER_TICK_MIN) -> None:
         self.records = 0
         self.acks = 0  # in this tick
-        self._acks_before = 0
+        self._acks_before = 0  # in the previous tick
         self._acks_min = acks_per_tick_min
         self._acked_at = -math.inf
 
     def forget_lone_ack(self, now: float) -> None:
-        """Forgets an acknowledgement that follows a pause, whose rate is not worth a tick."""
+        """Discards a single acknowledgement after a pause, so that a slow consumer needs no
+        timer."""
         is_slow = self.acks == 1 and self._acks_before <= 1 and not self.records
         if is_slow and now > self._acked_at + TICK_S / 2:
             self.stop()
@@ -55,8 +56,9 @@ class LeaseAhead:
     def tick(self, records_max: int) -> None:
         # A single burst, such as the acknowledgement of a batch, does not count as a rate.
         rate = min(self.acks, 2 * self._acks_before, records_max, AHEAD_RECORDS_MAX)
-        self.records = 1 << rate.bit_length() - 1 if rate >= self._acks_min else 0
-        self._acks_before, self.acks = self.acks, 0
+        self.records = 1 << (rate.bit_length() - 1) if rate >= self._acks_min else 0
+        self._acks_before = self.acks
+        self.acks = 0
 
     def start(self) -> None:
         """Assumes the lowest rate that leases ahead, until the next tick has measured it."""
@@ -79,11 +81,12 @@ class WaitingTime:
 
     def tick(self, waiting: int) -> bool:
         """Returns whether records have waited for two ticks, or for one in which none was taken."""
-        earlier, last = self._arrived_at_ticks
-        is_stale = self.taken < earlier or self._taken_at_tick == self.taken < last
-        self._arrived_at_ticks = last, self.taken + waiting
+        arrived_two_ticks_ago, arrived_last_tick = self._arrived_at_ticks
+        is_overdue = self.taken < arrived_two_ticks_ago
+        is_stuck = self.taken == self._taken_at_tick and self.taken < arrived_last_tick
+        self._arrived_at_ticks = arrived_last_tick, self.taken + waiting
         self._taken_at_tick = self.taken
-        return is_stale
+        return is_overdue or is_stuck
 
 
 def schedule_tick(timer: Timer, tick: Callable[[], None]) -> None:
@@ -122,20 +125,22 @@ def may_lease_ahead(settings: QueueSettings) -> bool:
 def waits_until_ms(
     delivery: wire.Delivery, records: Sequence[Record], settings: QueueSettings
 ) -> float:
-    """Returns the wall time until which leased records may wait on a node. It is never too late.
+    """Returns the wall time until which leased records may wait on a node, which is no later than
+    their first expiry.
 
     With an attempt limit, only a first delivery may wait, so a record loses at most one attempt.
     """
-    if settings.failed_attempts_max and any(one.delivery_count > 1 for one in delivery.ranges):
+    if settings.failed_attempts_max and any(run.delivery_count > 1 for run in delivery.ranges):
         return 0
     appended_ms = delivery.append_time_ms
     rules = settings.rules
     times = [
-        appended_ms + one.ttl_ms if one.ttl_ms else one.expires_at_ms
-        for one in records
-        if one.ttl_ms or one.expires_at_ms
+        appended_ms + record.ttl_ms if record.ttl_ms else record.expires_at_ms
+        for record in records
+        if record.ttl_ms or record.expires_at_ms
     ]
-    if rules is not None and (ttl_ms := rules.ttl_ms_of(appended_ms)) is not None:
+    ttl_ms = None if rules is None else rules.ttl_ms_of(appended_ms)
+    if ttl_ms is not None:
         times.append(appended_ms + ttl_ms)
     return min(times, default=math.inf)
 

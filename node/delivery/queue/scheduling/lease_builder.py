@@ -26,6 +26,7 @@ from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.storage.record_index import RecordRow
 
 LEASES_MAX = 256  # for one queue in one entry
+_CURSOR = 0  # stands in `granted` in place of a waiting row
 
 
 @dataclass(eq=False)
@@ -47,11 +48,13 @@ class LeaseBuilder:
     def __post_init__(self) -> None:
         self.count = 0
         self.granted: list[int] = []
+        # First offset, priority and expiry of leases at the cursor.
         self.grant_terms: list[int] = []
         self.selected: list[Selection] = []
         self.priority_min = sys.maxsize  # of the leased records
         self.taken: list[Eviction] = []  # all that was leased from waiting rows
         self.leased_rows: dict[int, None] = {}  # the ids of those rows, and of reserved ones
+        # The available records per unit of weight, rounded up.
         self._share = max(1, -(-self.available // max(1, self.consumers.weight)))
 
     @property
@@ -74,7 +77,8 @@ class LeaseBuilder:
     def lease_range(self, first: int, count: int, size_bytes: int, terms: LeaseTerms) -> None:
         """Leases records at the cursor that are known to fit."""
         self._add_terms(first, terms)
-        self.granted += (*self._charge(self.consumers.current, count, size_bytes), 0, first, count)
+        session, lease_ms = self._charge(self.consumers.current, count, size_bytes)
+        self.granted += (session, lease_ms, _CURSOR, first, count)
 
     def lease_new(self, stored: RecordRow, first: int, removed: int, terms: LeaseTerms) -> int:
         """Leases records at the cursor, around the `removed` ones. Returns how many offsets that
@@ -82,8 +86,8 @@ class LeaseBuilder:
         offered = run_bits(0, stored.next_offset - first) ^ removed
         bits, size_bytes = self._fit(self.consumers.current, stored, first, offered)
         if bits:
-            charged = self._charge(self.consumers.current, bits.bit_count(), size_bytes)
-            self.granted += (*charged, 0, first, bits.bit_length())
+            session, lease_ms = self._charge(self.consumers.current, bits.bit_count(), size_bytes)
+            self.granted += (session, lease_ms, _CURSOR, first, bits.bit_length())
             self._add_terms(first, terms)
         return bits.bit_length()
 
@@ -97,7 +101,7 @@ class LeaseBuilder:
                 return bits
             self.consumers.current.skip(row.base_offset + first_bit(offered))
             self.consumers.skip()
-        self.count += 1
+        self.count += 1  # A failed attempt counts too, which bounds the work for one entry.
         return 0
 
     def lease_to(
@@ -132,21 +136,21 @@ class LeaseBuilder:
     ) -> int:
         """Leases the lowest offered bits to the reserves in turn, one record each, and returns
         them. `source` is their waiting row, or 0. Reserves that can take no more are removed."""
-        sizes: dict[Reserve, int] = {}
+        record_bytes: dict[Reserve, int] = {}
         rest = offered
         # The last of the queue's capacity is left to consumers that have credit.
         while rest and reserves and self.capacity > AHEAD_RECORDS_MAX and self.count < LEASES_MAX:
             reserve, consumer = reserves[0]
-            if reserve not in sizes:
+            if reserve not in record_bytes:
                 self.sizes.load(stored)
                 batch_bytes = self.sizes.whole(stored, consumer.limits)
                 if not fits_whole(batch_bytes, stored.record_count, consumer.limits):
                     reserves.popleft()
                     continue
-                sizes[reserve] = batch_bytes // stored.record_count
+                record_bytes[reserve] = batch_bytes // stored.record_count
             offset = base_offset + first_bit(rest)
-            rest &= rest - 1
-            reserve.proposed[offset] = sizes[reserve]
+            rest &= rest - 1  # clears the lowest bit
+            reserve.proposed[offset] = record_bytes[reserve]
             self.granted += (reserve.session, 0, source, offset, 1)
             if source:
                 self.leased_rows[source] = None
@@ -183,7 +187,7 @@ class LeaseBuilder:
         return bits, bits.bit_count() * batch_bytes // stored.record_count
 
     def _charge(self, consumer: AttachedConsumer, records: int, size_bytes: int) -> tuple[int, int]:
-        """Returns the session number and the lease time of the consumer that was charged."""
+        """Spends the consumer's credit. Returns its session number and the lease's duration."""
         shares = -(-records // self._share)
         self.consumers.charge(consumer, self.index, records, size_bytes, shares)
         self.capacity -= records
@@ -191,7 +195,8 @@ class LeaseBuilder:
         session = consumer.session
         lease_ms = session.lease_ms if session.HasField("lease_ms") else self.settings.lease_ms
         # The node of a pushed consumer applies the timeout, because it must tell the client.
-        if (timeout_ms := self.settings.ack_timeout_ms) and not consumer.is_shared:
+        timeout_ms = self.settings.ack_timeout_ms
+        if timeout_ms and not consumer.is_shared:
             lease_ms = min(lease_ms or timeout_ms, timeout_ms)
         return consumer.number, lease_ms
 

@@ -32,7 +32,7 @@ from node.store.replica.store import PartitionStore
 
 _SEARCHES_MAX = 4  # Producers, transactions and dead letters offer their appends separately.
 _REQUEUE_GRACE_MS = 1_000
-_CONDITIONAL = FEATURES["delay"] | FEATURES["ttl"]
+_CONDITIONAL = FEATURES["delay"] | FEATURES["ttl"]  # Such records may not be ready when stored.
 
 
 class _Admitted(NamedTuple):
@@ -127,17 +127,17 @@ class LengthLimit:
         can_classify: bool,
     ) -> list[Eviction]:
         """Takes the excess from the head of the queue. The turn already removes `leaving`."""
-        records = 0
-        size = 0
+        excess_records = 0
+        excess_bytes = 0
         leaving = [gone for gone in leaving if backlog.is_due(self._queue.waiting[gone.source])]
         if rules.length_max is not None:
-            records = backlog.due_records if can_classify else self.ready_records(backlog)
-            records -= rules.length_max + sum(gone.bits.bit_count() for gone in leaving)
+            excess_records = backlog.due_records if can_classify else self.ready_records(backlog)
+            excess_records -= rules.length_max + sum(gone.bits.bit_count() for gone in leaving)
         if rules.length_bytes_max is not None:
-            size = self._bytes.in_rows if can_classify else self._bytes.total
-            size -= rules.length_bytes_max
-            size -= sum(sum(self._bytes.sizes(gone.source, gone.bits)) for gone in leaving)
-        if records <= 0 and size <= 0:
+            excess_bytes = self._bytes.in_rows if can_classify else self._bytes.total
+            excess_bytes -= rules.length_bytes_max
+            excess_bytes -= sum(sum(self._bytes.sizes(gone.source, gone.bits)) for gone in leaving)
+        if excess_records <= 0 and excess_bytes <= 0:
             return []
         evictions: list[Eviction] = []
         ready = backlog.evictable
@@ -145,21 +145,21 @@ class LengthLimit:
         assert ready is not None
         for gone in leaving:
             ready.withhold(gone.source, gone.bits)
-        while ready and (records > 0 or size > 0) and records_max > 0 and has_time():
+        while ready and (excess_records > 0 or excess_bytes > 0) and records_max > 0 and has_time():
             self._reader.budget.spend(ROW_US)
             row_id, bits, _ = ready.next()
-            count = min(records, bits.bit_count())
-            if size > 0:
+            count = min(excess_records, bits.bit_count())
+            if excess_bytes > 0:
                 for count, body_bytes in enumerate(self._bytes.sizes(row_id, bits), start=1):
-                    size -= body_bytes
-                    if size <= 0 and count >= records:
+                    excess_bytes -= body_bytes
+                    if excess_bytes <= 0 and count >= excess_records:
                         break
             bits = lowest(bits, count)
             ready.take(row_id, bits)
             backlog.withhold(row_id, bits)
             evictions.append(Eviction(row_id, bits))
-            records = records - count
-            records_max = records_max - count
+            excess_records -= count
+            records_max -= count
         return evictions
 
     def admit(
@@ -172,7 +172,10 @@ class LengthLimit:
         index: int,
         can_classify: bool,
     ) -> Overflow | bool:
-        """Decides on an Append to be proposed at `index`. False means that it must wait."""
+        """Decides on an Append to be proposed at `index`.
+
+        Returns True to admit it, False if it must wait, or an Overflow if not all of it fits.
+        """
         admitted = self._admitted
         store = self._reader.store
         rules = settings.rules
@@ -182,10 +185,7 @@ class LengthLimit:
         while admitted and admitted[-1].entry >= index:
             admitted.pop()
         identity = append.dedup_id or append.producer
-        if identity and (
-            _is_stored(store, append)
-            or any(identity == a.identity or append.dedup_id in a.dedup_ids for a in admitted)
-        ):
+        if identity and self._is_repeat(append, identity):
             return True
         sizes = [0] * append.record_count
         if rules.length_bytes_max is not None:
@@ -194,13 +194,7 @@ class LengthLimit:
             sizes = [len(record.value) for record in records_in(append)]
         if append.dedup_ids:
             sizes = [sizes[place] for place in self._new_places(append)]
-        waiting = self.ready_records(backlog) + sum(one.records for one in admitted)
-        if (machine := store.machine).stable_offset < machine.next_offset:
-            waiting += machine.count_records(machine.stable_offset, machine.next_offset)
-        # Records for which a consumer has credit never become ready.
-        waiting -= consumers.proposed_records + consumers.credit
-        if self._queue.dead_letters and rules.is_at_least_once:
-            waiting = max(0, waiting) + self._queue.dead_letter_records
+        waiting = self._records_before_append(backlog, rules, consumers)
         is_filtered = settings.subject_filter or settings.filter or settings.selector
         is_plain = not (append.features & _CONDITIONAL or is_filtered)
         if append.origin and settings.admits_excess_letters:
@@ -222,6 +216,27 @@ class LengthLimit:
         ids = frozenset(filter(None, append.dedup_ids))
         admitted.append(_Admitted(index, identity, len(sizes), sum(sizes), is_exact, ids))
         return True
+
+    def _is_repeat(self, append: Append, identity: object) -> bool:
+        """Returns whether the append is stored or admitted already, and so takes no room."""
+        return _is_stored(self._reader.store, append) or any(
+            identity == other.identity or append.dedup_id in other.dedup_ids
+            for other in self._admitted
+        )
+
+    def _records_before_append(
+        self, backlog: BacklogIndex, rules: QueueRules, consumers: ConsumerSelector
+    ) -> int:
+        """Returns the length that the next Append meets. Spare credit can make it negative."""
+        waiting = self.ready_records(backlog) + sum(other.records for other in self._admitted)
+        machine = self._reader.store.machine
+        if machine.stable_offset < machine.next_offset:
+            waiting += machine.count_records(machine.stable_offset, machine.next_offset)
+        # Records for which a consumer has credit never become ready.
+        waiting -= consumers.proposed_records + consumers.credit
+        if self._queue.dead_letters and rules.is_at_least_once:
+            waiting = max(0, waiting) + self._queue.dead_letter_records
+        return waiting
 
     def _new_places(self, append: Append) -> Iterator[int]:
         """Yields the records of an append with `dedup_ids` that are not repeats."""
@@ -247,12 +262,14 @@ class LengthLimit:
         the time slice has ended first. The next call for the same batch continues."""
         key = (len(append.batch), crc32(append.batch))
         budget = self._reader.budget
-        if (search := self._searches.pop(key, None)) is None or search.settings != settings:
+        search = self._searches.pop(key, None)
+        if search is None or search.settings != settings:
             places = list[int]()
             search = _Search(settings, _find_ready(append, settings, places), places)
         if len(self._searches) >= _SEARCHES_MAX:
             del self._searches[next(iter(self._searches))]
-        self._searches[key], has_time = search, budget.time_slice()
+        self._searches[key] = search
+        has_time = budget.time_slice()
         for cost_us in search.steps:
             budget.spend(cost_us)
             if not has_time():
@@ -294,12 +311,16 @@ def _with_room_for_one(rules: QueueRules, body_bytes: int) -> QueueRules:
 
 
 def _find_ready(append: Append, settings: QueueSettings, places: list[int]) -> Iterator[int]:
+    """Adds to `places` the records that are due, unexpired and pass the queue's filters. Yields
+    estimated microseconds."""
     now_ms = append.stamp.wall_time_ms
     pattern = settings.subject_filter
     for place, record in enumerate(records_in(append)):
+        is_due = (record.deliver_at_ms or now_ms + record.delay_ms) <= now_ms
+        is_expired = 0 < record.expires_at_ms <= now_ms
         if (
-            (record.deliver_at_ms or now_ms + record.delay_ms) <= now_ms
-            and not 0 < record.expires_at_ms <= now_ms
+            is_due
+            and not is_expired
             and (not pattern or matches_subject(pattern, record.subject))
             and (yield from predicate_steps(settings.filter, settings.selector, record))
         ):
@@ -313,7 +334,9 @@ def _among(overflow: Overflow | None, places: Sequence[int]) -> Overflow | None:
         return None
     if fitting := places[overflow.fitting]:
         return Overflow(fitting, 0)
-    return Overflow(0, sum(place == n for n, place in enumerate(places[: overflow.refused])))
+    # Only the unbroken run of ready records at the start of the batch is refused.
+    refused = sum(place == n for n, place in enumerate(places[: overflow.refused]))
+    return Overflow(0, refused)
 
 
 def _is_stored(store: PartitionStore, append: Append) -> bool:

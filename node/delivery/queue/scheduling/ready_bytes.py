@@ -22,7 +22,8 @@ from node.partition.queues.rows import Row
 
 
 class ReadyBytes:
-    """Derives `total` from the queue's rows and cursor, with up to 8 bytes for each record.
+    """The size of a queue's ready bodies, for its limit in bytes. It keeps up to 8 bytes per
+    record.
 
     `in_rows` covers the rows that are due, and `total` adds all records from the cursor on.
     A new leader has to read both, which the queue's limit bounds. With `is_local`, offloaded
@@ -44,7 +45,7 @@ class ReadyBytes:
 
     @property
     def total(self) -> int:
-        """Is exact after `sync_from_state` has returned True."""
+        """The size in bytes, which is exact after `sync_from_state` has returned True."""
         if not self._ahead:
             return self.in_rows
         base, sums = self._ahead[0]
@@ -63,15 +64,15 @@ class ReadyBytes:
             yield from sizes[at : at + last - first + 1]
 
     def sync_from_state(self, backlog: BacklogIndex, *, with_letters: bool) -> bool:
-        """Works for a time slice, and returns whether it is done. Raises as BatchReader does."""
+        """Measures for one time slice, and returns whether it is done. `with_letters` includes the
+        queue's dead letters. Raises as BatchReader does."""
         moment = self._reader.store.machine.applied_index, backlog.now_ms
-        if (
-            self._synced_at != moment
-            and self._sync_ahead()
-            and self._sync_rows(backlog, with_letters)
-        ):
+        if self._synced_at == moment:
+            return True
+        is_done = self._sync_ahead() and self._sync_rows(backlog, with_letters)
+        if is_done:
             self._synced_at = moment
-        return self._synced_at == moment
+        return is_done
 
     def _sync_ahead(self) -> bool:
         """Measures the batches from the cursor on. Returns False if the time slice ends first."""
@@ -83,8 +84,13 @@ class ReadyBytes:
             self._ahead_bytes = 0
             self._scanned_to = 0
             ahead.clear()
-        while ahead and ahead[0][0] + len(ahead[0][1]) - 1 <= queue.cursor:
-            self._ahead_bytes -= ahead.popleft()[1][-1]
+        while ahead:  # Forget the batches that the cursor has passed.
+            base_offset, sums = ahead[0]
+            next_offset = base_offset + len(sums) - 1
+            if next_offset > queue.cursor:
+                break
+            ahead.popleft()
+            self._ahead_bytes -= sums[-1]
         has_time = reader.budget.time_slice()
         for stored in reader.scan(max(self._scanned_to, queue.cursor, self._measured_from)):
             if not has_time():
@@ -105,10 +111,11 @@ class ReadyBytes:
         if with_letters and self._queue.dead_letters:
             waiting = {**waiting, **self._queue.dead_letters}
         for row_id in [row_id for row_id in self._rows if row_id not in waiting]:
-            self.in_rows -= sum(self._rows.pop(row_id)[1])
+            _, sizes = self._rows.pop(row_id)
+            self.in_rows -= sum(sizes)
         for row_id, row in waiting.items():
-            known = self._rows.get(row_id)
-            is_changed = known is None or known[0] is not row  # Rows are never changed in place.
+            measured, _ = self._rows.get(row_id) or (None, None)
+            is_changed = measured is not row  # Rows are never changed in place.
             if is_changed and not (has_time() and self._measure(row_id, row, has_time)):
                 return False
         return True
@@ -116,14 +123,20 @@ class ReadyBytes:
     def _measure(self, row_id: int, row: Row, has_time: Callable[[], bool]) -> bool:
         """Updates the sizes of a changed row: it removes the records that have left, and reads
         those that have joined. Returns False if the time slice ends first."""
-        known = self._rows.get(row_id)
-        before, sizes = (known[0].bits, known[1][:]) if known else (0, array("I"))
+        if row_id in self._rows:
+            measured, old_sizes = self._rows[row_id]
+            before = measured.bits
+            sizes = old_sizes[:]
+        else:
+            before = 0
+            sizes = array("I")
         change = 0
         for first, last in reversed(list(runs(0, before & ~row.bits))):
             at = _rank(before, first)
             change -= sum(sizes[at : at + last - first + 1])
             del sizes[at : at + last - first + 1]
         unread = row.bits & ~before
+        # With `is_local`, offloaded records get the size 0 without being read.
         skipped = min(max(0, self._measured_from - row.base_offset), unread.bit_length())
         for first, last in runs(0, unread & run_bits(0, skipped)):
             at = _rank(row.bits, first)
@@ -142,15 +155,19 @@ class ReadyBytes:
                 unread ^= share
                 if not has_time():  # A row may span thousands of batches.
                     break
-        finally:  # A row may span more offloaded batches than a cache holds.
-            self._reader.budget.spend(RECORD_US * (before ^ row.bits ^ unread).bit_count())
-            self._rows[row_id] = replace(row, bits=row.bits ^ unread) if unread else row, sizes
+        # Progress survives a miss: a row may span more offloaded batches than a cache holds.
+        finally:
+            measured_bits = row.bits ^ unread
+            self._reader.budget.spend(RECORD_US * (before ^ measured_bits).bit_count())
+            measured = replace(row, bits=measured_bits) if unread else row
+            self._rows[row_id] = measured, sizes
             self.in_rows += change
         return not unread
 
 
 class UnstableBytes:
-    """Derives `total`, the size of the bodies from the partition's stable offset on."""
+    """The `total` size of the bodies that wait for open transactions: those from the partition's
+    stable offset on."""
 
     def __init__(self, reader: BatchReader) -> None:
         self._reader = reader
@@ -168,7 +185,8 @@ class UnstableBytes:
             self.total = 0
             batches.clear()
         while batches and batches[0][0] <= machine.stable_offset:
-            self.total -= batches.popleft()[1]
+            _, size = batches.popleft()
+            self.total -= size
         offset = batches[-1][0] if batches else machine.stable_offset
         if offset >= machine.next_offset:
             return True

@@ -58,7 +58,7 @@ class ReadyRows:
     def __init__(self, *, is_strict: bool = False, has_tenants: bool = True) -> None:
         self.is_strict = is_strict
         self.interleaves = False
-        self._tenant_mask = -1 if has_tenants else 0
+        self._tenant_mask = -1 if has_tenants else 0  # -1 keeps a tenant's hash, and 0 erases it.
         self.records_by_priority: dict[int, int] = {}
         self.requeued_at: dict[int, int] = {}
         self._rows: dict[int, tuple[Waiting, int]] = {}  # each with its ready bits
@@ -74,7 +74,7 @@ class ReadyRows:
 
     def bits_by_row(self) -> Iterator[tuple[int, int]]:
         """Yields the id and the ready bits of each row, by priority and then by rank."""
-        ordered = merge(*(one.in_strict_order() for one in self._tenants.values()))
+        ordered = merge(*(policy.in_strict_order() for policy in self._tenants.values()))
         return ((row_id, self._rows[row_id][1]) for _, _, row_id in ordered)
 
     def bits_of(self, row_id: int) -> int:
@@ -122,10 +122,12 @@ class ReadyRows:
             row_id = priorities.next_interleaved()
             return row_id, self._rows[row_id][1], 1
         if self.is_strict:
-            row_id, following = priorities.next_strictly()
+            row_id, following_rank = priorities.next_strictly()
             row, bits = self._rows[row_id]
-            bits &= bits if following is None else below(row, (following + 1) // 2)
-            return row_id, bits, TENANT_RECORDS if len(self._tenants) > 1 else bits.bit_count()
+            if following_rank is not None:  # The lease ends where the following row begins.
+                bits &= below(row, (following_rank + 1) // 2)
+            records_max = TENANT_RECORDS if len(self._tenants) > 1 else bits.bit_count()
+            return row_id, bits, records_max
         row_id, records_max = priorities.next()
         if len(self._tenants) > 1:
             records_max = min(records_max, TENANT_RECORDS)
@@ -139,7 +141,8 @@ class ReadyRows:
         self.put(row_id, row, ready ^ bits)
 
     def _count(self, priority: int, change: int) -> None:
-        if count := self.records_by_priority.pop(priority, 0) + change:
+        count = self.records_by_priority.pop(priority, 0) + change
+        if count:
             self.records_by_priority[priority] = count
 
 
@@ -177,7 +180,7 @@ class TenantFairnessPolicy:
         if tenant in self._in_heap:
             return
         if len(self._heap) > 2 * len(self._active) + _STALE_TENANTS_MAX:
-            self._heap = [entry for entry in self._heap if entry[1] in self._active]
+            self._heap = [(served, other) for served, other in self._heap if other in self._active]
             heapify(self._heap)
             self._in_heap &= self._active
         self._in_heap.add(tenant)
@@ -187,9 +190,12 @@ class TenantFairnessPolicy:
         self._active.remove(tenant)
 
     def next(self) -> int:
-        while self._heap[0][1] not in self._active:
-            self._in_heap.remove(heappop(self._heap)[1])
-        return self._heap[0][1]
+        while True:
+            _, tenant = self._heap[0]
+            if tenant in self._active:
+                return tenant
+            heappop(self._heap)
+            self._in_heap.remove(tenant)
 
     def charge(self, records: int) -> None:
         """Records a lease for the tenant that `next` returned."""
@@ -233,25 +239,27 @@ class PriorityPolicy:
 
     def next(self) -> tuple[int, int]:
         """Returns the next row and the most records that its lease may have."""
-        urgent = self._first(max(self._heaps))
-        oldest = min(map(self._first, self._heaps))
+        _, urgent = self._first(max(self._heaps))
+        _, oldest = min(map(self._first, self._heaps))
         self._is_overtaking = urgent != oldest and self._overtakes < OVERTAKES_MAX
         if self._is_overtaking or urgent == oldest:
-            return urgent[1], sys.maxsize
-        return oldest[1], self._overtaking_records // OVERTAKES_MAX
+            return urgent, sys.maxsize
+        return oldest, self._overtaking_records // OVERTAKES_MAX
 
     def next_interleaved(self) -> int:
         """Returns the row of the next single record."""
-        chosen = urgent = self._first(max(self._heaps))
+        _, urgent = self._first(max(self._heaps))
+        chosen = urgent
         if self._overtaking_records >= _INTERLEAVED_RECORDS:
-            chosen = min(map(self._first, self._heaps))
+            _, chosen = min(map(self._first, self._heaps))
         self._is_overtaking = chosen == urgent
-        return chosen[1]
+        return chosen
 
     def next_strictly(self) -> tuple[int, int | None]:
         """Returns the most urgent row, and the rank of the next one with its priority."""
         priority = max(self._heaps)
-        _, row_id = first = self._first(priority)
+        first = self._first(priority)
+        _, row_id = first
         if len(self._ranks[priority]) == 1:
             return row_id, None
         heap = self._heaps[priority]
@@ -262,7 +270,8 @@ class PriorityPolicy:
         return row_id, following
 
     def in_strict_order(self) -> Iterator[tuple[int, int, int]]:
-        """Yields the negated priority, the rank and the id of each row, as far as it is read."""
+        """Yields the negated priority, the rank and the id of each row. It walks the heaps lazily,
+        without sorting them."""
         for priority in sorted(self._heaps, reverse=True):
             heap = self._heaps[priority]
             ranks = self._ranks[priority]
@@ -272,8 +281,9 @@ class PriorityPolicy:
                 entry, at = heappop(frontier)
                 for child in range(2 * at + 1, min(2 * at + 3, len(heap))):
                     heappush(frontier, (heap[child], child))
-                if entry != last and ranks.get(entry[1]) == entry[0]:
-                    yield -priority, *entry
+                rank, row_id = entry
+                if entry != last and ranks.get(row_id) == rank:
+                    yield -priority, rank, row_id
                 last = entry
 
     def charge(self, records: int) -> None:
@@ -286,8 +296,11 @@ class PriorityPolicy:
             self._overtaking_records = 0
 
     def _first(self, priority: int) -> tuple[int, int]:
+        """Returns the rank and id of the priority's first row, and discards stale entries."""
         heap = self._heaps[priority]
         ranks = self._ranks[priority]
-        while ranks.get(heap[0][1]) != heap[0][0]:
+        while True:
+            rank, row_id = heap[0]
+            if ranks.get(row_id) == rank:
+                return heap[0]
             heappop(heap)
-        return heap[0]

@@ -20,16 +20,17 @@ ACK_LINGER_S = 0.03
 _UNANSWERED_MAX = 24  # The Python client stops at 32.
 _RETRY_S_MIN = 0.2
 _RETRY_S_MAX = 10.0
-_OVERLAP_S = 0.2
+_PEAK_KEPT_S = 0.2
 
 
 class AckPipeline:
     """Learns how many unanswered acknowledgements a consumer sends before it waits for an answer.
 
-    That is one if the program awaits each result, and otherwise depends on the client library. The
-    guess is tried again ever less often, because a wrong one delays the consumer once. A pause is
-    not taken for waiting if the consumer has just shown that it allows more, or if its jobs take
-    about that long.
+    This depth is one if the program awaits each result, and otherwise depends on the client
+    library. The estimate starts at the maximum, and drops when the consumer falls silent while its
+    acknowledgements linger. The maximum is retried with exponential backoff, because each wrong try
+    delays the consumer once. Silence proves nothing if the consumer has just shown a greater depth,
+    or if its jobs take about that long.
     """
 
     def __init__(self) -> None:
@@ -38,7 +39,8 @@ class AckPipeline:
         self._retry_at = 0.0
         self._retry_s = _RETRY_S_MIN
         self._job_s = 0.0  # between the last two acknowledgements, if no answer came between them
-        self._peak, self._peak_until = 0, 0.0  # the most that were recently unanswered
+        self._peak = 0  # the most acknowledgements that were recently unanswered
+        self._peak_until = 0.0
 
     def note_ack(self, unanswered: int, now: float) -> bool:
         """Notes an acknowledgement, and returns whether another is likely to follow unanswered."""
@@ -46,7 +48,7 @@ class AckPipeline:
         self._acked_at = now
         if unanswered >= self._peak or now >= self._peak_until:
             self._peak = unanswered
-            self._peak_until = now + _OVERLAP_S
+            self._peak_until = now + _PEAK_KEPT_S
         if now >= self._retry_at or unanswered > self._depth:
             self._depth = _UNANSWERED_MAX
         return unanswered < min(self._depth, _UNANSWERED_MAX)
@@ -57,7 +59,8 @@ class AckPipeline:
         if not is_silent or unanswered < self._peak:
             self._retry_s = _RETRY_S_MIN
         else:
-            self._depth, self._retry_at = unanswered, now + self._retry_s
+            self._depth = unanswered
+            self._retry_at = now + self._retry_s
             self._retry_s = min(2 * self._retry_s, _RETRY_S_MAX)
 
 
@@ -77,7 +80,7 @@ class Reserve:
         self.proposed: dict[int, int] = {}  # estimated bytes by offset, in the turn in flight
         # Bits by lease: acknowledged records that were replaced before the entry was applied.
         self.replaced: dict[int, int] = {}
-        self.is_returning = False
+        self.is_returning = False  # Its leases are being given back to the queue.
         self.inherited_ticks = 0  # for which leases of an earlier leader may still wait for credit
         self.pipeline = AckPipeline()
         self._acks_before = 0  # in the previous tick
@@ -90,20 +93,21 @@ class Reserve:
     @property
     def size(self) -> int:
         """How many records it should hold."""
-        least = self.ahead.records
-        return least and max(least, self._paced)
+        minimum = self.ahead.records
+        return max(minimum, self._paced) if minimum else 0
 
     @property
     def missing(self) -> int:
         return self.size - len(self.leases) - len(self.proposed)
 
     def tick(self, records_max: int) -> None:
-        """Sizes it for one and a half ticks. It must last while acknowledgements linger and for
-        the Raft round that refills it, but records that wait for two ticks are given back."""
+        """Sizes the reserve for one and a half ticks. It must last while acknowledgements linger
+        and for the Raft round that refills it, but records that wait for two ticks are given
+        back."""
         acks = self.ahead.acks
-        before = self._acks_before
         self.ahead.tick(records_max)
-        self._paced = min(3 * (acks + before) // 4, 3 * self.ahead.records, records_max)
+        expected_acks = 3 * (acks + self._acks_before) // 4  # 1.5 times the mean of two ticks
+        self._paced = min(expected_acks, 3 * self.ahead.records, records_max)
         self._acks_before = acks
 
     def replace(self, leases: Mapping[int, Lease], settled: Sequence[int]) -> int:
@@ -112,11 +116,12 @@ class Reserve:
 
     def uncounted(self, leases: Mapping[int, Lease]) -> int:
         """Returns how many of the session's leased records do not count against its window."""
-        self.replaced = {
-            lease_id: held
-            for lease_id, bits in self.replaced.items()
-            if lease_id in leases and (held := bits & leases[lease_id].bits)
-        }
+        still_leased = {}
+        for lease_id, bits in self.replaced.items():
+            held = bits & leases[lease_id].bits if lease_id in leases else 0
+            if held:
+                still_leased[lease_id] = held
+        self.replaced = still_leased
         reserved = [lease_id for lease_id, _ in self.leases if lease_id in leases]
         return len(reserved) + sum(map(int.bit_count, self.replaced.values()))
 
@@ -126,7 +131,9 @@ def count_acknowledged(
 ) -> int:
     """Returns how many records a `settled` column is certain to take from the session's leases.
 
-    It leaves out the bits that `counted` has for a lease, and adds the others there.
+    The column has three numbers per acknowledgement: the lease id, the first offset and the count,
+    which is 0 for the whole lease. `counted` has the bits that were counted before, by lease, and
+    is updated.
     """
     records = 0
     numbers = iter(settled)

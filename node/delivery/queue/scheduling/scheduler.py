@@ -86,7 +86,7 @@ class TurnPlan:
     is_partial: bool = False  # the next turn may find more records to lease
     has_more_work: bool = False  # another turn must follow, even if this one proposes nothing
     damage: StorageError | None = None  # cut the turn short; the other fields are still valid
-    miss: NotCached | None = None  # the same, until the offloaded records are fetched
+    miss: NotCached | None = None  # cut the turn short, until the offloaded records are fetched
 
     @property
     def removes_records(self) -> bool:
@@ -220,29 +220,27 @@ class LeaseScheduler:
             )
             if backlog.suspects and targeting.is_selecting:
                 self.isolation.waive()  # The isolated consumers might not select them.
-                plan.is_partial, is_synced = True, False
+                plan.is_partial = True
+                is_synced = False
             if is_synced and not is_reclaiming and self._review_ttl(now_ms):
                 plan.is_partial = True
             elif is_synced and not is_reclaiming:
-                for row_id, bits in plan.late_acks.items():
-                    backlog.withhold(row_id, bits)
-                if settings.rules is not None and (due := backlog.delay.take_newly_due()):
-                    self._promised = consumers.credit_up_to(self._promised + due)
-                if targeting.is_selecting:
-                    targeting.search()
-                leases = self._lease_builder(consumers, index, self._available_records())
-                leases.leased_rows = plan.leased_rows  # Later steps of the turn read them.
+                leases = self._prepare_leasing(consumers, settings, index)
                 self._free_capacity(leases, settings, settled)
                 self._fill_plan(leases, now_ms, settings, deque(reserves))
             plan.is_partial |= bool(plan.sorted) or backlog.has_work or is_reclaiming
             plan.is_partial |= self.groups.are_seen and backlog.groups is None
             plan.has_more_work |= plan.is_partial
         except NotCached as miss:
-            plan.miss, plan.is_partial, plan.has_more_work = miss, True, False
+            plan.miss = miss
+            plan.is_partial = True
+            plan.has_more_work = False
             if miss.is_store_down and leases is not None:
                 self._enforce_without_store(settings, leases, now_ms)
         except (CorruptRow, CorruptEntry) as error:
-            plan.damage, plan.is_partial, plan.has_more_work = error, False, False
+            plan.damage = error
+            plan.is_partial = False
+            plan.has_more_work = False
         if leases is not None:
             self._add_leases(leases, settings)
         if targeting.is_in_use:
@@ -269,6 +267,31 @@ class LeaseScheduler:
             self._find_inherited_groups()
         return plan
 
+    def _prepare_leasing(
+        self, consumers: ConsumerSelector, settings: QueueSettings, index: int
+    ) -> LeaseBuilder:
+        """Withholds the records of late acknowledgements, runs the selectors' scans, and returns
+        the turn's builder."""
+        for row_id, bits in self.plan.late_acks.items():
+            self.backlog.withhold(row_id, bits)
+        due_retries = 0 if settings.rules is None else self.backlog.delay.take_newly_due()
+        if due_retries:
+            self._promised = consumers.credit_up_to(self._promised + due_retries)
+        if self.targeting.is_selecting:
+            self.targeting.search()
+        queue = self._queue
+        machine = self._store.machine
+        available = machine.stable_offset - queue.cursor + self._appends.records
+        if machine.compacted:
+            available -= machine.compacted.count(queue.cursor, machine.stable_offset)
+        if self.targeting.needs_turns:
+            available += queue.waiting_records
+        else:
+            available += self.backlog.ready.records
+        leases = self._lease_builder(consumers, index, available)
+        leases.leased_rows = self.plan.leased_rows  # Later steps of the turn read them.
+        return leases
+
     def _review_ttl(self, now_ms: int) -> bool:
         """Applies a changed TTL. Returns whether that takes this turn, which then leases
         nothing."""
@@ -277,7 +300,8 @@ class LeaseScheduler:
         if not review or machine.machine_version < features.POLICIES or not self._can_sort_rows():
             return False
         self.plan.has_more_work = True
-        if has_turn := review.claim_turn():
+        has_turn = review.claim_turn()
+        if has_turn:
             self.plan.sorted += review.next_sortings(now_ms)
         return has_turn
 
@@ -293,40 +317,34 @@ class LeaseScheduler:
         except StorageError:
             pass  # A turn finds the damage when it needs the record.
 
-    def _available_records(self) -> int:
-        """Returns how many records the consumers have to share."""
-        queue = self._queue
-        machine = self._store.machine
-        records = machine.stable_offset - queue.cursor + self._appends.records
-        if machine.compacted:
-            records -= machine.compacted.count(queue.cursor, machine.stable_offset)
-        if self.targeting.needs_turns:
-            return records + queue.waiting_records
-        return records + self.backlog.ready.records
-
     def _add_leases(self, leases: LeaseBuilder, settings: QueueSettings) -> None:
         """Copies the leases into the plan, and charges their cost to the work budget."""
         plan = self.plan
-        plan.granted, plan.selected = tuple(leases.granted), tuple(leases.selected)
+        plan.granted = tuple(leases.granted)
+        plan.selected = tuple(leases.selected)
         plan.grant_terms = tuple(leases.grant_terms)
         plan.capacity = leases.capacity
         self.recalls.leased(leases.priority_min)
         leased = leases.consumers.granted_records - plan.granted_before
         self._promised = max(0, self._promised - leased)
         if settings.rules is not None:  # A delayed record arrives when it becomes due.
-            promoted = (group for one in plan.sorted if one.source for group in one.groups)
+            promoted = (
+                group for sorting in plan.sorted if sorting.source for group in sorting.groups
+            )
             self._promised += sum(group.bits.bit_count() for group in promoted)
         read_us = self.sizes.read_bytes // BYTES_PER_US
         self._reader.budget.spend(LEASE_US * leases.count + read_us)
 
     def turn_ended(self) -> None:
-        """Has the backlog read the rows again that the plan may have changed."""
+        """Marks the rows that the plan may have changed, so that the backlog reads them again."""
         plan = self.plan
         mark_changed = self.backlog.mark_changed
         for row_id in (*plan.leased_rows, *plan.dropped):
             mark_changed(row_id)
         for sorting in plan.sorted:
-            for row_id in filter(None, (sorting.source, *(one.joins for one in sorting.groups))):
+            for row_id in filter(
+                None, (sorting.source, *(group.joins for group in sorting.groups))
+            ):
                 mark_changed(row_id)
 
     def admit(
@@ -365,7 +383,8 @@ class LeaseScheduler:
             terms = self._terms_of(append, highest, settings) if lowest == highest else None
             grants = self._grant(consumers, append, terms, index)
         if settings.rules is not None and needs_classification(append.features, settings):
-            waiting = append.record_count - sum(grants[4::5])
+            granted_records = sum(grants[4::5])  # The count is the last of a grant's five numbers.
+            waiting = append.record_count - granted_records
             self._promised = consumers.credit_up_to(self._promised + waiting)
         return grants
 
@@ -398,7 +417,8 @@ class LeaseScheduler:
             for session, lease_ms, _, first, count in zip(*[iter(leases.granted)] * 5, strict=True):
                 grants += (self._queue.number, session, lease_ms, first, count)
             if leases.grant_terms:
-                append.grant_terms += (self._queue.number, *leases.grant_terms[1:3])
+                _, priority, expires_at_ms = leases.grant_terms[:3]  # All leases have these terms.
+                append.grant_terms += (self._queue.number, priority, expires_at_ms)
             self.recalls.leased(leases.priority_min)
         appends.add(proposed)
         return grants
@@ -411,7 +431,8 @@ class LeaseScheduler:
         if groups.are_seen and self.backlog.groups is None:
             self.isolation.waive()
             self.recalls.request()
-        if (epoch := self._current_epoch()) != self._epoch:
+        epoch = self._current_epoch()
+        if epoch != self._epoch:
             outdated = self.backlog
             waived_below = self.isolation.waived_below
             self._epoch = epoch
@@ -445,7 +466,8 @@ class LeaseScheduler:
         if settled and 2 * leases.capacity < settings.leased_records_max and not is_paused:
             for lease_id, first, count in zip(*[iter(settled)] * 3, strict=True):
                 # Only a range that its lease holds completely is certain to be settled.
-                bits = within(lease, first, count) if (lease := queue.leases.get(lease_id)) else 0
+                lease = queue.leases.get(lease_id)
+                bits = within(lease, first, count) if lease else 0
                 if bits.bit_count() == count:
                     leaving[lease_id] = leaving.get(lease_id, 0) | bits
             leases.capacity += sum(bits.bit_count() for bits in leaving.values())
@@ -691,7 +713,7 @@ class LeaseScheduler:
                 ready.take(row_id, leased)
             else:
                 backlog.oversized.add(row_id, place, leases.consumers)
-                ready.put(row_id, row, bits ^ 1 << place)
+                ready.put(row_id, row, bits ^ (1 << place))
                 self.plan.is_partial = True  # the unused credit may fit other oversized records
         return True
 
@@ -749,16 +771,17 @@ class LeaseScheduler:
         backlog = self.backlog
         assert backlog.key_order is not None
         followers = islice(backlog.key_order.followers(head_row_id, head), consumer.records_left)
-        for row_id, found in groupby(followers, key=itemgetter(0)):
+        for row_id, in_row in groupby(followers, key=itemgetter(0)):
             row = self._queue.waiting[row_id]
-            bits = sum(1 << offset - row.base_offset for _, offset in found)
+            bits = sum(1 << (offset - row.base_offset) for _, offset in in_row)
             if not backlog.may_follow(row_id, row, bits):
                 return
             while bits:
                 if not (consumer.records_left and leases.is_open):
                     return
                 stored = self._reader.find(row.base_offset + first_bit(bits))
-                if not (leased := leases.lease_to(consumer, stored, row_id, row, bits)):
+                leased = leases.lease_to(consumer, stored, row_id, row, bits)
+                if not leased:
                     return
                 bits ^= leased
 
@@ -785,13 +808,15 @@ class LeaseScheduler:
         terms = LeaseTerms(classifier.plain_priority)
         if queue.row_count >= QUEUE_ROWS_MAX:
             return position
-        for stored in () if classifier.is_needed_at(position) else self._reader.scan(position):
+        batches = () if classifier.is_needed_at(position) else self._reader.scan(position)
+        for stored in batches:
             position = max(position, stored.base_offset)
             if classifier.detect_need_for(stored):
                 break
             while position < stored.next_offset and leases.is_open and not self.backlog.ready:
                 removed = machine.compacted.bits(position, stored.next_offset - position)
-                if not (count := leases.lease_new(stored, position, removed, terms)):
+                count = leases.lease_new(stored, position, removed, terms)
+                if not count:
                     if position == queue.cursor:  # in a row, an oversized record blocks no other
                         plan.sorted.append(Sorting(position, 1, (RecordGroup(1, terms.priority),)))
                     plan.is_partial = True

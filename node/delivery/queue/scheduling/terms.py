@@ -1,6 +1,7 @@
 """Finds the priority and the expiry that all records of a batch share.
 
-Such a batch can be leased from the cursor, because its leases carry these terms in place of a row.
+These are the batch's *terms*. Records with a priority or a TTL normally pass through waiting rows,
+which store both. If a whole batch shares them, its leases carry the terms, and it needs no rows.
 """
 
 from __future__ import annotations
@@ -35,18 +36,20 @@ def priority_max(settings: QueueSettings) -> int:
 
 def priority_range(batch_features: int, columns: bytes, settings: QueueSettings) -> tuple[int, int]:
     """Returns the lowest and the highest priority that a batch's records have in the queue."""
-    if not (batch_features & FEATURES["priority"] and (most := priority_max(settings))):
+    limit = priority_max(settings) if batch_features & FEATURES["priority"] else 0
+    if not limit:
         return 0, 0
     priorities = set(Columns.FromString(columns).priorities) or {0}
-    if settings.high_priority_from:
-        priorities = {most if one >= most else 0 for one in priorities}
-    return min(*priorities, most), min(max(priorities), most)
+    if settings.high_priority_from:  # The queue has only two levels.
+        priorities = {limit if priority >= limit else 0 for priority in priorities}
+    return min(*priorities, limit), min(max(priorities), limit)
 
 
 def _may_have_tenants(append: Append, settings: QueueSettings) -> bool:
     """Returns False if no record has a tenant. A lease from the cursor cannot carry one, which
     its records need if they return."""
-    if not (name := settings.tenant_header):
+    name = settings.tenant_header
+    if not name:
         return False
     return bool(append.features & COMPRESSED) or name.encode() in bytes(append.batch)
 
@@ -64,8 +67,13 @@ def terms_of(append: Append, priority: int, settings: QueueSettings) -> LeaseTer
     columns = Columns.FromString(append.columns)
     at_ms = columns.expires_at_ms
     after_ms = columns.ttl_ms
-    if len(set(at_ms)) > 1 or len(set(after_ms)) > 1 or (at_ms and at_ms[0] <= now_ms):
+    if len(set(at_ms)) > 1 or len(set(after_ms)) > 1:
         return None
+    if at_ms and at_ms[0] <= now_ms:
+        return None
+    first_record = [0]  # It stands for all.
     if rules is None:
-        return LeaseTerms(priority, *wall_times_ms(now_ms, at_ms, after_ms, [0]))
-    return LeaseTerms(priority, *declared_expiries_ms(now_ms, columns, [0], queue_ttl_ms))
+        (expires_at_ms,) = wall_times_ms(now_ms, at_ms, after_ms, first_record)
+    else:
+        (expires_at_ms,) = declared_expiries_ms(now_ms, columns, first_record, queue_ttl_ms)
+    return LeaseTerms(priority, expires_at_ms)

@@ -105,7 +105,8 @@ class TtlReview:
         has_time = self._reader.budget.time_slice()
         self._retry_unapplied()
         groups: list[RecordGroup] = []
-        expected_expired, self._may_find_expired = self._may_find_expired, False
+        expected_expired = self._may_find_expired
+        self._may_find_expired = False
         try:
             while self._pending and len(groups) < _GROUPS_MAX and has_time():
                 groups += self._review_next(now_ms, _GROUPS_MAX - len(groups), has_time)
@@ -145,7 +146,8 @@ class TtlReview:
                 if _has_changed(row.history.expires_at_ms, at_ms, scope):
                     moved[at_ms] = moved.get(at_ms, 0) | records
             # Expired records are about to be dropped, so one row is enough for all of them.
-            if len(expired := [at_ms for at_ms in moved if 0 < at_ms <= now_ms]) > 1:
+            expired = [at_ms for at_ms in moved if 0 < at_ms <= now_ms]
+            if len(expired) > 1:
                 moved[max(expired)] = sum(map(moved.pop, expired))
             bits ^= in_batch
             if len(moved) >= groups_max or not has_time():
@@ -171,7 +173,8 @@ class TtlReview:
 
     def _may_expire_early(self, row: Waiting) -> bool:
         """Returns whether the row's expiry may come from a shorter TTL than the present one."""
-        if not (at_ms := row.history.expires_at_ms):
+        at_ms = row.history.expires_at_ms
+        if not at_ms:
             return False
         oldest = self._reader.find(row.base_offset + first_bit(row.bits))
         if self._ttl_ms is None or row_features(oldest) & _TIMES:
@@ -190,7 +193,7 @@ class TtlReview:
             shift = row.base_offset - stored.base_offset
             places = list(offsets_of(shift, bits))  # the positions of the records in the batch
             columns = self._reader.columns(stored)
-            records = [1 << place - shift for place in places]
+            records = [1 << (place - shift) for place in places]
         else:  # No record has a delay or TTL of its own, so the first one stands for all.
             places = [0]
             columns = Columns()

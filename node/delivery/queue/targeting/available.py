@@ -20,7 +20,7 @@ from node.partition.queues.rows import Waiting
 
 BLOCK_OFFSETS = 4_096
 
-_STALE_MAX = 1_000
+_STALE_MAX = 1_000  # obsolete entries in a lane
 _COUNTED_ROWS_MAX = 32
 
 Head = tuple[int, int, int]  # negated priority, offset, row id
@@ -37,7 +37,7 @@ class AvailableRows:
         self.rows: dict[int, Waiting] = {}
         self.bits: dict[int, int] = {}  # by row; never 0
         self.end = 0  # Every record that was ever available lies below this offset.
-        self.ends: dict[int, int] = {}  # the same by priority
+        self.ends: dict[int, int] = {}  # `end` for the records of each priority
         self.equalities = EqualityIndex()
         self.block_bits: dict[int, int] = {}  # results of `bits_in`, until the block gains records
         self._changed = changed
@@ -58,7 +58,8 @@ class AvailableRows:
             self.end = max(self.end, end)
             self.ends[priority] = max(self.ends.get(priority, 0), end)
             first = row.base_offset + first_bit(bits)
-            self._place(row_id, range(first // BLOCK_OFFSETS, (end - 1) // BLOCK_OFFSETS + 1))
+            blocks = range(first // BLOCK_OFFSETS, (end - 1) // BLOCK_OFFSETS + 1)
+            self._set_blocks(row_id, blocks)
         self._changed(row_id, row, gained)
 
     def take(self, row_id: int, bits: int) -> None:
@@ -71,7 +72,7 @@ class AvailableRows:
     def remove(self, row_id: int) -> None:
         if self.bits.pop(row_id, 0):
             del self.rows[row_id]
-            self._place(row_id, range(0))
+            self._set_blocks(row_id, range(0))
 
     def block_from(self, offset: int) -> tuple[int, Collection[int]]:
         """Returns the end and the rows of the first block that has records from `offset` on."""
@@ -97,7 +98,8 @@ class AvailableRows:
             self.equalities.prune(block, bits.bit_count())
         return bits
 
-    def _place(self, row_id: int, blocks: range) -> None:
+    def _set_blocks(self, row_id: int, blocks: range) -> None:
+        """Lists the row under exactly these blocks, and drops the blocks that become empty."""
         before = self._blocks_of.pop(row_id, range(0))
         if blocks:
             self._blocks_of[row_id] = blocks
@@ -118,11 +120,11 @@ class AvailableRows:
 
 
 class Lane:
-    """Holds the records that were added, for as long as they are available.
+    """A priority queue over some of the available records, such as the matches of a selector.
 
-    `mask` hides some of a row's records for a while. A lane finds out by itself that records are
-    gone or hidden, so leasing costs nothing in other lanes. Records that `mask` reveals again must
-    be announced with `queue`.
+    `mask` returns the bits of a row that are visible now. A lane discards taken and hidden records
+    lazily, in `head`, so leasing costs nothing in other lanes. When `mask` reveals records again,
+    the owner must call `queue` for their row.
     """
 
     __slots__ = ("_available", "_heap", "_mask", "_queued", "bits")
@@ -136,8 +138,14 @@ class Lane:
 
     def add(self, row_id: int, bits: int) -> None:
         if len(self.bits) > 2 * len(self._available.bits) + _STALE_MAX:
-            self.bits = {n: one for n, one in self.bits.items() if n in self._available.bits}
-            self._queued = {n: one for n, one in self._queued.items() if n in self.bits}
+            self.bits = {
+                other: its_bits
+                for other, its_bits in self.bits.items()
+                if other in self._available.bits
+            }
+            self._queued = {
+                other: offset for other, offset in self._queued.items() if other in self.bits
+            }
         self.bits[row_id] = self.bits.get(row_id, 0) | bits
         self.queue(row_id)
 
@@ -148,16 +156,26 @@ class Lane:
             self.bits.pop(row_id, None)
 
     def queue(self, row_id: int) -> None:
-        if not (bits := self.visible(row_id)):
+        """Puts the row into the heap at its first visible record, unless it is queued earlier."""
+        bits = self.visible(row_id)
+        if not bits:
             return
         row = self._available.rows[row_id]
         offset = row.base_offset + first_bit(bits)
-        if offset < self._queued.get(row_id, offset + 1):
+        queued_offset = self._queued.get(row_id)
+        if queued_offset is None or offset < queued_offset:
             if len(self._heap) > 2 * len(self._queued) + _STALE_MAX:
-                self._heap = [one for one in self._heap if self._queued.get(one[2]) == one[1]]
-                heapify(self._heap)
+                self._drop_stale_entries()
             self._queued[row_id] = offset
             heappush(self._heap, (-row.history.priority, offset, row_id))
+
+    def _drop_stale_entries(self) -> None:
+        self._heap = [
+            (order, offset, row_id)
+            for order, offset, row_id in self._heap
+            if self._queued.get(row_id) == offset
+        ]
+        heapify(self._heap)
 
     def visible(self, row_id: int) -> int:
         bits = self.bits.get(row_id, 0) & self._available.bits.get(row_id, 0)
@@ -175,6 +193,7 @@ class Lane:
             bits = self.visible(row_id)
             if bits and available.rows[row_id].base_offset + first_bit(bits) == offset:
                 return heap[0]
+            # That record is taken or hidden, so the row is queued again at its next one.
             heappop(heap)
             del self._queued[row_id]
             self.discard(row_id, ~available.bits.get(row_id, 0))
@@ -183,7 +202,10 @@ class Lane:
 
     def head_besides(self, row_id: int) -> Head | None:
         """Returns the first visible record of the other rows."""
-        if (first := self.head()) is None or first[2] != row_id:
+        if (first := self.head()) is None:
+            return None
+        _, _, first_row_id = first
+        if first_row_id != row_id:
             return first
         heappop(self._heap)
         del self._queued[row_id]

@@ -3,6 +3,9 @@
 Request/reply clients use a new selector for each request. The index is a by-product of their
 searches, so it reads nothing itself and stays empty on a queue without such selectors. Records are
 addressed by a block and a place in it, and what the index does not know is simply evaluated.
+
+An *identifier* is a header or property that a selector names, and a *fingerprint* is a 32-bit hash
+of its value. A record cannot match `id = 'x'` if its fingerprint for `id` differs from that of 'x'.
 """
 
 from __future__ import annotations
@@ -19,13 +22,14 @@ from node.partition.offset_bits import bits_at
 IDENTIFIERS_MAX = 8
 BYTES_MAX = 32 << 20
 
+# Estimates of memory and of CPU time.
 _COLUMN_BYTES = 1_000
 _RECORD_BYTES = 6
 _FINGERPRINT_US = 3
 _CONSTANT_US = 12
 _SEARCHED_PER_US = 400
 _COMPARED_PER_US = 8
-_FEW_FINGERPRINTS = 16
+_FEW_FINGERPRINTS = 16  # Up to this many are searched for as bytes.
 _STALE_RECORDS_MAX = 100
 _STALE_BYTES_MAX = 64 << 10
 
@@ -48,21 +52,25 @@ class EqualityIndex:
 
     def __init__(self) -> None:
         self.size_bytes = 0
-        self.columns: dict[str, dict[int, _Column]] = {}  # by block; the least recently used first
+        # By identifier, the least recently used first, and then by block.
+        self.columns: dict[str, dict[int, _Column]] = {}
 
     def use(self, name: str) -> None:
+        """Makes an identifier the most recently used, and evicts the oldest if there are too
+        many."""
         self.columns[name] = self.columns.pop(name, {})
         if len(self.columns) > IDENTIFIERS_MAX:
             dropped = self.columns.pop(next(iter(self.columns)))
             self.size_bytes -= sum(column.size_bytes for column in dropped.values())
 
     def add(self, name: str, block: int, place: int, values: Values) -> None:
-        if (columns := self.columns.get(name)) is None or self.size_bytes >= BYTES_MAX:
+        columns = self.columns.get(name)
+        if columns is None or self.size_bytes >= BYTES_MAX:
             return
         if (column := columns.get(block)) is None:
             column = columns[block] = _Column()
             self.size_bytes += _COLUMN_BYTES
-        if not column.known >> place & 1:
+        if not (column.known >> place) & 1:
             column.known |= 1 << place
             column.places.append(place)
             column.fingerprints.append(fingerprint(values[name]))
@@ -75,13 +83,14 @@ class EqualityIndex:
                 self.size_bytes -= column.size_bytes
 
     def prune(self, block: int, records: int) -> None:
-        """Forgets a block if most of what it holds are records that have left the queue."""
-        columns = (one[block] for one in self.columns.values() if block in one)
+        """Forgets a block if it indexes far more than the `records` that are left in it."""
+        columns = (by_block[block] for by_block in self.columns.values() if block in by_block)
         if any(len(column.places) > 4 * records + _STALE_RECORDS_MAX for column in columns):
             self.forget(block)
 
     def trim(self, records: int) -> None:
-        """Does the same for the whole index, for a queue that does not track its blocks."""
+        """Clears the index if it is far larger than the queue's `records` need. This replaces
+        `prune` for a queue that does not track its blocks."""
         if self.size_bytes > len(self.columns) * (4 * _RECORD_BYTES * records + _STALE_BYTES_MAX):
             self.columns = {name: {} for name in self.columns}
             self.size_bytes = 0
@@ -95,8 +104,8 @@ class IndexedSelector:
         self._index = index
         self._budget = budget
         equalities = selector.equalities[:IDENTIFIERS_MAX]
-        self._wanted = {one.name: one.fingerprints() for one in equalities}
-        budget.spend(_CONSTANT_US * sum(len(one.constants) for one in equalities))
+        self._wanted = {equality.name: equality.fingerprints() for equality in equalities}
+        budget.spend(_CONSTANT_US * sum(len(equality.constants) for equality in equalities))
         for name in self._wanted:
             index.use(name)
         # These hold the latest result of `excluded`, and the part of each column that it covers.
@@ -122,22 +131,25 @@ class IndexedSelector:
         for name, wanted in self._wanted.items():
             if (column := self._index.columns.get(name, {}).get(block)) is None:
                 continue
-            searched, start = self._searched.get(name, (column, 0))
-            start = start if searched is column else 0
+            searched_column, start = self._searched.get(name, (column, 0))
+            if searched_column is not column:  # The block was forgotten and indexed again.
+                start = 0
             self._searched[name] = column, len(column.places)
-            if not (places := column.places[start:]):
+            places = column.places[start:]
+            if not places:
                 continue
             fingerprints = column.fingerprints[start:]
             if self._may_contain(fingerprints, wanted):
                 undecided.append((places, fingerprints, wanted, column.known))
             else:
                 self._excluded |= _bits(places) if start else column.known
-        # The identifier that tells the records apart has usually left nothing for the others.
+        # Comparing record by record is slow, and needless if another identifier has excluded them
+        # all.
         for places, fingerprints, wanted, known in undecided:
             if known & ~self._excluded:
                 self._budget.spend(1 + len(places) // _COMPARED_PER_US)
-                others = [one not in wanted for one in fingerprints]
-                self._excluded |= _bits(array("H", compress(places, others)))
+                differs = [value not in wanted for value in fingerprints]
+                self._excluded |= _bits(array("H", compress(places, differs)))
         return self._excluded
 
     def _may_contain(self, fingerprints: array[int], wanted: frozenset[int]) -> bool:
@@ -146,7 +158,7 @@ class IndexedSelector:
             return not wanted.isdisjoint(fingerprints)
         self._budget.spend(len(wanted) * (1 + len(fingerprints) // _SEARCHED_PER_US))
         data = fingerprints.tobytes()
-        return any(array("I", [one]).tobytes() in data for one in wanted)
+        return any(array("I", [value]).tobytes() in data for value in wanted)
 
 
 def _bits(places: array[int]) -> int:

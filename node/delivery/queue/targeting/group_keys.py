@@ -1,4 +1,8 @@
-"""Finds the message groups of a queue's records, and notices the first one."""
+"""Finds the message groups of a queue's records. The records of a group stay with one consumer.
+
+A record's group is named by a header, which gives its batch the feature GROUPED. With the setting
+`message_groups`, the record's key names a group too.
+"""
 
 from __future__ import annotations
 

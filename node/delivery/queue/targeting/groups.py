@@ -131,7 +131,8 @@ class DivertedRecords:
 
     def remove(self, group: Group, row_id: int, bits: int) -> None:
         before = group.diverted.get(row_id, 0)
-        if not (bits := bits & before):
+        bits &= before
+        if not bits:
             return
         self.size_bytes += _entry_bytes(before ^ bits) - _entry_bytes(before)
         if group.shown_to:
@@ -165,7 +166,7 @@ class MessageGroups:
     carried: list[Group]
 
     def __post_init__(self) -> None:
-        self._changed: dict[Group, None] = {}  # These await `_place`.
+        self._changed: dict[Group, None] = {}  # These await `_apply_change`.
         self.diverted = DivertedRecords(
             self.available, self.reader.budget, self.selected, self._changed
         )
@@ -175,7 +176,7 @@ class MessageGroups:
         self._held: dict[int, _Claim] = {}  # by lease or prepared row
         self._retries: dict[int, _Claim] = {}  # by waiting row that is not due
         self._new_rows = deque(sorted((*self.queue.leases, *self.queue.prepared)))
-        self._inherited_below = self.queue.next_id
+        self._inherited_below = self.queue.next_id  # Rows with lower ids are older than this index.
         self._planned: list[Group] = []  # each with a hold for the latest turn
         self._blocked = _BlockedGroups([], [], [])
         self.now_ms = 0
@@ -264,18 +265,23 @@ class MessageGroups:
         if not self.keys.are_held:
             self._unblock(self._blocked.early)
         for lease_id in returning:
-            for group in self._held[lease_id].groups if lease_id in self._held else ():
-                self._block(group, self._blocked.returning)
+            if lease_id in self._held:
+                for group in self._held[lease_id].groups:
+                    self._block(group, self._blocked.returning)
+        self._unstick_from_former_owners()
+        has_time = budget.time_slice()
+        while self._changed and has_time():
+            group, _ = self._changed.popitem()
+            self._apply_change(group)
+        return not self._changed
+
+    def _unstick_from_former_owners(self) -> None:
         for session, groups in self._of_session.items():
             if not self.is_owner(session):
                 for group in groups:
                     if group.is_sticky:
                         group.is_sticky = False
                         self._changed[group] = None
-        has_time = budget.time_slice()
-        while self._changed and has_time():
-            self._place(self._changed.popitem()[0])
-        return not self._changed
 
     def _carry_over(self, old: Group) -> None:
         """Keeps the owner that a group had in the previous index."""
@@ -292,7 +298,10 @@ class MessageGroups:
         row = queue.held_row(row_id) or queue.waiting.get(row_id)
         if isinstance(row, Waiting) and (row.due_at_ms <= self.now_ms or row_id in self._retries):
             return
-        if row is None or not (by_key := self._keys_of(row)):
+        if row is None:
+            return
+        by_key = self._keys_of(row)
+        if not by_key:
             return
         groups = {self._group(key): bits for key, bits in by_key.items()}
         # A transaction may abort, and a reclaimed record may belong to another session's group.
@@ -325,12 +334,12 @@ class MessageGroups:
         by_key = dict[int, int]()
         for place, key in zip(places, self.keys.at(stored, places), strict=True):
             if key is not None:
-                by_key[key] = by_key.get(key, 0) | 1 << place - shift
+                by_key[key] = by_key.get(key, 0) | (1 << (place - shift))
         self.reader.budget.spend(RECORD_US * len(places))
         return by_key
 
     def _reduce(self, claims: dict[int, _Claim], row_id: int, claim: _Claim, bits: int) -> None:
-        """Ends the claims of the groups that have none of these records."""
+        """Shrinks a claim to `bits`, and releases the groups that have no record left in it."""
         claim.bits = bits
         self.reader.budget.spend(len(claim.groups) // 8)
         for group in [one for one, own in claim.groups.items() if not own & bits]:
@@ -392,7 +401,7 @@ class MessageGroups:
         self.reader.budget.spend(ROW_US)
         return not closes_group(self.reader.records(stored)[offset - stored.base_offset])
 
-    def _place(self, group: Group) -> None:
+    def _apply_change(self, group: Group) -> None:
         """Frees the group if nothing keeps it, and moves its diverted records where they belong."""
         self.reader.budget.spend(RECORD_US)
         if not (group.holds or group.is_sticky):
@@ -442,18 +451,20 @@ class MessageGroups:
             if group is None and key is not None and self.keys.are_held:
                 if self.is_full:
                     break
-                self._block(group := self._group(key), self._blocked.early)
+                group = self._group(key)
+                self._block(group, self._blocked.early)
             if group is not None and (group.blocks or group.session != session):
                 if not can_divert:
                     break
-                refused[group] = refused.get(group, 0) | 1 << place - shift
+                refused[group] = refused.get(group, 0) | (1 << (place - shift))
                 continue
             if group is None and key is not None and key not in new:
                 if len(new) >= new_max or not (new or may_begin()):
                     break
                 new.add(key)
-            taken |= 1 << place - shift
-            if not (records_max := records_max - 1):
+            taken |= 1 << (place - shift)
+            records_max -= 1
+            if not records_max:
                 break
         for group, bits in refused.items():
             self._idle.pop(group, None)
@@ -467,20 +478,21 @@ class MessageGroups:
         if not self.keys.detect_in(stored):
             return
         by_key = self._by_key(stored, row.base_offset, bits)
-        for key, own in by_key.items():
+        for key, group_bits in by_key.items():
             group = self._group(key)
             self._assign(group, session)
-            self.diverted.remove(group, row_id, own)
+            self.diverted.remove(group, row_id, group_bits)
             group.holds += 1
             self._planned.append(group)
-            group.is_sticky = self._stays(session, row.base_offset + own.bit_length() - 1)
+            group.is_sticky = self._stays(session, row.base_offset + group_bits.bit_length() - 1)
 
     def hold_up(self, stored: RecordRow, offset: int) -> bool:
         """Blocks the group of a record that is too large for its consumer, if it has a group."""
         (key,) = self.keys.at(stored, [offset - stored.base_offset])
         if key is None:
             return False
-        self._block(group := self._group(key), self._blocked.oversized)
+        group = self._group(key)
+        self._block(group, self._blocked.oversized)
         self.diverted.show(group, 0)
         return True
 

@@ -2,6 +2,7 @@
 
 A waiting row holds records that share their priority, due time and expiry. Bit n of its `bits`
 stands for the offset `base_offset + n`. A *block* is a fixed range of consecutive offsets.
+A *lane* orders records by priority and offset, and its *head* is the first of them.
 """
 
 from __future__ import annotations
@@ -25,15 +26,15 @@ _BEHIND_ROWS_MAX = 10_000  # With more, the scan begins again instead of remembe
 _RECORD_US = 3  # to decode a record
 _STEP_US = 1_000  # of evaluations, between two checks of the time
 
-NewRecord = tuple[int, int, Values]  # row, and the record's bit in it
+NewRecord = tuple[int, int, Values]  # row id, the record's bit in it, and what selectors can test
 
 
 def records_from(
     offset: int, available: AvailableRows, reader: BatchReader
 ) -> list[NewRecord] | None:
-    """Prepares the few available records from this offset on for many scans. Returns None if they
-    are too large for one time slice, or offloaded."""
-    found = []
+    """Decodes the available records from this offset on, once for all scans. Returns None if they
+    are offloaded, or too large for one time slice."""
+    decoded = []
     has_time = reader.budget.time_slice()
     while offset < available.end:
         end, row_ids = available.block_from(offset)
@@ -47,10 +48,10 @@ def records_from(
                 record = reader.records(stored)[at - stored.base_offset]
                 values = selector_lookup(record, row.history.delivery_count + 1)
                 reader.budget.spend(_RECORD_US + values.take_spent_us())
-                found.append((row_id, 1 << at - row.base_offset, values))
+                decoded.append((row_id, 1 << (at - row.base_offset), values))
         reader.budget.spend(len(row_ids))
         offset = end
-    return found
+    return decoded
 
 
 class SelectorScan:
@@ -80,7 +81,8 @@ class SelectorScan:
         self._selector: IndexedSelector | None = None
 
     def row_changed(self, row_id: int, row: Waiting, gained: int) -> None:
-        if gained and (behind := gained & below(row, self.position)):
+        behind = gained & below(row, self.position) if gained else 0
+        if behind:
             self.unexamined.add(row_id, behind)
             if len(self.unexamined.bits) > _BEHIND_ROWS_MAX and row.history.delivery_count:
                 self.restart(self._available)
@@ -93,10 +95,12 @@ class SelectorScan:
 
     def is_certain(self, head: Head) -> bool:
         """Returns whether no record that has yet to be evaluated comes before this one."""
-        if (unexamined := self.unexamined.head()) is not None and unexamined < head:
+        unexamined = self.unexamined.head()
+        if unexamined is not None and unexamined < head:
             return False
         position = self.position
-        priority = -head[0]
+        negated_priority, _, _ = head
+        priority = -negated_priority
         return position >= self._available.end or all(
             end <= position for other, end in self._available.ends.items() if other > priority
         )
@@ -104,7 +108,8 @@ class SelectorScan:
     @property
     def has_match(self) -> bool:
         """Whether the next record is known."""
-        return (head := self.matches.head()) is not None and self.is_certain(head)
+        head = self.matches.head()
+        return head is not None and self.is_certain(head)
 
     @property
     def has_work(self) -> bool:
@@ -116,10 +121,10 @@ class SelectorScan:
         return not self.matches.has_many_rows and self.matches.count() < _MATCHES_AHEAD_MAX
 
     def catch_up(self, records: Sequence[NewRecord], reader: BatchReader) -> list[int]:
-        """Evaluates `records_from` the position for one step, and leaves the others unexamined.
-        Returns the rows in which it has found matches."""
+        """Evaluates the result of `records_from(position)` for about a millisecond, and adds the
+        rest to `unexamined`. Returns the rows in which it has found matches."""
         selects = self._compiled(reader).selector.selects
-        found = []
+        matched_rows = []
         spent_us = 0
         self.position = self._available.end
         for row_id, bit, values in records:
@@ -127,10 +132,10 @@ class SelectorScan:
                 self.unexamined.add(row_id, bit)
             elif selects(values):
                 self.matches.add(row_id, bit)
-                found.append(row_id)
+                matched_rows.append(row_id)
             spent_us += values.take_spent_us()
         reader.budget.spend(spent_us)
-        return found
+        return matched_rows
 
     def step(self, reader: BatchReader) -> Iterator[int]:
         """Works for about a millisecond, and yields the rows in which it has found matches."""
@@ -140,33 +145,33 @@ class SelectorScan:
         available = self._available
         budget = reader.budget
         selector = self._compiled(reader)
-        row_id = head[2]
+        _, offset, row_id = head
         row = available.rows[row_id]
         until_us = budget.spent_us + _STEP_US
         # Other scans may have read these records since this one has entered their block.
-        block, place = available.locate(head[1])
+        block, place = available.locate(offset)
         if excluded := selector.excluded(block):
-            self.unexamined.discard(row_id, _moved(excluded, head[1] - place, row))
+            self.unexamined.discard(row_id, _moved(excluded, offset - place, row))
             budget.spend(ROW_US)
         examined = 0
-        found = 0
+        matched = 0
         offered = lowest(self.unexamined.visible(row_id), _STEP_US // _RECORD_US)
         for place, record in until_miss(_records_of(row, offered, reader)):
             values = selector_lookup(record, row.history.delivery_count + 1)
             if selector.selects(*available.locate(row.base_offset + place), values):
-                found |= 1 << place
+                matched |= 1 << place
             examined |= 1 << place
             budget.spend(_RECORD_US + values.spent_us)
             if budget.spent_us >= until_us:
                 break
         self.evaluations += examined.bit_count()
         self.unexamined.discard(row_id, examined)
-        if found:
-            self.matches.add(row_id, found)
+        if matched:
+            self.matches.add(row_id, matched)
             yield row_id
 
     def _enter_block(self, reader: BatchReader) -> None:
-        """Moves past the next block, and leaves those of its records unexamined that may match."""
+        """Moves past the next block, and adds its records that may match to `unexamined`."""
         available = self._available
         start = self.position
         self.position, row_ids = available.block_from(start)
@@ -177,10 +182,11 @@ class SelectorScan:
             reader.budget.spend(0 if block in available.block_bits else len(row_ids))
             if not available.bits_in(block) & ~excluded:
                 return
-        first = self.position - 1 - place
+        block_start = self.position - 1 - place
         for row_id in row_ids:
             row = available.rows[row_id]
-            bits = below(row, self.position) & ~below(row, start) & ~_moved(excluded, first, row)
+            passed = below(row, self.position) & ~below(row, start)
+            bits = passed & ~_moved(excluded, block_start, row)
             if bits:
                 self.unexamined.add(row_id, bits)
             reader.budget.spend(ROW_US if bits else 1)

@@ -41,7 +41,7 @@ from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting, below
 
 SELECTORS_MAX = 1_024
-_SHARED_OFFSETS_MAX = 64
+_SHARED_OFFSETS_MAX = 64  # Up to this many new records are decoded once for all scans.
 # Pulls and short-lived consumers come back, so an unused scan goes on and is then kept a while.
 _RUNS_ON_S = 5.0
 _KEPT_S = 60.0
@@ -79,9 +79,10 @@ class Targeting:
         self._scan_of: dict[int, SelectorScan] = {}  # by session
         self._offered: dict[AttachedConsumer, None] = {}
         self._running: list[SelectorScan] = []  # in this turn
-        self._steps = 0
-        # No group begins while there are any, because the first to move would get them all.
-        self.moving: list[int] = []  # the shared sessions that the first group has found
+        self._steps = 0  # of all scans; it decides which one goes first in the next search
+        # The shared sessions whose consumers have yet to move. No group begins while there are any,
+        # because the first consumer to move would get them all.
+        self.moving: list[int] = []
         self._moving_until = 0.0
         self._scanned_at: float | None = None  # None while no scan needs the available records
         self.follow(self.backlog)
@@ -112,7 +113,11 @@ class Targeting:
             backlog.publish_to(available, self.groups)
 
     def _end_sharing(self) -> None:
-        self.moving = [n for n, one in self._consumers.items() if one.session.avoids_groups]
+        self.moving = [
+            session
+            for session, consumer in self._consumers.items()
+            if consumer.session.avoids_groups
+        ]
         self._moving_until = asyncio.get_running_loop().time() + _MOVE_S
         for consumer in self._consumers.values():
             consumer.note_groups()
@@ -147,7 +152,8 @@ class Targeting:
     # --- consumers -------------------------------------------------------------------------------
 
     def make_room(self, selector: str, limits: ReceiveLimits) -> RequestRefused | None:
-        """Drops an unused scan if a new selector needs its place. Returns an error if none is."""
+        """Evicts an unused scan if a new selector needs room. Returns an error if all are in
+        use."""
         if (selector, limits) in self.scans or len(self.scans) < SELECTORS_MAX:
             return None
         for key, scan in self.scans.items():
@@ -259,7 +265,8 @@ class Targeting:
         has_time = self.reader.budget.time_slice()
         reader = self.reader
         end = self._available.end
-        start, self._searched_to = self._searched_to, end
+        start = self._searched_to
+        self._searched_to = end
         # Most scans are at the end, and share the few records that have come since the last turn.
         if 0 < end - start <= _SHARED_OFFSETS_MAX and len(self._running) > 1:
             records = records_from(start, self._available, reader)
@@ -271,7 +278,7 @@ class Targeting:
         busy.rotate(-self._steps)
         while busy and has_time():
             scan = busy.popleft()
-            self._steps = self._steps + 1
+            self._steps += 1
             self._announce(scan, scan.step(reader))
             if scan.has_work:
                 busy.append(scan)
@@ -299,10 +306,14 @@ class Targeting:
         shares = dict[SelectorScan, int]()
         diversions = 0 if groups is None else groups.diverted.additions
         priority_min = selector.priority_min if ready else 0
+        # Two orders are merged: this heap of the consumers with lanes of their own, and the
+        # selector's rotation of those that take any ready record.
         turns = [
-            (-one.priority, one.rotation.served_at, one.number, one)
-            for one in self._candidates()
-            if one.is_active and one.records_left > 0 and one.priority >= priority_min
+            (-consumer.priority, consumer.rotation.served_at, consumer.number, consumer)
+            for consumer in self._candidates()
+            if consumer.is_active
+            and consumer.records_left > 0
+            and consumer.priority >= priority_min
         ]
         heapify(turns)
         serves_others = True
@@ -316,9 +327,21 @@ class Targeting:
             if other is None or (
                 turns and turns[0][:2] <= (-other.priority, other.rotation.served_at)
             ):
-                one = heappop(turns)[-1]
-                if one.is_active and one.records_left > 0 and self._serve(one, leases, shares):
-                    heappush(turns, (-one.priority, one.rotation.served_at, one.number, one))
+                consumer = heappop(turns)[-1]
+                if (
+                    consumer.is_active
+                    and consumer.records_left > 0
+                    and self._serve(consumer, leases, shares)
+                ):
+                    heappush(
+                        turns,
+                        (
+                            -consumer.priority,
+                            consumer.rotation.served_at,
+                            consumer.number,
+                            consumer,
+                        ),
+                    )
             elif groups is None:
                 before = len(leases.taken)
                 serves_others = lease_ready()
@@ -331,7 +354,9 @@ class Targeting:
     def end_turn(self, *, is_partial: bool, has_capacity: bool) -> None:
         """Notifies the consumers whether records wait for them. A pull also waits for its scan."""
         offered = dict.fromkeys(
-            one for one in self._candidates() if has_capacity and self._next(one) is not None
+            consumer
+            for consumer in self._candidates()
+            if has_capacity and self._next(consumer) is not None
         )
         for scan in self._running:
             for consumer in scan.consumers:
@@ -349,18 +374,20 @@ class Targeting:
 
     def _candidates(self) -> dict[AttachedConsumer, None]:
         """Returns the consumers that have lanes of their own with records."""
-        found: dict[AttachedConsumer, None] = {}
+        candidates: dict[AttachedConsumer, None] = {}
         for scan in self._running:
             if scan.matches.bits and scan.matches.head() is not None:
-                found.update((one, None) for one in scan.consumers if one.number)
+                candidates.update(
+                    (consumer, None) for consumer in scan.consumers if consumer.number
+                )
         if (groups := self.groups) is not None:
             self.reader.budget.spend(len(groups.diverted.lanes))
             if groups.is_full:  # Only its owner can get past the first ready record.
                 return dict.fromkeys(self._consumers.values())
             for session, lane in groups.diverted.lanes.items():
                 if session in self._consumers and lane.head() is not None:
-                    found[self._consumers[session]] = None
-        return found
+                    candidates[self._consumers[session]] = None
+        return candidates
 
     def _lanes(self, consumer: AttachedConsumer) -> Sequence[Lane | FairLane]:
         """Returns the consumer's lanes. Diverted records are merged by offset even with tenants,
@@ -370,7 +397,9 @@ class Targeting:
         own = None if self.groups is None else self.groups.diverted.lanes.get(consumer.number)
         if own is not None and own.head() is not None:
             return shared, own
-        return (self._fair if scan is None and self.keys.settings.tenant_header else shared,)
+        if scan is None and self.keys.settings.tenant_header:
+            return (self._fair,)
+        return (shared,)
 
     def _next(self, consumer: AttachedConsumer) -> Head | None:
         """Returns the consumer's next record, unless its scan may still find an earlier one."""
@@ -385,9 +414,12 @@ class Targeting:
         self.reader.budget.spend(ROW_US)
         if (head := self._next(consumer)) is None:
             return False
-        backlog, groups, scan = self.backlog, self.groups, self._scan_of.get(consumer.number)
-        row_id = head[2]
-        row, stored = self._available.rows[row_id], self.reader.find(head[1])
+        backlog = self.backlog
+        groups = self.groups
+        scan = self._scan_of.get(consumer.number)
+        _, offset, row_id = head
+        row = self._available.rows[row_id]
+        stored = self.reader.find(offset)
         if not backlog.expiry.eligible(row_id, row):
             return False  # The expiry's timers are behind, and ask for another turn.
         if groups is None and self.keys.detect_in(stored):
@@ -437,32 +469,34 @@ class Targeting:
         """Chooses the owner of a new group among the consumers that could take the same record."""
         chosen = consumer
         fewest = groups.count(consumer.number)
+        if not fewest:
+            return consumer
         scan = self._scan_of.get(consumer.number)
-        for one in () if not fewest else unselective if scan is None else scan.consumers:
+        rivals: Iterable[AttachedConsumer] = unselective if scan is None else scan.consumers
+        for rival in rivals:
             self.reader.budget.spend(1)
-            if (count := groups.count(one.number)) < fewest and (
-                one.is_active
-                and one.records_left > 0
-                and (one.priority, one.limits) == (consumer.priority, consumer.limits)
-                and self.is_owner(one.number)
-            ):
-                chosen = one
+            count = groups.count(rival.number)
+            if count >= fewest or not rival.is_active or rival.records_left <= 0:
+                continue
+            is_alike = (rival.priority, rival.limits) == (consumer.priority, consumer.limits)
+            if is_alike and self.is_owner(rival.number):
+                chosen = rival
                 fewest = count
         return chosen
 
     def _offer(self, consumer: AttachedConsumer, head: Head, row: Waiting) -> int:
         """Returns the records of the head's row that come before those of all other rows."""
         lanes = self._lanes(consumer)
-        row_id = head[2]
+        negated_priority, offset, row_id = head
         bits = 0
         for lane in lanes:
             bits |= lane.visible(row_id)
         bounds = [lane.head_besides(row_id) for lane in lanes]
         if (scan := self._scan_of.get(consumer.number)) is not None:
             bounds.append(scan.unexamined.head())
-        for bound in bounds:
-            if bound is not None and bound[0] == head[0] and bound[1] > head[1]:
-                bits &= below(row, bound[1])
+        for bound_priority, bound_offset, _ in filter(None, bounds):
+            if bound_priority == negated_priority and bound_offset > offset:
+                bits &= below(row, bound_offset)
         return bits
 
     def _set_aside(
