@@ -11,7 +11,7 @@ from quorumq.v1 import queues_pb2 as pb
 WINDOW_S = 10.0
 _STEP_S = 1.0
 
-_Totals = tuple[int, int, int]
+_Totals = tuple[int, int, int]  # published, delivered and acknowledged records
 
 
 class ActivityMeter:
@@ -30,7 +30,8 @@ class ActivityMeter:
         self._steps: deque[tuple[float, _Totals]] | None = None
 
     def observe(self) -> None:
-        if (totals := self._totals()) == self._latest:
+        totals = self._totals()
+        if totals == self._latest:
             return
         now = self._loop.time()
         if self._steps is None:

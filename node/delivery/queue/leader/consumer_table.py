@@ -43,11 +43,12 @@ class ConsumerTable:
         self.opening: dict[AttachedConsumer, None] = {}
         self.shared: dict[AttachedConsumer, None] = {}  # those of protocol adapters
         self.active_session_id = ""
-        self._takeover_id = ""
+        self._takeover_id = ""  # the session whose consumer has taken over
         self._outranked_id = ""  # the single active session, while it hands over
-        self._is_new = True
+        self._is_new = True  # until the first `choose_active`
         self._queue = queue
         self._by_id: dict[str, AttachedConsumer] = {}
+        # By receive limits and `is_pooled`.
         self._groups: dict[tuple[ReceiveLimits, bool], _BacklogGroup] = {}
         self._changed: dict[AttachedConsumer, None] = {}  # since the last `notify_backlog`
         self._pulls: dict[str, dict[str, None]] = {}  # session ids by caller; some have ended
@@ -100,7 +101,8 @@ class ConsumerTable:
                 self._index_pulls()
 
     def sessions_of(self, caller: str) -> list[int]:
-        """Returns the open sessions of the pulls whose ids begin with `caller`, up to the slash."""
+        """Returns the numbers of a caller's open pull sessions. `caller` is the start of their ids,
+        up to and including the slash."""
         numbers = self._queue.session_numbers
         pulls = self._pulls.get(caller, {})
         for ended in [one for one in pulls if one not in numbers and one not in self._by_id]:
@@ -150,22 +152,25 @@ class ConsumerTable:
         number = self._queue.next_session
         pulls: list[tuple[AttachedConsumer, ConsumerPhase]] = []
         if not self.active_session_id and len(sessions) + len(self.opening) <= SESSIONS_MAX:
-            for one in self.opening:
-                if one.session.session_id in sessions.numbers:
+            for consumer in self.opening:
+                if consumer.session.session_id in sessions.numbers:
                     continue
                 # A run of one key must wait until this turn has classified the newest records.
-                if not (one.session.session_timeout_ms or one.session.key_runs or one.detached):
-                    pulls.append((one, one.phase))
-                    one.number = number
-                    one.phase = SERVED
-                    self.selector.update(one)
+                is_pull = not consumer.session.session_timeout_ms
+                if is_pull and not (consumer.session.key_runs or consumer.detached):
+                    pulls.append((consumer, consumer.phase))
+                    consumer.number = number
+                    consumer.phase = SERVED
+                    self.selector.update(consumer)
                 number += 1
         try:
             yield
         finally:
-            for one, phase in pulls:
-                one.number, one.phase = 0, phase if one.detached is None else one.phase
-                self.selector.update(one)
+            for consumer, phase in pulls:
+                consumer.number = 0
+                if consumer.detached is None:
+                    consumer.phase = phase
+                self.selector.update(consumer)
 
     def choose_active(self, *, single_active: bool) -> str:
         """Puts the other sessions on standby if one is exclusive, takes over or is the single
@@ -203,14 +208,14 @@ class ConsumerTable:
 
     @property
     def is_handing_over(self) -> bool:
-        """Whether the consumer that had taken over has left, or the single active one is
-        outranked, and all its records are back."""
+        """Whether the active session is due for replacement and holds no more records. It is due if
+        its consumer had taken over and has left, or if a higher priority outranks it."""
         if self._outranked_id:
             return not self._holds_records(self._outranked_id)
         number = self._queue.session_numbers.get(self._takeover_id) if self._takeover_id else None
-        return number is not None and not (
-            self.presence.is_consumer(number) or self._queue.held_by[number]
-        )
+        if number is None:
+            return False
+        return not (self.presence.is_consumer(number) or self._queue.held_by[number])
 
     def _takeover_session_id(self) -> str:
         """Chooses among the sessions that take over. One stays active until it has neither a
@@ -221,8 +226,10 @@ class ConsumerTable:
         if current is not None and current.proposed_records:
             return self._takeover_id
         takeovers = self.presence.takeovers()
-        holding = [one for one in takeovers if held_by.get(numbers.get(one, 0))]
-        present = [one for one, has_consumer in takeovers.items() if has_consumer]
+        holding = [
+            session_id for session_id in takeovers if held_by.get(numbers.get(session_id, 0))
+        ]
+        present = [session_id for session_id, has_consumer in takeovers.items() if has_consumer]
         if self._takeover_id in (*holding, *present):
             return self._takeover_id
         return min(holding or present, default="")
@@ -246,10 +253,10 @@ class ConsumerTable:
         if active is None:
             return ""
         best = active
-        for one in self.shared:
-            is_consumer = one.number and self.presence.is_consumer(one.number)
-            if is_consumer and one.session.priority > best.session.priority:
-                best = one
+        for consumer in self.shared:
+            is_consumer = consumer.number and self.presence.is_consumer(consumer.number)
+            if is_consumer and consumer.session.priority > best.session.priority:
+                best = consumer
         return "" if best is active else best.session.session_id
 
     def _holds_records(self, session_id: str) -> bool:
@@ -319,9 +326,12 @@ class ConsumerTable:
             if consumer.number:
                 group = self._groups[consumer.limits, consumer.is_pooled]
                 has_suspect = has_suspects and consumer.isolation.awaits_suspect
-                has_backlog = group.has_backlog or has_suspect
-                has_backlog = consumer.rotation.has_offer or (has_backlog and not consumer.selector)
-                has_backlog |= consumer.has_inherited_leases
+                has_common_backlog = (group.has_backlog or has_suspect) and not consumer.selector
+                has_backlog = (
+                    has_common_backlog
+                    or consumer.rotation.has_offer
+                    or consumer.has_inherited_leases
+                )
                 consumer.set_backlog(has_backlog and consumer.phase is not STANDBY)
 
     def _credit_changed(self, consumer: AttachedConsumer) -> None:

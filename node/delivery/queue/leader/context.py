@@ -14,10 +14,10 @@ from node.store.metadata.topics.subscription_settings import QueueSettings
 
 
 class QueueContext(NamedTuple):
-    queue: Queue  # The leader only reads it.
+    queue: Queue  # the replicated state, which the leader only reads
     reader: BatchReader
-    settings: Callable[[], QueueSettings]  # returns the current ones
-    wake: Callable[[], None]  # requests a turn
+    settings: Callable[[], QueueSettings]  # returns the current settings
+    wake: Callable[[], None]  # requests a turn: the queue's part of the next log entry
     consumers: ConsumerTable
     isolation: SuspectIsolation
     scheduler: LeaseScheduler

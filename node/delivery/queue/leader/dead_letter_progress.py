@@ -1,7 +1,7 @@
 """Records in the log which dead letters of a queue have reached their destination.
 
 The queue's next turn carries the progress of their mover (dead_letters/mover.py) into the log. A
-turn is one command of the queue's leader.
+turn is one command of the queue's leader. A queue numbers its dead letters consecutively.
 
 A queue can lose its dead-letter exchange while dead letters still wait for it. The log therefore
 also records that exchange, so that they go there under any leader.
@@ -30,11 +30,13 @@ class DeadLetterProgress(LeaderPart):
     def __init__(self, context: QueueContext) -> None:
         super().__init__(context)
         self._moved_below = 0  # a dead letter number, or 0 if there is nothing to record
+        # Ranges below that number: dead letters that were dropped, and those that have yet to move.
         self._discarded: tuple[int, ...] = ()
         self._waiting: tuple[int, ...] = ()
         self._arrival: asyncio.Event | None = None
         self.waiters: list[asyncio.Future[None]] = []
         self._has_ended = False
+        # A former route has an `end_number`, and applies only to the dead letters below it.
         self._route = self._queue.dead_letters.route
 
     def may_be_in_transit(self, below_offset: int) -> bool:
@@ -46,7 +48,8 @@ class DeadLetterProgress(LeaderPart):
         return bool(self._queue.dead_letters or (is_removing and self._settings().gives_up_expired))
 
     async def record_moved(self, first_number: int, ended: int, dropped: int) -> None:
-        """Records that dead letters have left. Bit n stands for the number `first_number` + n."""
+        """Waits until the log records that the `ended` dead letters have left, of which the
+        `dropped` ones reached no destination. Bit n stands for the number `first_number` + n."""
         if not self._has_ended:
             self._moved_below = first_number + ended.bit_length()
             self._discarded = _column(first_number, dropped)
@@ -60,12 +63,13 @@ class DeadLetterProgress(LeaderPart):
             await self._new_waiter()
 
     async def await_letter(self, number: int, deadline: Deadline) -> bool:
-        """Returns whether a letter has got this number before the deadline and the leader's end."""
-        letters = self._queue.dead_letters
-        if letters.next_number <= number:
+        """Waits for the dead letter with this number. Returns whether it exists before the
+        deadline, and while this leader lasts."""
+        dead_letters = self._queue.dead_letters
+        if dead_letters.next_number <= number:
             self._arrival = asyncio.Event()
             await wait_at_most(deadline.left_s(), self._arrival.wait())
-        return letters.next_number > number and deadline.left_s() > 0 and not self._has_ended
+        return dead_letters.next_number > number and deadline.left_s() > 0 and not self._has_ended
 
     def note_arrival(self) -> None:
         if self._arrival is not None:
@@ -77,8 +81,8 @@ class DeadLetterProgress(LeaderPart):
             self._queue.dead_letters.wait_reason = reason
 
     def route_of(self, number: int) -> LetterRoute | None:
-        """Returns a letter's exchange. One that was given up for an exchange still goes there if
-        the queue has no target now, as after a policy's deletion."""
+        """Returns a dead letter's exchange. If the queue has lost its target since, as after a
+        policy's deletion, that is the former exchange."""
         settings = self._settings()
         self._follow(settings)
         route = self._route
@@ -91,6 +95,8 @@ class DeadLetterProgress(LeaderPart):
             self._route = self._route._replace(end_number=1)
 
     def _follow(self, settings: QueueSettings) -> None:
+        """Adopts the exchange of the settings. If they have none, the route ends at the next
+        number."""
         rules = settings.rules
         if rules is not None and rules.dead_letter_exchange is not None:
             if self._route != (rules.dead_letter_exchange, rules.dead_letter_routing_key, 0):
@@ -112,9 +118,10 @@ class DeadLetterProgress(LeaderPart):
                 turn.letter_route = self._route
 
     def turn_ended(self) -> None:
-        if self.waiters and not any(
-            self._queue.dead_letters.below(self._moved_below, self._waiting)
-        ):
+        if not self.waiters:
+            return
+        unrecorded = self._queue.dead_letters.below(self._moved_below, self._waiting)
+        if not any(unrecorded):
             self._moved_below = 0
             self._discarded = ()
             self._waiting = ()
@@ -137,4 +144,5 @@ class DeadLetterProgress(LeaderPart):
 
 
 def _column(first_number: int, bits: int) -> tuple[int, ...]:
+    """Returns the ranges of the set bits as a flat tuple, the form that a QueueTurn takes."""
     return tuple(chain.from_iterable(ranges_of(first_number, bits)))

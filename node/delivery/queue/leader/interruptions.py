@@ -1,4 +1,5 @@
-"""Remembers the sessions that a hand-over to a standby has interrupted, in case it is cancelled.
+"""Remembers the sessions that a hand-over to a standby cluster has interrupted, so that their
+queues' leaders can close them if the hand-over is cancelled.
 
 The log cannot record their end, because the partition is read-only by then. Every replica keeps
 them in memory instead, so that they survive a change of the leader.
@@ -16,7 +17,7 @@ from node.store.replica.shared_store import SharedStore
 
 
 class Interruptions:
-    """Has the next session number that each queue with sessions had at the hand-over."""
+    """Stores each queue's next session number at the hand-over. All lower ones were interrupted."""
 
     def __init__(self, router: PartitionRouter) -> None:
         self._router = router
@@ -30,7 +31,8 @@ class Interruptions:
 
     def sessions_below(self, group_id: int, queue: Queue) -> int:
         """Returns the number below which the queue's sessions were interrupted, or 0."""
-        below = self._next_sessions.get(key := (group_id, queue.subscription_id), 0)
+        key = group_id, queue.subscription_id
+        below = self._next_sessions.get(key, 0)
         if 0 < below < queue.next_session:  # Until a consumer returns, each new leader needs it.
             del self._next_sessions[key]
         return below
@@ -39,13 +41,14 @@ class Interruptions:
         if not self._router.catalog.is_mirrored:
             return
         for local in self._router.replicas():
-            if isinstance(store := local.store, SharedStore):
+            store = local.store
+            if isinstance(store, SharedStore):
                 for number in filter(self._is_handed_over, list(store.awake)):
                     with suppress(*OF_ONE_GROUP):  # Requests report the damage.
                         self.note(store.id_of(number), store.instance(number).machine)
             elif self._is_handed_over(local.topic):
                 self.note(local.group_id, store.machine)
 
-    def _is_handed_over(self, number: int) -> bool:
+    def _is_handed_over(self, topic_number: int) -> bool:
         catalog = self._router.catalog
-        return catalog.is_passive(number) and not catalog.is_filled(number)
+        return catalog.is_passive(topic_number) and not catalog.is_filled(topic_number)

@@ -28,7 +28,7 @@ from node.partition.queues.turn import (
 )
 
 _BLOCK_OFFSETS = 64
-_STALE_MAX = 1_000
+_STALE_MAX = 1_000  # indexed rows that no longer exist
 
 _DEAD_ROWS_KEPT = 1_024
 
@@ -43,7 +43,7 @@ class LateSettlements:
     def __init__(self, queue: Queue) -> None:
         self._queue = queue
         self._blocks: dict[int, dict[int, None]] = {}  # row ids by block; some rows are gone
-        self._indexed_below = 0
+        self._indexed_below = 0  # a row id
         self._indexed_rows = 0
 
     def reset(self) -> None:
@@ -59,15 +59,16 @@ class LateSettlements:
         settled = batch.settled
         acknowledged = dict[int, int]()
         for at in range(0, len(settled), 3):
-            row_id, first, count = settled[at : at + 3]
-            row_id = settled[at] = self.current_row(row_id, first, count)
+            lease_id, first, count = settled[at : at + 3]
+            row_id = self.current_row(lease_id, first, count)
+            settled[at] = row_id
             if (row := queue.waiting.get(row_id)) is not None:
                 acknowledged[row_id] = acknowledged.get(row_id, 0) | within(row, first, count)
-        ranges_of = Counter(batch.extended_ranges[::3])
+        range_counts = Counter(batch.extended_ranges[::3])
         for entry, first, count in zip(*[iter(batch.extended_ranges)] * 3, strict=True):
             lease_id, lease_ms = batch.extended[2 * entry : 2 * entry + 2]
             # A former holder may ask for more time, but must not end another consumer's lease.
-            if ranges_of[entry] == 1 and lease_ms != EXPIRE_NOW:
+            if range_counts[entry] == 1 and lease_ms != EXPIRE_NOW:
                 row_id = self.current_row(lease_id, first, count)
                 batch.extended[2 * entry] = row_id if row_id in queue.leases else lease_id
         return acknowledged
@@ -75,7 +76,9 @@ class LateSettlements:
     def current_row(self, lease_id: int, first: int, count: int) -> int:
         """Returns the newer row that holds the whole run, or else `lease_id`."""
         lease = self._queue.leases.get(lease_id)
-        if not (lease_id and count) or (lease is not None and within(lease, first, count)):
+        if not lease_id or not count:
+            return lease_id
+        if lease is not None and within(lease, first, count):
             return lease_id
         self._update()
         candidates = self._blocks.get(first // _BLOCK_OFFSETS, {})
@@ -133,15 +136,15 @@ class LeaseReclaims:
         for column, width in ((batch.settled, 3), (batch.returned, 5)):
             for at in range(0, len(column), width):
                 column[at] = self._holder(*column[at : at + 3])
-        for one in batch.given_up:
-            one.lease_id = self._holder(one.lease_id, one.first, one.count)
+        for give_up in batch.given_up:
+            give_up.lease_id = self._holder(give_up.lease_id, give_up.first, give_up.count)
         for entry, offset in _single_offsets(batch).items():
             batch.extended[2 * entry] = self._holder(batch.extended[2 * entry], offset, 1)
 
     def find(self, batch: SettlementBatch) -> list[Reclaim]:
         """Returns the extensions that ask to reclaim a record that now waits or is a dead
         letter."""
-        found = []
+        reclaims = []
         offsets = _single_offsets(batch)
         for entry in batch.reclaims:
             lease_id, lease_ms = batch.extended[2 * entry : 2 * entry + 2]
@@ -153,18 +156,19 @@ class LeaseReclaims:
             row_id = self._late.current_row(lease_id, offset, 1)
             row = self._queue.waiting.get(row_id)
             if row is not None and within(row, offset, 1) and lease_ms != EXPIRE_NOW:
-                found.append(Reclaim(entry, lease_id, offset, row_id))
+                reclaims.append(Reclaim(entry, lease_id, offset, row_id))
             elif any(within(dead, offset, 1) for dead in self._dead):
-                found.append(Reclaim(entry, lease_id, offset, 0))
-        return found
+                reclaims.append(Reclaim(entry, lease_id, offset, 0))
+        return reclaims
 
     def column(self, found: Sequence[Reclaim], key_order: KeyOrderPolicy | None) -> tuple[int, ...]:
-        """Returns the turn's `reclaimed`, without what would break the order of a key."""
+        """Returns the turn's `reclaimed` column, without reclaims that would break a key's
+        order."""
         column: list[int] = []
-        for one in found:
-            if key_order is None or not one.row_id or self._keeps_order(one, key_order):
-                column += (one.entry, one.row_id)
-                self._sessions.add(reclaim_session_id(one.lease_id))
+        for reclaim in found:
+            if key_order is None or not reclaim.row_id or self._keeps_order(reclaim, key_order):
+                column += (reclaim.entry, reclaim.row_id)
+                self._sessions.add(reclaim_session_id(reclaim.lease_id))
         return tuple(column)
 
     def _keeps_order(self, reclaim: Reclaim, key_order: KeyOrderPolicy) -> bool:
@@ -186,15 +190,17 @@ class LeaseReclaims:
     def _holder(self, lease_id: int, first: int, count: int) -> int:
         """Returns the lease that has reclaimed this record, or else `lease_id`."""
         queue = self._queue
-        number = queue.session_numbers.get(reclaim_session_id(lease_id), 0) if count == 1 else 0
-        holders = (
-            n for n in queue.leases_of.get(number, ()) if queue.leases[n].base_offset == first
-        )
-        return next(holders, lease_id)
+        if count != 1:  # Records are reclaimed one at a time.
+            return lease_id
+        session = queue.session_numbers.get(reclaim_session_id(lease_id), 0)
+        for new_lease_id in queue.leases_of.get(session, ()):
+            if queue.leases[new_lease_id].base_offset == first:
+                return new_lease_id
+        return lease_id
 
 
 def _single_offsets(batch: SettlementBatch) -> dict[int, int]:
     """Returns the offset of each entry of `extended` that names exactly one record."""
-    ranges_of = Counter(batch.extended_ranges[::3])
+    range_counts = Counter(batch.extended_ranges[::3])
     ranges = zip(*[iter(batch.extended_ranges)] * 3, strict=True)
-    return {entry: first for entry, first, count in ranges if count == ranges_of[entry] == 1}
+    return {entry: first for entry, first, count in ranges if count == range_counts[entry] == 1}

@@ -205,12 +205,13 @@ class LeaderLink:
             if outcomes.exception() is None:
                 answer(outcomes.result())
 
-        if (attached := self._attached.get(partition)) is not None:
-            self._pending_acks += 1
-            result = attached.leader.acknowledge(request, attached.consumer, terms)
-            result.add_done_callback(ended)
-            self._was_renewed = bool(attached.consumer.unsent)
-        return attached is not None and self._was_renewed
+        if (attached := self._attached.get(partition)) is None:
+            return False
+        self._pending_acks += 1
+        result = attached.leader.acknowledge(request, attached.consumer, terms)
+        result.add_done_callback(ended)
+        self._was_renewed = bool(attached.consumer.unsent)
+        return self._was_renewed
 
     def _watch(self, opened: pb.OpenConsumer, request: pb.WatchSupply) -> None:
         self._unwatch(request.partition)
@@ -234,7 +235,8 @@ class LeaderLink:
     def _register_pull(self, request: pb.ParkPull) -> None:
         if (partition := request.partition) not in self._watches:
             return  # The serving node has been or will be notified.
-        pulls = self._watches[partition][0].registered_pulls
+        leader, _ = self._watches[partition]
+        pulls = leader.registered_pulls
         if not request.HasField("pull"):
             pulls.withdraw(self, request.withdrawn_session_id)
             return
@@ -305,7 +307,7 @@ class AttachedPartition:
         while self._pauses_due:
             self._pauses_due -= 1
             await asyncio.sleep(0)
-        has_turn = False
+        has_budget = False
         while (lease := self.leader.queue.leases.get(lease_id)) is not None:
             budget = self.leader.reader.budget
             slice_end_us = budget.spent_us + SLICE_US
@@ -314,9 +316,9 @@ class AttachedPartition:
                 if stored is None:
                     return None  # trimmed
                 size = row_bytes(stored)
-                if size >= _PACED_RECORD_BYTES * stored.record_count and not has_turn:
+                if size >= _PACED_RECORD_BYTES * stored.record_count and not has_budget:
                     await budget.reserve(size // BYTES_PER_US)
-                    has_turn = True
+                    has_budget = True
                     continue  # The lease may have ended meanwhile.
                 delivery = self._delivery(lease_id, lease, stored)
             except (CorruptEntry, CorruptRow) as error:
@@ -335,7 +337,8 @@ class AttachedPartition:
         replica = self.leader.local.store
         reader = self.leader.reader
         response = pb.ConsumeLinkResponse()
-        delivery, history = response.delivery, lease.history  # A constructor would copy it.
+        delivery = response.delivery  # It is filled in place, since a constructor would copy it.
+        history = lease.history
         if lease.expires_at_ms and replica.leader_term:
             now = replica.stamp()
             delivery.lease_expires_at_ms = now.wall_time_ms + lease.expires_at_ms - now.log_time_ms
@@ -345,7 +348,9 @@ class AttachedPartition:
             replica.count_delivery(stored)
         delivery.partition = consumer.partition
         delivery.lease_id = lease_id
-        delivery.base_offset, delivery.next_offset = base_offset, leased[-1][1] + 1
+        _, last_offset = leased[-1]
+        delivery.base_offset = base_offset
+        delivery.next_offset = last_offset + 1
         delivery.append_time_ms = stored.append_time_ms
         delivery.batch = batch
         delivery.leader_epoch = self.leader.local.group.term

@@ -25,7 +25,8 @@ from node.store.replica.local import LocalReplica
 
 TIMER_S_MAX = 60.0
 _IDLE_POLLS_PER_TICK = 32
-_UNPACED_QUEUES, _ADD_US = 100, 150  # Further leaders are created within the work budget.
+_UNPACED_QUEUES = 100  # Further leaders are created within the work budget.
+_ADD_US = 150  # the estimated time to create a leader
 
 
 @dataclass(eq=False)
@@ -83,6 +84,12 @@ class LeaderTable:
             self.by_number.pop(number).end(gone, gone)
             for table in (self.with_rules, self.rejecting, self._settings, self.busy, self.idle):
                 table.pop(number, None)
+        self._add_missing()
+
+    def _add_missing(self) -> None:
+        """Creates leaders for the queues that have none, until the work budget runs out."""
+        queues = self.local.store.machine.queues
+        budget = self.reader.budget
         self.is_adding = False
         for queue in queues:
             if queue.number in self.by_number:
@@ -101,12 +108,13 @@ class LeaderTable:
         """Creates the queue's leader, and requests its first turn."""
         if (settings := self.node.settings_of(queue.subscription_id)) is None:
             return  # It was deleted, and node/log/maintenance.py will drop it.
-        known = settings
+        last_known = settings
 
         def current_settings() -> QueueSettings:
-            nonlocal known
-            known = self.node.settings_of(queue.subscription_id) or known
-            return known
+            """Falls back on the last settings once the subscription is deleted."""
+            nonlocal last_known
+            last_known = self.node.settings_of(queue.subscription_id) or last_known
+            return last_known
 
         leader = self.by_number[queue.number] = QueueLeader(
             queue,
@@ -126,12 +134,13 @@ class LeaderTable:
 
     def follow_settings(self) -> None:
         """Gives a turn to each queue whose settings have changed, even if it is idle."""
-        if self.catalog_version != (version := self.node.catalog_version()):
+        version = self.node.catalog_version()
+        if self.catalog_version != version:
             self.catalog_version = version
             for number, leader in self.by_number.items():
                 settings = leader.settings()
-                known = self._settings[number]
-                if settings is not known and settings != known:
+                previous = self._settings[number]
+                if settings is not previous and settings != previous:
                     self._configure(number, settings)
 
     def _configure(self, number: int, settings: QueueSettings) -> None:
@@ -155,8 +164,10 @@ class LeaderTable:
     def poll_idle(self, end_if_deposed: Callable[[], bool]) -> None:
         """Checks every idle queue once after each change of the partition, and when it is due."""
         machine = self.local.store.machine
-        if (state := (machine.applied_index, self.ticks.alarms)) != self._polled_state:
-            self._polled_state, self.unpolled = state, len(self.idle)
+        state = machine.applied_index, self.ticks.alarms
+        if state != self._polled_state:
+            self._polled_state = state
+            self.unpolled = len(self.idle)
         count = min(self.unpolled, _IDLE_POLLS_PER_TICK)
         self.unpolled -= count
         if not count or end_if_deposed():
@@ -181,7 +192,7 @@ class LeaderTable:
 
 
 class TickRequests:
-    """Requests the next tick, or the first one after some time.
+    """Asks the registry to visit a partition at its next tick, or at the first tick after a delay.
 
     Only the earliest time is kept. When it has come, `alarms` grows, and the owner has to request
     the later ones again.

@@ -18,8 +18,9 @@ _OVERDUE_MAX = 20_000  # They take each replica 60 ms, and 200,000 records may e
 class LeaseExpiry:
     """Orders the state machine's `leases` by their deadlines, in log time.
 
-    Every lease with a deadline is watched: a new one by the leader, and one that a turn extends or
-    partly expires again when that turn has been applied.
+    The leader calls `watch` for each new lease. `add_to` puts the overdue leases into a turn, the
+    queue's part of the next log entry. `turn_ended` watches those again that the turn has extended
+    or only partly expired.
     """
 
     def __init__(self, leases: Mapping[int, Lease]) -> None:
@@ -37,7 +38,8 @@ class LeaseExpiry:
 
     def watch(self, lease_id: int) -> None:
         """Adds a lease. Stale entries stay until their time, or until there are too many."""
-        if not (time_ms := self._leases[lease_id].expires_at_ms):
+        time_ms = self._leases[lease_id].expires_at_ms
+        if not time_ms:
             return
         heappush(self._heap, (time_ms, lease_id))
         if len(self._heap) > 2 * len(self._leases) + _STALE_MAX:
@@ -52,7 +54,8 @@ class LeaseExpiry:
         while self._heap and self._heap[0][0] <= now_ms and len(overdue) < _OVERDUE_MAX:
             _, lease_id = heappop(self._heap)
             lease = self._leases.get(lease_id)
-            if lease is None or not (time_ms := lease.expires_at_ms):
+            time_ms = 0 if lease is None else lease.expires_at_ms
+            if not time_ms:
                 continue
             if time_ms > now_ms:
                 heappush(self._heap, (time_ms, lease_id))
@@ -65,7 +68,8 @@ class LeaseExpiry:
     def add_to(self, turn: QueueTurn, now: Stamp, batch: SettlementBatch) -> None:
         turn.expired = self.overdue(now.log_time_ms)
         self.is_expiring = bool(turn.expired)
-        self._rescheduled = (*turn.expired, *batch.extended[::2])
+        extended_ids = batch.extended[::2]  # The column has pairs of lease id and duration.
+        self._rescheduled = (*turn.expired, *extended_ids)
 
     def turn_ended(self) -> None:
         self.is_expiring = False

@@ -64,11 +64,13 @@ class QueueLifetime(LeaderPart):
         self._mark_after_ms = _FIRST_MARK_AFTER_MS
         self._idle_ms = self._inherited_idle_ms()  # None until the first tick after a use
         self._counts_rest = False  # An expiry was running when the latest rest began.
-        self._unused_at_offset = 0
-        self._claimed_ms = 0
+        self._unused_at_offset = 0  # the partition's end when the queue became UNUSED
+        self._claimed_ms = 0  # the remaining time of a claim
         self._arrivals_at_claim = 0
-        self._delayed_row = 0  # The latest search has found this row,
-        self._searched_state = (0, 0)  # or none while the queue was in this state.
+        # These speed up `awaits_delayed`: the row that it last found, and the queue's state when it
+        # last found none.
+        self._delayed_row = 0
+        self._searched_state = (0, 0)
 
     def _rules(self) -> QueueRules | None:
         """Returns the rules that apply. An MQTT session has none here, because it is in use
@@ -115,7 +117,8 @@ class QueueLifetime(LeaderPart):
         The present consumers may be those of its previous connection, whose loss is not known yet.
         """
         if self._presence.has_consumers or self.usage == Usage.UNUSED:
-            self._claimed_ms, self._arrivals_at_claim = _CLAIM_MS, self._presence.arrivals
+            self._claimed_ms = _CLAIM_MS
+            self._arrivals_at_claim = self._presence.arrivals
             self._wake()
 
     def release(self) -> None:
@@ -132,7 +135,7 @@ class QueueLifetime(LeaderPart):
         return self.usage == Usage.ABANDONED
 
     def rest(self) -> float:
-        """Begins a rest. Returns for how long the queue needs no tick, unless it changes."""
+        """Begins a rest. Returns the milliseconds for which an unchanged queue needs no tick."""
         rules = self._rules()
         self._counts_rest = False
         if self.usage == Usage.ABANDONED:
@@ -164,7 +167,9 @@ class QueueLifetime(LeaderPart):
             return self.rest()
         if not self._mark.is_set and self.awaits_delayed():
             return self.rest()
-        if self._claimed_ms or self._mark.is_outdated or (idle_ms := self._mark.idle_ms()) is None:
+        if self._claimed_ms or self._mark.is_outdated:
+            return 0
+        if (idle_ms := self._mark.idle_ms()) is None:
             return 0
         return rules.idle_expiry_ms - idle_ms
 
@@ -258,8 +263,8 @@ class QueueIdleMark:
                 self.is_set = True
 
     async def place(self) -> int:
-        """Returns a number that every leader repeats until the queue is used, or 0 if the machine
-        version has no marks. Raises the errors of a proposal."""
+        """Marks the queue, and returns the mark's time, which every leader repeats until the queue
+        is used. Returns 0 without a valid mark. Raises the errors of a proposal."""
         if self.is_outdated:
             await self.record_use()
         if self._can_place:
@@ -303,5 +308,6 @@ class QueueIdleMark:
         stamp = self._local.store.stamp()
         command = MarkIdle(stamp, self._number, idle_ms is not None, idle_ms or 0)
         future = self._local.group.propose(codec.encode(command), expected_term=self._term)
+        # Reading the exception keeps asyncio from logging it if nobody awaits the future.
         future.add_done_callback(lambda done: done.cancelled() or done.exception())
         return future

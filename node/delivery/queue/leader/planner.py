@@ -2,7 +2,8 @@
 
 The scheduler only computes a plan. This module copies it into the turn, the queue's part of the
 next log entry, and acts on what the plan asks for: it fetches offloaded records, starts repairs,
-recalls what is leased ahead, and requests further turns.
+recalls what is leased ahead, and requests further turns. settle_calls.py describes the flat
+columns of a SettlementBatch.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ MAXLEN = "maxlen"
 
 _NOT_FOR_ANY_PULL = FEATURES["delay"] | ADDRESSED | GROUPED
 
-_KEPT_S = 0.25  # for the turn that follows a fetch
+_KEPT_S = 0.25  # Fetched records are kept this long, for the turn that follows.
 
 
 class LeasePlanner(LeaderPart):
@@ -68,7 +69,7 @@ class LeasePlanner(LeaderPart):
         # Leasing waits for the `_needed` offloaded records, and goes on without `_wanted` ones.
         self._needed = StoreWait(fetches, self._wake, weakly(self._report_failure))
         self._wanted = StoreWait(fetches, self._wake)
-        self._recall_at = 0.0
+        self._recall_at = 0.0  # the earliest loop time of the next recall from shared sessions
         self._turn_settings = context.settings()
         # The end offset and the withdrawals at the latest turn, unless it could requeue records.
         self._planned_at: tuple[int, int] | None = None
@@ -97,8 +98,8 @@ class LeasePlanner(LeaderPart):
         has_groups = settings.message_groups or self._scheduler.groups.are_seen
         self._scheduler.groups.are_held = has_groups and self._hold.poll()
         is_ordered = settings.ordered_by_key or settings.single_active_consumer
-        self._scheduler.is_held = is_held = is_ordered and self._hold.poll()
-        return is_held
+        self._scheduler.is_held = is_ordered and self._hold.poll()
+        return self._scheduler.is_held
 
     async def refresh_hold(self) -> None:
         """Ends a hold that is no longer due, for a caller that does not wait for records."""
@@ -113,11 +114,14 @@ class LeasePlanner(LeaderPart):
         if is_waiting or self._settings() != self._turn_settings:
             self._wake()
         selector = self._consumers.selector
-        waits = selector.priority_min > 0 and self.has_records
-        if self._supply.measure_stall(elapsed_ms, is_holding_back=waits) >= PRIORITY_WAIT_MS:
+        awaits_priority = selector.priority_min > 0 and self.has_records
+        if (
+            self._supply.measure_stall(elapsed_ms, is_holding_back=awaits_priority)
+            >= PRIORITY_WAIT_MS
+        ):
             selector.lower_priority_min()
             self._wake()
-        return is_held or waits
+        return is_held or awaits_priority
 
     def admit(self, append: Append, settings: QueueSettings, *, index: int) -> Overflow | bool:
         """Decides on an Append for a queue that rejects overflow. False means not yet."""
@@ -168,7 +172,8 @@ class LeasePlanner(LeaderPart):
         self._reserves.give_back_all()
         rules = settings.rules
         now = asyncio.get_running_loop().time()
-        if rules and (rules.priority_max or rules.has_length_limit) and now >= self._recall_at:
+        is_strict = rules and (rules.priority_max or rules.has_length_limit)
+        if is_strict and now >= self._recall_at:
             self._recall_at = now + TICK_S / 2
             for consumer in self._consumers.shared:
                 consumer.recall_ahead()
@@ -205,9 +210,11 @@ class LeasePlanner(LeaderPart):
                 late_acks=batch.late_acks,
                 reserves=reserves,
                 returning=returning,
-                is_reclaiming=any(one.row_id for one in batch.reclaimed),
+                is_reclaiming=any(reclaim.row_id for reclaim in batch.reclaimed),
             )
-        plan.leased_rows.update((one.row_id, None) for one in batch.reclaimed if one.row_id)
+        plan.leased_rows.update(
+            (reclaim.row_id, None) for reclaim in batch.reclaimed if reclaim.row_id
+        )
         if batch.returned:
             self._spare_requeued(batch, settings, now)
         if plan.damage is not None:
@@ -235,9 +242,11 @@ class LeasePlanner(LeaderPart):
         turn.evicted_reason = _eviction_reason(settings) if plan.evicted else ""
 
     def _spare_requeued(self, batch: SettlementBatch, settings: QueueSettings, now: Stamp) -> None:
+        """Gives requeued records time to be leased again before a full queue evicts them."""
         drops_head = settings.rules is not None and settings.rules.drops_head
         if drops_head and settings.is_quorum and self._consumers.presence.has_consumers:
-            self._scheduler.requeue_grace.add(sum(batch.returned[2::5]), now.wall_time_ms)
+            records = sum(batch.returned[2::5])  # the counts of the column
+            self._scheduler.requeue_grace.add(records, now.wall_time_ms)
 
     def _fetch_wanted(self) -> None:
         if (miss := self._scheduler.wanted) is not None:

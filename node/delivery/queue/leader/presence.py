@@ -9,23 +9,27 @@ from node.partition.queues.queue import Queue
 from node.partition.queues.rows import SessionPresence
 
 _HANDOVER_S = 2.0  # for an exclusive consumer's node to replace a session that a seek has ended
-# The id of a shared session whose consumer takes over begins with this, and then with its time of
-# opening. All partitions and later leaders thus know such sessions, and agree on the oldest.
+# A consumer that *takes over* is an exclusive consumer of ActiveMQ: the oldest gets all records.
+# Its session's id is this prefix and then its time of opening, so all partitions and later leaders
+# recognize such sessions, and agree on the oldest.
 TAKEOVER_PREFIX = "%takeover-"
 
 
 class ConsumerPresence:
     """Knows how many consumers each session stands for.
 
-    A native streaming session is one consumer and a pull is none. A shared session reports its
-    `SessionPresence`, which takes effect at once and is recorded by a later turn. A new leader
-    therefore knows the consumers of sessions that have not attached to it yet.
+    A native streaming session is one consumer, and a pull is none. A shared session serves several
+    consumers of a protocol adapter, and reports their number as a `SessionPresence`. That takes
+    effect at once and is recorded by a later log entry. A new leader therefore knows the consumers
+    of sessions that have not attached to it yet.
+
     `opening` returns the ids of the streaming sessions that are attached and not recorded yet.
     """
 
     def __init__(
         self, queue: Queue, is_attached: Callable[[str], bool], opening: Callable[[], Iterable[str]]
     ) -> None:
+        # The queue's count of seeks when it last had a consumer.
         self._seeks_at_consumer = queue.seeks if queue.had_consumer else None
         self.arrivals = 0  # This rises whenever the queue gains a consumer.
         self._opening = opening
@@ -36,8 +40,8 @@ class ConsumerPresence:
             for number, presence in queue.presence.items()
         }
         self._takeovers = {key: None for key in self._shared if key.startswith(TAKEOVER_PREFIX)}
-        self._unrecorded: dict[str, None] = {}
-        self._kept_until = 0.0  # loop time
+        self._unrecorded: dict[str, None] = {}  # sessions whose last report is not in the log yet
+        self._kept_until = 0.0  # the loop time until which exclusive use outlasts its session
         self._on_recorded: dict[str, Callable[[], None]] = {}
         self._exclusive_id = next((key for key, one in self._shared.items() if _excludes(one)), "")
 
@@ -76,7 +80,11 @@ class ConsumerPresence:
     def takeovers(self) -> dict[str, bool]:
         """Returns the sessions that take over, and whether each still has its consumer."""
         shared = self._shared
-        self._takeovers = {n: None for n in self._takeovers if n in shared and self._is_present(n)}
+        self._takeovers = {
+            session_id: None
+            for session_id in self._takeovers
+            if session_id in shared and self._is_present(session_id)
+        }
         return {session_id: shared[session_id].consumers > 0 for session_id in self._takeovers}
 
     def keep_exclusive_use(self) -> None:
@@ -129,7 +137,8 @@ class ConsumerPresence:
             if not self._is_attached(session_id):
                 del self._on_recorded[session_id]
             elif recorded == self._shared.get(session_id):
-                self._on_recorded.pop(session_id)()
+                callback = self._on_recorded.pop(session_id)
+                callback()
 
     def unrecorded(self) -> tuple[int, ...]:
         """Returns the `presence` column of the next turn."""
@@ -152,10 +161,10 @@ class ConsumerPresence:
         yield from (one.consumers for session_id, one in shared.items() if session_id != without)
         for session in self._queue.sessions.values():
             if session.timeout_ms and session.session_id not in shared:
-                yield session.session_id != without
+                yield 0 if session.session_id == without else 1
         for session_id in self._opening():
             if session_id not in shared and session_id not in self._queue.session_numbers:
-                yield session_id != without
+                yield 0 if session_id == without else 1
 
     def _prune(self) -> None:
         for ended in [one for one in self._shared if not self._is_present(one)]:

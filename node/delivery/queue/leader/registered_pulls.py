@@ -49,8 +49,15 @@ class PullConsumer(AttachedConsumer):
         self, request: pb.PullPartitionRequest, partition: int, wake: Callable[[], None]
     ) -> None:
         changed = self.changed = asyncio.Event()
-        place = pb.AttachPartition(partition=partition)
-        super().__init__(request.consumer, place, lambda _: changed.set(), wake)
+        attach = pb.AttachPartition(partition=partition)
+        super().__init__(request.consumer, attach, lambda _: changed.set(), wake)
+
+
+@dataclass(slots=True)
+class _ServedPull:
+    pull: RegisteredPull
+    consumer: PullConsumer
+    timer: asyncio.TimerHandle  # releases the leases unless the pull collects them
 
 
 class RegisteredPulls(LeaderPart):
@@ -64,7 +71,7 @@ class RegisteredPulls(LeaderPart):
         self._supply = supply
         self._settle = settle
         self._registered: dict[str, RegisteredPull] = {}
-        self._served: dict[str, tuple[RegisteredPull, PullConsumer, asyncio.TimerHandle]] = {}
+        self._served: dict[str, _ServedPull] = {}
         self._releases: dict[str, asyncio.Event] = {}  # set when the leases are released
 
     def __bool__(self) -> bool:
@@ -77,7 +84,7 @@ class RegisteredPulls(LeaderPart):
         """Forgets a pull that has ended, and releases the leases that it has not collected."""
         if session_id in self._registered and self._registered[session_id].owner is owner:
             del self._registered[session_id]
-        if session_id in self._served and self._served[session_id][0].owner is owner:
+        if session_id in self._served and self._served[session_id].pull.owner is owner:
             self._release_uncollected(session_id)
 
     def withdraw_all(self, owner: object) -> None:
@@ -88,16 +95,17 @@ class RegisteredPulls(LeaderPart):
         """Attaches pulls with credit for this many records, so that the next turn leases them."""
         loop = asyncio.get_running_loop()
         while records > 0 and self._registered:
-            pull = self._registered.pop(session_id := next(iter(self._registered)))
+            session_id = next(iter(self._registered))
+            pull = self._registered.pop(session_id)
             if loop.time() >= pull.until or self._is_in_use(session_id):
                 continue
             request = pull.request
-            served = PullConsumer(request, pull.partition, self._wake)
-            self._sessions.attach(served)
-            self._supply.pulls.add(served)
-            served.allow(pb.Allow(records=request.records_max, bytes=request.bytes_max))
+            consumer = PullConsumer(request, pull.partition, self._wake)
+            self._sessions.attach(consumer)
+            self._supply.pulls.add(consumer)
+            consumer.allow(pb.Allow(records=request.records_max, bytes=request.bytes_max))
             timer = loop.call_later(COLLECT_S, self._release_uncollected, session_id)
-            self._served[session_id] = pull, served, timer
+            self._served[session_id] = _ServedPull(pull, consumer, timer)
             pull.notify()
             records -= request.records_max
 
@@ -116,25 +124,25 @@ class RegisteredPulls(LeaderPart):
         It waits for a release that has begun, or the pull would receive leases that are ending.
         """
         session_id = request.consumer.session_id
-        if session_id in self._served and _differ(self._served[session_id][0].request, request):
+        if session_id in self._served and _differ(self._served[session_id].pull.request, request):
             self._release_uncollected(session_id)
         while session_id in self._releases:
             await self._releases[session_id].wait()
         self._registered.pop(session_id, None)
         if session_id not in self._served:
             return None
-        _, served, timer = self._served.pop(session_id)
-        timer.cancel()
-        return served
+        served = self._served.pop(session_id)
+        served.timer.cancel()
+        return served.consumer
 
     def _release_uncollected(self, session_id: str) -> None:
-        pull, served, timer = self._served.pop(session_id)
-        timer.cancel()
-        self._supply.pulls.remove(served)
-        if self._consumers.get(session_id) is served:  # Otherwise nothing is left to it.
-            self._sessions.detach(served)
+        served = self._served.pop(session_id)
+        served.timer.cancel()
+        self._supply.pulls.remove(served.consumer)
+        if self._consumers.get(session_id) is served.consumer:  # It was not replaced or rejected.
+            self._sessions.detach(served.consumer)
             with suppress(TaskGroupClosing):
-                pull.tasks.start(self._release_quietly(session_id), name="uncollected pull")
+                served.pull.tasks.start(self._release_quietly(session_id), name="uncollected pull")
                 self._releases[session_id] = asyncio.Event()
 
     async def _release_quietly(self, session_id: str) -> None:
@@ -156,11 +164,12 @@ class RegisteredPulls(LeaderPart):
         return number is not None
 
     def end(self, refuse: Settle) -> None:
-        """`refuse` takes the place of the leader's method, which would form a cycle."""
+        """Forgets all pulls. `refuse` replaces `settle`, which breaks a reference cycle."""
         self._settle = refuse
         self._registered.clear()
         while self._served:
-            self._served.popitem()[1][2].cancel()
+            _, served = self._served.popitem()
+            served.timer.cancel()
 
 
 def _differ(one: pb.PullPartitionRequest, other: pb.PullPartitionRequest) -> bool:

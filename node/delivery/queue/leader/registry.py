@@ -48,7 +48,7 @@ _TICK_S = 0.25
 
 
 class _NotOpenYet(RequestRefused, LeaderNotReady):
-    """Is retried by the router, and otherwise by the caller."""
+    """The partition has yet to open the queue. The router retries, and so does the caller."""
 
 
 class DispatcherRegistry:
@@ -117,8 +117,8 @@ class DispatcherRegistry:
         """Asks the queues of a partition that this node leads. See `Dispatcher.admit`."""
         if not local.store.machine.applied_index and local.opening is not None:
             return False
-        known = self._dispatchers.get(local.group.group_id)
-        if known is not None and known.local is local and known.admits_all:
+        dispatcher = self._dispatchers.get(local.group.group_id)
+        if dispatcher is not None and dispatcher.local is local and dispatcher.admits_all:
             return True
         return not self._has_served_queues(local) or self._dispatcher(local).admit(append)
 
@@ -130,14 +130,15 @@ class DispatcherRegistry:
         return len(local.store.machine.queues) > 0 and self._context.read_only(local.topic) is None
 
     def _wake_read_only(self) -> None:
-        for known in self._dispatchers.values():
-            if self._context.read_only(known.local.topic) is not None:
-                known.wake()
+        for dispatcher in self._dispatchers.values():
+            if self._context.read_only(dispatcher.local.topic) is not None:
+                dispatcher.wake()
 
     def _refuse_if_opening(self, local: LocalReplica, subscription_id: str) -> None:
         """Raises RequestRefused NO_LEADER if a queue that the partition lacks is yet to open."""
         catalog = self._router.catalog
-        if (due := due_opening(catalog, local)) and due.subscription_id == subscription_id:
+        due = due_opening(catalog, local)
+        if due and due.subscription_id == subscription_id:
             raise _NotOpenYet("NO_LEADER", "the queue was just created, and is not ready yet")
         topic = catalog.topic(local.topic)
         row = catalog.subscription_by_id(subscription_id)
@@ -145,23 +146,28 @@ class DispatcherRegistry:
             raise RequestRefused("NO_LEADER", "the partition was just added, and is not ready yet")
 
     def _dispatcher(self, local: LocalReplica) -> Dispatcher:
-        known = self._dispatchers.get(local.group_id)
-        is_same = known and known.local is local and known.term == local.store.leader_term
-        if known is None or known.has_ended or not is_same:
-            if known is not None:
-                known.discard()
+        """Returns the partition's dispatcher, and replaces one that has ended or is of another
+        term."""
+        dispatcher = self._dispatchers.get(local.group_id)
+        is_current = (
+            dispatcher and dispatcher.local is local and dispatcher.term == local.store.leader_term
+        )
+        if dispatcher is None or dispatcher.has_ended or not is_current:
+            if dispatcher is not None:
+                dispatcher.discard()
             topic = self._router.catalog.topic(local.topic)
             topic_id = topic.topic_id if topic else ""  # A deleted topic loses its replicas soon.
             reader = BatchReader(local.store, self.budget, self._batches)
-            known = Dispatcher(local, topic_id, reader, self._context)
-            self._dispatchers[local.group_id] = known
-        return known
+            dispatcher = Dispatcher(local, topic_id, reader, self._context)
+            self._dispatchers[local.group_id] = dispatcher
+        return dispatcher
 
     def _tick_changed_instances(self) -> None:
         changed = filter(self._dispatchers.__contains__, self._router.catalog.changed_shared)
         self._router.attention.tick_due.update(dict.fromkeys(changed))
 
     def _time_to_work_ms(self, local: LocalReplica) -> float:
+        """Returns for how long the queues of a shared partition allow it to be parked."""
         if not len(local.store.machine.queues) or self._is_empty_session(local):
             return inf
         return self._dispatcher(local).time_to_work_ms()
@@ -179,7 +185,8 @@ class DispatcherRegistry:
 
     def close(self) -> None:
         while self._dispatchers:
-            self._dispatchers.popitem()[1].end()
+            _, dispatcher = self._dispatchers.popitem()
+            dispatcher.end()
 
     def link(self) -> LeaderLink:
         """Returns a new link for the node that serves a consumer."""
@@ -217,7 +224,8 @@ class DispatcherRegistry:
         async for elapsed_ms in every(_TICK_S):
             self.timeouts.advance(elapsed_ms)
             for group_id in tick_due:
-                if (known := self._dispatchers.get(group_id)) is not None and known.has_ended:
+                dispatcher = self._dispatchers.get(group_id)
+                if dispatcher is not None and dispatcher.has_ended:
                     self._dispatchers.pop(group_id).discard()
             # Any edit of the catalog may affect the settings of any queue.
             due = router.led_among(tick_due) if edits == catalog.edits else router.consumed()
@@ -234,17 +242,17 @@ class DispatcherRegistry:
 
     def _start_repair(self, local: LocalReplica, error: StorageError) -> None:
         """Runs one repair at a time for each fault, although every turn reports it again."""
-        damage = local.group_id, error.index if isinstance(error, CorruptEntry) else 0
-        self._repairs.start(damage, self._repair, local, error)
+        entry_index = error.index if isinstance(error, CorruptEntry) else 0
+        self._repairs.start((local.group_id, entry_index), self._repair, local, error)
 
     async def _repair(self, local: LocalReplica, error: StorageError) -> None:
         logger.warning("group %d: %s", local.group_id, error)
         if not await self._router.repair(local, error):  # No reachable replica has an intact copy.
-            if (known := self._dispatchers.get(local.group_id)) is not None:
-                known.report_damage()
+            if (dispatcher := self._dispatchers.get(local.group_id)) is not None:
+                dispatcher.report_damage()
             await asyncio.sleep(SLOW_RETRY_S)
-        if (known := self._dispatchers.get(local.group_id)) is not None:
-            known.wake()
+        if (dispatcher := self._dispatchers.get(local.group_id)) is not None:
+            dispatcher.wake()
 
 
 def view_queue(
@@ -252,7 +260,7 @@ def view_queue(
 ) -> tuple[Queue, QueueLeader | None]:
     """Returns the queue, and its leader unless the topic is read-only. Raises what `find` does."""
     if read_only_refusal(catalog, local.topic) is None:
-        leader = find(local.group_id, subscription_id)[1]
+        _, leader = find(local.group_id, subscription_id)
         return leader.queue, leader
     machine = local.store.machine
     if (queue := machine.queues.get(stored_id(catalog, local, subscription_id))) is None:

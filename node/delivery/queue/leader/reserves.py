@@ -5,6 +5,7 @@ only when it is durable, in an entry that it shares with others and that refills
 
 A *reserve* is a list of committed leases that have not been sent (scheduling/reserve.py). Those of
 an earlier leader are *inherited*: this leader cannot know whether they were sent.
+`settled` and `returned` are flat columns with 3 and 5 numbers per settlement (settle_calls.py).
 """
 
 from __future__ import annotations
@@ -85,10 +86,10 @@ class LeaseReserves(LeaderPart):
         if reserve is None or not self._prepare_next(reserve, consumer):
             return False
         records = reserve.replace(self._queue.leases, settled[:])  # A list is faster.
-        for left in reversed(range(records)):
+        for remaining in reversed(range(records)):
             reserve.waiting_time.taken += 1
             has_room = consumer.replace(*reserve.leases.popleft())
-            if not (left and has_room and self._prepare_next(reserve, consumer)):
+            if not (remaining and has_room and self._prepare_next(reserve, consumer)):
                 break
         if not reserve.leases:
             consumer.credit_changed(consumer)
@@ -104,11 +105,8 @@ class LeaseReserves(LeaderPart):
         assert reserve is not None
         if not reserve.pipeline.note_ack(len(reserve.replaced), self._loop.time()):
             return False
-        if (
-            4 * len(reserve.leases) < reserve.size
-            and not reserve.proposed
-            and self._scheduler.supply.records
-        ):
+        is_running_low = 4 * len(reserve.leases) < reserve.size and not reserve.proposed
+        if is_running_low and self._scheduler.supply.records:
             return False
         if self._linger_timer.pending is None:
             self._linger_timer.start(ACK_LINGER_S, self._lingered)
@@ -135,7 +133,8 @@ class LeaseReserves(LeaderPart):
         if reserve.is_returning or not consumer.is_active:
             return False
         while reserve.leases:
-            if (lease := self._queue.leases.get(reserve.leases[0][0])) is None:
+            lease_id, _ = reserve.leases[0]
+            if (lease := self._queue.leases.get(lease_id)) is None:
                 reserve.leases.popleft()  # It was trimmed, cancelled or purged.
                 reserve.waiting_time.taken += 1
             elif lease.history.expires_at_ms and self._has_expired(lease):
@@ -176,7 +175,7 @@ class LeaseReserves(LeaderPart):
         leases = self._queue.leases
         reserve = self._reserves.get(number)
         last_id = consumer.request.last_lease_id
-        missed = [one for one in self._queue.leases_of[number] if one > last_id]
+        missed = [lease_id for lease_id in self._queue.leases_of[number] if lease_id > last_id]
         if reserve is not None and reserve.is_in_use:
             while reserve.leases and reserve.leases[0][0] <= last_id and not reserve.is_returning:
                 reserve.leases.popleft()  # An outdated stream of the session had not received it.
@@ -185,8 +184,9 @@ class LeaseReserves(LeaderPart):
             missed = [lease_id for lease_id in missed if lease_id not in reserved]
         elif missed and missed[-1] < self._inherited_below and self._is_allowed(consumer):
             reserve = self._reserve_of(number)
-            while missed and _may_be_reserved(lease := leases[missed[-1]]):
-                reserve.leases.appendleft((missed.pop(), size(lease)))
+            while missed and _may_be_reserved(leases[missed[-1]]):
+                lease_id = missed.pop()
+                reserve.leases.appendleft((lease_id, size(leases[lease_id])))
                 reserve.inherited_ticks = _INHERITED_TICKS
         for lease_id in missed:
             consumer.give(lease_id)
@@ -227,7 +227,8 @@ class LeaseReserves(LeaderPart):
     def make_way_for(self, returned: Sequence[int]) -> None:
         """Gives back the reserves that would overtake the released records of this column."""
         for lease_id, has_failed in zip(returned[::5], returned[3::5], strict=True):
-            if not has_failed and (lease := self._queue.leases.get(lease_id)) is not None:
+            lease = None if has_failed else self._queue.leases.get(lease_id)
+            if lease is not None:
                 self.give_back(lease.session)
 
     def _tick(self) -> None:
@@ -282,13 +283,13 @@ class LeaseReserves(LeaderPart):
 
     def to_fill(self) -> list[tuple[Reserve, AttachedConsumer]]:
         """Returns the reserves to which this turn may add leases, with their consumers."""
-        wanting = [
-            (reserve, consumer)
-            for reserve in self._reserves.values()
-            if reserve.missing > 0 and not reserve.is_returning
-            if (consumer := self._consumer_of(reserve)) is not None
-            if consumer.is_active and not consumer.is_congested
-        ]
+        wanting = []
+        for reserve in self._reserves.values():
+            if reserve.missing <= 0 or reserve.is_returning:
+                continue
+            consumer = self._consumer_of(reserve)
+            if consumer is not None and consumer.is_active and not consumer.is_congested:
+                wanting.append((reserve, consumer))
         self._filling = [reserve for reserve, _ in wanting]
         return wanting
 

@@ -1,4 +1,8 @@
-"""Keeps a timeout of the node running for each session of a queue."""
+"""Expires the sessions of a queue whose consumers have fallen silent.
+
+The timeouts run in the node's ConsumerTimeouts, where the heartbeats between nodes renew them in
+bulk. This module starts and cancels them, and adds the heartbeats of single consumers.
+"""
 
 from __future__ import annotations
 
@@ -23,20 +27,21 @@ class SessionTimeouts(LeaderPart):
         self._partition = partition
         self._running: dict[int, ConsumerTimeout] = {}
         self._heard_at_ms: dict[int, int] = {}  # leaves out the heartbeats of nodes
-        self._next_session = 1
+        self._next_session = 1  # the first number that `follow_sessions` has not seen
 
     def __len__(self) -> int:
         return len(self._heard_at_ms)
 
     def record_heartbeat(self, number: int, silent_ms: int = 0) -> None:
+        """Notes a heartbeat that is `silent_ms` old, unless a later one is known."""
         heard_at_ms = self._node.now_ms - min(silent_ms, self.silent_ms(number))
         self._heard_at_ms[number] = heard_at_ms
         if (timeout := self._running.get(number)) is not None:
             timeout.heard_at_ms = heard_at_ms
 
     def set_attached(self, number: int, is_attached: bool) -> None:
-        """A session without a consumer is not confirmed to its node. That node may have missed the
-        end of its link, and finds out by writing to it."""
+        """Makes the node that serves a detached session contact this leader. That node may have
+        missed the end of its link, and finds out by writing to it."""
         if (timeout := self._running.get(number)) is not None:
             timeout.needs_contact = not is_attached
 
@@ -57,7 +62,8 @@ class SessionTimeouts(LeaderPart):
         count = len(sessions)
         opened = range(self._next_session, self._queue.next_session)
         self._next_session = opened.stop
-        for number in sessions if count < len(opened) else opened:
+        candidates = sessions if count < len(opened) else opened  # the shorter of the two
+        for number in candidates:
             if number in sessions and number in opened:
                 self._start(number, on_expiry)
         if len(self._heard_at_ms) > 2 * count:
@@ -79,4 +85,5 @@ class SessionTimeouts(LeaderPart):
 
     def end(self) -> None:
         while self._running:
-            self._node.cancel(self._running.popitem()[1])
+            _, timeout = self._running.popitem()
+            self._node.cancel(timeout)

@@ -55,7 +55,7 @@ class QueueSessions(LeaderPart):
         self._lifetime = lifetime
         self._reserves = reserves
         self._affected: list[str] = []  # ids of sessions that may lose records in the latest turn
-        self._opened: dict[str, None] = {}  # ids of the sessions that it opens
+        self._opened: dict[str, None] = {}  # ids of the sessions that the latest turn opens
 
     def attach(self, consumer: AttachedConsumer) -> None:
         """Attaches the consumer in place of its session's previous one, or detaches it with a
@@ -85,11 +85,10 @@ class QueueSessions(LeaderPart):
         if self._lifetime.abandon_if_due():
             return abandoned()
         self._lifetime.renew()
-        targeting = self._scheduler.targeting
-        if consumer.selector and (
-            refusal := targeting.make_room(consumer.selector, consumer.limits)
-        ):
-            return refusal
+        if consumer.selector:
+            refusal = self._scheduler.targeting.make_room(consumer.selector, consumer.limits)
+            if refusal:
+                return refusal
         if consumer.is_shared:
             if not self._settings().count_every_delivery:
                 self._isolation.waive()  # A window of one record would stall all its consumers.
@@ -108,13 +107,15 @@ class QueueSessions(LeaderPart):
             return True  # Its node learns the reason from the detachment.
         self._lifetime.renew()
         self._wake()
-        if is_admitted := self._consumers.presence.report(consumer.session.session_id, presence):
+        is_admitted = self._consumers.presence.report(consumer.session.session_id, presence)
+        if is_admitted:
             consumer.rotation.weight = max(1, presence.consumers)
             self._consumers.selector.update(consumer)
         return is_admitted
 
     def confirm_presence(self, session_id: str, confirm: Callable[[], None]) -> None:
-        """Confirms a consumer that keeps others out only once a new leader would know of it."""
+        """Calls `confirm`. A consumer that keeps others out waits until its presence is in the
+        log."""
         is_exclusive = session_id == self._consumers.presence.exclusive_session_id
         is_recorded = self._store.machine.machine_version >= features.DECLARED_QUEUES
         if is_recorded and (is_exclusive or self._settings().single_active_consumer):
@@ -187,10 +188,12 @@ class QueueSessions(LeaderPart):
             for consumer in opening:
                 consumer.begin_opening()
             turn.opened = tuple(
-                SessionOpening(one.session_id, one.session_timeout_ms, one.consumer_name)
-                for one in (consumer.session for consumer in opening)
+                SessionOpening(
+                    session.session_id, session.session_timeout_ms, session.consumer_name
+                )
+                for session in (consumer.session for consumer in opening)
             )
-        self._opened = {one.session_id: None for one in turn.opened}
+        self._opened = {session.session_id: None for session in turn.opened}
         if closing:
             turn.closed = tuple(n for number, end in closing.items() for n in (number, end.value))
             turn.is_only_partition = is_only_partition(self._store)
@@ -203,7 +206,7 @@ class QueueSessions(LeaderPart):
         """Finds the sessions for `review_affected`, while the leases that end still exist."""
         leases = self._queue.leases
         sessions = self._queue.sessions
-        holders = {leases[one].session for one in lease_ids if one in leases}
+        holders = {leases[lease_id].session for lease_id in lease_ids if lease_id in leases}
         self._affected = [
             sessions[number].session_id
             for number in (*holders, *self.closings.pending)
@@ -213,9 +216,12 @@ class QueueSessions(LeaderPart):
     def _disconnected(self, lease_ids: Iterable[int]) -> tuple[int, ...]:
         """Returns the sessions that hold these leases and have lost their Consume stream."""
         numbers = dict.fromkeys(self._queue.leases[lease_id].session for lease_id in lease_ids)
-        sessions = ((n, self._queue.sessions[n]) for n in numbers)
-        get = self._consumers.get
-        return tuple(n for n, one in sessions if one.timeout_ms and get(one.session_id) is None)
+        disconnected = []
+        for number in numbers:
+            session = self._queue.sessions[number]
+            if session.timeout_ms and self._consumers.get(session.session_id) is None:
+                disconnected.append(number)
+        return tuple(disconnected)
 
     def turn_ended(self) -> None:
         self._opened = {}
@@ -348,7 +354,7 @@ class SessionClosings(LeaderPart):
         for number, result in self.callers:
             if number not in sessions and not result.done():
                 result.set_result(True)
-        self.callers = [caller for caller in self.callers if not caller[1].done()]
+        self.callers = [(number, result) for number, result in self.callers if not result.done()]
 
     def end(self, error: Exception) -> None:
         self._error = error

@@ -54,7 +54,8 @@ class SettleCall:
     def has_whole_leases(self) -> bool:
         """Whether a settlement covers all records that remain in a lease."""
         request = self.request
-        if not (self.counts[1] or self.counts[2]):
+        _, returned, given_up, _ = self.counts
+        if not (returned or given_up):
             return 0 in request.settled[2::3]
         is_in_columns = 0 in request.settled[2::3] or 0 in request.returned[2::5]
         return is_in_columns or any(not one.count for one in request.given_up)
@@ -104,18 +105,20 @@ class SettlementBatch:
 
     def add(self, request: pb.SettleRequest) -> None:
         """Appends the request's columns, and renumbers the references to their entries."""
-        before = len(self.returned) // 5
+        returned_before = len(self.returned) // 5
         self.settled += request.settled[:]  # A slice is much faster than iterating.
         if request.returned:
             self.returned += request.returned
-            self.reasons += [(before + one.entry, one.reason) for one in request.reasons]
-            self.undelivered += [before + entry for entry in request.undelivered]
+            self.reasons += [(returned_before + one.entry, one.reason) for one in request.reasons]
+            self.undelivered += [returned_before + entry for entry in request.undelivered]
             if request.is_interrupted:
-                failures = enumerate(request.returned[3::5], before)
+                failures = enumerate(request.returned[3::5], returned_before)
                 self.interrupted += [entry for entry, has_failed in failures if not has_failed]
-        for one in request.given_up[:]:
+        for give_up in request.given_up[:]:
             self.given_up.append(
-                GiveUp(one.lease_id, one.first, one.count, one.reason, one.headers)
+                GiveUp(
+                    give_up.lease_id, give_up.first, give_up.count, give_up.reason, give_up.headers
+                )
             )
         if request.extended_ranges:
             ranges = list(request.extended_ranges)

@@ -27,6 +27,8 @@ _SETTLEMENTS_PER_TURN = 10_000  # They take each replica 20 ms to apply.
 _RETRY_ROWS_MAX = 10_000  # see QueueTurn.retry_rows_max
 _JITTER_PERCENT = 20  # Records that failed together are not all retried together.
 _ROUNDING_DIVISOR = 64  # A retry may be late by this fraction of its delay, to share a row.
+_COLUMNS = 4  # settled, returned, given up and extended, as in `SettleCall.counts`
+_RETURNED_COLUMN = 1
 
 LINGER_S = 0.002
 _BUSY_S = 0.05  # a session that acknowledged this recently will probably do so again soon
@@ -76,7 +78,8 @@ class QueueSettlements(LeaderPart):
         `own` has the leader's own settlements. They follow the calls, and have no caller.
         """
         count = self._calls_that_fit()
-        self._in_flight, self._waiting = self._waiting[:count], self._waiting[count:]
+        self._in_flight = self._waiting[:count]
+        self._waiting = self._waiting[count:]
         self.acks.reset()
         if self._waiting:
             self._wake()
@@ -121,10 +124,12 @@ class QueueSettlements(LeaderPart):
     def _shorten_extensions(self, extended: list[int], now: Stamp, settings: QueueSettings) -> None:
         """Lets a lease last until the acknowledgement timeout, instead of refusing to extend it."""
         for at in range(0, len(extended), 2):
-            if (lease := self._queue.leases.get(extended[at])) is not None:
+            lease_id, lease_ms = extended[at : at + 2]
+            if (lease := self._queue.leases.get(lease_id)) is not None:
                 held_ms = now.wall_time_ms - (lease.history.delivered_at_ms or now.wall_time_ms)
-                if (left_ms := settings.ack_timeout_ms - held_ms) > EXPIRE_NOW:
-                    extended[at + 1] = min(extended[at + 1] or left_ms, left_ms)
+                left_ms = settings.ack_timeout_ms - held_ms
+                if left_ms > EXPIRE_NOW:
+                    extended[at + 1] = min(lease_ms or left_ms, left_ms)
 
     def _set_due_times(self, batch: SettlementBatch, now: Stamp, settings: QueueSettings) -> None:
         """Replaces the delays of SettleRequests by the wall times of a QueueTurn. A failure without
@@ -136,14 +141,15 @@ class QueueSettlements(LeaderPart):
             lease_id = returned[at]
             has_failed = returned[at + 3]
             delay = returned[at + 4]
-            has_failed |= releases_fail and at // 5 not in spared
+            if releases_fail and at // 5 not in spared:
+                has_failed = True
             delay_ms = delay - 1  # A request adds 1, so that 0 can ask for the backoff.
             if not delay:
                 lease = self._queue.leases.get(lease_id) if has_failed else None
                 delay_ms = settings.retry_after_ms(lease.history.failed_attempts) if lease else 0
                 delay_ms -= delay_ms * self._random.randrange(0, _JITTER_PERCENT + 1) // 100
             step_ms = max(1, delay_ms // _ROUNDING_DIVISOR)
-            due_at_ms = -(-(now.wall_time_ms + delay_ms) // step_ms) * step_ms
+            due_at_ms = -(-(now.wall_time_ms + delay_ms) // step_ms) * step_ms  # rounded up
             returned[at + 4] = due_at_ms if delay_ms else 0
 
     def add_to(
@@ -151,9 +157,12 @@ class QueueSettlements(LeaderPart):
     ) -> None:
         """Adds the batch, and the rules for retries if the turn may return records to the queue."""
         backlog = self._scheduler.backlog
-        turn.settled, turn.settles_waiting = tuple(batch.settled), bool(batch.late_acks)
-        turn.returned, turn.given_up = tuple(batch.returned), tuple(batch.given_up)
-        turn.extended, turn.extended_ranges = tuple(batch.extended), tuple(batch.extended_ranges)
+        turn.settled = tuple(batch.settled)
+        turn.settles_waiting = bool(batch.late_acks)
+        turn.returned = tuple(batch.returned)
+        turn.given_up = tuple(batch.given_up)
+        turn.extended = tuple(batch.extended)
+        turn.extended_ranges = tuple(batch.extended_ranges)
         if batch.extended:
             turn.lease_total_ms_max = settings.lease_total_ms_max
         if batch.undelivered:
@@ -166,9 +175,10 @@ class QueueSettlements(LeaderPart):
             turn.counts_every_delivery = settings.count_every_delivery
             if settings.delays_every_retry:
                 turn.expiry_delays_ms = settings.retry_delay_ms, settings.retry_delay_ms_max
-            turn.keeps_attempts, turn.reasons = True, tuple(batch.reasons)
+            turn.keeps_attempts = True
+            turn.reasons = tuple(batch.reasons)
             # With keys or late acknowledgements, the leader has to know each record's row.
-            has_groups = (groups := backlog.groups) is not None and not groups.is_unused
+            has_groups = backlog.groups is not None and not backlog.groups.is_unused
             if not (settings.ordered_by_key or settings.accept_late_acks or has_groups):
                 turn.retry_rows_max = _RETRY_ROWS_MAX
                 self._late.reset()
@@ -179,13 +189,15 @@ class QueueSettlements(LeaderPart):
         A call without settlements has none. It only waits for the calls before it.
         """
         calls, self._in_flight = self._in_flight, ()
-        at = 0
-        for column in range(4) if outcomes else ():
-            for call in calls:
-                if count := call.counts[column]:
-                    call.outcomes += outcomes[at : at + count]
-                    at += count
-            at += self._own_releases if column == 1 else 0
+        if outcomes:
+            at = 0
+            for column in range(_COLUMNS):
+                for call in calls:
+                    if count := call.counts[column]:
+                        call.outcomes += outcomes[at : at + count]
+                        at += count
+                if column == _RETURNED_COLUMN:
+                    at += self._own_releases
         for call in calls:
             if not call.result.done():
                 call.result.set_result(bytes(call.outcomes))

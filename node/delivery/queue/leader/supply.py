@@ -29,8 +29,10 @@ CountRecords = Callable[[], tuple[int, float]]
 
 
 class _Wait(NamedTuple):
-    since_ms: int
-    records: int
+    """A call of `wait_for_records`."""
+
+    since_ms: int  # when its caller began to wait
+    records: int  # how many it will take, or 0 if it does not say
     count_records: CountRecords
     woken: asyncio.Future[None]
 
@@ -55,7 +57,8 @@ class SupplyReporter(LeaderPart):
         self._stalled_ms = 0
         self._updated = asyncio.Event()
         self._waits: list[_Wait] = []  # sorted by `since_ms`
-        # Woken callers are expected to raise the queue's `delivered_records` to this, by then.
+        # Woken callers are expected to raise the queue's `delivered_records` to `_claimed_up_to`,
+        # by the loop time `_claimed_until`.
         self._claimed_up_to = 0
         self._claimed_until = 0.0
         self._timer = Timer()
@@ -132,22 +135,24 @@ class SupplyReporter(LeaderPart):
         delivered = self._queue.delivered_records
         self._is_review_due = False
         now = loop.time()
-        again_s = inf
+        next_review_s = inf
         claimed = max(0, self._claimed_up_to - delivered) if now < self._claimed_until else 0
         for wait in [one for one in self._waits if not one.woken.done()]:
             # Counting may need the leader's clock, which raises NotLeader after its term.
             available, change_s = wait.count_records() if self._store.leader_term else (0, inf)
-            left = max(0, available - claimed) if wait.records else available
-            if left or self._has_ended:
+            unclaimed = max(0, available - claimed) if wait.records else available
+            if unclaimed or self._has_ended:
                 wait.woken.set_result(None)
                 if wait.records:
-                    claimed = claimed + min(left, wait.records)
+                    claimed += min(unclaimed, wait.records)
                     self._claimed_until = now + _CLAIM_S
             else:
-                again_s = min(again_s, change_s, self._claimed_until - now if claimed else inf)
+                next_review_s = min(
+                    next_review_s, change_s, self._claimed_until - now if claimed else inf
+                )
         self._claimed_up_to = delivered + claimed
-        if again_s < inf:
-            self._timer.start(max(0.001, again_s), self.review_soon)
+        if next_review_s < inf:
+            self._timer.start(max(0.001, next_review_s), self.review_soon)
 
     def update(self, supply: Supply, suspects: int, *, awaits_store: bool = False) -> None:
         """Takes the supply and the ready suspects that are left after the grants of a turn."""
@@ -161,17 +166,19 @@ class SupplyReporter(LeaderPart):
         selector = self._consumers.selector
         terms = supply.priority, selector.priority_min, self._consumers.active_session_id
         granted = selector.granted_records - self._granted_at_report
-        is_similar = records == reported == 0 or 2 * granted < reported < 2 * records < 4 * reported
-        is_similar &= suspects.bit_length() == self._report.suspects.bit_length()
-        if terms == self._terms and is_similar:
+        is_near_report = reported < 2 * records and records < 2 * reported
+        is_similar = records == reported == 0 or (is_near_report and 2 * granted < reported)
+        has_similar_suspects = suspects.bit_length() == self._report.suspects.bit_length()
+        if terms == self._terms and is_similar and has_similar_suspects:
             return
         self._terms = terms
         self._granted_at_report = selector.granted_records
+        priority, consumer_priority_min, session_id = terms
         self._report = pb.SupplyReport(
             records=records,
-            priority=terms[0],
-            consumer_priority_min=terms[1],
-            session_id=terms[2],
+            priority=priority,
+            consumer_priority_min=consumer_priority_min,
+            session_id=session_id,
             suspects=suspects,
         )
         for watcher in self.watchers:
@@ -189,4 +196,5 @@ class SupplyReporter(LeaderPart):
         self._has_ended = True
         self._updated.set()
         while self.watchers:
-            self.watchers.popitem()[0](refusal)
+            watcher, _ = self.watchers.popitem()
+            watcher(refusal)

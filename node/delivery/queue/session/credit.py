@@ -39,16 +39,17 @@ class CreditAllocator:
         self.is_selective = bool(consumer.selector)
         self.partitions: frozenset[int] = frozenset()  # attached and not paused
         self.is_running = False
-        # The window is exceeded by so many records only until their settlement is applied.
+        # Records that exceed the window, but cause no recall because they are being settled.
         self.leaving = 0
         self.pool = pool
+        # Consumers start at different partitions, so that small windows cover all of them.
         first = next(pool.positions) % len(partitions)
         self._spreading_order = [*partitions[first:], *partitions[:first]]
         self._paused: set[int] = set()
         self._promised: dict[int, int] = {}  # records by partition, for credit being recalled
         # Partitions that asked this consumer for credit directly, oldest request first.
         self._starved: dict[int, None] = {}
-        self._is_starved_next = True  # these alternate with the pool's offers
+        self._is_starved_next = True  # Starved partitions and the pool's offers take turns.
         self._announce = announce
         self._announced: frozenset[int] = frozenset()
 
@@ -112,8 +113,10 @@ class CreditAllocator:
 
     def offer(self, partition: int, records: int, ways: int) -> int:
         """Implements `Waiter.offer`, with at most an even share of the window."""
-        claimed = self._move(partition, min(records, -(-self.window.records // ways)))
-        self._is_starved_next |= claimed > 0
+        even_share = -(-self.window.records // ways)  # rounded up
+        claimed = self._move(partition, min(records, even_share))
+        if claimed > 0:
+            self._is_starved_next = True
         return claimed
 
     def offer_suspect(self, partition: int) -> bool:
@@ -126,7 +129,9 @@ class CreditAllocator:
         window = self.window
         excess = max(0, -window.free_records)
         self.leaving = min(self.leaving, excess)
-        for partition in window.credits if excess > self.leaving else self._paused:
+        # An exceeded window recalls all unused credit. Paused partitions never keep any.
+        to_recall: Iterable[int] = window.credits if excess > self.leaving else self._paused
+        for partition in to_recall:
             if (credit := window.credits.get(partition)) is not None:
                 window.recall(partition, credit.unused_records)
         window.confirm_isolation()
@@ -168,10 +173,12 @@ class CreditAllocator:
         return moved
 
     def _keep_promises(self) -> None:
-        """Sends recalled credit on. When all recalls have ended, it gives up what is still
-        missing."""
+        """Sends recalled credit to the partitions to which it was promised. Once all recalls have
+        ended, the pool may offer the records of unmet promises to other consumers."""
         for partition, records in list(self._promised.items()):
-            if partition in self.partitions and (sent := self.window.allow(partition, records)):
+            if partition not in self.partitions:
+                continue
+            if sent := self.window.allow(partition, records):
                 self._promised[partition] -= sent
                 self._starved.pop(partition, None)
         if not any(credit.is_recalling for credit in self.window.credits.values()):
@@ -184,7 +191,8 @@ class CreditAllocator:
         """Divides the window among the starved partitions."""
         starved = [p for p in self._starved if p in self.partitions and not self._promised.get(p)]
         for partition in starved:
-            if self._move(partition, -(-self.window.records // len(starved))):
+            even_share = -(-self.window.records // len(starved))  # rounded up
+            if self._move(partition, even_share):
                 self._is_starved_next = False
             if self.window.credits[partition].state.backlog != pb.BACKLOG_STATE_STARVED:
                 del self._starved[partition]
@@ -196,7 +204,8 @@ class CreditAllocator:
         """
         even = max(1, self.window.records // len(self._spreading_order))
         if freed is not None:
-            self._top_up(freed[0], max(even, freed[1]))
+            partition, settled = freed
+            self._top_up(partition, max(even, settled))
         for partition in self._spreading_order:
             if self.window.free_records <= 0:
                 return

@@ -83,7 +83,7 @@ class DemandPool:
         self._committed: dict[Waiter, None] = {}
         self._turn = 0  # It counts the times that any partition was served.
         self._urgent_turns = 0  # in a row, while partitions of a lower priority had records
-        self.positions = count()  # By these, consumers spread idle credit over the partitions.
+        self.positions = count()  # gives each consumer a different first partition for idle credit
 
     # --- supply ----------------------------------------------------------------------------------
 
@@ -109,7 +109,10 @@ class DemandPool:
 
     def is_drained(self, partitions: Iterable[int]) -> bool:
         """Returns whether the leaders of all these partitions report that they have no records."""
-        return all(one in self.reporting and one not in self._supplies for one in partitions)
+        return all(
+            partition in self.reporting and partition not in self._supplies
+            for partition in partitions
+        )
 
     def unclaimed(self, partition: int) -> int:
         """Returns how many records are on offer in a partition that has some."""
@@ -122,7 +125,7 @@ class DemandPool:
     def is_reserved_for_others(self, session_id: str) -> bool:
         supplies = self._supplies.values()
         return bool(supplies) and all(
-            one.report.session_id not in ("", session_id) for one in supplies
+            supply.report.session_id not in ("", session_id) for supply in supplies
         )
 
     def release_claim(self, partition: int, records: int) -> None:
@@ -145,18 +148,18 @@ class DemandPool:
         Leaders choose consumers for suspects themselves, but cannot see which ones are idle in all
         partitions. The search visits every waiter, so it runs only when claims expire.
         """
-        left = {partition: report.suspects for partition, report in self._suspects.items()}
+        unoffered = {partition: report.suspects for partition, report in self._suspects.items()}
         for waiter in sorted(self._keys, key=lambda waiter: -waiter.priority):
             if any(supply.is_for(waiter) for supply in self._supplies.values()):
                 continue
             for partition, report in self._suspects.items():
                 if (
-                    left[partition]
+                    unoffered[partition]
                     and partition in waiter.partitions
                     and report.session_id in ("", waiter.session_id)
                     and waiter.offer_suspect(partition)
                 ):
-                    left[partition] -= 1
+                    unoffered[partition] -= 1
                     break
 
     # --- demand ----------------------------------------------------------------------------------
@@ -190,17 +193,19 @@ class DemandPool:
         if rivals:
             equals = [rival for rival in rivals if rival.report.priority == own.report.priority]
             overdue = self._turn - _RENEWALS_PER_PARTITION * len(equals)
+            even_share = -(-window // (len(equals) + 1))  # rounded up
             if (
                 any(rival.report.priority > own.report.priority for rival in rivals)
                 or any(rival.served_in_turn <= overdue for rival in equals)
-                or held > -(-window // (len(equals) + 1))
+                or held > even_share
             ):
                 return False
             if len(equals) < len(rivals):
                 if self._urgent_turns >= LOW_PRIORITY_EVERY - 1:
                     return False
                 self._urgent_turns += 1
-        own.served_in_turn = self._turn = self._turn + 1
+        self._turn += 1
+        own.served_in_turn = self._turn
         return True
 
     def _enqueue(self, waiter: Waiter) -> None:
@@ -229,7 +234,8 @@ class DemandPool:
                 self._groups[key] = self._groups.pop(key)
 
     def _offer(self, waiter: Waiter, *, among: int) -> bool:
-        """Offers the waiter its share of the best supply. Returns False if there is none."""
+        """Offers the waiter its share of the best supply, which is divided `among` so many waiters.
+        Returns False if there is no supply for it."""
         supplies = [one for one in self._supplies.values() if one.unclaimed and one.is_for(waiter)]
         if not supplies:
             return False
@@ -243,8 +249,12 @@ class DemandPool:
         ways = LOW_PRIORITY_EVERY if serves_lower else len(choices)
         if claimed := waiter.offer(supply.report.partition, share, ways):
             supply.unclaimed = max(0, supply.unclaimed - claimed)
-            supply.served_in_turn = self._turn = self._turn + 1
-            self._urgent_turns = 0 if serves_lower else self._urgent_turns + bool(lower)
+            self._turn += 1
+            supply.served_in_turn = self._turn
+            if serves_lower:
+                self._urgent_turns = 0
+            elif lower:
+                self._urgent_turns += 1
             self._on_claim()
         else:
             self.remove(waiter)

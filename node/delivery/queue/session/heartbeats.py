@@ -35,30 +35,34 @@ class SessionHeartbeats:
     def __post_init__(self) -> None:
         self._now = asyncio.get_running_loop().time
         self._forwarded_at = self._now()
-        self._unrelayed: list[ServedPartition] = []
-        self._urgent_after_s = self.consumer.session_timeout_ms / 2000
+        self._unrelayed: list[ServedPartition] = []  # Their last heartbeat went only over a link.
+        self._urgent_after_s = self.consumer.session_timeout_ms / 2000  # half of the timeout
         heard_at = None if self.is_shared else self._forwarded_at
         self.liveness = SessionLiveness(self._find_keys, self._forward, heard_at)
 
     def note_request(self) -> None:
-        """Counts a request as a heartbeat. One that comes late in the timeout cannot wait."""
+        """Counts a request as a heartbeat. After a long silence, it is forwarded at once."""
         liveness = self.liveness
         if liveness.heard_at is None:
             return
         now = self._now()
         silent_s = now - liveness.heard_at
         liveness.heard_at = now
-        if silent_s > (self._urgent_after_s if liveness.keys else 2 * HEARTBEAT_S):
+        silent_s_max = self._urgent_after_s if liveness.keys else 2 * HEARTBEAT_S
+        if silent_s > silent_s_max:
             self._forward()
 
     def _find_keys(self) -> TimeoutKeys | None:
+        """Returns each partition's leader with the key of the session's timeout there, or None
+        unless all partitions are linked."""
         consumer = self.consumer
         keys = []
         for partition, served in self.partitions.items():
             if served.leadership is None or not self._is_linked(served):
                 return None
             key = queue_session_key(consumer.subscription_id, partition, consumer.session_id)
-            keys.append((served.leadership[0], key))
+            node_id, _ = served.leadership
+            keys.append((node_id, key))
         return keys
 
     def _is_linked(self, served: ServedPartition) -> bool:
@@ -67,6 +71,7 @@ class SessionHeartbeats:
         return served.is_answered and is_current and self.router.reaches_leader(served.group_id)
 
     def _forward(self) -> None:
+        """Sends the latest heartbeat over each link, and relays it to leaders without a link."""
         now = self._now()
         heard_at = now if self.liveness.heard_at is None else self.liveness.heard_at
         if now - heard_at > _FORWARD_S_MAX:
@@ -92,5 +97,9 @@ class SessionHeartbeats:
         """Ends the link to a replaced leader that is silent, and so cannot detach the consumer."""
         former = served.leadership
         current = self.router.leadership(served.group_id)
-        if former and current and former[0] != current[0] and not self.router.reaches(former[0]):
-            self.links[former[0]].task.cancel()
+        if not (former and current):
+            return
+        former_node, _ = former
+        current_node, _ = current
+        if former_node != current_node and not self.router.reaches(former_node):
+            self.links[former_node].task.cancel()

@@ -1,4 +1,4 @@
-"""Finds the leases of records that a consumer names only by their offsets."""
+"""Maps offsets to leases for a member of a Kafka share group, which settles records by offset."""
 
 from __future__ import annotations
 
@@ -107,7 +107,9 @@ class HeldRuns:
                     kept.append(HeldRun(begin, min(stop, first - 1), lease_id, until))
                 if stop > last:
                     pending.append(HeldRun(last + 1, stop, lease_id, until))
-                if (begin := max(begin, first)) <= (stop := min(stop, last)):
+                begin = max(begin, first)
+                stop = min(stop, last)
+                if begin <= stop:
                     taken.append((HeldRun(begin, stop, lease_id, until), disposal))
                     missing -= stop - begin + 1
             if missing and disposal is not Disposal.SKIP:
@@ -137,7 +139,8 @@ def cut_from(delivery: wire.Delivery, end: int) -> list[OffsetSettlement]:
 
 
 def settle_request(subscription_id: str, lease_ms: int, taken: Taken) -> Steps[own.SettleRequest]:
-    """Builds the request that settles these runs. `lease_ms` is the duration of renewals."""
+    """Builds the request that settles these runs, in the columns of leader/settle_calls.py.
+    `lease_ms` is the duration of renewals."""
     request = own.SettleRequest(subscription_id=subscription_id)
     for number, ((first, last, lease_id, _), disposal) in enumerate(taken, 1):
         count = last - first + 1

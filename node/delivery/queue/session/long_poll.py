@@ -66,7 +66,8 @@ class LongPoll:
             self.pool.add(self)
 
     def withdraw(self) -> bool:
-        """Must follow its last attempt. Returns False if a leader may keep leases for it."""
+        """Ends the registration, after the poll's last attempt. Returns False if a leader may keep
+        leases for it."""
         return self.registrar is None or self.registrar.withdraw(self)
 
     def offer(self, partition: int, records: int, ways: int) -> int:
@@ -130,11 +131,14 @@ class PollRegistrar:
         self._fill(partition)
 
     def withdraw(self, poll: LongPoll) -> bool:
-        """Has uncollected leases released. Returns False if the leader cannot be told."""
-        partition, poll.registered_at = poll.registered_at, None
-        if partition is not None and partition in self._reporting:
+        """Asks the leader to release uncollected leases. Returns False if it cannot be reached."""
+        partition = poll.registered_at
+        poll.registered_at = None
+        if partition is None:
+            return True
+        if partition in self._reporting:
             self._send(pb.ParkPull(partition=partition, withdrawn_session_id=poll.session_id))
-        return partition is None or partition in self._reporting
+        return partition in self._reporting
 
     def served(self, partition: int, session_id: str) -> None:
         for poll in self._registered[partition]:
@@ -148,11 +152,13 @@ class PollRegistrar:
         self._fill(partition)
 
     def _fill(self, partition: int) -> None:
+        """Registers the next polls in line, up to _REGISTERED_MAX."""
         line = self._lines[partition]
         registered = self._registered[partition]
         while line and len(registered) < _REGISTERED_MAX and partition in self._reporting:
             poll, until = line.popitem(last=False)
-            if (wait_s := until - asyncio.get_running_loop().time()) >= _WAIT_S_MIN:
+            wait_s = until - asyncio.get_running_loop().time()
+            if wait_s >= _WAIT_S_MIN:
                 registered[poll] = None
                 poll.registered_at = partition
                 wait_ms = int(1000 * (wait_s - _MARGIN_S))

@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 
 class LinkStream(Protocol):
-    """Is a quorumq.channel.RequestStream to another node, or this node's own LeaderLink."""
+    """A quorumq.channel.RequestStream to another node, or this node's own LeaderLink."""
 
     def __aiter__(self) -> Self: ...
     async def __anext__(self) -> pb.ConsumeLinkResponse: ...
@@ -42,7 +42,8 @@ class NodeLink:
     def __post_init__(self) -> None:
         self._requests: deque[pb.ConsumeLinkRequest] = deque()
         self._woken = asyncio.Event()
-        self._local: LeaderLink | None = None  # While it runs, it is called without a writer.
+        # A link within this node is called directly, once the queued requests have been written.
+        self._local: LeaderLink | None = None
         self.task = self.tasks.start(self._run(), name=f"link to node {self.node_id}")
 
     def send(self, **request: Any) -> None:

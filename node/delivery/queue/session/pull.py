@@ -61,7 +61,7 @@ _ID_BYTES_MAX = 200
 _PROBE_S = 2.0  # A longer wait takes several probes.
 _COVERED_PROBES = 5  # A poll that supply reports cover probes once in this many intervals.
 _CLASSIFY_S = 0.25  # how long a probe waits for the leader to classify new records
-_SEARCH_S = 0.5  # the same for the search of a selector
+_SEARCH_S = 0.5  # how long a probe waits for the search of a selector
 _PATIENCE_S = 1.0  # for partitions without a leader; elections take less time
 _LATE_S = 0.25  # A leader's response may arrive this long after its wait has ended.
 _PAUSE_S = 0.05
@@ -239,7 +239,7 @@ class PullService:
         there, and count as an attempt, before the leader releases it."""
         consumer = request.consumer
         version = self.router.catalog.counters.machine_version
-        is_long = consumer.lease_ms >= 2_000 * COLLECT_S
+        is_long = consumer.lease_ms >= 2 * COLLECT_S * 1_000
         return is_long and not consumer.selector and version >= features.GRANT_TERMS
 
     async def _try_once(
@@ -288,7 +288,8 @@ class PullService:
             tasks.start(self._probe_periodically(search, poll), name="probe")
             if search.follows_growth:
                 tasks.start(self._follow_growth(search, poll, tasks, until), name="growth")
-            for partition in search.partitions if search.waits_at_leaders else search.unreported:
+            polled = search.partitions if search.waits_at_leaders else search.unreported
+            for partition in polled:
                 waiting = self._wait_at_leader(search, poll, partition, until)
                 tasks.start(waiting, name=str(partition))
             while (candidate := await poll.next_partition(until)) is not None:
@@ -304,9 +305,12 @@ class PullService:
         self, search: _Search, poll: LongPoll, tasks: TaskGroup, until: float
     ) -> None:
         async for topic, added in self.router.growths(search.topic):
-            search.topic, search.partitions = topic, [*search.partitions, *added]
+            search.topic = topic
+            search.partitions = [*search.partitions, *added]
             poll.add_partitions(added)
-            for partition in added if search.waits_at_leaders else ():
+            if not search.waits_at_leaders:
+                continue
+            for partition in added:
                 waiting = self._wait_at_leader(search, poll, partition, until)
                 tasks.start(waiting, name=str(partition))
 
@@ -357,18 +361,20 @@ class PullService:
             answers = await self.router.ask_all(group_ids, operation, search.probe, within)
             pairs = list(zip(partitions, answers, strict=True))
             search.errors = {p: one for p, one in pairs if isinstance(one, RequestRefused)}
-            found = {p: one for p, one in pairs if isinstance(one, own.PullLookResponse)}
-            if found:
+            responses = {p: one for p, one in pairs if isinstance(one, own.PullLookResponse)}
+            if responses:
                 break
             refused = search.errors[search.partitions[0]]
             if refused.reason != "NO_LEADER" or deadline.left_s() < _PAUSE_S:
                 raise refused
             await asyncio.sleep(_PAUSE_S)
-        search.unreported = [p for p, answer in found.items() if not answer.HasField("priority")]
-        ready = [partition for partition, answer in found.items() if answer.has_records]
+        search.unreported = [
+            p for p, answer in responses.items() if not answer.HasField("priority")
+        ]
+        ready = [partition for partition, answer in responses.items() if answer.has_records]
         if search.by_priority:
-            ready.sort(key=lambda partition: -found[partition].priority)
-        return [partition for partition, answer in found.items() if answer.holds] or ready
+            ready.sort(key=lambda partition: -responses[partition].priority)
+        return [partition for partition, answer in responses.items() if answer.holds] or ready
 
     # --- on the leader ---------------------------------------------------------------------------
 
@@ -412,8 +418,9 @@ class PullService:
                 entry = len(settle.extended) // 2
                 if bits := overdue(lease, until_ms - 1):
                     # Records that were extended further keep their deadlines.
-                    for first, last in runs(lease.base_offset, bits) if bits != lease.bits else ():
-                        settle.extended_ranges.extend((entry, first, last - first + 1))
+                    if bits != lease.bits:
+                        for first, last in runs(lease.base_offset, bits):
+                            settle.extended_ranges.extend((entry, first, last - first + 1))
                     settle.extended.extend((lease_id, request.lease_ms))
         if settle.extended:
             outcomes = leader.settle(settle)
@@ -504,7 +511,8 @@ class PullService:
             delivery = response.delivery
             if has_receipts:
                 delivery.receipts.extend(receipts_of(leader.queue.subscription_id, delivery))
-            bytes_left -= (size := delivery.ByteSize())
+            size = delivery.ByteSize()
+            bytes_left -= size
             if bytes_left < 0 and answer.deliveries:
                 unsent = [delivery.lease_id, *consumer.unsent]
                 await leader.settle(release_request(unsent, is_undelivered=True))

@@ -1,4 +1,8 @@
-"""Keeps each demand pool subscribed to the supply reports of its partitions' current leaders."""
+"""Keeps each demand pool subscribed to the supply reports of its partitions' current leaders.
+
+A report says how many records wait for a consumer. A pool offers those records to this node's
+consumers and long polls of one subscription (demand.py).
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from node.v1 import consume_pb2 as pb
 
 _CLAIM_S = 0.25  # then records that are still reported are offered to other waiters
 _LINGER_S = 1.0  # an unused pool is kept for the next long poll
-_PROBE_S = 1.0
+_PROBE_S = 1.0  # the interval of `take_probe`
 
 
 @dataclass(eq=False)
@@ -32,7 +36,8 @@ class DemandPools:
     tasks: TaskGroup
 
     def __post_init__(self) -> None:
-        self._feeds: dict[str, _SupplyFeed] = {}
+        self._feeds: dict[str, _SupplyFeed] = {}  # by subscription id
+        # By the Raft group of the topic's first partition.
         self._of_first_group: dict[int, dict[_SupplyFeed, None]] = {}
         self.router.watch_leaders(self._leader_changed, self._group_ids)
 
@@ -63,7 +68,7 @@ class DemandPools:
         return self._feeds[subscription_id].registrar
 
     def take_probe(self, subscription_id: str, partitions: Sequence[int]) -> bool:
-        """Assigns a new long poll a probe, or returns False if it can rely on empty reports.
+        """Returns whether a new long poll must probe the leaders, or can rely on empty reports.
 
         One poll per interval probes anyway, because reports leave out oversized records.
         """
@@ -71,7 +76,8 @@ class DemandPools:
         now = asyncio.get_running_loop().time()
         if feed is None or not feed.pool.is_drained(partitions):
             return True
-        if is_due := now >= feed.next_probe_at:
+        is_due = now >= feed.next_probe_at
+        if is_due:
             feed.next_probe_at = now + _PROBE_S
         return is_due
 
@@ -94,7 +100,8 @@ class DemandPools:
     def _leader_changed(self, group_id: int) -> None:
         # Every deletion of a shared topic arrives here, and must not visit all feeds.
         is_instance = group_id >= FIRST_INSTANCE_ID
-        for feed in self._of_first_group.get(group_id, ()) if is_instance else self._feeds.values():
+        feeds = self._of_first_group.get(group_id, ()) if is_instance else self._feeds.values()
+        for feed in feeds:
             if group_id in feed.partitions:
                 feed.changed.set()
 
@@ -151,7 +158,7 @@ class _SupplyFeed:
             del self._watched[partition]
             return
         self._watched[partition] = leadership
-        node_id = leadership[0]
+        node_id, _ = leadership
         if node_id not in self._links:
             link = self._links[node_id] = NodeLink(
                 node_id, self._pools.open_link(node_id), self._received, self._ended, links
@@ -171,7 +178,8 @@ class _SupplyFeed:
             self.registrar.served(response.pull_served.partition, response.pull_served.session_id)
 
     def _send_registration(self, request: pb.ParkPull) -> None:
-        self._links[self._watched[request.partition][0]].send(park=request)
+        node_id, _ = self._watched[request.partition]
+        self._links[node_id].send(park=request)
 
     def _ended(self, link: NodeLink) -> None:
         del self._links[link.node_id]
@@ -179,7 +187,10 @@ class _SupplyFeed:
             self._lost(link, partition)
 
     def _leads(self, link: NodeLink, partition: int) -> bool:
-        return partition in self._watched and self._watched[partition][0] == link.node_id
+        if partition not in self._watched:
+            return False
+        node_id, _ = self._watched[partition]
+        return node_id == link.node_id
 
     def _lost(self, link: NodeLink, partition: int) -> None:
         if self._leads(link, partition):

@@ -18,7 +18,8 @@ from node.v1 import consume_pb2 as pb
 
 @dataclass(slots=True)
 class PartitionCredit:
-    """Holds a leader's last report and the totals that were allowed in Allow number `number`."""
+    """The credit of one partition: its leader's last report, and the running totals of `records`
+    and bytes (`size`) that were allowed. `number` counts the Allow messages."""
 
     state: pb.ConsumerState
     records: int = 0
@@ -32,8 +33,11 @@ class PartitionCredit:
     def set_totals(self, records: int, size: int) -> None:
         self.records = records
         self.size = size
-        unused = records - self.state.given_records, size - self.state.given_bytes
-        self.unused_records, self.unused_size = unused if min(unused) > 0 else (0, 0)
+        self.unused_records = records - self.state.given_records
+        self.unused_size = size - self.state.given_bytes
+        if self.unused_records <= 0 or self.unused_size <= 0:
+            self.unused_records = 0
+            self.unused_size = 0
 
 
 @dataclass(eq=False)
@@ -53,7 +57,7 @@ class CreditWindow:
         self.credits: dict[int, PartitionCredit] = {}
         self._isolations = 0  # leaders that have reduced the window to one record
         self._unreported = set(self.may_hold)
-        self._lost: dict[int, PartitionCredit] = {}
+        self._lost: dict[int, PartitionCredit] = {}  # see `leader_lost`
         self._held_records = 0
         self._held_size = 0
         self._unused_records = 0
@@ -84,14 +88,16 @@ class CreditWindow:
             credit = self.credits[state.partition] = PartitionCredit(state)
         else:
             self._count(credit, -1)
-        before, credit.state = credit.state, state
-        if state.allow_number == credit.number:
+        before = credit.state
+        credit.state = state
+        if state.allow_number == credit.number:  # The leader has seen the latest Allow.
             credit.is_recalling = False
             credit.set_totals(state.allowed_records, state.allowed_bytes)
         else:
             credit.set_totals(credit.records, credit.size)
         self._count(credit, 1)
-        return state.given_records - before.given_records + before.held_records - state.held_records
+        granted = state.given_records - before.given_records
+        return before.held_records + granted - state.held_records
 
     def leader_lost(self, partition: int) -> None:
         """Keeps counting what the leader may have granted, until its successor reports."""
@@ -111,7 +117,8 @@ class CreditWindow:
         records = min(records, free_records)
         if records <= 0 or credit.is_recalling:
             return 0
-        size = max(1, (self.size - self._held_size - self._unused_size) * records // free_records)
+        free_size = self.size - self._held_size - self._unused_size
+        size = max(1, free_size * records // free_records)
         self._count(credit, -1)
         credit.set_totals(
             credit.state.given_records + credit.unused_records + records,
@@ -130,7 +137,7 @@ class CreditWindow:
         if records <= 0 or credit.is_recalling:
             return 0
         credit.is_recalling = True
-        size = -(-credit.unused_size * records // credit.unused_records)
+        size = -(-credit.unused_size * records // credit.unused_records)  # their part, rounded up
         self._send_totals(credit, credit.records - records, credit.size - size)
         return records
 
@@ -168,7 +175,8 @@ class CreditWindow:
     def _count(self, credit: PartitionCredit, sign: int) -> None:
         """Adds a partition's amounts to the window's sums, or subtracts them if `sign` is -1."""
         self._held_records += sign * credit.state.held_records
-        self._isolations += sign * bool(credit.state.isolation)
+        if credit.state.isolation:
+            self._isolations += sign
         self._held_size += sign * credit.state.held_bytes
         self._unused_records += sign * credit.unused_records
         self._unused_size += sign * credit.unused_size
