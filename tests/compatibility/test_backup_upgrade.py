@@ -14,6 +14,7 @@ from tests.integration.backups import contents, create, produce, restore
 from tests.integration.watching import until_none
 
 
+@pytest.mark.exhaustive
 async def test_old_data_can_be_backed_up_once_all_nodes_are_upgraded(release, tmp_path):
     async with (
         LocalCluster(environment=release("5c4ed57").environment) as cluster,

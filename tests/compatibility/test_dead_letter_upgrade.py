@@ -82,6 +82,7 @@ def old_cluster(release):
     return LocalCluster(environment=release("a23290fc").environment, settings=SETTINGS, amqp=True)
 
 
+@pytest.mark.exhaustive
 async def test_dead_letters_arrive_once_and_old_ones_can_be_redriven(old_cluster, tmp_path):
     async with old_cluster as cluster, await connect(cluster.servers) as client:
         await declare(client, "news", "load", "archive")
@@ -115,6 +116,7 @@ async def test_dead_letters_arrive_once_and_old_ones_can_be_redriven(old_cluster
         assert await values(client, "copy") == JOBS
 
 
+@pytest.mark.exhaustive
 async def test_dead_letters_that_old_nodes_stored_in_part_are_completed_once(old_cluster):
     async with old_cluster as cluster, await connect(cluster.servers) as client:
         await declare(client, "failures", "failed")

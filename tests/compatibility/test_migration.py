@@ -25,6 +25,7 @@ from tests.compatibility.releases import CURRENT, PROGRAMS, Release, Releases
 from tests.compatibility.stored_data import FREQUENT_CHECKPOINTS, SETTINGS, check_data_survived
 from tests.compatibility.test_upgrade import outdated
 from tests.integration.watching import in_sync, until_none
+from tests.tiers import tiered
 
 Written = tuple[Path, dict[str, Any]]
 
@@ -144,7 +145,7 @@ async def test_a_damaged_or_foreign_folder_is_left_unchanged(stopped: LocalClust
     assert checksums(stopped.base_dir) == before
 
 
-@pytest.mark.parametrize("checkpointing", [(1, 2), (3,)], ids=["by_checkpoint", "by_log"])
+@pytest.mark.parametrize("checkpointing", tiered([(1, 2), (3,)]), ids=["by_checkpoint", "by_log"])
 async def test_three_nodes_agree_and_a_lagging_one_catches_up(
     release: Releases, checkpointing: tuple[int, ...]
 ) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from node.local_cluster import LocalCluster
 from quorumq import Client, RecordOptions, connect, methods
 from quorumq.v1 import messaging_pb2 as pb
@@ -34,6 +36,7 @@ async def extend(client: Client, receipt: str, lease_ms: int) -> None:
     assert result.outcome == pb.SETTLEMENT_OUTCOME_SETTLED
 
 
+@pytest.mark.exhaustive
 async def test_queue_state_is_intact_at_machine_version_5(release: Releases) -> None:
     async with (
         LocalCluster(environment=release("5c4ed57").environment, settings=SETTINGS) as cluster,

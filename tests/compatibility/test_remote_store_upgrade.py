@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import pytest
+
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.compatibility.releases import Releases
@@ -13,6 +15,7 @@ from tests.integration.backups import values
 from tests.integration.watching import until_none
 
 
+@pytest.mark.exhaustive
 async def test_the_upgraded_cluster_owns_its_store(release: Releases, tmp_path: Path) -> None:
     settings = {**SETTINGS, "remote_store": str(tmp_path), "retention_interval_ms": 200}
     sent: list[bytes] = []

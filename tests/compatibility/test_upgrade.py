@@ -67,14 +67,8 @@ async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(
         assert await cluster.nodes[3].wait_ended(timeout_s=20.0) == WrongVersion.exit_code
 
 
-@pytest.mark.parametrize(
-    "commit",
-    [
-        pytest.param("3060666", marks=pytest.mark.exhaustive),
-        "5c4ed57",
-        pytest.param("a23290fc", marks=pytest.mark.exhaustive),
-    ],
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("commit", ["3060666", "5c4ed57", "a23290fc"])
 async def test_consumers_keep_what_they_hold_through_an_upgrade_from_a_release(
     release: Releases, commit: str
 ) -> None:

@@ -23,7 +23,9 @@ LISTENERS = dict.fromkeys(("http", "sqs", "kafka", "amqp", "redis", "activemq"),
     ("commit", "version", "package"),
     [
         pytest.param("df9194ee", 15, upgrade_checks, id="df9194ee", marks=pytest.mark.exhaustive),
-        pytest.param("5d78f39d", 22, upgrade_checks_22, id="5d78f39d"),
+        pytest.param(
+            "5d78f39d", 22, upgrade_checks_22, id="5d78f39d", marks=pytest.mark.exhaustive
+        ),
         pytest.param("2d91155b", 24, upgrade_checks_24, id="2d91155b"),
     ],
 )

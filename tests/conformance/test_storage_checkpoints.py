@@ -104,7 +104,7 @@ def test_staged_segments_count_when_they_are_put_and_not_before(backend: Backend
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("seed", tiered(range(10), quick=3))
+@pytest.mark.parametrize("seed", tiered(range(10)))
 async def test_R10_a_crash_while_it_is_written_leaves_the_checkpoint_before(
     backend: Backend, seed: int
 ) -> None:
@@ -292,7 +292,7 @@ def test_a_catch_up_replaces_all_pages_and_a_failed_one_leaves_none(backend, res
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("seed", tiered(range(6), quick=2))
+@pytest.mark.parametrize("seed", tiered(range(6)))
 async def test_a_crash_during_a_catch_up_leaves_the_pages_of_one_checkpoint(backend, seed):
     store = CheckpointStore(backend.engine, GROUP)
     put(backend, store, ONE, {b"~a": b"1", b"~b": b"1"})

@@ -206,7 +206,7 @@ async def test_one_sync_at_a_time(backend: Backend) -> None:
     await backend.engine.sync()  # nothing to do, and allowed again
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), longer=2))
+@pytest.mark.parametrize("seed", tiered(range(20)))
 async def test_what_a_crash_leaves_is_a_prefix_that_holds_what_was_synced(
     backend: Backend, seed: int
 ) -> None:

@@ -337,7 +337,7 @@ def test_an_abandoned_catch_up_is_dropped_once_the_log_went_past_it(backend: Bac
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("seed", tiered(range(12), quick=4))
+@pytest.mark.parametrize("seed", tiered(range(12)))
 async def test_R10_a_crash_during_a_catch_up_leaves_the_old_log_or_the_new_one(
     backend: Backend, seed: int
 ) -> None:

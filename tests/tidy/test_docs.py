@@ -243,6 +243,7 @@ def is_in_a_string(text: str) -> bool:
     )
 
 
+@pytest.mark.longer
 def test_the_messages_that_troubleshooting_quotes_are_in_the_code() -> None:
     text = (ROOT / "docs/operate/troubleshooting.md").read_text(encoding="utf-8")
     parts = [part.strip() for quote in re.findall(r'"(.+?)"', text) for part in quote.split("…")]

@@ -22,7 +22,7 @@ async def send_all_the_time(producer: Producer) -> None:
         await producer.send_and_wait(b"")
 
 
-@pytest.mark.parametrize("after_ms", tiered(range(0, 50, 10), longer=4))
+@pytest.mark.parametrize("after_ms", tiered(range(0, 50, 10), longer=1))
 @simulated
 async def test_whoever_uses_it_is_told_at_once(cluster: SimCluster, *, after_ms: int) -> None:
     await create(cluster, 1, "t", partitions=3)

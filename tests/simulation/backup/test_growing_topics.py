@@ -70,7 +70,7 @@ async def test_a_topic_that_grows_is_restored_with_the_order_of_its_keys(scene, 
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("first_step", tiered([0, 18, 36, 6, 12, 24, 30, 42], quick=3))
+@pytest.mark.parametrize("first_step", tiered([18, 0, 6, 12, 24, 30, 36, 42]))
 @with_backups
 async def test_a_topic_may_grow_twice_at_any_step_and_the_next_backup_continues(
     scene, *, first_step

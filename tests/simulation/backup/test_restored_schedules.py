@@ -77,9 +77,7 @@ async def restored_parts(scene):
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize(
-    ("messages", "first_call"), tiered(itertools.product([1, 0], [0, 1, 2]), quick=3)
-)
+@pytest.mark.parametrize(("messages", "first_call"), tiered(itertools.product([1, 0], [0, 1, 2])))
 def test_a_transaction_is_restored_whole_whenever_it_commits(messages, first_call):
     """Commits before every third call of the backup in turn, including its last ones."""
     outcomes = set()

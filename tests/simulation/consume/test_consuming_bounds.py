@@ -46,6 +46,7 @@ from tests.simulation.reading_harness import (
     store,
     with_topic,
 )
+from tests.tiers import tiered
 
 
 def dispatcher_of(cluster: SimCluster) -> Dispatcher:
@@ -119,7 +120,7 @@ async def test_small_batches_share_a_row_and_a_record_too_large_holds_up_no_othe
 
 @pytest.mark.longer
 @pytest.mark.parametrize("ordered_by_key", [False, True])
-@pytest.mark.parametrize("partition", [0, 1])
+@pytest.mark.parametrize("partition", tiered([0, 1]))
 @with_topic(partitions=2)
 async def test_a_large_record_comes_when_the_only_consumer_that_takes_it_has_room(
     cluster, *, partition, ordered_by_key

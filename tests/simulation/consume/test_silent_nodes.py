@@ -52,11 +52,13 @@ async def holding(cluster: SimCluster, kind: str, **options: Any) -> AsyncIterat
 )
 @pytest.mark.parametrize(
     ("kind", "option", "time_ms"),
-    [
-        ("queue", "session_timeout_ms", 5_000),
-        ("queue", "lease_ms", 5_000),
-        ("stream", "session_timeout_ms", 5_000),
-    ],
+    tiered(
+        [
+            ("queue", "session_timeout_ms", 5_000),
+            ("queue", "lease_ms", 5_000),
+            ("stream", "session_timeout_ms", 5_000),
+        ]
+    ),
 )
 @with_topic(partitions=PARTITIONS)
 async def test_a_consumer_leaves_a_lost_node_before_it_loses_anything(

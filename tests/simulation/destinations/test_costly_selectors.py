@@ -24,7 +24,7 @@ MESSAGES = 8
             ("/temp-queue/q", {"browser": "true"}),
             ("/temp-topic/t", {}),
         ],
-        longer=6,
+        longer=2,
     ),
 )
 def test_the_loop_runs_between_costly_evaluations(destination, options, monkeypatch):

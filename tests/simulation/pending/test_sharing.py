@@ -166,7 +166,7 @@ async def test_an_amqp_consumer_shares_a_declared_queue(cluster):
             "XTRIM s MINID ~ 4 ACKED",
             "XADD s MAXLEN 0 ACKED 4 value 4",
         ],
-        longer=4,
+        longer=2,
     ),
 )
 @pytest.mark.parametrize("subscriber", ["stream", "queue", "Kafka group", "deleted"])

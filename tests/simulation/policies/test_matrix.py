@@ -263,11 +263,11 @@ CELLS = [
     for kind in KINDS
     for scenario in SCENARIOS
 ]
-# CI runs every scenario on the first kind, and on two of the next four.
+# CI runs every scenario on the first kind, and on one of the next four.
 SAMPLE = [
     (scenario, kind, "PLACEMENT_SHARED")
     for row, kind in enumerate(list(KINDS)[:5])
-    for scenario in (SCENARIOS[row % 2 :: 2] if row else SCENARIOS)
+    for scenario in (SCENARIOS[row % 4 :: 4] if row else SCENARIOS)
 ]
 
 

@@ -121,9 +121,7 @@ async def test_a_policys_ttl_uses_the_queues_own_dead_letter_queue(cell, *, poli
 @pytest.mark.longer
 @pytest.mark.parametrize("placement", tiered(["PLACEMENT_SHARED", "PLACEMENT_DEDICATED"]))
 @pytest.mark.parametrize("is_retry", tiered([False, True], longer=1))
-@pytest.mark.parametrize(
-    "kind", tiered(["amqp-classic", "sqs-standard", "amqp-exclusive"], longer=2)
-)
+@pytest.mark.parametrize("kind", tiered(["amqp-classic", "sqs-standard", "amqp-exclusive"]))
 def test_the_idle_time_begins_when_the_last_delayed_message_is_due(kind, is_retry, placement):
     async def scenario(cell):
         await set_policy(

@@ -15,6 +15,7 @@ from tests.simulation.mqtt.harness import with_mqtt
 from tests.simulation.mqtt.test_routing import offline
 from tests.simulation.shared.harness import shared_replicas
 from tests.simulation.stomp.harness import with_stomp
+from tests.tiers import tiered
 
 BODY = b"x" * 900_000
 longer = pytest.mark.longer
@@ -76,7 +77,7 @@ async def as_dead_letters(cluster, bodies):
         pytest.param(100, 4_000_000, marks=pytest.mark.exhaustive),
     ],
 )
-@pytest.mark.parametrize("publish", [with_confirms, in_a_transaction, as_dead_letters])
+@pytest.mark.parametrize("publish", tiered([with_confirms, in_a_transaction, as_dead_letters]))
 @with_amqp(nodes=1)
 async def test_a_fan_out_is_written_once_per_group(cluster, *, publish, queues, size):
     channel = await cluster.channel()

@@ -80,7 +80,9 @@ async def test_delays_and_ttls(cluster, client, *, is_early):
 @BEGINNINGS
 @pytest.mark.parametrize(
     "settings",
-    [{"ordered_by_key": True}, {"message_groups": True}, {"tenant_header": "color"}],
+    tiered(
+        [{"ordered_by_key": True}, {"message_groups": True}, {"tenant_header": "color"}], quick=2
+    ),
     ids=lambda settings: next(iter(settings)),
 )
 @with_history

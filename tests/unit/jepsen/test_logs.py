@@ -27,7 +27,7 @@ def three_records() -> ToldHistory:
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("seed", tiered(range(20), quick=4))
+@pytest.mark.parametrize("seed", tiered(range(20)))
 def test_what_a_right_log_shows_is_valid(seed: int) -> None:
     findings = judge(log_history(Random(seed), 1000).events, "log")
     assert (findings.examples, findings.doubts, findings.verdict) == ([], [], "valid")

@@ -13,7 +13,7 @@ from tests.unit.history_model import QueueHistory, Session, ToldHistory
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("seed", tiered(range(30), quick=5))
+@pytest.mark.parametrize("seed", tiered(range(30)))
 def test_what_a_right_queue_shows_is_valid(seed: int) -> None:
     findings = judge(QueueHistory(Random(seed)).run(1500).events, "queue")
     assert (findings.examples, findings.doubts, findings.verdict) == ([], [], "valid")

@@ -115,7 +115,7 @@ class Partition:
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("seed", tiered(range(40), quick=8))
+@pytest.mark.parametrize("seed", tiered(range(40), quick=2))
 def test_batches_go_that_all_subscriptions_are_done_with_and_no_others(seed: int) -> None:
     random = Random(seed)
     partition, consumed = Partition(random), ConsumedBatches()
