@@ -9,16 +9,21 @@ from node.partition.machine import PartitionMachine
 
 
 class Attention:
-    """Holds sets of group ids, which all stores of a node keep current.
+    """Sets of group ids, shared by the node's partition stores and its periodic tasks.
+
+    The stores keep the sets current through `note`. Each set is a dict, for a deterministic order.
+    A *stream owner* is the consumer to which a stream subscription has assigned the partition.
 
     - `consumed` groups have a queue, a stream owner or a redrive.
     - `supervised` groups have a stream owner or a redrive.
     - `redriving` groups have a redrive, which the leader must check regularly.
-    - `owners_due` groups may have other stream owners now. Their timeouts empty the set.
-    - `tick_due` groups have queues that may need a tick. The task that ticks them empties the set.
+    - `owners_due` groups may have changed stream owners. delivery/stream/timeouts.py empties the
+      set.
+    - `tick_due` groups have queues whose periodic work may be due.
+      delivery/queue/leader/registry.py empties the set.
 
-    A leader calls `on_removal(records, group_id, subscription_id, cause)` for the records that it
-    has removed from a subscription, or with an empty id from the partition.
+    A leader calls `on_removal(records, group_id, subscription_id, cause)` when it has removed
+    records from a subscription. An empty id means that they were removed from the partition.
     """
 
     def __init__(self) -> None:
@@ -33,7 +38,7 @@ class Attention:
         self.on_removal = listener
 
     def note(self, group_id: int, machine: PartitionMachine, *, is_leader: bool) -> None:
-        """Must follow every change of a replica's state or leadership."""
+        """Updates the sets. Call it after every change of a replica's state or leadership."""
         if machine.positions.owners or machine.redrives.departing:
             self.supervised[group_id] = None
             self.consumed[group_id] = None

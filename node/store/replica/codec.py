@@ -68,13 +68,14 @@ def mirrored(data: bytes, source_index: int = 0) -> bytes:
 
 
 def is_mirrored(data: bytes | memoryview) -> bool:
-    """Also takes the other entries of a shared group, which begin with another byte."""
+    """Returns whether `mirrored` has marked the command. It accepts any entry of a shared group."""
     return data[0] == _HEADER_TAG and data[_HEADER.size : _HEADER.size + 2] == _MIRRORED_TAG
 
 
 def source_index(data: bytes) -> int:
     """Returns the index with which a command was `mirrored`."""
-    return int(_MIRRORED_HEADER.unpack_from(data)[3])
+    *_, index = _MIRRORED_HEADER.unpack_from(data)
+    return int(index)
 
 
 def header_of(data: bytes | memoryview) -> pb.Command:
@@ -189,10 +190,10 @@ def decode(data: bytes | memoryview) -> c.Command:
 def batch_of(data: bytes | memoryview) -> bytes:
     """Returns an append's batch as it was produced, without decoding the rest of the entry. Raises
     UnknownCommand if the entry has no batch."""
-    at = _header_bytes(data) + _BATCH_HEAD_BYTES
-    if at > len(data):
+    batch_start = _header_bytes(data) + _BATCH_HEAD_BYTES
+    if batch_start > len(data):
         raise UnknownCommand("a command without batch")
-    return bytes(data[at:])
+    return bytes(data[batch_start:])
 
 
 def without_batch(data: bytes) -> bytes:
@@ -288,7 +289,7 @@ def _read(kind: type[T], body: Message, *values: object) -> T:
     return kind(*values)
 
 
-# --- turns ---------------------------------------------------------------------------------------
+# --- queue turns: the changes that one Deliver command makes to one queue ------------------------
 
 
 def _encode_deliver(message: pb.Command, command: c.Deliver) -> None:
@@ -301,7 +302,8 @@ def _encode_deliver(message: pb.Command, command: c.Deliver) -> None:
         values = {name: value for name, value in pairs if value}
         for name, value in values.items():
             if name in _TURN_LISTS:
-                values[name] = map(_TURN_LISTS[name][0], value)
+                encode_item, _ = _TURN_LISTS[name]
+                values[name] = map(encode_item, value)
         if (ahead := turn.ahead) is not None:
             values["ahead"] = pb.GrantsAhead(next_offset=ahead.next_offset, granted=ahead.granted)
         if turn.letter_route is not None:
@@ -314,7 +316,8 @@ def _decode_turn(body: pb.QueueTurn) -> QueueTurn:
     for field, value in body.ListFields():
         name = field.name
         if name in _TURN_LISTS:
-            value = tuple(map(_TURN_LISTS[name][1], value))
+            _, decode_item = _TURN_LISTS[name]
+            value = tuple(map(decode_item, value))
         elif name == "ahead":
             value = GrantsAhead(value.next_offset, tuple(value.granted))
         elif name == "letter_route":
@@ -327,9 +330,11 @@ def _decode_turn(body: pb.QueueTurn) -> QueueTurn:
 
 
 # A turn may have a selection or a group for each record, so these avoid `_values` and `_read`.
-def _encode_selection(one: Selection) -> pb.Selection:
-    bits = bytes_of(one.bits)
-    return pb.Selection(session=one.session, lease_ms=one.lease_ms, source=one.source, bits=bits)
+def _encode_selection(selection: Selection) -> pb.Selection:
+    bits = bytes_of(selection.bits)
+    return pb.Selection(
+        session=selection.session, lease_ms=selection.lease_ms, source=selection.source, bits=bits
+    )
 
 
 def _decode_selection(body: pb.Selection) -> Selection:
@@ -453,6 +458,7 @@ def _encode_commits(message: pb.Command, command: c.CommitPositions) -> None:
 
 
 def _version_of_marks(commits: tuple[c.PositionCommit, ...]) -> int:
+    """Returns the machine version that the commits' consumer group marks need, or 0 for none."""
     epochs = [commit.mark.leader_epoch for commit in commits if commit.mark is not None]
     if any(epoch != NO_LEADER_EPOCH for epoch in epochs):
         return features.COMMITTED_EPOCHS
@@ -498,9 +504,13 @@ def _encode_trim(message: pb.Command, command: c.Trim) -> None:
 
 
 def _decode_trim(body: pb.Trim, stamp: c.Stamp) -> c.Trim:
-    return c.Trim(
-        stamp, body.first_offset, tuple(map(Hole, *[iter(body.holes)] * 5)), body.is_purge
-    )
+    holes = tuple(map(Hole, *_columns(body.holes[:], len(Hole._fields))))
+    return c.Trim(stamp, body.first_offset, holes, body.is_purge)
+
+
+def _columns(numbers: list[int], width: int) -> list[list[int]]:
+    """Splits a flattened list of tuples, each of `width` numbers, into one list per field."""
+    return [numbers[column::width] for column in range(width)]
 
 
 def encode_segment(segment: c.RemoteSegment) -> bytes:
@@ -517,7 +527,7 @@ def _segment_message(segment: c.RemoteSegment) -> pb.RemoteSegment:
 
 
 def _segment_of(body: pb.RemoteSegment) -> c.RemoteSegment:
-    blocks = tuple(map(c.RemoteBlock, *[iter(body.blocks[:])] * len(c.RemoteBlock._fields)))
+    blocks = tuple(map(c.RemoteBlock, *_columns(body.blocks[:], len(c.RemoteBlock._fields))))
     return c.RemoteSegment(body.name, body.key, body.base_offset, blocks)
 
 
@@ -588,7 +598,8 @@ def _register(kind: type[Any], name: str, machine_version: int = 0) -> None:
         message.machine_version = machine_version
         _fill(getattr(message, name), command)
 
-    _ENCODERS[kind], _DECODERS[name] = encode_fields, partial(_read, kind)
+    _ENCODERS[kind] = encode_fields
+    _DECODERS[name] = partial(_read, kind)
 
 
 _register(c.OpenProducer, "open_producer")

@@ -4,7 +4,8 @@ A pass consists of rounds. Each round maps the next keys to their latest offsets
 full, and then sweeps the partition from its start for the records that these supersede.
 
 A record that a queue or a redrive still needs is *held*, and a later pass tries again. A tombstone
-is removed only when it has expired and no older record of its key is held.
+(a record that deletes its key) is removed only when it has expired and no older record of its key
+is held.
 """
 
 from __future__ import annotations
@@ -29,19 +30,19 @@ _DIGEST_BYTES = 16
 _ROWS_PER_READ = 100
 _RECORDS_PER_SLICE = 2_000
 
-# The place of a record in its batch, its key, and whether it is a tombstone.
+# The position of a record in its batch, its key, and whether it is a tombstone.
 _Keyed = tuple[int, bytes, bool]
 Submit = Callable[[Compact | EndCompaction], Awaitable[RecordsCompacted]]
 
 
 @dataclass(slots=True)
 class _Chunk:
-    """Collects the removals within one chunk of offsets."""
+    """The removals among CHUNK_OFFSETS consecutive offsets, which become one Compact command."""
 
-    base: int = -CHUNK_OFFSETS
-    removable: int = 0
-    places: list[int] = field(default_factory=list)
-    stored_bytes: int = 0
+    base: int = -CHUNK_OFFSETS  # the first offset; by default the chunk contains no record
+    removable: int = 0  # a bit for each offset whose record is not held
+    places: list[int] = field(default_factory=list)  # the offsets to remove, relative to `base`
+    stored_bytes: int = 0  # the estimated size of their records
 
 
 class CompactionPass:
@@ -55,24 +56,25 @@ class CompactionPass:
         self._store = store
         self._submit = submit
         self._pace = WorkPace(BACKGROUND_PAUSE_S)
-        self._first = progress.clean_offset
+        self._first = progress.clean_offset  # Earlier passes have mapped the keys below it.
         self._end = end
         self._expired_offset = progress.expired_offset(expired_until_ms)
         self._outcome = EndCompaction(UNSTAMPED, 0, 0, expired_until_ms)
-        # The latest offset of each key. It is negated once an older record has had to stay.
+        # The latest offset of each key. It is negated once an older record of the key is held.
         self._latest: dict[bytes, int] = {}
-        self._clean_limit = max(end, self._first)
+        self._clean_limit = max(end, self._first)  # where the next pass must begin, at the latest
         self._chunk = _Chunk()
-        self._was_refused = False
+        self._was_refused = False  # The state machine kept a record that this pass proposed.
 
     async def run(self) -> None:
-        """Raises CorruptEntry, CorruptRow, and whatever `submit` raises."""
+        """Runs all rounds. Raises CorruptEntry, CorruptRow, and whatever `submit` raises."""
         first = self._first
         outcome = self._outcome
         while True:
             end = await self._map_keys(first)
             await self._sweep(end)
-            outcome.scanned_offset, outcome.clean_offset = end, min(end, self._clean_limit)
+            outcome.scanned_offset = end
+            outcome.clean_offset = min(end, self._clean_limit)
             if self._was_refused:  # a queue was opened or moved back, or the state is full
                 await self._submit(EndCompaction(UNSTAMPED, self._end, 0, has_held_records=True))
                 return
@@ -90,12 +92,12 @@ class CompactionPass:
             if row_features(row) & ADDRESSED:  # readers do not see a redriven copy
                 continue
             base_offset = row.base_offset
-            for place, key, _ in records:
+            for position, key, _ in records:
                 if len(key) >= _DIGEST_BYTES:
                     key = _digest(key)
                 if len(latest) >= KEYS_MAX and key not in latest:
-                    return base_offset + place
-                latest[key] = base_offset + place
+                    return base_offset + position
+                latest[key] = base_offset + position
         return max(first, self._end)
 
     async def _sweep(self, end: int) -> None:
@@ -104,28 +106,31 @@ class CompactionPass:
         outcome = self._outcome
         async for row, records in self._keyed(0, end):
             base_offset = row.base_offset
-            is_shared = not row_features(row) & ADDRESSED
+            is_redriven = row_features(row) & ADDRESSED
             size = row_bytes(row)
             count = row.record_count
-            for place, key, is_tombstone in records:
+            for position, key, is_tombstone in records:
                 if len(key) >= _DIGEST_BYTES:
                     key = _digest(key)
-                offset = base_offset + place
+                offset = base_offset + position
                 newest = latest.get(key, 0)
-                if abs(newest) <= offset and not (
-                    is_tombstone and is_shared and offset < self._expired_offset
-                ):
+                is_superseded = abs(newest) > offset
+                is_expired = is_tombstone and not is_redriven and offset < self._expired_offset
+                if not is_superseded and not is_expired:
                     outcome.has_tombstones |= is_tombstone and offset >= self._first
                     continue
-                if offset - self._chunk.base >= CHUNK_OFFSETS and not await self._enter(offset):
+                is_beyond_chunk = offset - self._chunk.base >= CHUNK_OFFSETS
+                if is_beyond_chunk and not await self._start_chunk(offset):
                     return
                 chunk = self._chunk
-                if is_tombstone and newest < 0:  # it must outlast the older record that stays
+                bit = offset - chunk.base
+                if is_tombstone and newest < 0:  # It must outlast the older record that is held.
                     self._hold(offset)
-                elif chunk.removable >> offset - chunk.base & 1:
-                    chunk.places.append(offset - chunk.base)
-                    chunk.stored_bytes += size * (place + 1) // count - size * place // count
-                elif abs(newest) > offset:
+                elif (chunk.removable >> bit) & 1:
+                    chunk.places.append(bit)
+                    # An equal share of the batch, rounded so that the shares add up to its size.
+                    chunk.stored_bytes += size * (position + 1) // count - size * position // count
+                elif is_superseded:
                     latest[key] = -abs(newest)
                     self._hold(abs(newest))
                 else:
@@ -133,11 +138,11 @@ class CompactionPass:
         await self._flush()
 
     def _hold(self, clean_limit: int) -> None:
-        """Notes that a record had to stay, so that a later pass maps the keys from here again."""
+        """Notes that a record is held, so a later pass must map the keys from `clean_limit` on."""
         self._outcome.has_held_records = True
         self._clean_limit = min(self._clean_limit, clean_limit)
 
-    async def _enter(self, offset: int) -> bool:
+    async def _start_chunk(self, offset: int) -> bool:
         """Moves on to the chunk of `offset`. Returns False if the sweep has to end."""
         await self._flush()
         base = offset - offset % CHUNK_OFFSETS
@@ -145,6 +150,7 @@ class CompactionPass:
         return not self._was_refused
 
     async def _flush(self) -> None:
+        """Proposes the removals of the current chunk."""
         chunk, self._chunk = self._chunk, _Chunk()
         if chunk.places:
             bits = bits_at(chunk.places, CHUNK_OFFSETS)
@@ -160,12 +166,12 @@ class CompactionPass:
                 if row.base_offset >= end:
                     return
                 # A trim or a reclamation may have deleted the batch since its row was read.
-                if wanted := self._visible(row, first, end):
+                if visible := self._visible(row, first, end):
                     batch = store.batch(row)
-                    records = keyed_records(batch, wanted)
-                    while some := list(islice(records, _RECORDS_PER_SLICE)):
-                        yield row, some
-                        await self._pace.spend(len(some))
+                    records = keyed_records(batch, visible)
+                    while record_slice := list(islice(records, _RECORDS_PER_SLICE)):
+                        yield row, record_slice
+                        await self._pace.spend(len(record_slice))
                     await self._pace.spend(len(batch) // BYTES_PER_US)
                 await self._pace.spend(STORED_BATCH_US)
             first = rows[-1].next_offset if rows else end

@@ -1,8 +1,12 @@
-"""Lets a shared group recognize a repeated request to store copies in many instances.
+"""Deduplicates fan-out requests in a shared group.
 
-Each sender is a producer of the group's own partition, and expires like any other. Its state has a
-bit for each copy of its latest request that was not stored. The leader answers a repeat without
-logging it, so mirrors and salvage can take every logged command for an applied one.
+An AppendCopiesRequest stores a *copy* of a batch in each of several topics of the group. Its sender
+retries it after a lost response, and must then learn which copies were stored the first time.
+
+The sender is therefore recorded as an idempotent producer of the group's own partition, and expires
+like any other. Its state is a bitmap of the copies of its latest request that were not stored. The
+leader answers a retry without logging it, so mirrors and salvage can assume that every logged
+command was applied.
 """
 
 from __future__ import annotations
@@ -16,17 +20,21 @@ from node.partition.producers import KnownProducer
 from node.store.replica.codec import bits_of
 from node.v1.shared_pb2 import CopiesReceipt
 
-_EPOCH = 1
+_EPOCH = 1  # All senders have this producer epoch.
 
 
 def earlier_answer(
     machine: PartitionMachine, producer_id: int, sequence: int
 ) -> list[int] | c.CommandRefused | None:
-    """Returns the places of the unstored copies for a repeat, and None for the next request."""
-    known = machine.producers.get(producer_id)
-    if known is not None and known.next_sequence == sequence + 1:
-        bits = bits_of(known.state)
-        return [place for place in range(bits.bit_length()) if bits >> place & 1]
+    """Checks the sequence number of a request.
+
+    Returns None for a new request, the positions of the unstored copies for a retry of the latest
+    request, and a refusal for a request that is out of sequence.
+    """
+    producer = machine.producers.get(producer_id)
+    if producer is not None and producer.next_sequence == sequence + 1:
+        bits = bits_of(producer.state)
+        return [position for position in range(bits.bit_length()) if bits >> position & 1]
     answer = machine.producers.check(c.ProducerSequence(producer_id, _EPOCH, sequence), 1)
     assert not isinstance(answer, c.Appended), "a shared group has no records of its own"
     return answer
@@ -35,18 +43,22 @@ def earlier_answer(
 def note_receipt(
     machine: PartitionMachine, receipt: CopiesReceipt, replies: Sequence[object]
 ) -> None:
-    """Takes the replies to the copies that the leader has not omitted, in their order."""
+    """Records which copies of an applied request were not stored.
+
+    `replies` has the result of each logged copy, in order. The leader did not log the copies in
+    `receipt.omitted`, so they have no reply.
+    """
     unstored = bits_of(receipt.omitted)
-    place = 0
+    position = 0
     for reply in replies:
-        while unstored >> place & 1:
-            place += 1
+        while unstored >> position & 1:
+            position += 1
         if type(reply) is not c.Appended and _has_refusal(reply):
-            unstored |= 1 << place
-        place += 1
+            unstored |= 1 << position
+        position += 1
     machine.log_time_ms = max(machine.log_time_ms, receipt.log_time_ms)
     machine.wall_time_ms = max(machine.wall_time_ms, receipt.wall_time_ms)
-    known = KnownProducer(
+    producer = KnownProducer(
         epoch=_EPOCH,
         next_sequence=receipt.sequence + 1,
         last_offset=-1,
@@ -54,7 +66,7 @@ def note_receipt(
         window=b"",
         state=bytes_of(unstored),
     )
-    machine.producers.put(receipt.producer_id, known)
+    machine.producers.put(receipt.producer_id, producer)
 
 
 def _has_refusal(reply: object) -> bool:

@@ -26,15 +26,16 @@ _PATIENCE_WHILE_DOWN_S = 0.1
 
 
 class Fetcher:
-    """Fetches what one reader misses, and keeps the latest parts readable while it exists.
+    """Fetches the remote data that one reader misses.
 
-    The cache serves whatever is referenced, so the reader advances however busy the cache is. The
-    methods raise NotCached, with its `failure`, if the store cannot supply a part.
+    It keeps a reference to the last `kept_max` pieces that it has fetched. The cache serves a
+    referenced piece even after evicting it, so the reader advances however busy the cache is. The
+    methods raise NotCached, with its `failure`, if the remote store cannot supply a piece.
     """
 
     def __init__(self, kept_max: int = _KEPT_MAX) -> None:
         self._kept: deque[object] = deque(maxlen=kept_max)
-        self._needed: list[object] = []  # by the latest read that has missed anything
+        self._needed: list[object] = []  # pins all pieces of the latest `read` that had a miss
 
     @property
     def has_fetched(self) -> bool:
@@ -64,10 +65,11 @@ class Fetcher:
 
 
 class OptionalFetcher:
-    """Serves a request that is exact with remote data, but must not fail for the lack of it."""
+    """A best-effort fetcher, for requests that can give an approximate result without remote
+    data."""
 
     def __init__(self) -> None:
-        self._kept: list[object] = []
+        self._kept: list[object] = []  # pins the fetched pieces
         self._has_given_up = False
 
     async def fetch(self, miss: NotCached) -> bool:
@@ -83,7 +85,10 @@ class OptionalFetcher:
 
 
 def until_miss(items: Iterable[T]) -> Iterator[T]:
-    """Ends at a miss, unless that comes first. The caller's next step then begins with the miss."""
+    """Yields the items up to the first miss, which is raised only if no item precedes it.
+
+    The caller can thus process the cached items, and fetches the rest in its next step.
+    """
     has_yielded = False
     try:
         for item in items:
@@ -95,7 +100,7 @@ def until_miss(items: Iterable[T]) -> Iterator[T]:
 
 
 def remote_blocks(store: PartitionStore, offset: int) -> Iterator[RemoteBlock]:
-    """Yields the summaries of the offloaded records from the offset on, which spare a search the
-    fetches of blocks that cannot match."""
+    """Yields the summary of each block of offloaded records from `offset` on. A search uses them to
+    skip, without a fetch, the blocks that cannot match."""
     for segment in store.remote_segments(offset):
         yield from (block for block in segment.blocks if block.next_offset > offset)

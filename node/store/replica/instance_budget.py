@@ -1,8 +1,9 @@
-"""Divides a node's memory for the instances that are kept in case they are used again.
+"""Limits the memory of idle instances, which stay loaded in case they are used again.
 
-A leader *reserves* memory for an instance together with the state of its services. Each shared
-group gets an equal share of the rest, for the machines that only apply commands. Instances that
-have a consumer or unsaved changes stay loaded in any case.
+An *instance* is a partition inside a shared Raft group. A leader *reserves* memory for an instance
+together with the state of its services. The node's shared groups divide the rest equally, for the
+instances that only apply commands. Those with a consumer or unsaved changes stay loaded in any
+case.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class InstanceBudget:
-    """All sizes are estimates. `count_groups` returns the number of shared groups on this node."""
+    """The budget of one node, in estimated bytes. `count_groups` counts its shared groups."""
 
     bytes_max: int
     count_groups: Callable[[], int]
@@ -21,13 +22,14 @@ class InstanceBudget:
 
     @property
     def share_bytes(self) -> int:
+        """The unreserved memory that one shared group may use."""
         return (self.bytes_max - self.reserved_bytes) // max(1, self.count_groups())
 
     def reserve(self, size: int) -> int:
-        """Returns the size, or 0 if it does not fit.
+        """Reserves `size` bytes and returns that number, or 0 if they do not fit.
 
-        Nothing is evicted for it. If more instances take turns than fit, the least recently used
-        one is the next to be needed.
+        It evicts no other instance. If more instances are used in rotation than fit, the least
+        recently used one is the next to be needed.
         """
         if self.reserved_bytes + size > self.bytes_max:
             return 0

@@ -20,14 +20,16 @@ from node.v1.shared_pb2 import CopiesReceipt, InstanceImage
 
 # An instance may fill only a part of its group's window, so that a flood leaves room for others.
 UNAPPLIED_BYTES_MAX = 4 << 20
-_SMALL_BYTES_MAX = 1 << 10  # Such commands always pass, because they free what a flood occupies.
+# Commands up to this size are never throttled, because acknowledgements and trims relieve a flood.
+_SMALL_BYTES_MAX = 1 << 10
 
 
 class InstanceGroup:
-    """Offers the part of `Group` that services use, until `end` is called.
+    """An adapter with the part of `Group`'s interface that services use.
 
-    Indexes are the instance's own. `ended` is called once. `used_at` is a time of the event loop.
-    The instance stays loaded during a `with` block.
+    Log indexes count the commands of the instance, not the entries of the host. The adapter *holds*
+    its instance in memory until `end`, which calls `ended` once. A `with` block keeps it from being
+    ended as idle.
     """
 
     def __init__(
@@ -38,13 +40,13 @@ class InstanceGroup:
         self.store: InstanceStore = shared.instance(number)
         self.group_id = self.store.group_id
         self._now = asyncio.get_running_loop().time
-        self.used_at = self._now()
-        self.users = 0
-        self.gate: Callable[[bytes], None] | None = None
+        self.used_at = self._now()  # event loop time
+        self.users = 0  # the open `with` blocks
+        self.gate: Callable[[bytes], None] | None = None  # may reject a proposal by raising
         self._ended = ended
         self._end_reason: BaseException | None = None
         shared.held[number] = self.store, self.end
-        host.set_may_lag(False)
+        host.set_may_lag(False)  # A replica with readers must learn of commits at once.
         self.store.set_leader_term(shared.leader_term)
         if (proposed := shared.proposed.get(number)) is not None:
             self.store.proposed_index = proposed.last_index
@@ -142,30 +144,33 @@ def propose_commands(
     receipt: CopiesReceipt | None = None,
     images: Sequence[InstanceImage] = (),
 ) -> asyncio.Future[object]:
-    """Proposes commands for several instances as one entry, whose reply is the list of theirs.
-    With `images`, the list is empty.
+    """Proposes commands for several instances as one entry. The future's result lists the reply to
+    each command, and is empty if there are `images`.
 
     The caller must have checked that their topics are shared and writable. It raises the errors of
     `Group.propose`.
     """
     assert isinstance(shared, SharedStore)
+    # A held instance counts its commands in flight itself. The shared store counts for the others.
     unheld: dict[int, Proposed] = {}
-    for one in commands:
-        if one.number not in shared.held:
-            earlier = unheld.get(one.number) or shared.proposed.get(one.number, NOTHING_PROPOSED)
+    for addressed in commands:
+        if addressed.number not in shared.held:
+            earlier = unheld.get(addressed.number) or shared.proposed.get(
+                addressed.number, NOTHING_PROPOSED
+            )
             index, records, size = earlier
-            if type(one.command) is Append:
-                records += one.command.record_count
-                size += len(one.command.batch)
-            index = index or shared.command_count(one.number)
-            unheld[one.number] = Proposed(index + 1, records, size)
-    decoded = [one.command for one in commands]
+            if type(addressed.command) is Append:
+                records += addressed.command.record_count
+                size += len(addressed.command.batch)
+            index = index or shared.command_count(addressed.number)
+            unheld[addressed.number] = Proposed(index + 1, records, size)
+    decoded = [addressed.command for addressed in commands]
     data = for_instances(commands, receipt, images)
     future = host.propose(data, decoded, expected_term=shared.leader_term)
     shared.proposed.update(unheld)
-    for one in commands:
-        if one.number not in unheld:
-            store, _ = shared.held[one.number]
+    for addressed in commands:
+        if addressed.number not in unheld:
+            store, _ = shared.held[addressed.number]
             store.proposed_index += 1
-            store.proposed_bytes += one.size
+            store.proposed_bytes += addressed.size
     return future

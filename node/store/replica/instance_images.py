@@ -1,7 +1,9 @@
-"""Computes on the leader what the first commands of an instance would store, which is its *image*.
+"""Precomputes the stored form of a new instance, which is a partition inside a shared group.
 
-Restores and mirrors log the image beside the commands. Replicas store it without building a
-machine, while salvage and further mirrors read the commands as usual.
+Restores and mirrors fill many small instances at once. The leader applies the commands of each to
+a scratch state machine, and logs the resulting pages and index rows, the *image*, beside the
+commands. Replicas store the image without building a machine. Salvage and further mirrors read the
+commands.
 """
 
 from __future__ import annotations
@@ -20,10 +22,13 @@ from node.v1.shared_pb2 import InstanceImage
 def image_of(
     number: int, commands: Sequence[Command]
 ) -> tuple[InstanceImage, PartitionMachine] | None:
-    """Takes commands that append records and then install a state. Returns None if one is refused,
-    or if the result needs more than pages and rows. The caller completes the image's `size`."""
+    """Returns the image of topic `number` after `commands`, and the machine that applied them.
+
+    The commands append records and then install a state. Returns None if one is refused, or if an
+    image cannot express the result. The caller sets the namespace and the backlog in `image.size`.
+    """
     machine = PartitionMachine(features.SHARED_GROUPS)
-    marks = marks_of(machine)
+    transfer_marks = marks_of(machine)
     image = InstanceImage()
     for index, command in enumerate(commands, 1):
         reply, effects = machine.apply(index, 0, command)
@@ -32,12 +37,7 @@ def image_of(
         for effect in effects:
             if type(effect) is RecordsAppended:
                 image.rows.add(**index_row(effect)._asdict())
-    if machine.compacted.serial or machine.transactions.open or machine.mirror.missed_records:
-        return None
-    if (
-        image.rows
-        and image.rows[0].base_offset + image.rows[0].record_count <= machine.first_offset
-    ):
+    if _needs_more_than_image(machine, image):
         return None
     saved: dict[bytes, bytes | None] = {}
     for name, data in save_segments(number, machine.freeze(), saved, image.head):
@@ -48,5 +48,16 @@ def image_of(
     image.head.saved_bytes = record_bytes + state_bytes(saved)
     image.size.number = number
     image.size.stored_bytes = machine.stored_bytes_ever
-    image.is_transfer = marks_of(machine) != marks
+    image.is_transfer = marks_of(machine) != transfer_marks
     return image, machine
+
+
+def _needs_more_than_image(machine: PartitionMachine, image: InstanceImage) -> bool:
+    """Returns whether applying the commands has effects beyond storing these pages and rows."""
+    if machine.compacted.serial or machine.transactions.open or machine.mirror.missed_records:
+        return True
+    if not image.rows:
+        return False
+    first_row = image.rows[0]
+    # The row of a trimmed batch would have to be deleted.
+    return first_row.base_offset + first_row.record_count <= machine.first_offset

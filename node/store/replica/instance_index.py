@@ -1,4 +1,9 @@
-"""The record index of an instance of a shared group. instance.py lists its pages."""
+"""The record index of an instance, which is a partition inside a shared group.
+
+A dedicated partition's index rows point into its own Raft log. An instance has no log, so beside
+each row it stores either a copy of the append command or, for a large batch, a *reference* to the
+entry in the group's log. instance.py lists the keys.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ from node.store.storage import keys
 from node.store.storage.log_meta import seal, unseal
 from node.store.storage.record_index import RecordIndex, RecordRow
 
-_BLIND_DELETES_MAX = 8
+_BLIND_DELETES_MAX = 8  # Up to this many offsets are deleted without checking which have rows.
 _POINT_DELETES_MAX = 512  # Thousands of instances trim, and every range tombstone slows all reads.
 _SAMPLED_ROWS = 16
 
@@ -30,10 +35,10 @@ ReadEntry = Callable[[int, EngineSnapshot | None], Entry | None]
 
 
 class InstanceIndex(RecordIndex):
-    """Keeps the command of each batch beside its row, or a reference to it.
+    """A RecordIndex that also stores and deletes the command of each batch, or its reference.
 
-    The owner sets `command` before a row is put, and clears `unwritten` after each turn.
-    `read_entry` reads the group's log. Only a running replica has `retained`.
+    `read_entry` reads the group's log. `retained` is told which entries gain and lose references,
+    and is None outside a running replica.
     """
 
     def __init__(
@@ -46,11 +51,14 @@ class InstanceIndex(RecordIndex):
         is_new: bool = False,
     ) -> None:
         super().__init__(reader, 0, prefix=prefix + b"r")
+        # What the next `put` stores beside its row. The caller sets it beforehand.
         self.command: bytes | memoryview | Reference = b""
-        self.unwritten: list[int] = []  # base offsets
+        # The base offsets of the rows in the unwritten batch, which scans do not see yet. The
+        # shared store clears the list after each turn.
+        self.unwritten: list[int] = []
         self._command_prefix = prefix + b"e"
         self._reference_prefix = prefix + keys.REFERENCE
-        self._number = int.from_bytes(prefix[-8:])
+        self._number = int.from_bytes(prefix[-8:])  # the topic's number
         self._read_entry = read_entry
         self._retained = retained
         self._is_floor_checked = is_new
@@ -73,7 +81,7 @@ class InstanceIndex(RecordIndex):
     def reference_of(
         self, row: RecordRow, snapshot: EngineSnapshot | None = None
     ) -> Reference | None:
-        """Raises CorruptRow or ValueError if the reference is damaged."""
+        """Returns the row's reference, if any. Raises CorruptRow or ValueError if it is damaged."""
         if row_bytes(row) < retained_entries.REFERENCED_BYTES_MIN:
             return None
         stored = (snapshot or self._reader).get(self._reference_key(row.base_offset))
@@ -82,8 +90,11 @@ class InstanceIndex(RecordIndex):
     def command_of(
         self, row: RecordRow, snapshot: EngineSnapshot | None = None
     ) -> bytes | memoryview | None:
-        """Raises CorruptRow or ValueError if a page is damaged. A copy can stand in for a damaged
-        entry, since a repair gets one from a replica that has compacted the batch."""
+        """Returns the command that appended the row's batch, or None if it is lost.
+
+        If the referenced entry is unreadable, a repair may have stored a copy from a replica that
+        has compacted the batch. Raises CorruptRow or ValueError if a page is damaged.
+        """
         reference = self.reference_of(row, snapshot)
         if reference and (data := self.resolve(reference, snapshot)):
             return data
@@ -115,7 +126,8 @@ class InstanceIndex(RecordIndex):
         if (offsets := self._few_offsets(first, end)) is None:
             batch.delete_range(self._key(first), self._key(end))
             batch.delete_range(self._command_key(first), self._command_key(end))
-        for offset in offsets or ():
+            return
+        for offset in offsets:
             batch.delete(self._key(offset))
             batch.delete(self._command_key(offset))
 
@@ -128,22 +140,24 @@ class InstanceIndex(RecordIndex):
         return retained is None or retained.first_index < INDEX_MAX or bool(retained.referrers)
 
     def _delete_references(self, batch: WriteBatch, first: int, end: int) -> None:
+        """Deletes the references in an offset range, and releases the entries they point to."""
         bounds = self._reference_key(first), self._reference_key(end)
-        for offset in self.unwritten:  # Their entries have yet to be checked anyway.
+        for offset in self.unwritten:  # These need no release: new entries are always checked.
             if first <= offset < end:
                 batch.delete(self._reference_key(offset))
         try:
-            found = list(islice(self._reader.scan(*bounds), _POINT_DELETES_MAX))
-            if len(found) < _POINT_DELETES_MAX:
-                for key, stored in found:
+            references = list(islice(self._reader.scan(*bounds), _POINT_DELETES_MAX))
+            if len(references) < _POINT_DELETES_MAX:
+                for key, stored in references:
                     batch.delete(key)
                     index = _entry_index(stored)
                     self._release(index, index + 1)
                 return
-            _, last = next(self._reader.scan(*bounds, reverse=True))
-            self._release(_entry_index(found[0][1]), _entry_index(last) + 1)
+            _, oldest = references[0]
+            _, newest = next(self._reader.scan(*bounds, reverse=True))
+            self._release(_entry_index(oldest), _entry_index(newest) + 1)
         except (CorruptRow, ValueError):
-            self._release(0, INDEX_MAX)
+            self._release(0, INDEX_MAX)  # Any entry may have lost a reference.
         batch.delete_range(*bounds)
 
     def _release(self, first: int, end: int) -> None:
@@ -151,14 +165,14 @@ class InstanceIndex(RecordIndex):
             self._retained.release(first, end)
 
     def _few_offsets(self, first: int, end: int) -> Sequence[int] | None:
-        """Returns offsets that include those of all rows in the range, unless they are many."""
+        """Returns the offsets to delete one by one, or None if a range deletion is needed."""
         if end - first <= _BLIND_DELETES_MAX:
             return range(first, end)
         with suppress(CorruptRow):
             rows = self._reader.scan(self._key(first), self._key(end))
-            found = [int.from_bytes(key[-8:]) for key, _ in islice(rows, _POINT_DELETES_MAX)]
-            if len(found) < _POINT_DELETES_MAX:
-                return found + [offset for offset in self.unwritten if first <= offset < end]
+            written = [int.from_bytes(key[-8:]) for key, _ in islice(rows, _POINT_DELETES_MAX)]
+            if len(written) < _POINT_DELETES_MAX:
+                return written + [offset for offset in self.unwritten if first <= offset < end]
         return None
 
     def _start_key(self, reader: EngineReader, offset: int) -> bytes:

@@ -1,7 +1,8 @@
 """Adds up the stored bytes of a shared group's instances by namespace, for storage quotas.
 
-The leader logs the size of an instance when it parks it, and appends to a parked one add to that.
-The sums therefore need no scan and no loading. They are pages of the group:
+An *instance* is the partition of one topic in the group. The leader logs its size when it unloads
+(*parks*) it, and later appends add to that size. The sums therefore need no scan and no loading.
+They are stored as pages, the on-disk part of the group's state:
 
     b  topic number u64   the instance's size u64, and its namespace
     l  topic number u64   the largest backlog of its subscriptions u64, for ranked lists
@@ -18,14 +19,14 @@ from node.store.storage.keys import prefix_end
 
 
 class Figure(Enum):
-    """Names a figure of an instance by the prefix of its pages."""
+    """A quantity that is stored for each instance. The value is the prefix of its pages."""
 
     SIZE = b"b"
     BACKLOG = b"l"
 
 
 class InstanceSizes:
-    """Reads raise CorruptRow. A size of 0 has no page."""
+    """Reads and updates the pages. A size of 0 has no page. Reads raise CorruptRow."""
 
     def __init__(self, pages: Pages) -> None:
         self._pages = pages
@@ -39,6 +40,7 @@ class InstanceSizes:
         return int.from_bytes(self._pages.get(b"u" + namespace.encode()) or b"")
 
     def set(self, number: int, namespace: str = "", size: int = 0) -> None:
+        """Replaces the size of an instance. The defaults remove it from the sums."""
         old_namespace, old_size = self.of(number)
         if (old_namespace, old_size) != (namespace if size else "", size):
             page = size.to_bytes(8) + namespace.encode() if size else None

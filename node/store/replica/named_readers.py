@@ -1,7 +1,8 @@
-"""Knows which named consumers of a partition's queues are connected, and to which node.
+"""Tracks which Redis consumers of a partition's queues are connected, and to which node.
 
-Such a consumer has no session, and stays in its group for ever. The nodes that serve its
-connections therefore report it to the leader, which keeps the reports in memory.
+A Redis consumer has a name but no session, and stays in its consumer group after it disconnects.
+The nodes that serve its connections therefore report it to the leader, which keeps the reports in
+memory.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ _VALID_S = 3 * REPORT_EVERY_S
 
 class NamedReaders:
     def __init__(self) -> None:
-        # The loop time until which the names are valid, by subscription id and node.
+        # By subscription id and node: the loop time at which the report expires, and its names.
         self._reports: dict[str, dict[int, tuple[float, Sequence[bytes]]]] = {}
 
     def report(self, subscription_id: str, node_id: int, names: Sequence[bytes]) -> None:
@@ -33,9 +34,9 @@ class NamedReaders:
 
     def _prune(self, now: float) -> None:
         self._reports = {
-            known: reports
-            for known, reports in self._reports.items()
-            if any(until > now and names for until, names in reports.values())
+            subscription_id: reports
+            for subscription_id, reports in self._reports.items()
+            if any(expires_at > now and names for expires_at, names in reports.values())
         }
 
     def nodes(self, queue: Queue) -> dict[bytes, int]:
@@ -45,8 +46,8 @@ class NamedReaders:
         now = asyncio.get_running_loop().time()
         return {
             name: node_id
-            for node_id, (until, names) in self._reports.get(queue.subscription_id, {}).items()
-            if until > now
+            for node_id, (expires_at, names) in self._reports.get(queue.subscription_id, {}).items()
+            if expires_at > now
             for name in names
             if group.consumers.get(name) is not None
         }

@@ -22,11 +22,12 @@ SEGMENT_BYTES = 16 << 20
 BLOCK_BYTES = 1 << 20
 BLOCK_ROWS_MAX = 4_096
 BLOCKS_MAX = 24  # An Offload stays below 4 KiB, which a replica with a full disk still accepts.
+# One call of SegmentDraft.fill copies about this much at most.
 _STEP_ROWS = 200
 _STEP_BYTES = 1 << 20
 # A segment takes this share of the local retention, so that objects are not needlessly small.
 _RETENTION_SHARES = 4
-_LATE_MS_MAX = 600_000
+_LATE_MS_MAX = 600_000  # how long an aged batch may wait for others to share its segment
 
 
 def due_segment(
@@ -46,8 +47,8 @@ def due_segment(
     is_due = wanted_bytes > 0
     if not is_due and first.append_time_ms < cutoff_ms:
         late_ms = min(local_ms // _RETENTION_SHARES, _LATE_MS_MAX)
-        kept = store.index.find_by_time(cutoff_ms)
-        aged_bytes = size - (store.stored_bytes(kept.base_offset) if kept else 0)
+        first_recent = store.index.find_by_time(cutoff_ms)
+        aged_bytes = size - (store.stored_bytes(first_recent.base_offset) if first_recent else 0)
         is_due = first.append_time_ms < cutoff_ms - late_ms or aged_bytes >= SEGMENT_BYTES
     if not is_due:
         return None
@@ -64,14 +65,18 @@ def first_movable(store: PartitionStore, after: int = 0) -> RecordRow | None:
 
 
 def _movable_end(machine: PartitionMachine) -> int:
+    """Returns the offset from which records must stay local."""
     # A mirror's first copy may exceed the disk, and none of its records is stable before the end.
     end = machine.next_offset if machine.mirror.copy_index else machine.stable_offset
     return min(end, machine.compacted.skip_back(machine.next_offset - 1))
 
 
 class SegmentDraft:
-    """Copies batches below `end` until it has `wanted_bytes`, and any more that are older than
-    `cutoff_ms`. Commands may be applied between its steps."""
+    """A segment under construction. Call `fill` until it returns True, and then `finish`.
+
+    It takes batches below `end` until it has `wanted_bytes`, and then those that are older than
+    `cutoff_ms`. Commands may be applied between the calls.
+    """
 
     def __init__(
         self, store: PartitionStore, base_offset: int, end: int, wanted_bytes: int, cutoff_ms: int
@@ -90,12 +95,12 @@ class SegmentDraft:
         CorruptEntry or CorruptRow, and may be called again after the repair."""
         store = self._store
         machine = self._store.machine
-        size = self.size
+        size_before = self.size
         if self.is_obsolete:
             return True
         offset = machine.live_offset(self.next_offset)
         for count, row in enumerate(store.live_rows(offset) if offset < self._end else ()):
-            if count == _STEP_ROWS or self.size - size >= _STEP_BYTES:
+            if count == _STEP_ROWS or self.size - size_before >= _STEP_BYTES:
                 return False
             offset = machine.live_offset(self.next_offset)
             if row.base_offset > offset and not machine.mirror.copy_index:  # A copy skips offsets.
@@ -114,8 +119,8 @@ class SegmentDraft:
     def is_obsolete(self) -> bool:
         """Whether the machine would refuse the segment, after a trim or another leader's upload."""
         machine = self._store.machine
-        is_passed = self.size > 0 and machine.first_offset >= self.next_offset
-        return is_passed or machine.remote.end_offset > self.base_offset
+        is_trimmed = self.size > 0 and machine.first_offset >= self.next_offset
+        return is_trimmed or machine.remote.end_offset > self.base_offset
 
     def finish(self, name: str) -> tuple[RemoteSegment, bytes] | None:
         """Returns the descriptor and the object, unless nothing is left to upload."""
@@ -154,7 +159,8 @@ class _Block:
         self._deliver_at_ms = 0
 
     def has_room(self, row: RecordRow) -> bool:
-        """Holes count too, since sizes within a block are interpolated."""
+        """Returns whether the batch fits. Deleted batches in between count too, because readers
+        estimate sizes within a block by interpolation."""
         if not self.rows:
             return True
         span = row_start_bytes(row) + row_bytes(row) - row_start_bytes(self.rows[0])
@@ -166,7 +172,8 @@ class _Block:
         self.values.append(value)
         self.commands.append(command)
         self._size += len(value) + len(command)
-        self._features |= (features := row_features(row))
+        features = row_features(row)
+        self._features |= features
         if features & FEATURES["delay"]:
             columns = Columns.FromString(row_columns(row))
             self._delay_ms = max((self._delay_ms, *columns.delay_ms))

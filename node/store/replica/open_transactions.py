@@ -17,19 +17,20 @@ def id_of(transaction: OpenTransaction) -> str:
 
 
 def blocking_transaction(local: LocalReplica) -> pb.PartitionTransaction | None:
-    """Describes the transaction whose first record is at the stable offset."""
+    """Describes the open transaction with the earliest record, which hides all later records from
+    the readers of committed data."""
     blocking = local.store.machine.transactions.blocking()
     return None if blocking is None else _describe(local, blocking)
 
 
 def listed_transactions(local: LocalReplica) -> list[pb.PartitionTransaction]:
-    """Describes the oldest ones, always including the one that holds the partition back."""
+    """Describes the oldest open transactions, always including the blocking one."""
     transactions = local.store.machine.transactions
     listed = list(islice(transactions.open.values(), LISTED_MAX))
     blocking = transactions.blocking()
-    if blocking is not None and not any(one is blocking for one in listed):
+    if blocking is not None and not any(transaction is blocking for transaction in listed):
         listed[-1] = blocking
-    return [_describe(local, one) for one in listed]
+    return [_describe(local, transaction) for transaction in listed]
 
 
 def _describe(local: LocalReplica, transaction: OpenTransaction) -> pb.PartitionTransaction:

@@ -51,8 +51,12 @@ _NOTHING = _Extent(0, 0, Holes())
 
 
 class RemotePart:
-    """Belongs to one machine of a store, from its first Offload on. Any method may raise
-    DamagedDescriptor. Iterators stay valid while the event loop runs, and follow the boundary."""
+    """The offloaded part of one replica, which exists from its first Offload command on.
+
+    A `reader` argument is a snapshot that `hold` has registered, or None for the current state.
+    Iterators stay valid while commands are applied, and follow the boundary. Any method may raise
+    DamagedDescriptor.
+    """
 
     def __init__(
         self, machine: PartitionMachine, segments: SegmentList, cache: RemoteCache
@@ -60,10 +64,12 @@ class RemotePart:
         self.list = segments
         self._machine = machine
         self._cache = cache
-        self.held: dict[EngineReader, _Extent | None] = {}  # None after a catch-up
+        # The remote records that each snapshot sees, or None once a catch-up has replaced them.
+        self.held: dict[EngineReader, _Extent | None] = {}
         self._is_replaced = False
         self._read_ends: deque[int] = deque(maxlen=_READERS_MAX)  # of recently read blocks
-        self._reading: tuple[int, int, PieceRef] | None = None  # the last block, with its offsets
+        # The block whose commands were read last: its first offset, its end, and the commands.
+        self._reading: tuple[int, int, PieceRef] | None = None
         self._refined = 0, 0  # the end of the block whose rows retention last asked for, and when
 
     # --- descriptors -----------------------------------------------------------------------------
@@ -101,8 +107,9 @@ class RemotePart:
         """Makes reads from a new snapshot see the present remote records, until the result is
         called. Any other snapshot has only local records."""
         first, end, holes = self._extent(None)
-        self.held[snapshot] = _Extent(first, end, kept := Holes())
-        kept.copy_from(holes)
+        holes_copy = Holes()
+        holes_copy.copy_from(holes)
+        self.held[snapshot] = _Extent(first, end, holes_copy)
         return lambda: self.held.pop(snapshot, None)
 
     def close(self) -> None:
@@ -125,7 +132,9 @@ class RemotePart:
         return extent
 
     def _segment(self, offset: int, extent: _Extent) -> RemoteSegment | None:
-        if (offset := extent.holes.skip(max(offset, extent.first))) >= extent.end:
+        """Returns the segment with the first remote record at or after `offset`, if any."""
+        offset = extent.holes.skip(max(offset, extent.first))
+        if offset >= extent.end:
             return None
         segment = self.list.find(offset, extent.end)
         end = extent.end if segment is None else segment.base_offset
@@ -147,7 +156,8 @@ class RemotePart:
                 return
             number = bisect_right(segment.blocks, offset, key=_next_offset)
             block = segment.blocks[number]
-            if (offset := extent.holes.skip(max(offset, block.base_offset))) < block.next_offset:
+            offset = extent.holes.skip(max(offset, block.base_offset))
+            if offset < block.next_offset:
                 yield offset, PieceRef(segment, number, is_rows=True), block
                 offset = block.next_offset
 
@@ -161,16 +171,16 @@ class RemotePart:
     def _rows_in(self, piece: Piece, offset: int, extent: _Extent) -> Iterator[RecordRow]:
         offsets = piece.offsets
         corrections = self._machine.time_corrections
-        place = piece.place(offset)
-        while place < len(offsets):
-            base = offsets[place]
+        position = piece.place(offset)
+        while position < len(offsets):
+            base = offsets[position]
             if extent.holes and (end := extent.holes.skip(base)) > base:
-                place = bisect_left(offsets, end)
+                position = bisect_left(offsets, end)
                 continue
-            row = decode_row(base.to_bytes(8), piece.item(place))
+            row = decode_row(base.to_bytes(8), piece.item(position))
             if row.next_offset > offset:
                 yield corrected_row(row, corrections.append_time_ms) if corrections else row
-            place += 1
+            position += 1
 
     def stored_row(self, row: RecordRow, reader: EngineReader | None) -> bytes | None:
         """Returns a row's value as it was stored, unless the batch has been removed."""
@@ -180,13 +190,17 @@ class RemotePart:
 
     def command(self, row: RecordRow, reader: EngineReader | None) -> bytes | None:
         """Returns the command that appended a row, unless the batch has been removed."""
-        if self._reading is None or not self._reading[0] <= row.base_offset < self._reading[1]:
-            if (ref := self._block_of(row, reader)) is None:
-                return None
-            ref, block = ref._replace(is_rows=False), ref.segment.blocks[ref.block]
-            self._reading = block.base_offset, block.next_offset, ref
-            self._read_ahead(ref, reader)
-        return _item(self._cache.get(self._reading[2]), row)
+        if self._reading is not None:
+            first, end, commands = self._reading
+            if first <= row.base_offset < end:
+                return _item(self._cache.get(commands), row)
+        if (ref := self._block_of(row, reader)) is None:
+            return None
+        block = ref.segment.blocks[ref.block]
+        commands = ref._replace(is_rows=False)
+        self._reading = block.base_offset, block.next_offset, commands
+        self._read_ahead(commands, reader)
+        return _item(self._cache.get(commands), row)
 
     def _block_of(self, row: RecordRow, reader: EngineReader | None) -> PieceRef | None:
         for first, ref, _ in self._blocks(row.base_offset, reader):
@@ -200,7 +214,8 @@ class RemotePart:
         ends = self._read_ends
         start = blocks[ref.block - 1].next_offset if ref.block else ref.segment.base_offset
         is_sequential = start in ends
-        if (end := blocks[ref.block].next_offset) not in ends:
+        end = blocks[ref.block].next_offset
+        if end not in ends:
             ends.append(end)
         if not is_sequential:
             return
@@ -208,7 +223,8 @@ class RemotePart:
         size = 0
         with suppress(CorruptRow):  # The read that needs the descriptor has it repaired.
             for _, rows, block in islice(self._blocks(end, reader), _AHEAD_BLOCKS_MAX):
-                if (size := size + block.commands_bytes) > self._cache.ahead_bytes:
+                size += block.commands_bytes
+                if size > self._cache.ahead_bytes:
                     break
                 ahead.append(rows._replace(is_rows=False))
         if not all(map(self._cache.has, ahead[: len(ahead) // 2 + 2])):
@@ -217,8 +233,8 @@ class RemotePart:
     def offset_appended_at(self, time_ms: int) -> int | None:
         """Returns the first remote offset that was appended at or after the time, if any."""
         return self._first_offset(
-            lambda block: self._times(block)[0] >= time_ms,
-            lambda block: self._times(block)[1] >= time_ms,
+            lambda block: self._first_time_ms(block) >= time_ms,
+            lambda block: self._last_time_ms(block) >= time_ms,
             lambda row: row.append_time_ms >= time_ms,
         )
 
@@ -236,17 +252,25 @@ class RemotePart:
         matches_last: Callable[[RemoteBlock], bool],
         matches: Callable[[RecordRow], bool],
     ) -> int | None:
-        """Searches by a property that all batches have from some batch on."""
+        """Returns the offset of the first batch that `matches`, by a binary search over blocks.
+
+        All later batches must match too. `matches_first` and `matches_last` test a block's first
+        and last batch by its summary, which needs no fetch.
+        """
         extent = self._extent(None)
         low = extent.first
         high = extent.end
         while low < high:
             middle = (low + high) // 2
             probe = next(self._blocks(middle), None)
-            if probe is None or matches_last(probe[2]):
-                high = middle if probe is None else min(middle, probe[2].base_offset)
+            if probe is None:
+                high = middle
+                continue
+            _, _, block = probe
+            if matches_last(block):
+                high = min(middle, block.base_offset)
             else:
-                low = probe[2].next_offset
+                low = block.next_offset
         for first, ref, block in self._blocks(low):
             if matches_first(block):
                 return first
@@ -261,12 +285,12 @@ class RemotePart:
         count = 0
         is_corrected = bool(self._machine.time_corrections)
         for _, _, block in islice(self._blocks(offset), blocks_max):
-            if block.created_max_ms >= time_ms or (
-                is_corrected and self._times(block)[1] >= time_ms
-            ):
+            if block.created_max_ms >= time_ms:
+                break
+            if is_corrected and self._last_time_ms(block) >= time_ms:
                 break
             offset = block.next_offset
-            count = count + 1
+            count += 1
         return offset, count == blocks_max
 
     # --- summaries, which never miss -------------------------------------------------------------
@@ -294,11 +318,9 @@ class RemotePart:
                 break
             first = hole.next_offset
         start_bytes = _bytes_before(block, first)
-        return batch_place(
-            machine,
-            RecordRow(first, block.first_index, end - first, self._times(block)[1], 0, 0, b""),
-            (start_bytes, _bytes_before(block, end) - start_bytes),
-        )._replace(is_block=True)
+        size = _bytes_before(block, end) - start_bytes
+        row = RecordRow(first, block.first_index, end - first, self._last_time_ms(block), 0, 0, b"")
+        return batch_place(machine, row, (start_bytes, size))._replace(is_block=True)
 
     def appended_at_ms(self, offset: int) -> int | None:
         """Returns the append time of a remote record, or else the earliest time in its block."""
@@ -306,7 +328,8 @@ class RemotePart:
             if (piece := self._cache.peek(ref)) is not None:
                 for row in self._rows_in(piece, first, self._extent(None)):
                     return row.append_time_ms
-            return self._times(block)[offset == block.next_offset - 1]
+            is_last = offset == block.next_offset - 1
+            return self._last_time_ms(block) if is_last else self._first_time_ms(block)
         return None
 
     def due_times(self, offset: int) -> Iterator[BatchDue]:
@@ -316,14 +339,14 @@ class RemotePart:
             elif (piece := self._cache.peek(ref)) is not None:
                 yield from map(batch_due, self._rows_in(piece, first, self._extent(None)))
             else:
-                due_at_ms = max(self._times(block)[1] + block.delay_ms, block.deliver_at_ms)
+                due_at_ms = max(self._last_time_ms(block) + block.delay_ms, block.deliver_at_ms)
                 yield BatchDue(first, block.next_offset, due_at_ms)
 
     def refine(self, offset: int, cutoff_ms: int | None, start_bytes: int, now_ms: int) -> None:
         """Fetches the rows of the first block that retention keeps, if a limit lies within it. The
         next trim then ends at the same batch as without tiering."""
         for first, ref, block in islice(self._blocks(offset), 1):
-            is_aged = cutoff_ms is not None and self._times(block)[0] < cutoff_ms
+            is_aged = cutoff_ms is not None and self._first_time_ms(block) < cutoff_ms
             is_large = self._block_place(first, block).start_bytes < start_bytes
             end, asked_at_ms = self._refined
             may_ask = end != block.next_offset or now_ms >= asked_at_ms + _REFINE_INTERVAL_MS
@@ -331,14 +354,16 @@ class RemotePart:
                 self._refined = block.next_offset, now_ms
                 self._cache.request(ref)
 
-    def _times(self, block: RemoteBlock) -> tuple[int, int]:
-        """Returns the corrected append times of the first and the last batch."""
-        if not (corrections := self._machine.time_corrections):
-            return block.first_time_ms, block.last_time_ms
-        return (
-            corrections.append_time_ms(block.base_offset, block.first_time_ms),
-            corrections.append_time_ms(block.next_offset - 1, block.last_time_ms),
-        )
+    def _first_time_ms(self, block: RemoteBlock) -> int:
+        """Returns the append time of the block's first batch, corrected for clock jumps."""
+        if corrections := self._machine.time_corrections:
+            return corrections.append_time_ms(block.base_offset, block.first_time_ms)
+        return block.first_time_ms
+
+    def _last_time_ms(self, block: RemoteBlock) -> int:
+        if corrections := self._machine.time_corrections:
+            return corrections.append_time_ms(block.next_offset - 1, block.last_time_ms)
+        return block.last_time_ms
 
 
 def _item(piece: Piece, row: RecordRow) -> bytes | None:

@@ -1,5 +1,8 @@
 """Keeps the entries of a shared group's log for as long as instances refer to their batches.
 
+An *instance* is the partition of one topic in the group. It leaves a large batch in the group's log
+instead of copying it. Two kinds of page record that, one in each direction:
+
     i  topic number u64, k, base offset u64  a Reference to the command that appended a batch
     k  entry index u64                       the entry's term and size, and its Referrers
 
@@ -25,8 +28,8 @@ from node.store.storage.raft_log import RaftLog
 
 # A smaller batch is cheaper to copy. Readers rely on this, so it must never be raised.
 REFERENCED_BYTES_MIN = 4 << 10
-# An entry is read and kept as a whole, so it may be at most this many times as large as the copies
-# that references save.
+# An entry is read and kept as a whole. References to it are therefore used only if it is at most
+# this many times as large as the copies that they replace.
 ENTRY_RATIO_MAX = 8
 RETAINED = b"k"
 INDEX_MAX = 2**64 - 1
@@ -37,7 +40,7 @@ _RETAINED = struct.Struct("<QI")  # term, size
 
 
 class Reference(NamedTuple):
-    """Locates a command in the group's log. `place` counts the commands of its entry."""
+    """Locates a command in the group's log. `place` is its position among the entry's commands."""
 
     entry_index: int
     term: int
@@ -54,7 +57,7 @@ class Reference(NamedTuple):
 class Referrer(NamedTuple):
     """A batch of an instance, and the place of its command in the entry."""
 
-    number: int
+    number: int  # of the instance's topic
     base_offset: int
     place: int
 
@@ -95,13 +98,14 @@ def is_worth_a_reference(batch_bytes: int, copies: int, entry_bytes: int) -> boo
 
 
 class RetainedEntries:
-    """Serves one replica. Its methods raise CorruptRow.
+    """The garbage collector for one replica's log entries. Its methods raise CorruptRow.
 
-    An entry is checked when it has left the Raft tail, and again whenever it loses a reference.
-    What is due is known only in memory, so all are checked after a restart or a catch-up.
+    An entry is checked for references when it has left the Raft tail, and again whenever it loses
+    one. The pending checks are only in memory, so all entries are checked after a restart or a
+    catch-up.
 
-    - `first_index` is that of the first retained entry, or INDEX_MAX.
-    - `referrers` collects those of the entry that is being applied, until `retain` is called.
+    - `first_index` is the index of the first retained entry, or INDEX_MAX if there is none.
+    - `referrers` collects the batches that refer to the entry being applied. `retain` stores them.
     """
 
     def __init__(self, engine: Engine, log: RaftLog, checkpoints: CheckpointStore) -> None:
@@ -111,10 +115,10 @@ class RetainedEntries:
         self._log = log
         self._checkpoints = checkpoints
         self._checked_end = 0  # The entries below have had their first check.
-        self._released: list[tuple[int, int]] = []  # a heap of ranges among those
+        self._released: list[tuple[int, int]] = []  # a heap of index ranges to check again
 
     def reset(self) -> None:
-        """Follows the pages of a restored checkpoint."""
+        """Starts over with the pages of a restored checkpoint."""
         self._checked_end = 0
         self._released = []
         self._find_first(0)
@@ -152,30 +156,36 @@ class RetainedEntries:
         return sum(len(entry.referrers) for entry in checked)
 
     def _check_next(self, batch: WriteBatch) -> list[RetainedEntry]:
-        """Also deletes the entries in between, to which nothing has ever referred."""
+        """Gives the next entries their first check, and returns them. It also deletes the entries
+        between them, to which nothing has ever referred."""
         first = max(self._checked_end, self.first_index)
         entries, end = self._read(first, self._log.first_index)
-        kept = {one.entry_index: one.size for one in entries if not self._drop_unused(batch, one)}
-        self._log.delete_except(batch, first, end - 1, kept)
+        used_sizes = {
+            entry.entry_index: entry.size
+            for entry in entries
+            if not self._drop_unused(batch, entry)
+        }
+        self._log.delete_except(batch, first, end - 1, used_sizes)
         self._checked_end = end
         return entries
 
     def _check_released(self, batch: WriteBatch) -> list[RetainedEntry]:
+        """Checks some of the entries that may have lost references, and returns them."""
         entries: list[RetainedEntry] = []
         for _ in range(_STEP_ENTRIES):
             first, end = heappop(self._released)
             while self._released and self._released[0][0] <= end:
                 end = max(end, heappop(self._released)[1])
-            found, reached = self._read(first, end)
-            entries += found
+            in_range, reached = self._read(first, end)
+            entries += in_range
             if reached < end:
                 heappush(self._released, (reached, end))
             if len(entries) >= _STEP_ENTRIES or not self._released:
                 break
         runs = [
-            (one.entry_index, one.entry_index, one.size + STORED_OVERHEAD_BYTES)
-            for one in entries
-            if self._drop_unused(batch, one)
+            (entry.entry_index, entry.entry_index, entry.size + STORED_OVERHEAD_BYTES)
+            for entry in entries
+            if self._drop_unused(batch, entry)
         ]
         if runs:
             self._log.delete_runs(batch, runs)
@@ -185,7 +195,9 @@ class RetainedEntries:
         """Returns one step of the retained entries in a range, and the index at which it ends."""
         pages = self._checkpoints.scan_pages(retained_name(first), retained_name(end))
         entries = [RetainedEntry.decode(*page) for page in islice(pages, _STEP_ENTRIES)]
-        return entries, end if len(entries) < _STEP_ENTRIES else entries[-1].entry_index + 1
+        if len(entries) == _STEP_ENTRIES:
+            end = entries[-1].entry_index + 1
+        return entries, end
 
     def _drop_unused(self, batch: WriteBatch, entry: RetainedEntry) -> bool:
         """Deletes the entry's page and returns True, unless a reference is left."""

@@ -1,4 +1,12 @@
-"""Builds the index rows of a partition's batches, and interprets their opaque columns."""
+"""Builds the index rows of a partition's batches, and interprets their `columns` field.
+
+The record index treats that field as opaque bytes. Its layout is:
+
+    start bytes u64 | batch size u32 | features u64 | [length u32 | skipped bitmap] | Columns
+
+A *skipped* record, such as a duplicate, is part of the logged batch but was given no offset. The
+Columns message has the record attributes that queues need, such as delays.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +63,7 @@ def produced_place(row: RecordRow, offset: int) -> int:
 
 
 def _skipped_slice(row: RecordRow) -> slice:
+    """Returns where `row.columns` has the bitmap of skipped records, which may be empty."""
     if not _ROW_HEAD.unpack_from(row.columns)[2] & _HAS_SKIPPED:
         return slice(_ROW_HEAD.size, _ROW_HEAD.size)
     start = _ROW_HEAD.size + _SKIPPED_BYTES.size
@@ -83,6 +92,7 @@ def index_row(appended: RecordsAppended) -> RecordRow:
 
 
 def batch_due(row: RecordRow) -> BatchDue:
+    """Returns when all records of the batch are due. The time is 0 if none is delayed."""
     due_at_ms = 0
     if row_features(row) & FEATURES["delay"]:
         due_at_ms = codec.latest_due_ms(row_columns(row), row.append_time_ms)
@@ -92,13 +102,18 @@ def batch_due(row: RecordRow) -> BatchDue:
 def batch_place(
     machine: PartitionMachine, row: RecordRow, sizes: tuple[int, int] | None = None
 ) -> BatchPlace:
-    """Leaves out the removed records. `sizes` replaces the row's start bytes and size."""
+    """Describes a batch for retention, with sizes that exclude deleted and compacted records.
+
+    `sizes` replaces the row's start bytes and size.
+    """
     start_bytes, stored_bytes = sizes or _ROW_HEAD.unpack_from(row.columns)[:2]
+    # Adding the bytes removed from this batch on keeps them out of the distance to later batches.
     _, gone_bytes = machine.holes.above(row.base_offset)
     if compacted := machine.compacted:
-        _, removed_bytes = compacted.above(row.base_offset)
-        gone_bytes += removed_bytes
-        stored_bytes -= min(stored_bytes, removed_bytes - compacted.above(row.next_offset)[1])
+        _, compacted_from_start = compacted.above(row.base_offset)
+        _, compacted_from_end = compacted.above(row.next_offset)
+        gone_bytes += compacted_from_start
+        stored_bytes -= min(stored_bytes, compacted_from_start - compacted_from_end)
     return BatchPlace(
         row.base_offset,
         row.next_offset,

@@ -1,5 +1,8 @@
 """Keeps the descriptors of a partition's remote segments, as pages of its checkpoint.
 
+A *segment* is one object in the remote store, and its *descriptor* says which records it holds. The
+page is named after the offset at which the segment ends:
+
     o  next offset u64    a RemoteSegment message
 
 A descriptor never changes, and no command reads one. Each replica therefore deletes the obsolete
@@ -34,11 +37,14 @@ class SegmentList:
         self._end_offset = end_offset
         self.pages = Pages()
         self.pages.attach(store)
-        self._recent: tuple[RemoteSegment, ...] = ()
+        self._recent: tuple[RemoteSegment, ...] = ()  # caches the last two that `find` has read
         self._obsolete: dict[int, int] = {}  # the end of each range without records, by its start
 
     def add(self, segment: RemoteSegment) -> None:
-        """A repair may have copied later descriptors, which a forced recovery has abandoned."""
+        """Appends a descriptor, and deletes any others that end within its range.
+
+        A repair may have copied those from log entries that a forced recovery then abandoned.
+        """
         with suppress(CorruptRow):
             for stale in list(self._scan(self._end_offset, segment.next_offset - 1)):
                 self.pages.put(page_name(stale.next_offset), None)
@@ -47,9 +53,9 @@ class SegmentList:
 
     def find(self, offset: int, end: int) -> RemoteSegment | None:
         """Returns the segment that holds the offset, or else the next one up to `end`."""
-        for known in self._recent:
-            if known.base_offset <= offset < known.next_offset:
-                return known
+        for cached in self._recent:
+            if cached.base_offset <= offset < cached.next_offset:
+                return cached
         if (segment := next(self._scan(offset, end), None)) is not None:
             self._recent = (segment, *self._recent[:1])
         return segment
@@ -67,20 +73,20 @@ class SegmentList:
         self._obsolete[first] = max(end, self._obsolete.get(first, 0))
 
     def drop_obsolete(self) -> None:
-        """Deletes a bounded number of them."""
-        left = _DROPS_PER_STEP
-        while self._obsolete and left > 0:
+        """Deletes a bounded number of the descriptors that `note_removed` has scheduled."""
+        budget = _DROPS_PER_STEP
+        while self._obsolete and budget > 0:
             first, end = self._obsolete.popitem()
-            left -= _SCAN_DROPS
+            budget -= _SCAN_DROPS
             with suppress(CorruptRow):  # The descriptors stay until the next trim or restart.
-                found = list(islice(self._scan(first, end), _DROPS_PER_STEP))
-                for segment in found:
+                segments = list(islice(self._scan(first, end), _DROPS_PER_STEP))
+                for segment in segments:
                     if segment.base_offset >= first:
                         self.pages.put(page_name(segment.next_offset), None)
-                        left = left - 1
+                        budget -= 1
                         self._recent = ()
-                if len(found) == _DROPS_PER_STEP:
-                    self.note_removed(found[-1].next_offset, end)
+                if len(segments) == _DROPS_PER_STEP:
+                    self.note_removed(segments[-1].next_offset, end)
 
     @property
     def has_obsolete(self) -> bool:

@@ -1,7 +1,11 @@
-"""Encodes the entries of a shared group, and remembers how its instances have numbered them.
+"""Encodes the log entries of a shared group, whose *instances* are the partitions of many topics.
 
-The first byte tells a command for one instance, InstanceChanges and InstanceCommands from each
-other, and from an ordinary command for the group's own partition.
+The first byte of an entry gives its type:
+
+    FOR_INSTANCE   a topic's number, and one command for its instance
+    CHANGES        an InstanceChanges message, which parks, wakes, seals or deletes instances
+    FOR_INSTANCES  an InstanceCommands message, with commands for several instances
+    any other      an ordinary command for the group's own partition
 """
 
 from __future__ import annotations
@@ -31,8 +35,11 @@ _NUMBERED_COMMANDS_MAX = 131_072
 
 
 class InstanceCommand(NamedTuple):
-    """Holds a command, and its encoded form up to the batch, which many commands may share. The
-    other fields are those of AddressedCommand."""
+    """A command for the instance of topic `number`.
+
+    `header` is the encoded command without its batch, because many commands may share one batch.
+    The protobuf message AddressedCommand documents the other fields.
+    """
 
     number: int
     command: Command
@@ -60,20 +67,21 @@ def for_instances(
 ) -> bytes:
     """Returns the data of an entry with all these commands, which holds equal batches once."""
     message = InstanceCommands(receipt=receipt, images=images)
-    places: dict[bytes, int] = {}
-    for one in commands:
-        batch = bytes(one.command.batch) if type(one.command) is Append else b""
+    batch_positions: dict[bytes, int] = {}
+    for addressed in commands:
+        batch = bytes(addressed.command.batch) if type(addressed.command) is Append else b""
         message.commands.add(
-            number=one.number,
-            header=one.header,
-            batch_place=places.setdefault(batch, len(places)),
-            stays_parked=one.stays_parked,
-            due_at_ms=one.due_at_ms,
-            namespace=one.namespace,
-            has_subscriptions=one.has_subscriptions,
+            number=addressed.number,
+            header=addressed.header,
+            batch_place=batch_positions.setdefault(batch, len(batch_positions)),
+            stays_parked=addressed.stays_parked,
+            due_at_ms=addressed.due_at_ms,
+            namespace=addressed.namespace,
+            has_subscriptions=addressed.has_subscriptions,
         )
     parts = [FOR_INSTANCES.to_bytes(), message.SerializeToString()]
-    for batch in places:
+    # The batches are appended as raw protobuf fields, so that each is copied only once.
+    for batch in batch_positions:
         parts += field_head(InstanceCommands.BATCHES_FIELD_NUMBER, len(batch)), batch
     return b"".join(parts)
 
@@ -83,7 +91,8 @@ def encode_changes(changes: InstanceChanges) -> bytes:
 
 
 def decode_entry(entry: Entry) -> InstanceCommands | InstanceChanges | None:
-    """Returns None for an entry that concerns no instance."""
+    """Decodes an entry, or returns None if it concerns no instance. A FOR_INSTANCE entry becomes
+    an InstanceCommands message with one command."""
     tag = entry.data[0] if entry.kind == EntryKind.COMMAND else 0
     if tag == FOR_INSTANCE:
         message = InstanceCommands(batches=[bytes(entry.data[ADDRESS.size :])])
@@ -95,7 +104,7 @@ def decode_entry(entry: Entry) -> InstanceCommands | InstanceChanges | None:
 
 
 def command_at(message: InstanceCommands, place: int) -> bytes:
-    """Returns one of the encoded commands."""
+    """Returns the encoded command at position `place` of the message."""
     addressed = message.commands[place]
     return addressed.header + message.batches[addressed.batch_place]
 
@@ -115,9 +124,10 @@ def command_in(entry: Entry, place: int) -> bytes | memoryview:
 
 
 class RecentIndexes:
-    """Has the index in its instance of each command in the latest entries, for mirrors.
+    """Remembers which index each recently applied command got in its instance.
 
-    The owner appends to `indexes` for each command, and to `counts` for each entry.
+    Mirrors need these indexes, which the entries do not contain. The shared store appends the index
+    of each command to `indexes`, and the number of commands in each entry to `counts`.
     """
 
     def __init__(self) -> None:
@@ -125,7 +135,7 @@ class RecentIndexes:
         self.counts = array("I")
 
     def of_last(self, entries: int) -> Sequence[int] | None:
-        """Returns the indexes for so many of the latest entries, unless some are forgotten."""
+        """Returns the indexes of the commands in the last `entries` entries, or None if pruned."""
         if entries > len(self.counts):
             return None
         commands = sum(self.counts[len(self.counts) - entries :])

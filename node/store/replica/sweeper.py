@@ -1,5 +1,8 @@
 """Frees the disk space of compacted records, on every replica by itself.
 
+Key compaction only marks records as removed, and numbers its removals with a *serial*. The sweeper
+visits the batches that have lost records since the serial that it last finished.
+
 A batch without survivors loses its index row and its entry. Any other is rewritten in place, under
 the same entry index, so that entries still rise with offsets. Only the log's history is changed,
 which Raft never replays or compares. Each step is one atomic write and may be repeated.
@@ -38,11 +41,12 @@ logger = logging.getLogger(__name__)
 
 # Each rewrite shrinks a batch by this share, so all of them write at most three times its size.
 _SAVING_MIN = 0.25
+# The limits of one step, during which the event loop is blocked.
 _STEP_ROWS = 200
 _STEP_RECORDS = 5_000
 _STEP_BYTES = 1 << 20
 _INSTANCES_PER_STEP = 64
-_REFERRER_US = 10
+_REFERRER_US = 10  # the estimated time to check one reference to a log entry
 _ROOM_BYTES_MIN = 64 << 20  # a rewrite takes space before RocksDB frees any
 
 
@@ -92,9 +96,12 @@ class CompactionSweeper:
         compacted = local.store.machine.compacted
         mark.load()
         serial = compacted.serial
-        can_resume = mark.offset != OFFSET_MAX and (
-            mark.blocked_index < local.log.first_index if mark.blocked_index else self._has_room
-        )
+        if mark.offset == OFFSET_MAX:  # The last sweep was complete.
+            can_resume = False
+        elif mark.blocked_index:
+            can_resume = mark.blocked_index < local.log.first_index
+        else:
+            can_resume = self._has_room
         if serial < mark.serial or (serial == mark.serial and not can_resume):
             return  # a lower serial means that the replica is still replaying its log
         resume_offset = OFFSET_MAX
@@ -106,39 +113,42 @@ class CompactionSweeper:
                     return  # it may have been deleted, so nothing of it may be written
                 may_rewrite = self._has_room
                 rows, blocked = _next_rows(local.store, offset, end, local.log.first_index)
-                work = self._reclaim(local, rows, may_rewrite=may_rewrite)
+                work_us = self._reclaim(local, rows, may_rewrite=may_rewrite)
                 if not may_rewrite:
                     resume_offset = min(resume_offset, offset)
                 if blocked is not None:
                     resume_offset = min(resume_offset, blocked.base_offset)
                     blocked_index = blocked.entry_index
                 offset = rows[-1].next_offset if rows else end
-                await self._pace.spend(work)
+                await self._pace.spend(work_us)
         if local.group.failure is None:
             batch = self._engine.new_batch()
             mark.put(batch, serial, resume_offset, blocked_index)
             self._engine.write(batch)
 
     def _reclaim(self, local: LocalReplica, rows: list[RecordRow], *, may_rewrite: bool) -> int:
-        """Deletes or rewrites these batches as far as that is due. Returns the work done."""
+        """Deletes the empty batches among `rows`, and rewrites those that have shrunk enough.
+        Returns the estimated work in microseconds."""
         machine = local.store.machine
-        work = STORED_BATCH_US
-        emptied: list[tuple[list[RecordRow], list[int]]] = [([], [])]  # runs, with their sizes
-        rewritten: list[tuple[Entry, int]] = []
-        # All is read first, because damage must not leave the log's accounts ahead of the disk.
+        work_us = STORED_BATCH_US
+        # Runs of adjacent empty batches, each as its rows and the sizes of their entries.
+        emptied: list[tuple[list[RecordRow], list[int]]] = [([], [])]
+        rewritten: list[tuple[Entry, int]] = []  # each new entry, and the bytes that it saves
+        # Read everything first: a corrupt entry must not leave the log's sizes ahead of the disk.
         for row in rows:
+            run, sizes = emptied[-1]
             if machine.live_offset(row.base_offset) >= row.next_offset:
                 entry = local.log.entry(row.entry_index)
-                work += STORED_BATCH_US + (entry.size // BYTES_PER_US if entry else 0)
-                emptied[-1][0].append(row)
-                emptied[-1][1].append(entry.size + STORED_OVERHEAD_BYTES if entry else 0)
+                work_us += STORED_BATCH_US + (entry.size // BYTES_PER_US if entry else 0)
+                run.append(row)
+                sizes.append(entry.size + STORED_OVERHEAD_BYTES if entry else 0)
                 continue
             removed = machine.compacted.bits(row.base_offset, row.record_count)
             entry = local.log.entry(row.entry_index) if removed else None
-            work += STORED_BATCH_US + (
-                entry.size // BYTES_PER_US + row.record_count if entry else 0
-            )
-            if emptied[-1][0]:
+            work_us += STORED_BATCH_US
+            if entry:
+                work_us += entry.size // BYTES_PER_US + row.record_count
+            if run:
                 emptied.append(([], []))
             if entry is not None and may_rewrite and (data := _without(entry.data, row, removed)):
                 new = Entry.create(index=entry.index, term=entry.term, kind=entry.kind, data=data)
@@ -156,10 +166,11 @@ class CompactionSweeper:
             local.log.delete_runs(batch, runs)
             self._engine.write(batch)
         self._counters.compaction_reclaimed_bytes += log_bytes - local.log.log_bytes
-        return work
+        return work_us
 
     async def _collect_entries(self, local: LocalReplica, shared: SharedStore) -> None:
-        """Leaves the rest to the next round after one interval, so that no group starves others."""
+        """Deletes a shared group's unreferenced entries. It stops after one interval, so that no
+        group starves the others."""
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + self._interval_s
         while local.group.failure is None and shared.retained.has_unchecked:
@@ -188,8 +199,8 @@ class CompactionSweeper:
             self._swept_indexes[local.group_id] = index
 
     async def _sweep_instance(self, local: LocalReplica, shared: SharedStore, number: int) -> bool:
-        """Returns whether nothing is left to do. Between two steps, the instance may be unloaded or
-        deleted, and a catch-up may replace all pages."""
+        """Sweeps one instance, and returns whether it is finished. Between two steps, the instance
+        may be unloaded or deleted, and a catch-up may replace all pages."""
         name = unswept_name(number)
         own_machine = shared.machine
         is_done = True
@@ -204,23 +215,24 @@ class CompactionSweeper:
                 shared.pages.put(name, None)
             return False
         serial = store.machine.compacted.serial
-        swept = shared.pages.get(name) or b""
-        changed = store.machine.compacted.changed_ranges(int.from_bytes(swept), OFFSET_MAX)
+        swept_serial = int.from_bytes(shared.pages.get(name) or b"")
+        changed = store.machine.compacted.changed_ranges(swept_serial, OFFSET_MAX)
         for offset, end in list(changed):
             while offset < end:
                 await poll_until(lambda: self._engine.pressure < 1.0, QUICK_RETRY_S)
                 if (store := current()) is None:
                     return False
-                is_done &= (may_rewrite := self._has_room)
+                may_rewrite = self._has_room
+                is_done &= may_rewrite
                 try:
                     rows, _ = _next_rows(store, offset, end, OFFSET_MAX)
-                    work = self._reclaim_pages(store, rows, may_rewrite=may_rewrite)
+                    work_us = self._reclaim_pages(store, rows, may_rewrite=may_rewrite)
                 except (CorruptEntry, CorruptRow, BatchRefused) as error:
                     # A read repairs what it needs, and a trim frees the rest.
                     logger.warning("instance %d is not swept completely: %s", number, error)
                     break
                 offset = rows[-1].next_offset if rows else end
-                await self._pace.spend(work)
+                await self._pace.spend(work_us)
         if not is_done or (store := current()) is None:
             return False
         is_done = store.machine.compacted.serial == serial
@@ -233,10 +245,10 @@ class CompactionSweeper:
         """Works like `_reclaim` for an instance."""
         machine = store.machine
         batch = self._engine.new_batch()
-        work = STORED_BATCH_US
+        work_us = STORED_BATCH_US
         saved_bytes = 0
         for row in rows:
-            work += STORED_BATCH_US
+            work_us += STORED_BATCH_US
             if row.base_offset >= machine.next_offset:
                 break  # A replay or a catch-up has written it ahead of the machine.
             if machine.live_offset(row.base_offset) >= row.next_offset:
@@ -245,14 +257,14 @@ class CompactionSweeper:
                 continue
             removed = machine.compacted.bits(row.base_offset, row.record_count)
             if removed and may_rewrite and (data := store.stored_command(row)) is not None:
-                work += len(data) // BYTES_PER_US + row.record_count
+                work_us += len(data) // BYTES_PER_US + row.record_count
                 if smaller := _without(data, row, removed):
                     store.index.replace_command(batch, row, smaller)
                     saved_bytes += len(data) - len(smaller)
         if saved_bytes:
             self._engine.write(batch)
         self._counters.compaction_reclaimed_bytes += saved_bytes
-        return work
+        return work_us
 
 
 def _next_rows(
@@ -269,8 +281,8 @@ def _next_rows(
         if row.entry_index >= tail_index:
             return rows, row
         rows.append(row)
-        records = records + row.record_count
-        size = size + row_bytes(row)
+        records += row.record_count
+        size += row_bytes(row)
     return rows, None
 
 

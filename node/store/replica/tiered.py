@@ -24,7 +24,7 @@ from node.store.tiering.cache import RemoteCache
 
 
 class Tiering(NamedTuple):
-    """Has what a replica needs in order to hold remote records."""
+    """The collaborators that a replica needs in order to have remote records."""
 
     engine: Engine
     checkpoints: CheckpointStore
@@ -44,7 +44,11 @@ class FrozenWithPages:
 
 
 class Tiered:
-    """Belongs to one machine of a store. `saved_offset` is the stored checkpoint's boundary."""
+    """Ties a replica's remote records to its checkpoints.
+
+    The partition store calls `freeze` when a checkpoint begins, and `after_checkpoint` once it is
+    stored. `saved_offset` is the boundary in the stored checkpoint.
+    """
 
     def __init__(
         self, tiering: Tiering, machine: PartitionMachine, index: RecordIndex, *, is_restored: bool
@@ -56,7 +60,8 @@ class Tiered:
         self._machine = machine
         self._index = index
         self._frozen = 0, self.saved_offset  # the index and the boundary of the last freeze
-        self._deleted_offset = 0  # A crash may have left rows below the saved boundary.
+        # The rows below it are deleted. It starts at 0, because a crash may have left some.
+        self._deleted_offset = 0
         if is_restored:
             self.remote.list.pages.reset()
             self.remote.note_removed(machine.holes)
@@ -73,7 +78,8 @@ class Tiered:
             self.remote.list.pages.request_checkpoint()
 
     def delete_stale_rows(self, batch: WriteBatch) -> None:
-        """Copied rows may begin at a later boundary, so the checkpoint has to follow it."""
+        """Deletes the index rows below the saved boundary. Rows from another replica may begin at a
+        later boundary, so it requests a checkpoint if the boundary has advanced."""
         self._index.delete(batch, 0, self.saved_offset)
         if self.saved_offset < self._machine.remote.end_offset:
             self.remote.list.pages.request_checkpoint()
@@ -86,9 +92,12 @@ class Tiered:
     def after_checkpoint(self) -> None:
         """Deletes the offloaded rows. Obsolete descriptors may need further checkpoints."""
         self.continue_drops()
-        meta, (index, end_offset) = self._tiering.checkpoints.meta(), self._frozen
-        if meta is not None and meta.index >= index and end_offset > self._deleted_offset:
-            self.saved_offset = self._deleted_offset = end_offset
+        meta = self._tiering.checkpoints.meta()
+        frozen_index, end_offset = self._frozen
+        is_stored = meta is not None and meta.index >= frozen_index
+        if is_stored and end_offset > self._deleted_offset:
+            self.saved_offset = end_offset
+            self._deleted_offset = end_offset
             batch = self._tiering.engine.new_batch()
             self._index.delete_below(batch, end_offset)
             self._tiering.engine.write(batch)

@@ -1,8 +1,10 @@
 """Remembers which instances of a shared group a running backup must copy again.
 
-A backup copies partitions at different moments. A dead letter that moves between two of them, or a
-transaction that spans several, could therefore be missed. The backup asks where either has occurred
-since it last asked.
+An *instance* is the partition of one topic in the group. A backup copies partitions at different
+moments, so it could miss a *transfer*: a dead letter that moves between two of them, or a
+transaction that spans several. It therefore asks which instances have had one since it last asked.
+
+A transfer is detected by comparing the instance's *marks* before and after a command.
 """
 
 from __future__ import annotations
@@ -35,10 +37,10 @@ def marks_of(machine: PartitionMachine) -> Marks:
 
 
 def copied_transactions(machine: PartitionMachine) -> tuple[object, ...]:
-    """Returns values that change whenever a decision or an end arrives in a mirror's copy.
+    """Returns values that change whenever a mirror copies the decision or the end of a transaction.
 
-    A backup cannot hold the source's commits. It treats them like dead letters, whose hold pauses
-    the mirror.
+    A backup cannot delay the commits of the source cluster. It treats them like dead letters
+    instead, because delaying those pauses the mirror.
     """
     if machine.mirror.role != Role.COPY:
         return ()
@@ -47,10 +49,10 @@ def copied_transactions(machine: PartitionMachine) -> tuple[object, ...]:
 
 
 class RecentTransfers:
-    """Has the instances that have received a dead letter or ended a transaction, each with the
-    index of the last such entry. It is complete for the entries above `floor`.
+    """The latest transfers in one shared group, complete for the log entries above `floor`.
 
-    Every replica keeps it in memory, so that it survives a change of the leader.
+    `letters` (dead letters) and `transactions` map a topic's number to the log index of its last
+    transfer, oldest first. Every replica keeps them in memory, so they survive a change of leader.
     """
 
     def __init__(self, floor: int = 0) -> None:
@@ -59,7 +61,7 @@ class RecentTransfers:
         self.transactions: OrderedDict[int, int] = OrderedDict()
 
     def note(self, number: int, index: int, before: Marks, machine: PartitionMachine) -> None:
-        """Takes the marks that the instance had before the entry was applied."""
+        """Records any transfer by the entry at `index`, given the instance's marks `before` it."""
         if (after := marks_of(machine)) == before:
             return
         for table, old, new in zip((self.letters, self.transactions), before, after, strict=True):
@@ -70,7 +72,8 @@ class RecentTransfers:
         table[number] = index
         table.move_to_end(number)
         if len(table) > INSTANCES_MAX:
-            self.floor = max(self.floor, table.popitem(last=False)[1])
+            _, forgotten_index = table.popitem(last=False)
+            self.floor = max(self.floor, forgotten_index)
 
 
 def above(table: OrderedDict[int, int], index: int) -> Iterator[tuple[int, int]]:

@@ -18,9 +18,9 @@ from node.store.storage import keys
 logger = logging.getLogger(__name__)
 
 _TICK_MS = 500
-_GAP_MS_MIN = 2_000
-_STEP_BACK_MS_MIN = 5_000
-_GAPS_MAX = 64
+_GAP_MS_MIN = 2_000  # A shorter interruption counts as uptime.
+_STEP_BACK_MS_MIN = 5_000  # A smaller backward step of the clock is not reported.
+_GAPS_MAX = 64  # Beyond this, the shortest gap is forgotten.
 _SAVE_TICKS = 20  # A crash turns the time since the last save into downtime.
 _ROOM_BYTES_MIN = 16 << 20
 _VERSION = 1
@@ -37,8 +37,8 @@ class Uptime:
         self._cluster = cluster
         self._engine = cluster.platform.engine
         self._time = cluster.time
-        self._until_ms = 0
-        self._gaps: list[tuple[int, int]] = []
+        self._until_ms = 0  # when the node was last known to be in service
+        self._gaps: list[tuple[int, int]] = []  # (begin, end), oldest first
         data = self._engine.get(keys.UPTIME)
         if data and data[0] == _VERSION:
             _, *saved, self._until_ms = _HEAD.unpack_from(data)
@@ -46,23 +46,25 @@ class Uptime:
             self._time.resume(SavedTime(*saved))
 
     def since_ms(self, time_ms: int) -> int:
-        """Returns the uptime after a cluster time."""
+        """Returns how long the node has been in service since the cluster time `time_ms`."""
         now_ms = self._time.now_ms()
         end_ms = now_ms if now_ms < self._until_ms + _GAP_MS_MIN else self._until_ms
         gaps = (min(end, end_ms) - max(begin, time_ms) for begin, end in self._gaps)
         return max(0, end_ms - time_ms - sum(gap_ms for gap_ms in gaps if gap_ms > 0))
 
     async def run(self) -> None:
-        """Saves more often at first, so that even a node that keeps crashing gains uptime."""
+        """Extends the uptime whenever the controller has a leader, and saves it periodically."""
         ticks = 0
         async for _ in every(_TICK_MS / 1000, at_once=True):
             if self._cluster.controller.leader_node:
-                self._advance(self._time.now_ms())
-            if ticks % _SAVE_TICKS == 0 or (ticks < _SAVE_TICKS and ticks.bit_count() == 1):
+                self._extend_to(self._time.now_ms())
+            # Saving after 1, 2, 4, ... ticks lets even a node that keeps crashing gain uptime.
+            is_early_save = ticks < _SAVE_TICKS and ticks.bit_count() == 1
+            if is_early_save or ticks % _SAVE_TICKS == 0:
                 self._save()
             ticks += 1
 
-    def _advance(self, now_ms: int) -> None:
+    def _extend_to(self, now_ms: int) -> None:
         if now_ms < self._until_ms - _STEP_BACK_MS_MIN:
             self._went_back()
         if now_ms < self._until_ms:
