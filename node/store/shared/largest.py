@@ -1,4 +1,7 @@
-"""Finds the largest instances of the shared groups that this node leads, without loading any."""
+"""Ranks the shared topics that this node leads by size or by backlog, for sorted listings.
+
+It reads the figures that were logged for each topic's partition, or *instance*, and so loads none.
+"""
 
 from __future__ import annotations
 
@@ -19,18 +22,18 @@ _VALID_S_PER_PAGE = 0.000_2  # A result is reused for much longer than its scan 
 
 
 class LargestInstances:
-    """Scans one of the figures that leaders log when they park an instance."""
+    """A cached ranking of the top LARGEST_MAX instances by one figure."""
 
     def __init__(self, figure: Figure) -> None:
         self._figure = figure
         self._scanning = asyncio.Lock()
-        self._group_ids: list[int] = []
-        self._largest: list[tuple[int, int]] = []  # Each has a figure and a topic's number.
-        self._valid_until = -inf
+        self._group_ids: list[int] = []  # the shared groups that the ranking covers
+        self._largest: list[tuple[int, int]] = []  # (figure, topic number), largest first
+        self._valid_until = -inf  # event loop time
 
     async def numbers(self, led: Iterable[LocalReplica]) -> list[int]:
-        """Returns the numbers of their topics, largest first."""
-        stores = [one.store for one in led if isinstance(one.store, SharedStore)]
+        """Returns the numbers of the largest topics in the `led` groups, largest first."""
+        stores = [local.store for local in led if isinstance(local.store, SharedStore)]
         group_ids = sorted(store.group_id for store in stores)
         now = asyncio.get_running_loop().time
         async with self._scanning:
@@ -41,17 +44,19 @@ class LargestInstances:
             return [number for _, number in self._largest]
 
     async def _scan(self, stores: list[SharedStore]) -> tuple[list[tuple[int, int]], int]:
+        """Returns a new ranking, and the number of pages that were read for it."""
         largest: list[tuple[int, int]] = []
         pages = 0
         for store in stores:
-            first = 0
+            first_number = 0
             with suppress(CorruptRow):  # Requests report the damage.
                 while store.leader_term:
-                    found = store.sizes.scan(self._figure, first, _PAGES_PER_TURN)
-                    if not found:
+                    figures = store.sizes.scan(self._figure, first_number, _PAGES_PER_TURN)
+                    if not figures:
                         break
-                    largest = nlargest(LARGEST_MAX, largest + found)
-                    pages += len(found)
-                    first = found[-1][1] + 1
+                    largest = nlargest(LARGEST_MAX, largest + figures)
+                    pages += len(figures)
+                    _, last_number = figures[-1]
+                    first_number = last_number + 1
                     await asyncio.sleep(0)
         return largest, pages

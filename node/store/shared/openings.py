@@ -1,5 +1,8 @@
 """Logs the first commands of new instances, without loading them.
 
+An *instance* is the partition of a shared topic. A new one stays *parked*, which means only on
+disk, until a client uses it or its due time arrives.
+
 The *opening* of an instance applies its topic's settings, and starts the queue for which the topic
 was created. It follows from the catalog, and precedes every other command of the instance. A topic
 that has default settings and no queue needs none.
@@ -38,15 +41,17 @@ def expires_while_parked(settings: QueueSettings) -> bool:
 
 
 class InstanceOpener:
-    """Serves the shared groups that this node leads."""
+    """Proposes openings in the shared groups that this node leads."""
 
     def __init__(self, catalog: TopicCatalog, instances: Instances) -> None:
         self._catalog = catalog
         self._instances = instances
 
     def open(self, host: LocalReplica, topics: Iterable[Topic]) -> None:
-        """Proposes one entry for those of the distinct topics whose instances have had no command.
-        Raises RaftRefused and CorruptRow."""
+        """Proposes, as one entry of the group `host`, the openings that `topics` still lack.
+
+        No topic may occur twice. Raises RaftRefused and CorruptRow.
+        """
         shared = host.store
         assert isinstance(shared, SharedStore)
         if self._catalog.counters.machine_version < features.PARKED_CREATIONS:
@@ -58,32 +63,38 @@ class InstanceOpener:
                 commands += self._commands(shared, topic)
         if commands:
             proposal = propose_commands(host.raft, shared, commands)
-            openings = dict.fromkeys((one.number for one in commands), proposal)
+            openings = dict.fromkeys((command.number for command in commands), proposal)
             shared.openings.update(openings)
             proposal.add_done_callback(partial(_forget, shared.openings, openings))
 
     def _commands(self, shared: SharedStore, topic: Topic) -> list[InstanceCommand]:
+        """Returns a topic's opening, with the time at which to check its queue for idle expiry."""
         store = shared.partial_instance(topic.number)
         stamp = store.parked_stamp()
         assert stamp is not None, "an empty instance has no time to correct"
         commands: list[Command] = []
         due_at_ms = 0
-        row = owning_queue(self._catalog, topic)
-        if row is not None and row.kind is SubscriptionKind.QUEUE:
+        subscription = owning_queue(self._catalog, topic)
+        if subscription is not None and subscription.kind is SubscriptionKind.QUEUE:
             version = features.ACCOUNTS
-            commands.append(OpenQueue(stamp, row.subscription_id, 0, machine_version=version))
-            settings = settings_with_policies(self._catalog, row)
+            commands.append(
+                OpenQueue(stamp, subscription.subscription_id, 0, machine_version=version)
+            )
+            settings = settings_with_policies(self._catalog, subscription)
             expiry_ms = settings.rules.idle_expiry_ms if settings.rules else None
             if expiry_ms and expires_while_parked(settings) and not settings.idle_expiry_ms:
                 # A queue's number is the index of the command that has opened it.
                 commands.append(MarkIdle(stamp, queue=1, is_idle=True, idle_ms=0))
                 due_at_ms = self._instances.due_at_ms(expiry_ms + DECLARATION_MS_MAX) or 0
             elif expiry_ms or settings.idle_expiry_ms:
-                due_at_ms = stamp.wall_time_ms
-        if store.lacks_settings(machine_settings := settings_of(topic).machine):
+                due_at_ms = stamp.wall_time_ms  # Load it at once.
+        machine_settings = settings_of(topic).machine
+        if store.lacks_settings(machine_settings):
             commands.append(Configure(stamp, machine_settings))
         return [
-            InstanceCommand(topic.number, command, codec.encode(command), True, due_at_ms)
+            InstanceCommand(
+                topic.number, command, codec.encode(command), stays_parked=True, due_at_ms=due_at_ms
+            )
             for command in commands
         ]
 
@@ -93,8 +104,8 @@ def _forget(
     numbers: Iterable[int],
     proposal: asyncio.Future[object],
 ) -> None:
-    """A lost opening needs no handling, since the next leader finds the instance empty."""
+    """Removes the openings of a finished proposal from those in flight."""
     if not proposal.cancelled():
-        proposal.exception()
+        proposal.exception()  # A failure is ignored: the next leader finds the instance empty.
     for number in numbers:
         openings.pop(number, None)

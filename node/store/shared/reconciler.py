@@ -1,11 +1,13 @@
 """Makes the leader of a shared group act for the instances that no client is using.
 
-An *instance* is the partition of a shared topic; replica/shared_store.py defines its states. A
-*notice* is a page of the catalog that names a topic whose rows have changed.
+An *instance* is the partition of a shared topic. It is *awake* while it may have work, *parked*
+while it waits on disk for its due time, and *sealed* while it moves to a group of its own. It is
+*held* while this node's services use it. A *notice* is a page of the catalog that names a changed
+topic.
 
-It handles the catalog's notices, opens new instances, loads those that are awake or due, parks
-those that have been unloaded, and seals those that are moving. All of that follows from replicated
-state, so a new leader simply continues.
+In each round, the reconciler handles the notices, opens new instances, parks those that have been
+unloaded, seals those that are moving, and loads those that are awake or due. All of that follows
+from replicated state, so a new leader simply continues.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ from node.v1.shared_pb2 import InstanceChanges, InstanceSize
 
 _PAUSE_S = 0.1  # Changes that arrive within it share an entry.
 _WAIT_S_MAX = 60.0  # The clock may jump meanwhile.
-_CONTROLLER_MS = 1_000
+_CONTROLLER_TIMEOUT_MS = 1_000
 _CHANGES_PER_ENTRY = 128  # of each kind
 _FORGOTTEN_PER_ENTRY = 32  # Each takes a seek.
 _LOADS_PER_ROUND = 32
@@ -55,8 +57,8 @@ _TO_LOAD_MAX = 1_024  # Further notices wait on disk.
 # A group has at most this many instances loaded for their own sake, within the last _SETTLE_S.
 _UNSETTLED_MAX = 64
 _SETTLE_S = 10.0
-_SAME_DUE_MS = 1_000
-FORGET_NOTICES_MIN = 128
+_SAME_DUE_MS = 1_000  # A due time that moves by no more than this is not logged again.
+FORGET_NOTICES_MIN = 128  # Handled notices are deleted from the catalog once there are this many.
 
 
 class SharedReconcilers:
@@ -105,28 +107,28 @@ class SharedReconcilers:
 
 
 class _Reconciler:
-    """Serves one group for one term. `parking` has the due times of unloaded instances."""
+    """The reconciler of one group for one term of leadership. Instances go by topic number."""
 
     def __init__(
         self, cluster: Cluster, catalog: TopicCatalog, instances: Instances, host: LocalReplica
     ) -> None:
         assert isinstance(host.store, SharedStore)
-        self.woken = asyncio.Event()
-        self.parking = host.store.parking
+        self.woken = asyncio.Event()  # starts the next round
+        self.parking = host.store.parking  # the due times of unloaded instances, yet to be logged
         self._cluster = cluster
         self._catalog = catalog
         self._instances = instances
         self._host = host
         self._store = host.store
-        self._slot = host.partition
+        self._slot = host.partition  # the group's position among the shared groups
         self._term = host.store.leader_term
-        self._handled_notices = 0
-        self._opened_notices = 0
+        self._handled_notices = 0  # the number of the first notice that no round has handled
+        self._opened_notices = 0  # the number of the first notice that `open_new` has not seen
         self._sizes: dict[int, InstanceSize] = {}  # of those in `parking`
         self._to_load = dict(self._store.awake)
         self._to_delete: dict[int, None] = {}
-        self._next_due = 0, 0  # The index has been followed up to this time and instance.
-        self._unsettled: dict[int, float] = {}  # loop times
+        self._next_due = 0, 0  # (due time, instance) at which the scan for due instances resumes
+        self._unsettled: dict[int, float] = {}  # the loop time of each recent load by a round
         self._proposing = asyncio.Lock()
         host.store.log_parking = self._log_parking
         host.store.on_import = instances.notify
@@ -153,7 +155,7 @@ class _Reconciler:
         fresh = range(max(pending.start, self._opened_notices), pending.stop)[:_CHANGES_PER_ENTRY]
         with suppress(RaftRefused, CorruptRow):
             notices = (self._catalog.shared.notice(self._slot, number) for number in fresh)
-            self._open([one.numbers[0] for one in notices if one.is_new])
+            self._open([notice.numbers[0] for notice in notices if notice.is_new])
             self._opened_notices = fresh.stop
 
     def _open(self, numbers: Iterable[int]) -> None:
@@ -222,9 +224,10 @@ class _Reconciler:
                 self.woken.set()
 
     async def _catch_up(self) -> None:
+        """Refreshes the catalog once per term. `may_create` then says that it is current."""
         if not self._store.may_create:
             with suppress(ControllerUnavailable):
-                await self._cluster.controller.refresh(timeout_ms=_CONTROLLER_MS)
+                await self._cluster.controller.refresh(timeout_ms=_CONTROLLER_TIMEOUT_MS)
                 if self.leads:
                     self._store.may_create = True
 
@@ -239,21 +242,8 @@ class _Reconciler:
             self._open(noticed)
         openings = {store.openings[number]: None for number in noticed if number in store.openings}
         parking = dict(islice(self.parking.items(), _CHANGES_PER_ENTRY))
-        for number, due_at_ms in parking.items():
-            if number not in store.held and self._changes_parking(number, due_at_ms):
-                self._add_parked(changes, number, due_at_ms)
-                if number in self._sizes:
-                    changes.sizes.append(self._sizes[number])
-        for number, is_new in noticed.items():
-            topic = self._catalog.topic(number)
-            if topic is None or not (topic.is_shared or topic.founders):
-                self._to_delete[number] = None
-            elif topic.founders or topic.is_hidden or topic.mirror:
-                continue  # The end of the move, restore or mirror leaves another notice.
-            elif is_new and self._park_new(topic, changes):
-                continue
-            elif number not in store.held or number not in store.awake:
-                changes.woken.append(number)
+        self._add_unloaded(changes, parking)
+        self._add_noticed(changes, noticed)
         changes.sealed.extend(self._unsealed())
         changes.deleted.extend(self._to_delete)  # all, because their notices will be forgotten
         if changes.ByteSize():
@@ -271,9 +261,32 @@ class _Reconciler:
             del self._to_delete[number]
         self._to_load.update(dict.fromkeys(changes.woken))
 
+    def _add_unloaded(self, changes: InstanceChanges, parking: dict[int, int]) -> None:
+        """Parks the unloaded instances, except those that are in use again."""
+        for number, due_at_ms in parking.items():
+            if number not in self._store.held and self._changes_parking(number, due_at_ms):
+                self._add_parked(changes, number, due_at_ms)
+                if number in self._sizes:
+                    changes.sizes.append(self._sizes[number])
+
+    def _add_noticed(self, changes: InstanceChanges, noticed: dict[int, bool]) -> None:
+        """Wakes the instances of changed topics, and queues those of deleted or moved topics for
+        deletion."""
+        store = self._store
+        for number, is_new in noticed.items():
+            topic = self._catalog.topic(number)
+            if topic is None or not (topic.is_shared or topic.founders):
+                self._to_delete[number] = None
+            elif topic.founders or topic.is_hidden or topic.mirror:
+                continue  # The end of the move, restore or mirror leaves another notice.
+            elif is_new and self._park_new(topic, changes):
+                continue
+            elif number not in store.held or number not in store.awake:
+                changes.woken.append(number)
+
     def _park_new(self, topic: Topic, changes: InstanceChanges) -> bool:
-        """Gives a restored instance its due time, which any other has from its opening. Returns
-        False if the instance has to be loaded for that."""
+        """Returns whether a new instance can stay parked. A restored one gets its due time here,
+        and any other from its opening."""
         store = self._store
         number = topic.number
         with suppress(*OF_ONE_GROUP):
@@ -293,21 +306,26 @@ class _Reconciler:
         self._next_due = min(self._next_due, (due_at_ms, 0) if due_at_ms else _NEVER)
 
     async def _noticed(self) -> tuple[dict[int, bool], int]:
-        """Returns the topics of the next notices, each with whether it is merely new, and the first
-        notice that is not done with them. One for forgotten topics is done only when none of their
-        instances is left."""
-        notices = self._notices()[: _CHANGES_PER_ENTRY if len(self._to_load) < _TO_LOAD_MAX else 0]
-        found: dict[int, bool] = {}
+        """Reads the next notices. Returns their topics, each with whether its only change is its
+        creation, and the number of the notice to read next.
+
+        A notice with a range of numbers names topics that the catalog has forgotten. It is read
+        again until all their instances are deleted.
+        """
+        count = _CHANGES_PER_ENTRY if len(self._to_load) < _TO_LOAD_MAX else 0
+        notices = self._notices()[:count]
+        noticed: dict[int, bool] = {}
         for notice in notices:
             numbers, is_new = self._catalog.shared.notice(self._slot, notice)
             if len(numbers) == 1:
-                found[numbers[0]] = is_new and numbers[0] not in found
+                noticed[numbers[0]] = is_new and numbers[0] not in noticed
                 continue
             await self._cluster.checkpoint(self._host.raft, lambda: None)  # It writes all heads.
             forgotten = list(islice(self._unlisted(numbers), _FORGOTTEN_PER_ENTRY))
             # The catalog may have changed meanwhile, so the following notices wait.
-            return found | dict.fromkeys(forgotten, False), notice if forgotten else notice + 1
-        return found, notices.stop
+            next_notice = notice if forgotten else notice + 1
+            return noticed | dict.fromkeys(forgotten, False), next_notice
+        return noticed, notices.stop
 
     def _unlisted(self, numbers: range) -> Iterator[int]:
         """Yields the stored instances in a range that have no topic, which a salvage may add."""
@@ -315,8 +333,9 @@ class _Reconciler:
         first = numbers.start
         end = head_name(numbers.stop)
         while self.leads and (page := next(pages.scan(head_name(first), end), None)):
-            number = int.from_bytes(page[0][1:9])
-            if page[0] == head_name(number) and self._catalog.topic(number) is None:
+            name, _ = page
+            number = int.from_bytes(name[1:9])
+            if name == head_name(number) and self._catalog.topic(number) is None:
                 yield number
             first = number + 1
 
@@ -324,7 +343,9 @@ class _Reconciler:
         """Returns the moving instances that are not sealed yet. It waits for a current catalog, or
         it could seal an empty instance in the place of one that has moved."""
         moving = self._catalog.moving_topics() if self._store.may_create else ()
-        own = (one.number for one in moving if slot_of_instance(one.group_ids[0]) == self._slot)
+        own = (
+            topic.number for topic in moving if slot_of_instance(topic.group_ids[0]) == self._slot
+        )
         return sorted(number for number in own if number not in self._store.sealed)
 
     def _forgotten_moves(self) -> list[Topic]:
@@ -333,8 +354,8 @@ class _Reconciler:
         return [topic for topic in topics if topic is not None and topic.is_shared]
 
     async def _repeat_moves(self, topics: list[Topic]) -> None:
-        """Waits until the catalog knows of the group's own recovery, or the lost replicas would
-        become founders."""
+        """Proposes the lost moves again, once the catalog has the group's actual voters. Before
+        that, the new group would be founded on replicas that the recovery has removed."""
         for topic in topics:
             row = self._catalog.group(self._host.group_id)
             real = self._host.raft.configuration
@@ -342,7 +363,9 @@ class _Reconciler:
             if is_known and refuse_move(self._catalog, topic) is None:
                 command = BeginMove(topic_id=topic.topic_id)
                 with suppress(ControllerUnavailable):
-                    await self._cluster.controller.propose(command, timeout_ms=_CONTROLLER_MS)
+                    await self._cluster.controller.propose(
+                        command, timeout_ms=_CONTROLLER_TIMEOUT_MS
+                    )
 
     def _changes_parking(self, number: int, due_at_ms: int) -> bool:
         """Returns whether the parking of an instance has to be logged.
@@ -356,16 +379,19 @@ class _Reconciler:
         return not is_ahead or abs(stored_ms - due_at_ms) > _SAME_DUE_MS
 
     def _is_parked_again(self, number: int, changes: InstanceChanges) -> bool:
-        """Returns whether it was used and unloaded once more while the entry was replicated."""
+        """Returns whether an instance was used and unloaded again while `changes` were
+        replicated."""
         store = self._store
         return number in store.awake and number not in store.held and number not in changes.woken
 
     def _load_some(self) -> float | None:
-        """Returns how long there is nothing more to load, or None if nothing is due at all."""
+        """Loads some awake or due instances. Returns the seconds until the next is due, or None."""
         store = self._store
         now = asyncio.get_running_loop().time()
         self._unsettled = {
-            n: at for n, at in self._unsettled.items() if n in store.held and now - at < _SETTLE_S
+            number: loaded_at
+            for number, loaded_at in self._unsettled.items()
+            if number in store.held and now - loaded_at < _SETTLE_S
         }
         room = min(_LOADS_PER_ROUND, _UNSETTLED_MAX - len(self._unsettled))
         wait_s = self._take_due(room)
@@ -379,10 +405,10 @@ class _Reconciler:
                 self._to_load[number] = None
             elif self._catalog.is_group_deleted(store.id_of(number)):
                 self._to_delete[number] = None
-            elif (
-                (topic := self._catalog.topic(number)) and topic.is_shared and store.is_new(number)
-            ):
-                self._to_load[number] = None  # Its opening was refused.
+            else:
+                topic = self._catalog.topic(number)
+                if topic and topic.is_shared and store.is_new(number):
+                    self._to_load[number] = None  # Its opening was refused.
         return 0.0 if self._to_load else wait_s
 
     def _take_due(self, count: int) -> float | None:
@@ -405,10 +431,10 @@ class _Reconciler:
         if self._handled_notices - first >= FORGET_NOTICES_MIN:
             command = ForgetNotices(slot=self._slot, end=self._handled_notices)
             with suppress(ControllerUnavailable):
-                await self._cluster.controller.propose(command, timeout_ms=_CONTROLLER_MS)
+                await self._cluster.controller.propose(command, timeout_ms=_CONTROLLER_TIMEOUT_MS)
 
 
-_NEVER = 1 << 63, 0
+_NEVER = 1 << 63, 0  # sorts after every (due time, instance)
 
 
 async def wake_parked(cluster: Cluster, catalog: TopicCatalog) -> None:

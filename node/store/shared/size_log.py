@@ -1,6 +1,7 @@
 """Writes the sizes of the instances in use to the logs of their shared groups.
 
-Every replica sums the logged sizes by namespace, so a storage quota needs to load no instance.
+An *instance* is the partition of a shared topic. Every replica sums the logged sizes by namespace,
+so checking a storage quota loads no instance.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from node.store.replica.shared_entries import encode_changes
 from node.store.replica.shared_store import SharedStore
 from node.v1.shared_pb2 import InstanceChanges, InstanceSize
 
-_INSTANCE_US = 40
+_INSTANCE_US = 40  # the estimated time to measure one instance
 _SIZES_PER_ENTRY = 128
-_PROPOSAL_S = 0.5
-# The next call makes up for these.
-_REPEATED = StorageError, RaftRefused, ProposalLost, ProposalOutcomeUnknown
+_PROPOSAL_TIMEOUT_S = 0.5
+# After these errors, the sizes still differ from the logged ones, so the next call tries again.
+_IGNORED_ERRORS = StorageError, RaftRefused, ProposalLost, ProposalOutcomeUnknown
 
 
 async def log_instance_sizes(router: PartitionRouter, pace: WorkPace) -> None:
@@ -34,12 +35,13 @@ async def log_instance_sizes(router: PartitionRouter, pace: WorkPace) -> None:
     for host in hosts:
         shared = host.store
         assert isinstance(shared, SharedStore)
-        for numbers in slices([n for n in shared.held if n in shared.awake], _SIZES_PER_ENTRY):
+        in_use = [number for number in shared.held if number in shared.awake]
+        for numbers in slices(in_use, _SIZES_PER_ENTRY):
             await pace.spend(_INSTANCE_US * len(numbers))
-            with suppress(*_REPEATED):
+            with suppress(*_IGNORED_ERRORS):
                 if sizes := list(_changed_sizes(router.catalog, shared, numbers)):
                     data = encode_changes(InstanceChanges(sizes=sizes))
-                    await wait_at_most(_PROPOSAL_S, host.raft.propose(data))
+                    await wait_at_most(_PROPOSAL_TIMEOUT_S, host.raft.propose(data))
 
 
 def _changed_sizes(
@@ -47,7 +49,11 @@ def _changed_sizes(
 ) -> Iterator[InstanceSize]:
     for number in numbers:
         topic = catalog.topic(number) if number in shared.held else None
-        if topic and catalog.namespace_quota(namespace := namespace_of(topic.name)):
+        if topic is None:
+            continue
+        namespace = namespace_of(topic.name)
+        if catalog.namespace_quota(namespace):
             size = shared.instance(number).stored_bytes()
-            if shared.sizes.of(number) != (namespace if size else "", size):
+            current = (namespace, size) if size else ("", 0)  # An empty one has no stored figures.
+            if shared.sizes.of(number) != current:
                 yield InstanceSize(number=number, namespace=namespace, stored_bytes=size)
