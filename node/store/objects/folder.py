@@ -17,9 +17,11 @@ TEMPORARY = "tmp/"
 class FolderStore:
     """Implements ObjectStore. Backups contain secrets, so only the owner can read the files.
 
-    A file is written in TEMPORARY and then renamed. With `is_shared` it is written beside its place
-    instead, under a name that begins with its own, so that leftovers show whose they are. A missing
-    root is then a failure, because its file system is probably not mounted.
+    A file is written in the folder TEMPORARY and then renamed.
+
+    `is_shared` is for tiered storage, where all nodes write to one folder. The temporary file is
+    then `<name>.part-*` beside its target, so a leftover can be attributed to its object. A missing
+    root is then an error, because its file system is probably not mounted.
     """
 
     def __init__(self, path: Path, *, is_shared: bool = False) -> None:
@@ -80,6 +82,7 @@ class FolderStore:
 
     @contextmanager
     def _reporting(self) -> Iterator[None]:
+        """Converts an OSError into StoreFailed."""
         try:
             if self._is_shared:
                 self._root.stat()

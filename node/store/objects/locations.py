@@ -22,7 +22,8 @@ def open_store(
             flag = "--s3-endpoint" if s3_endpoint else "--s3-ca-file"
             raise StoreFailed(f"{flag} needs a store like s3://bucket/prefix", "USAGE")
         path = Path(location)
-        if not (needed := path.parent if may_be_new else path).is_dir():
+        needed = path.parent if may_be_new else path
+        if not needed.is_dir():
             raise StoreFailed(f"there is no folder {needed.absolute()}", "BACKUP_NOT_FOUND")
         return FolderStore(path)
     return _open_bucket(location, s3_endpoint, s3_ca_file, is_patient=True)

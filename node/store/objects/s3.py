@@ -76,7 +76,8 @@ class S3Store:
             self._send(lambda client: client.put_object(Body=data, **request))
 
     def get(self, name: str, start: int = 0, length: int | None = None) -> bytes | None:
-        """Repeats a download that breaks off, because boto3 retries only until the body begins."""
+        """Reads a file or a byte range. It retries an interrupted download, because boto3 retries
+        only until the body begins."""
         request = {"Bucket": self._bucket, "Key": self._prefix + name}
         if start or length is not None:
             request["Range"] = f"bytes={start}-{start + length - 1 if length else ''}"
@@ -95,7 +96,8 @@ class S3Store:
                     with closing(response["Body"]) as body:
                         return bytes(body.read())[:length]
                 except (BotoCoreError, HTTPError):  # boto3 does not wrap the errors of TLS.
-                    if (attempts := attempts + 1) == self._attempts:
+                    attempts += 1
+                    if attempts == self._attempts:
                         raise
                 time.sleep(_FIRST_PAUSE_S * 2 ** (attempts - 1))
 
@@ -137,13 +139,13 @@ class S3Store:
                     raise
 
     def _send(self, request: Callable[[Any], T]) -> T:
-        """Repeats a request after the failures that boto3 takes for final."""
+        """Sends a request, and retries after throttling or with reloaded credentials."""
         for _ in range(self._attempts - 1):
             client = self._client
             try:
                 return request(client)
             except (ConnectionFailed, HTTPClientError):
-                raise
+                raise  # boto3 has already retried these.
             except BotoCoreError:  # Each source of credentials has errors of its own.
                 if not self._reload(client):
                     raise
@@ -155,7 +157,8 @@ class S3Store:
         return request(self._client)
 
     def _reload(self, failed: Any) -> bool:
-        """Returns whether there is a newer client than the one that has failed."""
+        """Replaces the `failed` client unless that was done recently. Returns whether there is a
+        newer client."""
         with self._reloading:
             if self._client is failed and time.monotonic() >= self._reload_at:
                 self._reload_at = time.monotonic() + _RELOAD_PAUSE_S
@@ -163,7 +166,7 @@ class S3Store:
             return self._client is not failed
 
     def _new_client(self) -> Any:
-        """A session looks for credentials only once."""
+        # A session looks for credentials only once, so each client gets a new session.
         return boto3.Session().client("s3", **self._options)
 
     @contextmanager

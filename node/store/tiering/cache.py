@@ -34,7 +34,7 @@ _Results = dict[_Key, Piece | RemoteFailure]
 
 
 class _Recent:
-    """Holds pieces in the order of their last use."""
+    """An LRU list of pieces. The cache does not shrink it below `kept_min` pieces."""
 
     def __init__(self, kept_min: int) -> None:
         self.pieces: OrderedDict[_Key, Piece] = OrderedDict()
@@ -75,15 +75,16 @@ class RemoteCache:
         self._bytes_max = bytes_max
         self._rows = _Recent(_ROWS_KEPT_MIN)
         self._commands = _Recent(_COMMANDS_KEPT_MIN)
+        # All pieces in memory, including evicted ones that a reader still refers to.
         self._referenced: WeakValueDictionary[_Key, Piece] = WeakValueDictionary()
         self._fetches: dict[_Key, asyncio.Task[_Results]] = {}
         self._wanted_bytes = 0  # of all fetches, including those that wait for room
-        self._fetching_bytes = 0
-        self._admission = asyncio.Lock()
+        self._fetching_bytes = 0  # of the fetches that have been given room
+        self._admission = asyncio.Lock()  # Fetches get room in the order of their arrival.
         self._fetch_ended = asyncio.Event()
         self._unused: dict[_Key, int] = {}  # the sizes of fetched pieces that nobody has read
         self._unused_bytes = 0
-        self._is_down = False
+        self._is_down = False  # whether the last fetch found the store unavailable
 
     @property
     def cached_bytes(self) -> int:
@@ -91,13 +92,14 @@ class RemoteCache:
 
     def peek(self, ref: PieceRef) -> Piece | None:
         """Returns a piece if it is in memory."""
-        if (piece := self._referenced.get(key := ref.key)) is not None:
+        key = ref.key
+        if (piece := self._referenced.get(key)) is not None:
             (self._rows if ref.is_rows else self._commands).use(key, piece)
             self._unused_bytes -= self._unused.pop(key, 0)
         return piece
 
     def get(self, ref: PieceRef) -> Piece:
-        """Raises NotCached."""
+        """Returns a piece from memory, or raises a NotCached that can fetch it."""
         if (piece := self.peek(ref)) is None:
             text = f"{described(ref)} has yet to be fetched"
             start = partial(self.request, ref)
@@ -107,12 +109,15 @@ class RemoteCache:
 
     def prefetch(self, refs: Iterable[PieceRef]) -> None:
         """Starts to fetch those of the pieces that fit beside what other readers wait for."""
+        if self._store is None or self._is_down:
+            return
         room = self._bytes_max // 2 - self._wanted_bytes - self._unused_bytes
         runs: list[list[PieceRef]] = []
-        for ref in refs if self._store is not None and not self._is_down else ():
+        for ref in refs:
             if self.has(ref):
                 continue
-            if (room := room - ref.size) < 0:
+            room -= ref.size
+            if room < 0:
                 break
             if runs and _continues(runs[-1], ref, _REQUEST_BYTES_MAX):
                 runs[-1].append(ref)
@@ -126,7 +131,8 @@ class RemoteCache:
         return ref.key in self._fetches or ref.key in self._referenced
 
     def clear(self) -> None:
-        self._rows, self._commands = _Recent(_ROWS_KEPT_MIN), _Recent(_COMMANDS_KEPT_MIN)
+        self._rows = _Recent(_ROWS_KEPT_MIN)
+        self._commands = _Recent(_COMMANDS_KEPT_MIN)
         self._unused = {}
         self._unused_bytes = 0
 
@@ -138,9 +144,10 @@ class RemoteCache:
             await asyncio.wait([fetch])
         if fetch is None or fetch.cancelled():
             raise RemoteUnavailable("the node is stopping")
-        if isinstance(result := fetch.result()[ref.key], RemoteFailure):
+        result = fetch.result()[ref.key]
+        if isinstance(result, RemoteFailure):
             raise type(result)(*result.args)  # Each waiter needs its own traceback.
-        self.peek(ref)  # Other fetches may have evicted it already.
+        self.peek(ref)  # This caches it again if other fetches have evicted it already.
         self._make_room()
         return result
 
@@ -150,7 +157,8 @@ class RemoteCache:
             return
         run = [ref]
         bytes_max = min(_ROWS_PER_REQUEST_BYTES, self.ahead_bytes)
-        for block in range(ref.block + 1, len(ref.segment.blocks)) if ref.is_rows else ():
+        later_blocks = range(ref.block + 1, len(ref.segment.blocks)) if ref.is_rows else ()
+        for block in later_blocks:
             following = ref._replace(block=block)
             if self.has(following) or not _continues(run, following, bytes_max):
                 break
@@ -214,7 +222,8 @@ class RemoteCache:
     def _keep(self, run: Sequence[PieceRef], results: _Results) -> None:
         failure = None
         for ref in run:
-            if isinstance(result := results[ref.key], RemoteFailure):
+            result = results[ref.key]
+            if isinstance(result, RemoteFailure):
                 failure = result
                 self.on_fetch(ref, failure)
                 continue
@@ -226,10 +235,12 @@ class RemoteCache:
                 self._unused[ref.key] = result.size
         self._make_room()
         self._is_down = isinstance(failure, RemoteUnavailable)
-        self.failures += failure is not None
+        if failure is not None:
+            self.failures += 1
 
     def _make_room(self) -> None:
-        """Commands never displace the first quarter of rows, since a search needs many of those."""
+        """Evicts pieces down to the limit. Rows may keep a quarter of it, as a search needs
+        many."""
         rows = self._rows
         commands = self._commands
         while rows.bytes + commands.bytes + self._fetching_bytes > self._bytes_max:
@@ -242,6 +253,11 @@ class RemoteCache:
 
 
 def _continues(run: Sequence[PieceRef], ref: PieceRef, bytes_max: int) -> bool:
-    """Returns whether one request of that size can read the piece together with the others."""
-    key, number = run[-1].key
-    return ref.key == (key, number + 2) and ref.size + sum(one.size for one in run) <= bytes_max
+    """Returns whether `ref` directly follows `run`, and one request of `bytes_max` can read
+    both."""
+    segment_key, number = run[-1].key
+    is_adjacent = ref.key == (
+        segment_key,
+        number + 2,
+    )  # Commands and rows are numbered alternately.
+    return is_adjacent and ref.size + sum(piece.size for piece in run) <= bytes_max

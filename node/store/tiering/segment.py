@@ -1,4 +1,7 @@
-"""Builds and parses the objects that hold offloaded batches.
+"""Builds and parses *segments*, the objects that hold a partition's batches in the remote store.
+
+A segment consists of *blocks* of consecutive batches. Each batch has its append command and its
+row of the record index:
 
     commands of block 0 | commands of block 1 | ... | rows of block 0 | rows of block 1 | ...
 
@@ -38,7 +41,8 @@ class PieceRef(NamedTuple):
 
     @property
     def key(self) -> tuple[bytes, int]:
-        return self.segment.key, 2 * self.block + self.is_rows
+        """The segment's encryption key and the piece's number, which together identify it."""
+        return self.segment.key, 2 * self.block + (1 if self.is_rows else 0)
 
     @property
     def size(self) -> int:
@@ -47,6 +51,7 @@ class PieceRef(NamedTuple):
 
     @property
     def position(self) -> int:
+        """The byte offset of the piece in its object."""
         blocks = self.segment.blocks
         if not self.is_rows:
             return sum(block.commands_bytes for block in blocks[: self.block])
@@ -59,7 +64,7 @@ class Piece:
     __slots__ = ("__weakref__", "_ends", "_items", "offsets", "size")
 
     def __init__(self, ref: PieceRef, sealed: bytes | memoryview) -> None:
-        """Raises RemoteDamaged."""
+        """Decrypts and verifies a fetched piece. Raises RemoteDamaged."""
         key, number = ref.key
         try:
             data = AESGCM(key).decrypt(number.to_bytes(_NONCE_BYTES), sealed, None)
@@ -70,8 +75,9 @@ class Piece:
         (count,) = _COUNT.unpack_from(data)
         self.size = ref.size
         self.offsets = array("Q", struct.unpack_from(f"<{count}Q", data, _COUNT.size))
-        self._ends = array("I", struct.unpack_from(f"<{count}I", data, _COUNT.size + 8 * count))
-        self._items = memoryview(data)[_COUNT.size + 12 * count :]
+        ends_start = _COUNT.size + 8 * count
+        self._ends = array("I", struct.unpack_from(f"<{count}I", data, ends_start))
+        self._items = memoryview(data)[ends_start + 4 * count :]
 
     def place(self, offset: int) -> int:
         """Returns the place of the last item that begins at or below the offset, or else 0."""
@@ -79,7 +85,8 @@ class Piece:
 
     def item(self, place: int) -> bytes:
         """Returns a copy, so that a reader that keeps it does not keep the whole piece."""
-        return bytes(self._items[self._ends[place - 1] if place else 0 : self._ends[place]])
+        start = self._ends[place - 1] if place else 0
+        return bytes(self._items[start : self._ends[place]])
 
 
 def described(ref: PieceRef) -> str:
@@ -107,7 +114,7 @@ class SegmentBuilder:
         rows: list[bytes],
         commands: list[bytes | memoryview],
     ) -> None:
-        """Takes the base offset, the stored row and the command of each batch of a block."""
+        """Adds a block, given the base offset, the stored row and the command of each batch."""
         number = 2 * len(self.blocks)
         self._commands.append(self._sealed(number, offsets, commands))
         self._rows.append(self._sealed(number + 1, offsets, [*rows]))
