@@ -5,9 +5,10 @@ segments under the next generation, which readers ignore, and can be spread over
 that no turn writes a large one. `put` then activates them by writing the meta row. Unchanged
 segments keep their older generation.
 
-Pages (cluster/pages.py) are too many to list, so `put` overwrites them in place. A catch-up stages
-all of them under the next epoch, to which `replace` switches. In an encrypted engine, those with
-users' text in their names lie in a tree (page_tree.py).
+*Pages* (cluster/pages.py) are the state that stays on disk. They are too many to list, so `put`
+overwrites them in place. Their keys contain an *epoch*: a catch-up stages all pages under the next
+epoch, to which `replace` switches. In an encrypted engine, the pages with users' text in their
+names lie in a tree (page_tree.py).
 """
 
 from __future__ import annotations
@@ -53,7 +54,8 @@ class _Manifest:
 
 
 class CheckpointStore:
-    """Implements `SnapshotStore`. It is not thread-safe."""
+    """Implements `SnapshotStore` of cluster/interfaces.py, which documents the methods. It is not
+    thread-safe."""
 
     def __init__(
         self,
@@ -78,12 +80,14 @@ class CheckpointStore:
         # may be corrupt, so they are deleted without being verified.
         self._has_leftovers = True
         self._epoch_key = keys.group_key(group_id, keys.PAGE_EPOCH)
-        self._epoch = self._stored_epoch = self._read_epoch(engine)
+        self._stored_epoch = self._read_epoch(engine)
+        self._epoch = self._stored_epoch  # one ahead from `adopt_fetched_pages` until `replace`
         self._page_prefix = self._prefix_of(self._epoch)
         self._tree = self._tree_of(self._epoch)
-        self._fetched_tree: PageTree | None = None
-        self._staged_pages: dict[bytes, bytes | None] = {}
+        self._staged_pages: dict[bytes, bytes | None] = {}  # None deletes a page.
+        # The state of a catch-up, which fetches the checkpoint of another replica.
         self._is_fetching = False
+        self._fetched_tree: PageTree | None = None
         self._fetched_bytes = 0
 
     def meta(self, reader: EngineReader | None = None) -> CheckpointMeta | None:
@@ -154,7 +158,7 @@ class CheckpointStore:
         self, reader: EngineReader, prefix: bytes, begin: bytes, end: bytes
     ) -> Iterator[tuple[bytes, bytes]]:
         rows = reader.scan(prefix + begin, prefix + end)
-        name = None
+        name = None  # set only while a page is verified, so that an error can name it
         try:
             for key, row in rows:
                 name = key[len(prefix) :]
@@ -173,21 +177,24 @@ class CheckpointStore:
         for marked_name, copy in copies:
             name = marked_name[len(PAGE) :]
             if not _is_repairable(name):
-                self.page(name)
+                self.page(name)  # raises if the page is corrupt
             elif self._needs_copy(name):
                 check_page(name, copy)
                 batch.put(self._page_prefix + name, copy)
 
     def _needs_copy(self, name: bytes) -> bool:
-        """An absent page was trimmed or is not written yet, unless it is the command of a row.
-        An obsolete descriptor does no harm."""
+        """Returns whether a page is damaged or lost, and needs another replica's copy.
+
+        An absent page of a batch is lost only if the batch's index row exists. An absent descriptor
+        of a remote segment is always copied, because an obsolete one does no harm.
+        """
         try:
             if (row := self._engine.get(self._page_prefix + name)) is not None:
                 check_page(name, row)
                 return False
             if keys.is_descriptor_page(name):
                 return True
-            row_name = name[:9] + keys.RECORD + name[10:]
+            row_name = name[:9] + keys.RECORD + name[10:]  # see keys.record_page_kind
             return self._engine.get(self._page_prefix + row_name) is not None
         except (CorruptRow, ValueError):
             return True
@@ -195,10 +202,11 @@ class CheckpointStore:
     def stage_fetched(self, batch: WriteBatch, fetched: Iterable[tuple[bytes, bytes]]) -> None:
         segments = []
         prefix = self._prefix_of(self._stored_epoch + 1)
-        self.stage(batch, ())
+        self.stage(batch, ())  # deletes any leftovers before the first page is written
         if not self._is_fetching:
             self._fetched_tree = self._tree_of(self._stored_epoch + 1, is_new=True)
-        self._is_fetching, tree = True, self._fetched_tree
+        self._is_fetching = True
+        tree = self._fetched_tree
         for name, data in fetched:
             if not name.startswith(PAGE):
                 segments.append((name, data))
@@ -216,7 +224,8 @@ class CheckpointStore:
         if self._is_fetching:
             self.usage.deleted_bytes += self.usage.live_bytes()
             self._epoch = self._stored_epoch + 1
-            self._page_prefix, self._tree = self._prefix_of(self._epoch), self._fetched_tree
+            self._page_prefix = self._prefix_of(self._epoch)
+            self._tree = self._fetched_tree
 
     def stage(self, batch: WriteBatch, changed: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Writes segments of the checkpoint that the next `put` completes. None deletes one."""
@@ -247,8 +256,8 @@ class CheckpointStore:
         segments = dict(self._manifest.segments)
         generation = self._manifest.generation + 1
         for name, is_deletion in self._staged.items():
-            if (before := segments.pop(name, None)) is not None:
-                batch.delete(keys.segment_key(self._prefix, before, name))
+            if (old_generation := segments.pop(name, None)) is not None:
+                batch.delete(keys.segment_key(self._prefix, old_generation, name))
             if not is_deletion:
                 segments[name] = generation
         for name, row in self._staged_pages.items():
@@ -302,7 +311,8 @@ class CheckpointStore:
         self._is_fetching = False
         self._epoch = 0
         self._stored_epoch = 0
-        self._page_prefix, self._tree = self._prefix_of(0), self._tree_of(0, is_new=True)
+        self._page_prefix = self._prefix_of(0)
+        self._tree = self._tree_of(0, is_new=True)
 
     def _prefix_of(self, epoch: int) -> bytes:
         return keys.page_prefix(self._group_id, epoch)
@@ -362,6 +372,7 @@ def check_page(name: bytes, row: bytes) -> None:
 
 
 def _is_repairable(name: bytes) -> bool:
+    """Returns whether a page is equal on all replicas, so that any of them can supply it."""
     return bool(keys.record_page_kind(name)) or keys.is_descriptor_page(name)
 
 

@@ -1,6 +1,6 @@
 """Removes the clear text from a database that was written before encryption was turned on.
 
-New values are sealed from the start. The conversion runs beside them, in three phases:
+New values are encrypted (*sealed*) from the start. The conversion runs in the background:
 
 1. It seals the old values, in short steps on the event loop.
 2. It compacts the whole database, which drops their clear versions from the tables.
@@ -45,7 +45,7 @@ class Conversion:
         self._engine = engine
         self._path = path
         self._reserved_bytes = reserved_bytes
-        self._cursor: bytes | None = b""
+        self._cursor: bytes | None = b""  # the next key to seal, or None after phase 1
         self._passed_bytes = 0
         self._total_bytes = max(1, engine.stored_bytes())
         self.progress = 0.0
@@ -80,7 +80,8 @@ class Conversion:
         self.progress = 1.0
 
     async def _seal_values(self) -> None:
-        """Uses half of the spare space at a time, and then frees that of the clear values."""
+        """Runs phase 1. It alternates between filling half of the spare disk space with sealed
+        values, and compacting to free the space of their clear versions."""
         wanted_bytes = 0
         while self._cursor is not None:
             # The other half must suffice to rewrite any blob file.
@@ -105,19 +106,20 @@ class Conversion:
         """Compacts until there is enough space or, in phase 3, until the present files are gone."""
         old = await asyncio.to_thread(self._files)
         total_bytes = sum(old.values())
-        delays = 0
+        timeouts = 0
         while old and (until_spare_bytes is None or self._spare_bytes() < until_spare_bytes):
-            blobs = sorted((one for one in old if one.suffix == ".blob"), key=_number)
-            blob_bytes = sum(old[one] for one in blobs)
+            blobs = sorted((file for file in old if file.suffix == ".blob"), key=_number)
+            blob_bytes = sum(old[file] for file in blobs)
             oldest_bytes = old[blobs[0]] if blobs else 0
             # The result may be a single file, which a later compaction must find room for.
             budget = max(oldest_bytes, await self._await_space(oldest_bytes) // 3)
             await self._engine.compact_range(b"", END, rewritten_bytes_max=min(budget, blob_bytes))
             # Files are deleted in the background, and only when no catch-up or backup reads them.
-            if not await _await_deletion(list(old) if budget >= blob_bytes else blobs[:1], delays):
-                delays += 1
+            replaced = list(old) if budget >= blob_bytes else blobs[:1]
+            if not await _await_deletion(replaced, timeouts):
+                timeouts += 1
             present = await asyncio.to_thread(self._files)
-            old = {one: size for one, size in old.items() if one in present}
+            old = {file: size for file, size in old.items() if file in present}
             if until_spare_bytes is None:
                 share = 1 - sum(old.values()) / max(1, total_bytes)
                 self.progress = min(0.99, _SEALING_SHARE + share * (1 - _SEALING_SHARE))
@@ -137,20 +139,20 @@ class Conversion:
 
     async def _largest_blob_bytes(self) -> int:
         files = await asyncio.to_thread(self._files)
-        return max((size for one, size in files.items() if one.suffix == ".blob"), default=0)
+        return max((size for file, size in files.items() if file.suffix == ".blob"), default=0)
 
     def _files(self) -> dict[Path, int]:
         """Returns the files that can hold clear text, with their sizes. The write-ahead logs hold
         none: RocksDB deletes the earlier ones when it opens, and recycles only its own."""
         sizes = {}
-        for one in self._path.iterdir():
-            if one.suffix in (".sst", ".blob") or one.name.startswith("MANIFEST-"):
+        for file in self._path.iterdir():
+            if file.suffix in (".sst", ".blob") or file.name.startswith("MANIFEST-"):
                 with contextlib.suppress(FileNotFoundError):
-                    sizes[one] = one.stat().st_size
+                    sizes[file] = file.stat().st_size
         return sizes
 
     def _erase_info_logs(self) -> None:
-        """RocksDB logs the keys at which compactions stop."""
+        """Erases RocksDB's diagnostic logs, which quote the keys at which compactions stop."""
         with contextlib.suppress(FileNotFoundError), (self._path / "LOG").open("r+b") as log:
             log.truncate()
             os.fsync(log.fileno())
@@ -159,13 +161,15 @@ class Conversion:
         sync_directory(self._path)
 
 
-async def _await_deletion(files: list[Path], delays: int) -> bool:
+async def _await_deletion(files: list[Path], timeouts: int) -> bool:
+    """Returns whether the files disappear in time. Earlier `timeouts` lengthen the wait."""
+
     def are_gone() -> bool:
         while files and not files[-1].exists():
             files.pop()
         return not files
 
-    deadline = Deadline(backoff_s(delays + 1, _RETRY_S, _RETRY_MAX_S))
+    deadline = Deadline(backoff_s(timeouts + 1, _RETRY_S, _RETRY_MAX_S))
     return await poll_until(are_gone, _POLL_S, deadline)
 
 

@@ -1,4 +1,4 @@
-"""Stores the key that seals a database's values, wrapped by the operator's key.
+"""Stores the *data key*, which encrypts a database's values, wrapped by the operator's key.
 
 Without it the data is lost, so a directory has two copies. Each is one line with a checksum, and is
 replaced atomically. The line also says whether the database may still hold clear text.
@@ -28,7 +28,7 @@ _ENCRYPTED = "encrypted"
 
 @dataclass(frozen=True, slots=True)
 class WrappedKey:
-    """Holds the content of one copy."""
+    """The content of one key file. `text` is the data key, encrypted with the operator's key."""
 
     text: str
     has_clear_text: bool
@@ -50,7 +50,8 @@ class DataKey:
     has_clear_text: bool = False
 
     def save(self, folder: Path, keyring: Keyring) -> None:
-        """Wraps the key with the current one, and stores it durably. Raises OSError."""
+        """Wraps the data key with the keyring's current key, and stores it durably. Raises
+        OSError."""
         _store(folder, WrappedKey(keyring.wrap(self.key), self.has_clear_text))
 
     def seal(self, database: Engine) -> SealedEngine:
@@ -62,13 +63,14 @@ class DataKey:
 
 
 def seal_note(text: str, data_key: DataKey | None) -> bytes:
-    """Returns the content of a file that describes a database, and may name its topics."""
+    """Encodes a *note*, a text file about a database. It may name topics, so it is encrypted if the
+    database is."""
     content = text.encode(errors="replace")
     return Sealer(data_key.key.derive("notes")).seal(content, b"") if data_key else content
 
 
 def open_note(folder: Path, name: str, keyring: Keyring | None) -> str:
-    """Reads such a file beside its database. Raises OSError, also if it cannot be decrypted."""
+    """Reads a note in a database's folder. Raises OSError, also if it cannot be decrypted."""
     content = (folder / name).read_bytes()
     try:
         if data_key := load_key(folder, keyring):
@@ -84,14 +86,15 @@ def has_key_file(folder: Path) -> bool:
 
 def wrapped_keys(folder: Path) -> list[WrappedKey]:
     """Returns the intact copies. They differ if a change was interrupted."""
-    found = []
+    copies = []
     for name in _COPIES:
         with contextlib.suppress(OSError, ValueError):
             content = (folder / name).read_bytes()
             text, state, _ = content.decode().split()
-            if (wrapped := WrappedKey(text, state == _CONVERTING)).encode() == content:
-                found.append(wrapped)
-    return found
+            wrapped = WrappedKey(text, has_clear_text=state == _CONVERTING)
+            if wrapped.encode() == content:  # verifies the checksum
+                copies.append(wrapped)
+    return copies
 
 
 def load_key(folder: Path, keyring: Keyring | None, *, is_expected: bool = False) -> DataKey | None:
@@ -116,8 +119,8 @@ def load_key(folder: Path, keyring: Keyring | None, *, is_expected: bool = False
 
 def copy_key(source: Path, target: Path) -> None:
     """Gives `target` the key files of `source`, or none if that has none. Raises OSError."""
-    if found := wrapped_keys(source):
-        _store(target, found[0])
+    if copies := wrapped_keys(source):
+        _store(target, copies[0])
     else:
         remove_key(target)
 

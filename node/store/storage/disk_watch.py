@@ -27,8 +27,9 @@ logger = logging.getLogger(__name__)
 _INTERVAL_S = 0.1  # Within a second, a fast disk could fill the remaining space.
 _SLOW_COOLDOWN_S = 60.0  # Leadership is avoided for this long after the last slow flush.
 _HYSTERESIS = 1.1  # A full disk recovers at this multiple of the minimum free space.
-_STALL_S = 5.0
-_SLOW_FLUSHES_MIN = 5  # in a row with a slow mean; one long stall does not predict the next
+_STALL_S = 5.0  # A flush that runs longer is logged as an error.
+# The mean must stay slow for this many flushes, because one long stall does not predict the next.
+_SLOW_FLUSHES_MIN = 5
 
 
 class DiskRoom(Protocol):
@@ -113,6 +114,8 @@ class DiskWatch:
             self._disk.restore_ballast()
 
     async def check_latency(self) -> None:
+        """Hands over the leaderships after a run of slow flushes, and then avoids leadership until
+        the cooldown ends. Each further slow flush restarts the cooldown."""
         self._log_stall()
         flushes, mean_ms = self._disk.flush_mean_ms()
         now = asyncio.get_running_loop().time()
@@ -131,13 +134,14 @@ class DiskWatch:
 
     def _log_stall(self) -> None:
         running_s = self._disk.flush_running_s()
-        before, self._is_stalled = self._is_stalled, running_s > _STALL_S
-        if self._is_stalled and not before:
+        was_stalled = self._is_stalled
+        self._is_stalled = running_s > _STALL_S
+        if self._is_stalled and not was_stalled:
             text = (
                 "the disk has not finished a flush for %.0f s: this node stores nothing until then"
             )
             logger.error(text, running_s)
-        elif before and not self._is_stalled:
+        elif was_stalled and not self._is_stalled:
             logger.warning("the disk flushes again")
 
     def _is_slow(self) -> bool:

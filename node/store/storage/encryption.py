@@ -1,6 +1,7 @@
-"""Runs the encryption of an open data folder: its conversion, and the rotation of its keys.
+"""Runs the background work of encryption at rest: converting old data, and rotating keys.
 
-A rotation wraps the data keys anew, including those of set-aside data. It rewrites no value.
+Values are encrypted with a *data key*, which is stored wrapped by the operator's key. A rotation
+wraps the data keys again, including those of damaged data that was set aside. It rewrites no value.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ class _Survey:
 
 
 class Encryption:
-    """Follows `source`, from which `folder` got its keys. Close it before the folder."""
+    """Keeps a data folder's key files in step with the operator's keys, which come from `source`.
+    Close it before the folder."""
 
     def __init__(self, folder: DataFolder, source: KeySource, *, reserved_bytes: int) -> None:
         assert isinstance(folder.engine, SealedEngine)
@@ -108,7 +110,7 @@ class Encryption:
         await asyncio.to_thread(self._store_keys)
 
     async def watch_keys(self) -> None:
-        """Follows the operator's keys and the set-aside data, until it is cancelled."""
+        """Periodically reloads the operator's keys and checks the key files, until cancelled."""
         interval_s = _COMMAND_INTERVAL_S if self._source.command else 0.0
         read_at = time.monotonic()
         async for _ in every(_INTERVAL_S):
@@ -134,12 +136,13 @@ class Encryption:
             self._is_closed = True
 
     def _use(self, keyring: Keyring) -> None:
+        """Adopts a reloaded keyring, if it has the key in use or returns to a known key."""
         used = self.keyring.current
         if used not in keyring.keys and keyring.current in self.keyring.keys:
             logger.warning("key %s has left %s, so its rotation is undone", used.id, keyring.origin)
             keyring = replace(keyring, keys=(*keyring.keys, used))  # Set-aside data still needs it.
         if used not in keyring.keys:
-            # These may be the wrong keys, which nobody would keep.
+            # The new keys may be a mistake. Rotating to a key that nobody keeps loses the data.
             self._report(
                 f"key {used.id} is in use, but missing from {keyring.origin}. Put it back, or the"
                 " node cannot restart"
@@ -162,7 +165,7 @@ class Encryption:
                 return
             keyring = self.keyring
             problems = list[str]()
-            clear = list[str]()
+            clear_text_paths = list[str]()
             if exposure := self._source.exposure():
                 problems.append(exposure)
                 if exposure not in self._survey.problems:
@@ -171,17 +174,17 @@ class Encryption:
                 self._data_key.save(self._path, keyring)
             except OSError as error:
                 problems.append(f"cannot write the key files in {self._path}: {error.strerror}")
-            key_ids = {one.key_id for one in wrapped_keys(self._path)}
+            key_ids = {wrapped.key_id for wrapped in wrapped_keys(self._path)}
             for other in _other_databases(self._path):
                 with contextlib.suppress(StartupError, OSError):  # Its key's id stays listed.
                     if other != self._path / SALVAGED and (key := load_key(other, keyring)):
                         key.save(other, keyring)
                 copies = wrapped_keys(other)
-                key_ids.update(one.key_id for one in copies)
-                is_unconverted = not copies or any(one.has_clear_text for one in copies)
+                key_ids.update(wrapped.key_id for wrapped in copies)
+                is_unconverted = not copies or any(wrapped.has_clear_text for wrapped in copies)
                 if is_unconverted or may_reveal_filters(other):
-                    clear.append(str(other.absolute()))
-            self._survey = _Survey(sorted(key_ids), sorted(clear), problems)
+                    clear_text_paths.append(str(other.absolute()))
+            self._survey = _Survey(sorted(key_ids), sorted(clear_text_paths), problems)
 
 
 def _other_databases(folder: Path) -> Iterator[Path]:

@@ -126,7 +126,7 @@ class RocksEngine:
         self.recovered_number = mark.number
         self._compactor = Compactor(database, path)
         self._write_behind = WriteBehind(path)
-        self._wrote_bulk = False
+        self._wrote_bulk = False  # whether the previous batch had at least _BULK_BATCH_BYTES
         sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
         self._flusher = Flusher(lambda: self._database.flush_wal(True), mark, self._attempt)
         self.flushes = self._flusher.statistics
@@ -158,7 +158,7 @@ class RocksEngine:
             missing = mark_path if path.is_dir() else path
             raise LostDurableData(f"{missing} is missing")
         settings = settings or EngineSettings()
-        kept = _preserve_wal_files(path)
+        preserved_logs = _preserve_wal_files(path)
         mark = _open_mark(mark_path)
         cache = new_block_cache(settings)
         try:
@@ -172,7 +172,7 @@ class RocksEngine:
             database.close()
             mark.close()
             raise _ends_early(path, mark.number, recovered)
-        shutil.rmtree(kept)
+        shutil.rmtree(preserved_logs)
         # RocksDB writes what it recovers to a synced table file before it opens. Everything that is
         # readable now survives a power failure, even if it was only in the page cache.
         mark.set(recovered)
@@ -254,6 +254,7 @@ class RocksEngine:
         self._wrote_bulk = is_bulk
 
     def _follow_flush(self) -> None:
+        """Starts the write-behind thread if RocksDB is flushing a memtable."""
         if not self._write_behind.is_running and self.figure("num-immutable-mem-table"):
             self._write_behind.start(self.figure("min-log-number-to-keep"))
 
@@ -368,6 +369,7 @@ class RocksEngine:
         self._mark.close()
 
     def _poisoned(self, message: str) -> StorageError:
+        """Marks the engine as failed, and returns the error to raise."""
         # A compaction that reads a corrupt file stops all writes, and would do so after a restart.
         error = (LostDurableData if "Corruption: " in message else StorageError)(message)
         if self._poison is None:
@@ -392,16 +394,16 @@ def _preserve_wal_files(path: Path) -> Path:
     Opening may permanently drop everything after a corrupt record. The links stay until the open is
     known to have lost nothing.
     """
-    kept = path.parent / "logs-before-open"
+    directory = path.parent / "logs-before-open"
     try:
-        kept.mkdir(exist_ok=True)
+        directory.mkdir(exist_ok=True)
         for log in sorted(path.glob("*.log")):
-            link = kept / log.name
+            link = directory / log.name
             if not link.exists():
                 link.hardlink_to(log)
     except OSError as error:
         raise StorageError(f"cannot prepare {path} for opening: {error}") from error
-    return kept
+    return directory
 
 
 def _open_mark(path: Path) -> DurableMark:

@@ -1,4 +1,4 @@
-"""Implements an engine that encrypts the values which it stores in another.
+"""Wraps a storage engine, and encrypts (*seals*) every value that is written to it.
 
 rocksdict offers no encrypted file system, so this happens above RocksDB. Keys stay readable.
 """
@@ -68,9 +68,10 @@ class SealedEngine(_Reader):
         super().__init__(inner, ValueCipher(key, has_clear_text=has_clear_text))
         self._inner = inner
         self._open_batch = _Batch(inner.new_batch(), self.cipher)
-        # A page tree calls this before it takes a page that format 5 has among the keys.
+        # Called before an MQTT filter first moves from a readable key into a page tree. The data
+        # folder then raises its format, because older releases would not find the filter there.
         self.before_hiding_filter: Callable[[], None] = lambda: None
-        # These involve no values.
+        # These operations involve no values, so they go straight to the inner engine.
         self.sync = inner.sync
         self.start_sync = inner.start_sync
         self.compact_range = inner.compact_range
@@ -84,24 +85,24 @@ class SealedEngine(_Reader):
     def seal_clear_values(self, begin: bytes) -> tuple[bytes | None, int]:
         """Seals a few rows from `begin` on. Returns where to continue, or None at the end, and the
         size of the rows that it has passed. Raises CorruptRow or StorageError."""
-        clear = list[Row]()
-        following = None
+        clear_rows = list[Row]()
+        next_key = None
         passed_bytes = 0
         cost_bytes = 0
         for key, stored in self._inner.scan(begin, END):
             if self.cipher.needs_sealing(key, stored):
-                clear.append((key, stored))
+                clear_rows.append((key, stored))
             passed_bytes += len(key) + len(stored)
             cost_bytes += len(stored) + _ROW_COST_BYTES
             if cost_bytes >= _STEP_BYTES:
-                following = key + b"\0"
+                next_key = key + b"\0"
                 break
-        if clear:
+        if clear_rows:
             batch = self.new_batch()
-            for key, value in clear:
+            for key, value in clear_rows:
                 batch.put(key, value)
             self.write(batch)
-        return following, passed_bytes
+        return next_key, passed_bytes
 
     def snapshot(self) -> EngineSnapshot:
         return _Snapshot(self._inner.snapshot(), self.cipher)

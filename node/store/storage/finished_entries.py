@@ -16,32 +16,37 @@ ROWS_AT_ONCE = 5_000  # per call of `find`; a log may keep 200,000, which would 
 
 
 class FinishedEntries:
-    """Holds the finished entries as ascending runs of adjacent indexes.
+    """The finished entries of one replica, as *runs* of adjacent indexes.
 
-    `unknown` is the range of entries that the log kept across a restart. `find` must classify them
-    before `take` can return them.
+    The partition store reports entries through `add` and `trimmed`, and each checkpoint calls
+    `take` for those to delete. The runs are only in memory, so the entries that the log kept across
+    a restart are `unknown` until `find` has classified them.
     """
 
     def __init__(self, unknown: range = range(0)) -> None:
         self.unknown = unknown
-        self._found: list[list[int]] = []  # [first, last, bytes], found in `unknown`
-        self._runs: list[list[int]] = []
-        self._trimmed: list[tuple[int, int, int]] = []  # (first, last, bytes), in any order
+        # A run is (first index, last index, bytes).
+        self._found: list[list[int]] = []  # from `find`, ascending
+        self._runs: list[list[int]] = []  # from `add` and `restored`, ascending
+        self._trimmed: list[tuple[int, int, int]] = []  # from `trimmed`, in any order
 
     def add(self, index: int, size: int) -> None:
+        """Records that the entry just applied holds no records."""
         size += STORED_OVERHEAD_BYTES
-        if self._runs and self._runs[-1][1] == index - 1:
-            run = self._runs[-1]
-            run[1] = index
-            run[2] += size
-        else:
-            self._runs.append([index, index, size])
+        if self._runs:
+            first, last, run_size = self._runs[-1]
+            if last == index - 1:
+                self._runs[-1] = [first, index, run_size + size]
+                return
+        self._runs.append([index, index, size])
 
     def find(self, with_records: Iterable[int]) -> None:
         """Classifies the next part of `unknown`. `with_records` yields the indexes of the entries
         that hold records, ascending from the start of `unknown`, and may continue beyond its end.
         """
-        (expected, end), self.unknown = (self.unknown.start, self.unknown.stop), range(0)
+        expected = self.unknown.start
+        end = self.unknown.stop
+        self.unknown = range(0)
         found: list[list[int]] = []
         for count, index in enumerate(with_records, 1):
             if index >= end:
@@ -64,11 +69,13 @@ class FinishedEntries:
     def restored(
         self, holes: Sequence[tuple[int, int]], stored_bytes: Callable[[int, int], int]
     ) -> None:
-        """Adds the holes of a restored checkpoint, each given by its first and last entry.
+        """Adds the holes (deleted ranges) of a restored checkpoint, each as its first and last
+        entry.
 
         Call this before `find`, while `unknown` still covers all entries that the log had itself.
-        Later entries came from a catch-up, which fetched part of a hole only if it was not one yet.
         """
+        # Later entries came from a catch-up, which skips holes. Little of them can be stored, so
+        # they get a nominal size.
         self._runs[:0] = ([first, last, 1] for first, last in holes if first >= self.unknown.stop)
         for first, last in reversed(holes):
             if first < self.unknown.stop and (size := stored_bytes(first, last)):
@@ -76,34 +83,41 @@ class FinishedEntries:
 
     def bytes_below(self, below: int) -> int:
         """Returns the size of the runs that `take` would return."""
-        found = sum(run[2] for runs in (self._found, self._runs) for run in runs if run[1] < below)
-        return found + sum(_run_bytes_below(*run, below) for run in self._trimmed if run[0] < below)
+        runs = self._found + self._runs
+        total = sum(size for _, last, size in runs if last < below)
+        for first, last, size in self._trimmed:
+            if first < below:
+                total += _run_bytes_below(first, last, size, below)
+        return total
 
     def take(self, below: int, count_max: int) -> list[tuple[int, int, int]]:
-        """Removes and returns runs below `below` as (first, last, bytes), where 0 bytes stands for
-        all that is stored. Each run is returned once, but trimmed entries may occur in two runs."""
+        """Removes and returns up to `count_max` runs below the index `below`.
+
+        A trimmed run has the size 0, which tells the log to subtract all that it has counted for
+        the range. Each run is returned once, but trimmed entries may occur in two runs.
+        """
         taken: list[tuple[int, int, int]] = []
-        kept: list[tuple[int, int, int]] = []
+        remaining: list[tuple[int, int, int]] = []
         for first, last, size in self._trimmed:
             if first >= below or len(taken) == count_max:
-                kept.append((first, last, size))
+                remaining.append((first, last, size))
                 continue
             taken.append((first, min(last, below - 1), 0))
             if last >= below:
-                kept.append((below, last, size - _run_bytes_below(first, last, size, below)))
-        self._trimmed = kept
+                remaining.append((below, last, size - _run_bytes_below(first, last, size, below)))
+        self._trimmed = remaining
         for runs in (self._found, self._runs):
             done = 0
-            while done < len(runs) and runs[done][0] < below and len(taken) < count_max:
-                first, last, size = run = runs[done]
-                if last < below:
-                    done += 1
-                    taken.append((first, last, size))
-                    continue
-                part = _run_bytes_below(first, last, size, below)
-                taken.append((first, below - 1, part))
-                run[0] = below
-                run[2] = size - part
+            for first, last, size in runs:
+                if first >= below or len(taken) >= count_max:
+                    break
+                if last >= below:  # Take only the lower part of this run.
+                    part = _run_bytes_below(first, last, size, below)
+                    taken.append((first, below - 1, part))
+                    runs[done] = [below, last, size - part]
+                    break
+                taken.append((first, last, size))
+                done += 1
             del runs[:done]
         return taken
 

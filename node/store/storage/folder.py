@@ -122,7 +122,7 @@ class FolderIdentity:
 
     @property
     def hides_filters(self) -> bool:
-        """Returns False if the files may hold MQTT filters, whatever the key files say."""
+        """Whether the format keeps MQTT topic filters out of the database's unencrypted keys."""
         return self.format_version >= FORMAT_HIDDEN_FILTERS
 
 
@@ -432,8 +432,9 @@ def lock_folder(path: Path) -> int:
 def move_aside(folder: Path, reason: str, key: DataKey | None = None) -> Path:
     """Moves a node's data into a new directory within its folder, and returns that. The identity
     moves last, so that after an interruption the rest still counts as lost. Raises OSError."""
-    numbers = (aside.name.removeprefix(SET_ASIDE) for aside in folder.glob(f"{SET_ASIDE}*"))
-    aside = folder / f"{SET_ASIDE}{max(map(int, filter(str.isdecimal, numbers)), default=0) + 1}"
+    suffixes = (aside.name.removeprefix(SET_ASIDE) for aside in folder.glob(f"{SET_ASIDE}*"))
+    last_number = max((int(suffix) for suffix in suffixes if suffix.isdecimal()), default=0)
+    aside = folder / f"{SET_ASIDE}{last_number + 1}"
     aside.mkdir()
     data_key.copy_key(folder, aside)
     (aside / REASON).write_bytes(data_key.seal_note(reason + "\n", key))

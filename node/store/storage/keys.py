@@ -44,14 +44,15 @@ RECORD = b"r"
 RECLAIMED = b"x"
 IDENTITY = b"i"
 
-# The names of pages that begin with these letters hold users' text, which no other key may.
-# Another letter needs a new format of the data folder.
+# A page is a part of a checkpoint that is read on demand. The first letter of its name is its kind.
+# The names of these kinds hold users' text, which no other key may, because keys are not encrypted.
+# Adding a letter needs a new format of the data folder.
 TEXT_PAGE_KINDS = b"cfghmqtu"
-FILTER_PAGE_KINDS = b"fg"  # Format 5 has these among the keys.
-SHARED_STATE_PAGE = b"g"  # This exact name holds no text, and is a key in every format.
+FILTER_PAGE_KINDS = b"fg"  # MQTT filters, which folder format 5 left outside the page tree
+SHARED_STATE_PAGE = b"g"  # This exact name holds no text, and is never in the page tree.
 DESCRIPTOR_PAGE = b"o"
 REFERENCE = b"k"  # among the pages of an instance, like RECORD and ENTRY
-PAGE_TREE = b"\xfe"  # It is above the name of every page.
+PAGE_TREE = b"\xfe"  # the prefix of the tree's nodes, which sorts after the name of every page
 
 COMMIT_NUMBER = b"\xff" * 8 + b"n"
 UPTIME = b"\xff" * 8 + b"t"
@@ -98,7 +99,7 @@ def is_text_page(name: bytes) -> bool:
 
 
 def has_text_pages(begin: bytes, end: bytes) -> bool:
-    """Returns whether such pages can have names with begin <= name < end."""
+    """Returns whether a page with users' text can have a name with begin <= name < end."""
     return any(begin[:1] <= bytes((kind,)) < end for kind in TEXT_PAGE_KINDS)
 
 
@@ -110,6 +111,7 @@ def is_descriptor_page(name: bytes) -> bool:
 def record_page_kind(name: bytes) -> bytes:
     """Returns RECORD, ENTRY or REFERENCE for a page of an instance's batch, and b"" for any other.
     Those are equal on all replicas, whatever their checkpoints (replica/instance.py)."""
+    # The name is "i", the topic's number u64, the kind, and the batch's base offset u64.
     kind = name[9:10]
     is_of_instance = len(name) == 18 and name[:1] == b"i"
     return kind if is_of_instance and kind in (RECORD, ENTRY, REFERENCE) else b""

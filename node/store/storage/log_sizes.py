@@ -17,10 +17,14 @@ _BLOCK_BYTES = 1 << 20
 _BLOCK_ENTRIES = 4096
 _LOW = struct.Struct("<Q")
 _BLOCK = struct.Struct("<QQ")  # last index, bytes
+# The fields of a block, which is a list because every append changes the last one.
+_LAST_INDEX = 0
+_SIZE = 1
 
 
 class LogSizes:
-    """Holds contiguous blocks from `low` on, which is the lowest index that may still be stored."""
+    """The sizes of one log, as contiguous blocks. The first begins at `low`, the lowest index that
+    may still be stored. `bytes` is their sum."""
 
     def __init__(self, low: int) -> None:
         self.low = low
@@ -32,10 +36,10 @@ class LogSizes:
         self.bytes += size
         if self._blocks:
             block = self._blocks[-1]
-            first = self._blocks[-2][0] + 1 if len(self._blocks) > 1 else self.low
-            if 0 < block[1] < _BLOCK_BYTES and last_index - first < _BLOCK_ENTRIES:
-                block[0] = last_index
-                block[1] += size
+            first = self._blocks[-2][_LAST_INDEX] + 1 if len(self._blocks) > 1 else self.low
+            if 0 < block[_SIZE] < _BLOCK_BYTES and last_index - first < _BLOCK_ENTRIES:
+                block[_LAST_INDEX] = last_index
+                block[_SIZE] += size
                 return
         self._blocks.append([last_index, size])
 
@@ -48,7 +52,9 @@ class LogSizes:
         size = 0
         for at, (last, block_size) in enumerate(self._blocks):
             if last >= index:
-                return size + (self._bytes_below(at, index) if self._first_index(at) < index else 0)
+                if self._first_index(at) < index:
+                    size += self._bytes_below(at, index)
+                return size
             size += block_size
         return size
 
@@ -58,26 +64,27 @@ class LogSizes:
         for at in range(len(self._blocks) - 1, -1, -1):
             last, size = self._blocks[at]
             if size > left_bytes:
-                return last + 1 - (last + 1 - self._first_index(at)) * left_bytes // size
+                entry_count = last + 1 - self._first_index(at)
+                return last + 1 - entry_count * left_bytes // size
             left_bytes -= size
         return self.low
 
     def truncate(self, index: int) -> None:
         """Removes the entries from `index` on."""
         while self._blocks and self._first_index(len(self._blocks) - 1) >= index:
-            self.bytes -= self._blocks.pop()[1]
-        if self._blocks and self._blocks[-1][0] >= index:
+            self.bytes -= self._blocks.pop()[_SIZE]
+        if self._blocks and self._blocks[-1][_LAST_INDEX] >= index:
             at = len(self._blocks) - 1
             kept = self._bytes_below(at, index)
-            self.bytes -= self._blocks[at][1] - kept
+            self.bytes -= self._blocks[at][_SIZE] - kept
             self._blocks[at] = [index - 1, kept]
 
     def delete_below(self, index: int) -> None:
         if index <= self.low:
             return
         self._split(index)
-        while self._blocks and self._blocks[0][0] < index:
-            self.bytes -= self._blocks.pop(0)[1]
+        while self._blocks and self._blocks[0][_LAST_INDEX] < index:
+            self.bytes -= self._blocks.pop(0)[_SIZE]
         self.low = index
 
     def delete(self, first: int, last: int, size: int) -> int:
@@ -88,13 +95,13 @@ class LogSizes:
         if end == len(self._blocks):
             return 0
         between = self._blocks[begin + 1 : end]
-        deleted = sum(held for _, held in between)
+        deleted = sum(block_size for _, block_size in between)
         for block in (self._blocks[end], self._blocks[begin]):
-            part = min(max(0, size - deleted), block[1])
-            block[1] -= part
+            part = min(max(0, size - deleted), block[_SIZE])
+            block[_SIZE] -= part
             deleted += part
         if between:
-            self._blocks[begin + 1 : end] = [[between[-1][0], 0]]
+            self._blocks[begin + 1 : end] = [[between[-1][_LAST_INDEX], 0]]
         self.bytes -= deleted
         return deleted
 
@@ -116,7 +123,7 @@ class LogSizes:
         begin = self._block_of(first)
         end = self._block_of(last + 1)
         size = sum(size for _, size in self._blocks[begin:end])
-        if begin and not self._blocks[begin - 1][1]:
+        if begin and not self._blocks[begin - 1][_SIZE]:
             begin -= 1  # Adjacent holes are merged.
         self._blocks[begin:end] = [[last, 0]]
         self.bytes -= size
@@ -128,10 +135,10 @@ class LogSizes:
         self._split(last + 1)
         begin = self._block_of(first)
         end = self._block_of(last + 1)
-        self.bytes += size - sum(held for _, held in self._blocks[begin:end])
+        self.bytes += size - sum(block_size for _, block_size in self._blocks[begin:end])
         self._blocks[begin:end] = [[last, size]]
-        # Empty blocks would pile up behind one entry that stays.
-        needed = [block for block, after in pairwise(self._blocks) if block[1] or after[1]]
+        # Merge adjacent empty blocks, which would pile up after one entry that is never deleted.
+        needed = [block for block, after in pairwise(self._blocks) if block[_SIZE] or after[_SIZE]]
         self._blocks[:-1] = needed
 
     def encode(self, below: int) -> bytes:
@@ -153,10 +160,10 @@ class LogSizes:
 
     def _block_of(self, index: int) -> int:
         """Returns the position of the block that contains the entry."""
-        return bisect_left(self._blocks, index, key=itemgetter(0))
+        return bisect_left(self._blocks, index, key=itemgetter(_LAST_INDEX))
 
     def _first_index(self, at: int) -> int:
-        return self._blocks[at - 1][0] + 1 if at else self.low
+        return self._blocks[at - 1][_LAST_INDEX] + 1 if at else self.low
 
     def _bytes_below(self, at: int, index: int) -> int:
         """Estimates the bytes of block `at` below `index`, assuming entries of equal size."""
@@ -168,5 +175,6 @@ class LogSizes:
         """Splits a block, if necessary, so that one begins at `index`."""
         at = self._block_of(index)
         if at < len(self._blocks) and self._first_index(at) < index:
-            (last, size), below = self._blocks[at], self._bytes_below(at, index)
+            last, size = self._blocks[at]
+            below = self._bytes_below(at, index)
             self._blocks[at : at + 1] = [[index - 1, below], [last, size - below]]

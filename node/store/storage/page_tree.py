@@ -1,5 +1,6 @@
 """Keeps the pages whose names hold users' text out of the keys of an encrypted engine.
 
+A *page* is a named part of a checkpoint, and its name is normally part of its key in the engine.
 The engine encrypts only values, and listings need the order of the names. These pages therefore lie
 in a B+ tree, whose nodes are rows among the group's other pages, under numbers that say nothing
 about their content. The tree is local: machines and other replicas see ordinary pages.
@@ -67,8 +68,8 @@ class _Node:
         return cls(is_leaf, items[:count], items[count:], serial)
 
     def split(self) -> list[_Node]:
-        """Returns parts of similar size. Those of an inner node have two children or more, so that
-        the tree stays shallow even with very long names."""
+        """Returns the node in parts that fit, or none if it is empty. Each part of an inner node
+        has two children or more, so that the tree stays shallow even with very long names."""
         names = self.names
         values = self.values
         least = 1 if self.is_leaf else 2
@@ -81,11 +82,11 @@ class _Node:
 
 
 class PageTree:
-    """Reads and changes the pages of one epoch, whether they belong into the tree or not.
+    """The tree of the pages under `prefix`. `get` and `scan` also read the pages outside the tree.
 
-    Reads raise CorruptRow, or ValueError if a node is missing or damaged. They ignore the changes
-    that `write` has not taken yet. Only one object may change a tree. With `is_new`, it ignores
-    what is stored, because a batch that is not written yet deletes that.
+    `put` buffers changes, which reads ignore until `write`. Only one object may change a tree. With
+    `is_new` it starts empty, for a caller whose unwritten batch deletes the stored tree. Reads
+    raise CorruptRow, or ValueError if a node is missing or damaged.
     """
 
     def __init__(self, reader: EngineReader, prefix: bytes, *, is_new: bool = False) -> None:
@@ -95,7 +96,7 @@ class PageTree:
         self._root = _Node(True, [], []) if is_new else None
         self._cached = OrderedDict[bytes, _Node]()  # These nodes are never modified.
         self._opened: dict[bytes, _Node] = {}  # copies of the paths to the changed leaves
-        self._changed: set[bytes] = set()
+        self._changed: set[bytes] = set()  # the ids of the changed leaves
         self._serial = 0
 
     def get(self, name: bytes) -> bytes | None:
@@ -120,7 +121,8 @@ class PageTree:
         """Yields only the pages in the tree, which may change between two steps."""
         following: bytes | None = begin
         while following is not None and following < end:
-            begin, (leaf, following) = following, self._leaf_of(following)
+            begin = following
+            leaf, following = self._leaf_of(begin)
             first = bisect_left(leaf.names, begin)
             last = bisect_left(leaf.names, end)
             yield from zip(leaf.names[first:last], leaf.values[first:last], strict=True)
@@ -129,14 +131,18 @@ class PageTree:
         """Replaces a page of the tree at the next `write`. None deletes it."""
         if name[0] in keys.FILTER_PAGE_KINDS and isinstance(self._reader, SealedEngine):
             self._reader.before_hiding_filter()
-        node = self._open(node_id := _ROOT)
+        node_id = _ROOT
+        node = self._open(node_id)
         while not node.is_leaf:
-            node = self._open(node_id := node.values[node.child_at(name)])
+            node_id = node.values[node.child_at(name)]
+            node = self._open(node_id)
         at = bisect_left(node.names, name)
-        place = slice(at, at + (node.names[at : at + 1] == [name]))
-        if node.values[place] != (rows := [] if row is None else [row]):
-            node.names[place] = [name] * len(rows)
-            node.values[place] = rows
+        exists = node.names[at : at + 1] == [name]
+        replaced = slice(at, at + 1 if exists else at)
+        rows = [] if row is None else [row]
+        if node.values[replaced] != rows:
+            node.names[replaced] = [name] * len(rows)
+            node.values[replaced] = rows
             self._changed.add(node_id)
 
     def write(self, batch: WriteBatch) -> None:
@@ -172,22 +178,26 @@ class PageTree:
                 engine.open_batch().delete_range(first, end)  # Single deletions would hold names.
 
     def mend(self, engine: Engine) -> bool:
-        """Builds the tree anew from its surviving leaves, unless it is whole. Returns whether it
-        was. The damaged rows must have been deleted."""
+        """Returns True if the tree is intact. Otherwise rebuilds it from its surviving leaves, and
+        returns False. The damaged rows must have been deleted."""
         begin = self._node_prefix
         end = keys.prefix_end(self._node_prefix)
         nodes = ((key, _Node.decode(row)) for key, row in engine.scan(begin, end))
-        found = sorted((node.serial, node.is_leaf, key) for key, node in nodes)
+        stored = sorted((node.serial, node.is_leaf, key) for key, node in nodes)
+        if not stored:
+            return True
+        last_serial, _, _ = stored[-1]
         try:
-            if not found or self._count(_ROOT, b"", keys.PAGE_TREE, found[-1][0]) == len(found):
+            if self._count(_ROOT, b"", keys.PAGE_TREE, last_serial) == len(stored):
                 return True
         except ValueError:
             pass
         old_root = engine.get(begin + _ROOT)
-        self._root, self._serial = _Node(True, [], []), found[-1][0]
+        self._root = _Node(True, [], [])
+        self._serial = last_serial
         self._cached.clear()
         self._store(engine.open_batch(), _ROOT, self._root)
-        for _, is_leaf, key in found:  # A page that is in two leaves is taken from the later one.
+        for _, is_leaf, key in stored:  # A page that is in two leaves is taken from the later one.
             is_root = key == begin + _ROOT
             if is_leaf:
                 leaf = _Node.decode((old_root if is_root else engine.get(key)) or b"")
@@ -217,7 +227,8 @@ class PageTree:
         following = None
         while not node.is_leaf:
             at = node.child_at(name)
-            following = node.names[at + 1] if at + 1 < len(node.names) else following
+            if at + 1 < len(node.names):
+                following = node.names[at + 1]
             node = self._node(node.values[at])
         return node, following
 
@@ -240,6 +251,7 @@ class PageTree:
         return node
 
     def _open(self, node_id: bytes) -> _Node:
+        """Returns the copy of a node that collects its changes until the next `write`."""
         if (copy := self._opened.get(node_id)) is None:
             node = self._node(node_id)
             copy = _Node(node.is_leaf, node.names.copy(), node.values.copy(), node.serial)
@@ -248,13 +260,17 @@ class PageTree:
 
     def _write_children(self, batch: WriteBatch, node: _Node) -> bool:
         """Writes the changed descendants, and returns whether that has changed the node."""
+        if node.is_leaf:
+            return False
         is_changed = False
-        for child_id in [] if node.is_leaf else [one for one in node.values if one in self._opened]:
+        opened_ids = [child_id for child_id in node.values if child_id in self._opened]
+        for child_id in opened_ids:
             child = self._opened[child_id]
             if not (self._write_children(batch, child) or child_id in self._changed):
                 continue
             self._cached.pop(child_id, None)
-            if len(parts := child.split()) == 1:
+            parts = child.split()
+            if len(parts) == 1:
                 self._store(batch, child_id, child)
                 continue
             at = node.values.index(child_id)
@@ -291,9 +307,12 @@ def hide_names(engine: Engine) -> None:
         while key := next((key for key, _ in engine.scan(begin, end)), None):
             pages = key[:8] + keys.CHECKPOINT_PAGE
             if key.startswith(pages):
-                PageTree(engine, prefix := key[:_PAGE_PREFIX_BYTES]).take_clear_pages(engine)
+                prefix = key[:_PAGE_PREFIX_BYTES]
+                PageTree(engine, prefix).take_clear_pages(engine)
                 begin = keys.prefix_end(prefix)
+            elif key < pages:
+                begin = pages
             else:
-                begin = pages if key < pages else keys.prefix_end(key[:8])
+                begin = keys.prefix_end(key[:8])  # Skip to the next group.
     except (CorruptRow, ValueError) as error:
         raise LostDurableData(f"cannot encrypt the names of pages: {error}") from None

@@ -48,7 +48,7 @@ _LOAD_ENTRY_BYTES = 4 << 10  # the fixed cost of reading an entry, expressed in 
 
 
 class RaftLog:
-    """Implements `LogStore`. It is not thread-safe.
+    """Implements `LogStore`, whose methods cluster/interfaces.py documents. It is not thread-safe.
 
     A batch passed to `append` must be written before any log that shares `budget` receives another,
     because a new batch allows the cache to evict the entries of earlier ones.
@@ -90,7 +90,7 @@ class RaftLog:
         self.configurations = [meta.base]
         self._terms = TermRuns()
         self._sizes = LogSizes(meta.first_index)
-        self._staged_from = 0
+        self._staged_from = 0  # the first and the last staged index, or 0 without a catch-up
         self.staged_index = 0
         self.staged_bytes = 0
         self._cache.restart(meta.first_index)
@@ -126,11 +126,11 @@ class RaftLog:
         if low >= cached_from:
             return self._cache.entries(low, high, bytes_max) or [self._cached(low)]
         stored_high = min(high, cached_from - 1)
-        found = self._read_tail(low, stored_high, bytes_max)
-        if high > stored_high and found[-1].index == stored_high:
-            left_bytes = bytes_max - data_bytes(found)
-            found += self._cache.entries(stored_high + 1, high, left_bytes)
-        return found
+        entries = self._read_tail(low, stored_high, bytes_max)
+        if high > stored_high and entries[-1].index == stored_high:
+            left_bytes = bytes_max - data_bytes(entries)
+            entries += self._cache.entries(stored_high + 1, high, left_bytes)
+        return entries
 
     def entry(self, index: int, snapshot: EngineSnapshot | None = None) -> Entry | None:
         if snapshot is not None:
@@ -138,10 +138,10 @@ class RaftLog:
         in_tail = self._meta.first_index <= index <= self.last_index
         if in_tail and (cached := self._cache.get(index)) is not None:
             return cached
-        found = self._read_entry(self._engine, self._meta, index)
-        if found is None and in_tail:
+        entry = self._read_entry(self._engine, self._meta, index)
+        if entry is None and in_tail:
             raise self._corrupt(index)
-        return found
+        return entry
 
     def cached(self, index: int) -> Entry | None:
         return self._cache.get(index)
@@ -203,7 +203,7 @@ class RaftLog:
         if index < meta.first_index:
             return
         base_term = self.term(index)
-        below = [found for found in self.configurations if found[0] <= index]
+        below = [(at, members) for at, members in self.configurations if at <= index]
         for folded, _ in below:
             batch.delete(keys.index_key(self._configuration_prefix, folded))
         self.configurations = [below[-1], *self.configurations[len(below) :]]
@@ -221,9 +221,9 @@ class RaftLog:
         if below <= self._sizes.low:
             return
         self._delete_entries(batch, self._sizes.low, below - 1)
-        held = self._sizes.bytes
+        bytes_before = self._sizes.bytes
         self._sizes.delete_below(below)
-        self.deleted_bytes += held - self._sizes.bytes
+        self.deleted_bytes += bytes_before - self._sizes.bytes
         self._put_sizes(batch)
         ends = [segment.first_index for segment in self._meta.segments[1:]]
         empty = sum(end <= below for end in ends)  # segments that end below it
@@ -248,8 +248,8 @@ class RaftLog:
     def delete_except(
         self, batch: WriteBatch, first: int, last: int, kept: Mapping[int, int]
     ) -> None:
-        """Deletes a part of the history, apart from the entries whose sizes `kept` has by ascending
-        index. Repeating it writes no further tombstones."""
+        """Deletes the history from `first` to `last`, except for the entries in `kept`, which maps
+        ascending indexes to sizes. Repeating it writes no further tombstones."""
         assert last < self._meta.first_index, f"{last} is in the tail of group {self.group_id}"
         for before, after in pairwise((first - 1, *kept, last + 1)):
             if before + 1 < after and self._may_have_entries(before + 1, after):
@@ -304,6 +304,8 @@ class RaftLog:
         assert applied_index <= self.last_index, f"applied {applied_index} > {self.last_index}"
         old = self._meta
         above = applied_index + 1
+        # Keep this log's entries up to the applied index, and the staged ones from there to the
+        # checkpoint.
         for segment in old.segments:
             self._delete_range(batch, segment.generation, above, None)
         staged = old.generation + 1
@@ -313,6 +315,7 @@ class RaftLog:
         batch.delete(self._key(keys.STAGED_BYTES))
         kept = tuple(segment for segment in old.segments if segment.first_index < above)
         segments = (*kept, Segment(staged, above if kept else 1))
+        # The tail starts empty. The sizes of the history and the hard state outlast `_reset`.
         sizes = self._sizes
         staged_from = self._staged_from
         staged_bytes = self.staged_bytes
@@ -417,7 +420,7 @@ class RaftLog:
 
     def _read_tail(self, low: int, high: int, bytes_max: int) -> list[Entry]:
         """Reads the prefix of [low, high] that fits in `bytes_max`, but at least one entry."""
-        found: list[Entry] = []
+        entries: list[Entry] = []
         left_bytes = bytes_max
         expected = low
         begin, end = (keys.index_key(self._tail_prefix, index) for index in (low, high + 1))
@@ -429,15 +432,15 @@ class RaftLog:
                     break
                 left_bytes -= entry.size
                 self.read_bytes += entry.size + _LOAD_ENTRY_BYTES
-                if left_bytes < 0 and found:
-                    return found
-                found.append(entry)
+                if left_bytes < 0 and entries:
+                    return entries
+                entries.append(entry)
                 expected += 1
         except CorruptRow as error:
             raise self._corrupt(expected, error) from error
         if expected <= high:
             raise self._corrupt(expected)
-        return found
+        return entries
 
     def _corrupt(self, index: int, error: CorruptRow | None = None) -> CorruptEntry:
         how = " is missing" if error is None else f": {error}"
@@ -483,7 +486,7 @@ class RaftLog:
         for index, _ in self.configurations:
             if index >= first:
                 batch.delete(keys.index_key(self._configuration_prefix, index))
-        self.configurations = [found for found in self.configurations if found[0] < first]
+        self.configurations = [(at, members) for at, members in self.configurations if at < first]
         self._terms.truncate(first)
         self._sizes.truncate(first)
 

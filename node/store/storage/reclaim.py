@@ -11,8 +11,9 @@ Rewriting needs space before it frees any, and exhausting the disk would stop th
 may therefore use only part of the free space. Files without live values go first, and their space
 lets the next compaction do more.
 
-Pages count as live data too. Every scan steps over the deleted ones until they are compacted, so a
-group that has deleted many is compacted even if that frees little.
+Pages, the on-disk state of the catalog and of shared groups, count as live data too. Every scan
+steps over deleted pages until they are compacted, so a group that has deleted many is compacted
+even if that frees little.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ _INTERVAL_S = 10.0
 _GARBAGE_BYTES_MIN = 1 << 20  # A compaction that frees less is not worth its cost.
 _RESERVED_BYTES = 8 << 20  # for writes during a compaction, whose failure would stop the node
 DELETED_GROUPS_MAX = 20_000  # remembered for compaction
-# So many deleted pages start a compaction while more follow, and so many once that has ended.
+# The deleted pages that start a compaction: MAX while deletions continue, MIN once they have ended.
 _DELETED_PAGES_MAX = 50_000
 _DELETED_PAGES_MIN = 1_000
-_REWRITTEN_BYTES_PER_PAGE = 512  # Each of them justifies rewriting this much live data.
+_REWRITTEN_BYTES_PER_PAGE = 512  # Each deleted page justifies rewriting this much live data.
 _ALL_GROUPS = 0  # stands for all groups; no group has this id
 
 
@@ -68,7 +69,7 @@ class ReclaimOptions:
 
 @dataclass(slots=True)
 class _Paged:
-    """Follows the pages of a group. The numbers are those of the last `measure`."""
+    """The page statistics of one group, as of the last `measure`."""
 
     usage: PageUsage
     live_bytes: int = 0
@@ -80,8 +81,9 @@ class _Paged:
         live_bytes = self.usage.live_bytes()
         usage.deleted_bytes += max(0, self.live_bytes - live_bytes)
         count = usage.deleted_pages
-        least = _DELETED_PAGES_MIN if count == self.deleted_pages else _DELETED_PAGES_MAX
-        self.needs_compaction = count >= max(least, live_bytes // _REWRITTEN_BYTES_PER_PAGE)
+        is_deleting = count != self.deleted_pages
+        threshold = _DELETED_PAGES_MAX if is_deleting else _DELETED_PAGES_MIN
+        self.needs_compaction = count >= max(threshold, live_bytes // _REWRITTEN_BYTES_PER_PAGE)
         self.live_bytes = live_bytes
         self.deleted_pages = count
 
@@ -139,13 +141,16 @@ class Reclaimer:
         live = {group_id: log.log_bytes + log.staged_bytes for group_id, log in logs.items()}
         for paged_id, paged in self._paged.items():
             live[paged_id] = live.get(paged_id, 0) + paged.live_bytes + paged.usage.staged_bytes
-        live[_ALL_GROUPS] = live_bytes = sum(live.values())
+        live_bytes = sum(live.values())
+        live[_ALL_GROUPS] = live_bytes
         free = self._files.disk_free_bytes()
-        short = free < 2 * self.options.disk_free_bytes_min
-        is_due = self._is_garbage_due(live_bytes, short=short)
+        is_space_low = free < 2 * self.options.disk_free_bytes_min
+        is_due = self._is_garbage_due(live_bytes, is_space_low=is_space_low)
         # Garbage collection may rewrite a quarter of all live data.
         await self._set_garbage_collection(is_due and live_bytes // 4 <= self._rewrite_budget(free))
-        deleted = self._deleted_bytes(logs.values(), live, free, short=short) if is_due else {}
+        deleted: dict[int, int] = {}
+        if is_due:
+            deleted = self._deleted_bytes(logs.values(), live, free, is_space_low=is_space_low)
         if (group_id := self._most_urgent(deleted, is_due=is_due)) is None:
             return False
         self._deleted.pop(group_id, None)
@@ -175,7 +180,12 @@ class Reclaimer:
         return _ALL_GROUPS
 
     def _deleted_bytes(
-        self, logs: Iterable[ReclaimableLog], live: Mapping[int, int], free: int, *, short: bool
+        self,
+        logs: Iterable[ReclaimableLog],
+        live: Mapping[int, int],
+        free: int,
+        *,
+        is_space_low: bool,
     ) -> dict[int, int]:
         """Returns the deleted bytes of each group that qualifies for a compaction."""
         deleted = dict(self._deleted)
@@ -183,21 +193,21 @@ class Reclaimer:
         for group_id, paged in self._paged.items():
             counted[group_id] = counted.get(group_id, 0) + paged.usage.deleted_bytes
         for group_id, size in counted.items():
-            if size * (4 if short else 1) >= live.get(group_id, 0):
+            if size * (4 if is_space_low else 1) >= live.get(group_id, 0):
                 deleted[group_id] = deleted.get(group_id, 0) + size
         for group_id, (size, free_before) in self._unfinished.items():
             if free >= free_before + _GARBAGE_BYTES_MIN:  # A retry needs more space.
                 deleted[group_id] = deleted.get(group_id, 0) + size
         return deleted
 
-    def _is_garbage_due(self, live_bytes: int, *, short: bool) -> bool:
+    def _is_garbage_due(self, live_bytes: int, *, is_space_low: bool) -> bool:
         """Estimates garbage from the log sizes, or from RocksDB's count if data compresses well."""
         stored = self._files.stored_bytes()
-        known = self._files.garbage_bytes()
-        garbage = max(stored - live_bytes, known)
-        if short:
+        known_garbage = self._files.garbage_bytes()
+        garbage = max(stored - live_bytes, known_garbage)
+        if is_space_low:
             return garbage > _GARBAGE_BYTES_MIN
-        live_bytes = min(live_bytes, stored - known)
+        live_bytes = min(live_bytes, stored - known_garbage)
         return garbage > live_bytes // 4 + self.options.garbage_bytes_max
 
     async def _set_garbage_collection(self, is_due: bool) -> None:

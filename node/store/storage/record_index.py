@@ -89,12 +89,13 @@ class RecordIndex:
         self._last_read = None
 
     def put(self, batch: WriteBatch, row: RecordRow) -> None:
-        if row[0] < self._floor:
-            self._floor = row[0]
-        self._last_put = row if len(row.columns) <= _CACHED_BYTES_MAX else None
+        base_offset, index, count, appended_ms, created_min_ms, created_max_ms, columns = row
+        if base_offset < self._floor:
+            self._floor = base_offset
+        self._last_put = row if len(columns) <= _CACHED_BYTES_MAX else None
         batch.put(
-            self._prefix + row[0].to_bytes(8, "big"),
-            _pack(_VERSION, row[1], row[2], row[3], row[4], row[5]) + row[6],
+            self._prefix + base_offset.to_bytes(8, "big"),
+            _pack(_VERSION, index, count, appended_ms, created_min_ms, created_max_ms) + columns,
         )
 
     def find(self, offset: int, reader: EngineReader | None = None) -> RecordRow | None:
@@ -115,13 +116,14 @@ class RecordIndex:
 
     def local_rows(self, offset: int, reader: EngineReader | None = None) -> Iterator[RecordRow]:
         """Yields only the rows in the engine, as they are when iteration starts."""
-        for cached in (self._last_put, self._last_read) if reader is None else ():
+        cached_rows = (self._last_put, self._last_read) if reader is None else ()
+        for cached in cached_rows:
             if cached is not None and cached.base_offset <= offset < cached.next_offset:
                 yield cached
                 offset = cached.next_offset
         scanned = self._reader if reader is None else reader
-        for found in scanned.scan(self._start_key(scanned, offset), self._end):
-            row = self._row(found)
+        for stored in scanned.scan(self._start_key(scanned, offset), self._end):
+            row = self._row(stored)
             if reader is None and len(row.columns) <= _CACHED_BYTES_MAX:
                 self._last_read = row
             yield row
@@ -131,8 +133,9 @@ class RecordIndex:
         key = self._key(offset)
         if offset == self._floor and reader.get(key) is not None:
             return key  # a reverse seek would step over every trimmed row in the memtable
-        for found in reader.scan(self._prefix, self._key(offset + 1), reverse=True):
-            return found[0] if self._row(found).next_offset > offset else key
+        for stored in reader.scan(self._prefix, self._key(offset + 1), reverse=True):
+            row_key, _ = stored
+            return row_key if self._row(stored).next_offset > offset else key
         return key
 
     def last(self) -> RecordRow | None:
@@ -193,7 +196,8 @@ class RecordIndex:
         return self._key(row.base_offset), _pack(_VERSION, *row[1:6]) + row.columns
 
     def stored(self, row: RecordRow, reader: EngineReader | None = None) -> tuple[bytes, bytes]:
-        """Like `encode`, for a row that `reader` has returned and that may have been corrected."""
+        """Returns the key and the value of a row as `reader` stores it, without time
+        corrections."""
         key, value = self.encode(row)
         if self._corrected_ms is None:
             return key, value
@@ -227,17 +231,18 @@ class RecordIndex:
 
     def _first_of(self, begin: bytes, *, reverse: bool = False) -> RecordRow | None:
         """Returns the first row of a scan between `begin` and the end of the index."""
-        for found in self._reader.scan(begin, self._end, reverse=reverse):
-            return self._row(found)
+        for stored in self._reader.scan(begin, self._end, reverse=reverse):
+            return self._row(stored)
         return None
 
-    def _row(self, found: tuple[bytes, bytes]) -> RecordRow:
-        row = decode_row(*found)
+    def _row(self, stored: tuple[bytes, bytes]) -> RecordRow:
+        row = decode_row(*stored)
         return row if self._corrected_ms is None else corrected_row(row, self._corrected_ms)
 
 
 def corrected_row(row: RecordRow, corrected_ms: Callable[[int, int], int]) -> RecordRow:
-    """Records without a creation time of their own move with the append time."""
+    """Corrects a row's append time after a clock jump. A creation time that equals the append time
+    is corrected too, because it is the default for records without their own."""
     stored_ms = row.append_time_ms
     bounds = (row.created_min_ms, row.created_max_ms)
     if (time_ms := corrected_ms(row.base_offset, stored_ms)) == stored_ms:

@@ -29,16 +29,18 @@ class SetAside:
 
 
 class SetAsideData:
-    """Lists the directories that exist when a node starts. It creates none while it runs."""
+    """The set-aside directories that existed when the node started. None appears while it runs."""
 
     def __init__(self, folder: Path | None, keyring: Keyring | None = None) -> None:
-        self._found = [_describe(one, keyring) for one in _directories(folder)] if folder else []
+        self._found = (
+            [_describe(aside, keyring) for aside in _directories(folder)] if folder else []
+        )
 
     def __iter__(self) -> Iterator[SetAside]:
-        return (one for one in self._found if one.path.exists())
+        return (aside for aside in self._found if aside.path.exists())
 
     async def delete(self, aside: Path) -> None:
-        """Raises OSError. After an interruption, the rest of the directory is still listed."""
+        """Deletes a directory, which stays listed if that is interrupted. Raises OSError."""
         await asyncio.to_thread(shutil.rmtree, aside)
 
 
@@ -65,7 +67,7 @@ def unreplaced(folder: Path) -> Path | None:
 
 
 def may_reveal_filters(aside: Path) -> bool:
-    """Returns whether the directory's format is unknown, or has MQTT filters in its keys."""
+    """Returns whether the directory may hold MQTT topic filters in its unencrypted keys."""
     identity = _identity(aside)
     return identity is None or not identity.hides_filters
 
@@ -95,7 +97,7 @@ def _identity(folder: Path) -> FolderIdentity | None:
 
 
 def _describe(aside: Path, keyring: Keyring | None) -> SetAside:
-    sizes = dict[int, int]()
+    sizes = dict[int, int]()  # by inode
     findings = None
     with contextlib.suppress(OSError):
         for file in aside.rglob("*"):

@@ -1,4 +1,4 @@
-"""Stores the pages that exclusive queues spill, one file each, in the data folder."""
+"""Stores the messages that exclusive queues move out of memory, as one file per *page* of them."""
 
 from __future__ import annotations
 
@@ -95,8 +95,10 @@ class SpillFolder:
         if self._sealer:
             with suppress(BrokenSeal):
                 return self._sealer.open(content, _context(file))
-        elif (data := content[:-_CHECKSUM_BYTES]) and content.endswith(_checksum(data)):
-            return data
+        else:
+            data = content[:-_CHECKSUM_BYTES]
+            if data and content.endswith(_checksum(data)):
+                return data
         raise OSError(errno.EIO, "the checksum does not match", str(file))
 
     def _delete(self, numbers: Sequence[int]) -> None:

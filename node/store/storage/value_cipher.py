@@ -1,4 +1,5 @@
-"""Seals the values of an encrypted database, each bound to its key."""
+"""Encrypts (*seals*) the values of a database. A value is authenticated together with its row's
+key, so it cannot be moved to another row."""
 
 from __future__ import annotations
 
@@ -11,20 +12,21 @@ from node.store.storage.keys import COMMIT_NUMBER
 
 DATA_KEY_ID = b"\xff" * 8 + b"k"  # This row names the key that seals the others.
 
-# RocksDB compresses the values below 4 KiB, which it cannot do once they are sealed. Alone, a
-# smaller value gains too little.
+# RocksDB cannot compress sealed values, so those in this range are compressed first. A smaller
+# value gains too little, and a larger one goes to a blob file, which is never compressed.
 _COMPRESSED_BYTES_MIN = 256
 _COMPRESSED_BYTES_END = 4 << 10
 _NEVER_SEALED = (COMMIT_NUMBER, DATA_KEY_ID)
 
 
 class ValueCipher:
-    """While `has_clear_text` is set, it accepts the values from before the key existed."""
+    """Seals and opens values. While `has_clear_text` is set, `open` also accepts the unencrypted
+    values from before encryption was turned on."""
 
     def __init__(self, key: Key, *, has_clear_text: bool = False) -> None:
         self.has_clear_text = has_clear_text
-        # The marker of its sealer shows whether a value is compressed. A flag inside the value
-        # would cost a copy of it.
+        # A sealed value begins with its sealer's marker, so two sealers tell compressed values from
+        # plain ones. Adding a flag to the value would cost a copy of it.
         self._plain = Sealer(key.derive("values"))
         self._compressed = Sealer(key.derive("compressed values"))
         self._markers = self._plain.marker, self._compressed.marker
@@ -37,7 +39,7 @@ class ValueCipher:
         return self._plain.seal(value, key)
 
     def open(self, key: bytes, stored: bytes) -> bytes:
-        """Raises CorruptRow."""
+        """Returns the clear value. Raises CorruptRow if it fails authentication."""
         try:
             if stored.startswith(self._plain.marker):
                 return self._plain.open(stored, key)

@@ -70,11 +70,13 @@ def _fragments(
         at = 0
         while len(block) - at >= HEAD.size + TAG_BYTES:
             if (fragment := intact_fragment(block, at, log_number)) is None:
-                found = recover(block, at, log_number) if recover else None
-                if found is None or found[0] != at:
+                recovered = recover(block, at, log_number) if recover else None
+                if recovered is None:
                     yield block_offset + at, b""
-                if found is None:
                     break
-                at, fragment = found
+                resume_at, fragment = recovered
+                if resume_at != at:  # The damaged fragment was skipped, not corrected.
+                    yield block_offset + at, b""
+                at = resume_at
             yield block_offset + at, fragment
             at += HEAD.size + len(fragment)

@@ -1,8 +1,11 @@
-"""Hands a blob file to the disk while RocksDB is still writing it, and prepares its log for reuse.
+"""Starts the kernel's writeback of a blob file while RocksDB is still writing it.
 
 rocksdict is built without `sync_file_range`, so RocksDB ignores `bytes_per_sync`. A whole memtable
 would then reach the disk at once, when its file is synced, and every flush of the write-ahead log
-would wait behind it. Nothing here affects durability.
+would wait behind it.
+
+The same thread then prepares the memtable's write-ahead log for reuse (`_split_folios`). Nothing
+here affects durability.
 """
 
 from __future__ import annotations
@@ -16,11 +19,12 @@ from pathlib import Path
 
 from node.base.system_calls import reload_as_small_pages, start_writeback, thread_written_bytes
 
-_STEP_S = 0.003  # RocksDB writes about 1 MiB in this time.
-_IDLE_STEPS_MAX = 20
+_POLL_INTERVAL_S = 0.003  # RocksDB writes about 1 MiB in this time.
+_IDLE_POLLS_MAX = 20
 _SEARCHES_MAX = 3
 _NUMBERS_AHEAD = 16  # Tables and logs take their numbers from the same counter.
-_AMPLIFICATION_MAX = 1.2  # of the bytes that Linux counts for filling a log
+# A log's folios are split if Linux counted more than this multiple of its size as written.
+_AMPLIFICATION_MAX = 1.2
 
 
 class WriteBehind:
@@ -40,9 +44,11 @@ class WriteBehind:
         return self._thread is not None and self._thread.is_alive()
 
     def start(self, log_number: int) -> None:
-        """Takes the number of the write-ahead log whose memtable is being flushed."""
+        """Starts the thread. `log_number` names the write-ahead log whose memtable is being
+        flushed."""
         self._number = max(self._number, log_number)
-        before, self._written_bytes = self._written_bytes, thread_written_bytes()
+        before = self._written_bytes
+        self._written_bytes = thread_written_bytes()
         self._thread = threading.Thread(
             target=self._run,
             args=(log_number, self._written_bytes - before),
@@ -54,7 +60,7 @@ class WriteBehind:
 
     def _run(self, log_number: int, written_bytes: int) -> None:
         for _ in range(_SEARCHES_MAX):  # The flush may not have created its file yet.
-            time.sleep(_STEP_S)
+            time.sleep(_POLL_INTERVAL_S)
             with suppress(OSError):
                 while (file := self._open_next()) is not None:
                     try:
@@ -68,11 +74,13 @@ class WriteBehind:
                 return
 
     def _split_folios(self, log: Path, written_bytes: int) -> None:
-        """Large appends leave folios of up to 2 MiB in the page cache. In a recycled log, each
-        small write would dirty a whole folio, which Linux counts as written by the process.
-        Evicted pages return as large folios, so that count decides when to split them.
+        """Reloads a log into the page cache as single pages, if its writes were amplified.
 
-        The log is read again, or else the event loop would wait for each partly overwritten page.
+        Large appends leave *folios*, cache units of up to 2 MiB. In a recycled log, each small
+        write would dirty a whole folio, which Linux counts as written by the process. Evicted pages
+        also return as large folios, so that count decides when to split them.
+
+        Merely evicting the log would make the event loop wait for each partly overwritten page.
         """
         with log.open("rb", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size
@@ -80,7 +88,8 @@ class WriteBehind:
                 reload_as_small_pages(file.fileno(), size)
 
     def _open_next(self) -> int | None:
-        """Tries the next numbers, because the directory may be too large to list for each flush."""
+        """Opens the next blob file, if any. It tries the next file numbers, because the directory
+        may be too large to list for each flush."""
         for number in range(self._number + 1, self._number + 1 + _NUMBERS_AHEAD):
             with suppress(FileNotFoundError):
                 file = os.open(f"{self._path}/{number:06}.blob", os.O_RDONLY)
@@ -89,12 +98,13 @@ class WriteBehind:
         return None
 
     def _follow(self, file: int) -> None:
-        done = 0
-        idle_steps = 0
-        while idle_steps < _IDLE_STEPS_MAX:
-            if (size := os.fstat(file).st_size) > done:
-                self._write_back(file, done, size - done)
-                done = size
-                idle_steps = 0
-            idle_steps += 1
-            time.sleep(_STEP_S)
+        """Starts the writeback of each new part of a file, until the file stops growing."""
+        submitted_bytes = 0
+        idle_polls = 0
+        while idle_polls < _IDLE_POLLS_MAX:
+            if (size := os.fstat(file).st_size) > submitted_bytes:
+                self._write_back(file, submitted_bytes, size - submitted_bytes)
+                submitted_bytes = size
+                idle_polls = 0
+            idle_polls += 1
+            time.sleep(_POLL_INTERVAL_S)

@@ -18,7 +18,7 @@ def wait_until(condition):
 
 
 def test_each_new_part_of_the_flushed_file_is_written_back_once(tmp_path, monkeypatch):
-    monkeypatch.setattr(write_behind, "_IDLE_STEPS_MAX", 2)
+    monkeypatch.setattr(write_behind, "_IDLE_POLLS_MAX", 2)
     (tmp_path / "000006.blob").write_bytes(b"of an earlier flush")
     (growing := tmp_path / "000012.blob").write_bytes(bytes(100))
     parts = []
