@@ -1,6 +1,8 @@
 """Applies the commands on mirrors, and keeps other commands from changing read-only topics.
 
-The terms are defined in model.py, and the pages of a mirror in tables.py.
+A mirror's *copies* are the read-only topics that it fills, and its *definitions* are the copied
+rows that belong to no topic, such as users. It keeps its records about them in *pages*, which
+tables.py lists. model.py defines the other terms.
 """
 
 from __future__ import annotations
@@ -46,7 +48,9 @@ from node.store.metadata.sweeps.tables import wake_all
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.model import Topic, namespace_of
 
-_TIDIED_TOPICS, _TIDIED_PAGES = 32, 1_000  # by one command
+# One TidyMirror command removes at most this much.
+_TIDIED_TOPICS = 32
+_TIDIED_PAGES = 1_000
 _TIDIED_DEFINITIONS = 100
 _KEYS_OF_TOPICS = b'["topic",', b'["subscription",', b'["object","queue",'  # see keys.py
 # PutMirror replaces these fields. The others record the progress of the copying.
@@ -77,7 +81,8 @@ def put_mirror(tables: MirrorTables, command: m.PutMirror) -> CatalogReply:
         return Done()
     if new.phase in OUTGOING_PHASES and not tables.is_mirrored:
         tables.forget_changes()
-    if tables.counters.next_operation == 1:  # A promoted partition remembers a redrive as 1.
+    # A promoted partition remembers its last redrive as operation 1, so no new one may get that id.
+    if tables.counters.next_operation == 1:
         tables.take_number("next_operation")
     number = tables.take_number("next_mirror", of=MirrorCounters)
     tables.put(replace(new, number=number, revision=1, created_at_ms=tables.counters.wall_ms))
@@ -94,8 +99,10 @@ def set_topics_aside(tables: MirrorTables, command: m.SetAside) -> CatalogReply:
 
 
 def note_leftovers(tables: MirrorTables, command: m.NoteLeftovers) -> CatalogReply:
-    """Reports the local rows that a source which has taken over from this cluster lacks."""
-    for key in command.keys if command.mirror in tables.mirrors else ():
+    """Records a problem for each local row that the source lacks after taking over from here."""
+    if command.mirror not in tables.mirrors:
+        return Done()
+    for key in command.keys:
         if (row := keys.find(tables, keys.parts_of(key))) is not None:
             topic_id = row.topic_id if isinstance(row, Topic) else ""
             problem = RowProblem(" ".join(keys.label_of(key, row)), LEFTOVER, topic_id)
@@ -105,7 +112,8 @@ def note_leftovers(tables: MirrorTables, command: m.NoteLeftovers) -> CatalogRep
 
 def settle_conflicts(tables: MirrorTables, command: m.SettleConflicts) -> CatalogReply:
     """Gives up the local rows and topics that an operator has chosen to replace."""
-    if (mirror := command.mirror) not in tables.mirrors:
+    mirror = command.mirror
+    if mirror not in tables.mirrors:
         return Done()
     for key in command.dropped_keys:
         name = key.encode()
@@ -143,14 +151,16 @@ def tidy_mirror(tables: MirrorTables, command: m.TidyMirror) -> CatalogReply:
     for topic in map(tables.topic, _unwanted_topics(tables, row, tables.counters.wall_ms)):
         if topic is not None:
             delete_copy(tables, topic, "its mirror no longer kept it")
-    if confines_copies(tables) and row.phase in _ENDED_PHASES:
+    if row.phase not in _ENDED_PHASES:
+        return Done()
+    if confines_copies(tables):
         # The deny entries must outlast the copies that they protect.
         if not tables.changed:
             _conclude_rows(tables, row)
         if tables.changed:
             return Done()
     notes = (NOTE,) if row.phase is MirrorPhase.DELETING else ()
-    for kind in (*_ENDED_PAGES, *notes) if row.phase in _ENDED_PHASES else ():
+    for kind in (*_ENDED_PAGES, *notes):
         for name, _ in tables.mirror_pages(row.number, kind, _TIDIED_PAGES):
             tables.put_mirror_page(row.number, kind, name, None)
     if row.phase is MirrorPhase.DELETING and not tables.changed:
@@ -181,11 +191,15 @@ def needs_tidying(tables: MirrorTables, row: StoredMirror, now_ms: int) -> bool:
 def _unwanted_topics(tables: MirrorTables, row: StoredMirror, now_ms: int) -> list[int]:
     """Returns some topics to delete: the set-aside ones that have expired or are too many, and all
     copies of a deleted mirror."""
-    kept = tables.set_aside_until(row.number, _TIDIED_TOPICS) if row.set_aside_topics else []
+    expiries = tables.set_aside_until(row.number, _TIDIED_TOPICS) if row.set_aside_topics else []
     if row.phase is not MirrorPhase.DELETING:
         excess = row.set_aside_topics - SET_ASIDE_TOPICS_MAX
-        return [number for at, (ms, number) in enumerate(kept) if ms <= now_ms or at < excess]
-    numbers = [number for _, number in kept]
+        return [
+            number
+            for position, (until_ms, number) in enumerate(expiries)
+            if until_ms <= now_ms or position < excess
+        ]
+    numbers = [number for _, number in expiries]
     numbers += [topic.number for topic in tables.dedicated_copies(row.number)]
     for slot in range(SHARED_GROUPS):
         numbers += tables.shared_copies(row.number, slot, _TIDIED_TOPICS)
@@ -210,13 +224,16 @@ def refuse_read_only(tables: MirrorTables, command: CatalogCommand) -> CatalogRe
 def _is_lost(tables: MirrorTables, topic: Topic) -> bool:
     """Returns whether all replicas of a partition were on nodes that have been removed."""
     for group in filter(None, map(tables.host_group, topic.group_ids)):
-        members = (one for one in group.replicas if one.replica_id in group.observed.members())
-        if not any(tables.is_current(one.node_id, one.incarnation) for one in members):
+        members = (
+            replica for replica in group.replicas if replica.replica_id in group.observed.members()
+        )
+        if not any(tables.is_current(replica.node_id, replica.incarnation) for replica in members):
             return True
     return False
 
 
 def _changed_topic(tables: MirrorTables, command: CatalogCommand) -> Topic | None:
+    """Returns the topic that the command would change, if any."""
     match command:
         case t.CreateSubscription():
             topic = tables.topic_by_id(command.topic_id)

@@ -1,4 +1,7 @@
-"""Defines the catalog commands of mirrors. Each of them may be repeated."""
+"""Defines the catalog commands of mirrors, each of which is safe to retry.
+
+model.py defines the terms. A `mirror` field of type int is the mirror's number.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,8 @@ from node.store.metadata.mirrors.model import StoredMirror
 
 
 class PutMirror(CatalogCommand):
-    """Creates a mirror whose number is 0, or changes the one that is still at this revision."""
+    """Creates a mirror if its number is 0. Otherwise updates it, provided that its revision is
+    current."""
 
     mirror: StoredMirror
 
@@ -27,10 +31,11 @@ class MirroredRow:
 
 
 class CopyRows(CatalogCommand):
-    """Applies rows of the source, and stores the mirror's `position`, if it is at this `step`.
+    """Applies rows of the source, and stores the mirror's new `position`. It is refused unless
+    `step` is the mirror's current one.
 
-    A row that cannot be applied leaves a problem. New partitions take their nodes from
-    `assignment`, and new shared groups from `shared_assignment`.
+    A row that cannot be applied is reported as a problem in the mirror's status. New partitions
+    take their nodes from `assignment`, and new shared groups from `shared_assignment`.
     """
 
     mirror: int
@@ -47,8 +52,8 @@ class CopyRows(CatalogCommand):
 
 
 class SetAside(CatalogCommand):
-    """Frees the names of topics. Those of the mirror stay read-only, and are deleted after
-    `keep_ms`. Others stay as they are until an operator deletes them."""
+    """Renames topics to free their names. The mirror's own copies stay read-only, and are deleted
+    after `keep_ms`. Local topics are kept until an operator deletes them."""
 
     mirror: int
     topic_ids: tuple[str, ...]
@@ -56,15 +61,19 @@ class SetAside(CatalogCommand):
 
 
 class NoteLeftovers(CatalogCommand):
-    """Leaves a problem for each of these local rows, which the source does not have."""
+    """Reports a problem for each of these local rows, which the source does not have."""
 
     mirror: int
     keys: tuple[str, ...]
 
 
 class SettleConflicts(CatalogCommand):
-    """Deletes the local rows of some problems. Of the local topics that were set aside, each keeps
-    its note, or becomes read-only and is deleted after `keep_ms` if that is empty."""
+    """Resolves conflicts in favour of the source, by deleting the local rows with `dropped_keys`.
+
+    `topic_ids` are local topics that were set aside. Each has an entry in `notes`, which describes
+    the data that only this topic holds. With an empty note, it becomes read-only and is deleted
+    after `keep_ms`.
+    """
 
     mirror: int
     dropped_keys: tuple[str, ...]
@@ -81,6 +90,6 @@ class ReleaseTopics(CatalogCommand):
 
 
 class TidyMirror(CatalogCommand):
-    """Deletes some of what a mirror no longer needs. A deleted mirror goes with the last of it."""
+    """Does one bounded step of a mirror's cleanup. The last step removes a deleted mirror's row."""
 
     mirror: int

@@ -1,7 +1,13 @@
-"""Decides what a mirror may do to *definitions*, the rows that belong to no topic.
+"""Decides what a mirror may do to *definitions*: rows without a topic, such as users and policies.
 
-Each has an `Origin` for every mirror whose source has it. A mirror changes and removes only what it
-has brought, or what has returned after a failover and affects nothing else here.
+This cluster may have a definition of its own under the same name as the source. Each mirror
+therefore records an `Origin` for every definition that its source has:
+
+    MIRRORED  only mirrors have brought it here
+    RETURNED  the two clusters have had it in common since a failover
+    LOCAL     this cluster has defined it too
+
+A mirror never overwrites or removes a LOCAL definition, and the others only if `may_change` allows.
 """
 
 from __future__ import annotations
@@ -48,7 +54,7 @@ def origin_of(tables: MirrorTables, mirror: StoredMirror, row: object) -> Origin
         return recorded
     if tables.mirrors_of(row):
         return Origin.MIRRORED
-    # A user is followed only if it is the source's own, and then its credentials are too.
+    # A user is updated only if it came from the source, so its tokens and rights did too.
     user = tables.users.get(kinds.principal_of(row))
     is_of_source = isinstance(row, StoredUser) or (user and tables.is_copied(mirror.number, user))
     if is_of_source or tables.is_source_of(mirror) or was_promoted_from(tables, mirror, row):
@@ -66,7 +72,7 @@ def may_change(tables: MirrorTables, mirror: StoredMirror, row: object) -> bool:
     """Returns whether replacing or deleting a local definition would affect only copies."""
     origin = origin_of(tables, mirror, row)
     has_other_source = any(
-        one.peer_cluster_id != mirror.peer_cluster_id for one in tables.mirrors_of(row)
+        other.peer_cluster_id != mirror.peer_cluster_id for other in tables.mirrors_of(row)
     )
     if origin is Origin.LOCAL or has_other_source:
         return False
@@ -74,7 +80,9 @@ def may_change(tables: MirrorTables, mirror: StoredMirror, row: object) -> bool:
         case StoredExchange(namespace=namespace, name=name):
             outward = tables.bindings_from(namespace, name).values()
             inward = tables.bindings_to_exchange(namespace, name).values()
-            return not any(_is_own_binding(tables, mirror, one) for one in (*outward, *inward))
+            return not any(
+                _is_own_binding(tables, mirror, binding) for binding in (*outward, *inward)
+            )
         case StoredObject() if row.kind in POLICY_KINDS and not tables.mirrors_of(row):
             return not has_own_topics(tables, mirror, namespace_of(row.name))
         case StoredObject() if row.kind == GROUP_KIND and origin is Origin.MIRRORED:
@@ -113,7 +121,7 @@ def has_own_topics(tables: MirrorTables, mirror: StoredMirror, namespace: str) -
 
 
 def conflicts(local: Any, source: object) -> bool:
-    """Returns whether the copies cannot do with the local definition in place of the source's."""
+    """Returns whether the local definition differs too much to stand in for the source's."""
     match source:
         case StoredExchange():
             return bool(source.difference(local))
@@ -125,6 +133,7 @@ def conflicts(local: Any, source: object) -> bool:
 
 
 def _content(row: StoredObject) -> object:
+    """Returns an object's value for comparison, without a policy's cluster-specific fields."""
     if row.kind not in POLICY_KINDS:
         return row.value
     try:
@@ -136,8 +145,8 @@ def _content(row: StoredObject) -> object:
 
 
 def record_older_origins(tables: MirrorTables) -> None:
-    """Stores the origin that is inferred for what earlier releases have copied. It must precede
-    every change of a mirror, which could alter the inference."""
+    """Stores the inferred origin of the definitions that older releases copied without recording
+    one. Call it before every change of a mirror, which could alter the inference."""
     for number, mirror in sorted(tables.mirrors.items()):
         if mirror.phase not in OUTGOING_PHASES:
             origin = tables.unrecorded_origin(mirror)
@@ -145,20 +154,21 @@ def record_older_origins(tables: MirrorTables) -> None:
 
 
 def promote_policies(tables: MirrorTables, mirror: StoredMirror) -> None:
-    """Keeps the mirror's policies from this cluster's own topics; see policies/scope.py."""
+    """Stamps the mirror's policies with the time of its promotion, so that they do not start to
+    apply to this cluster's own topics; see policies/scope.py."""
     now_ms = tables.counters.wall_ms
     added_field = Policy(promotions_ms=[now_ms]).SerializeToString()
-    is_mixed = cache(partial(has_own_topics, tables, mirror))
+    has_local_topics = cache(partial(has_own_topics, tables, mirror))
     rows = (row for kind in POLICY_KINDS for row in tables.objects_of(kind))
     for row in sorted(rows, key=lambda row: row.number):
         mirrors = tables.mirrors_of(row)
-        is_copied = any(one.number == mirror.number for one in mirrors)
-        if not is_copied or not is_mixed(namespace_of(row.name)):
+        is_copied = any(other.number == mirror.number for other in mirrors)
+        if not is_copied or not has_local_topics(namespace_of(row.name)):
             continue
         tables.put(replace(row, value=row.value + added_field))
-        for one in mirrors:
-            if now_ms not in one.promotions_ms:
-                tables.update_mirror(one.number, promotions_ms=(*one.promotions_ms, now_ms))
+        for other in mirrors:
+            if now_ms not in other.promotions_ms:
+                tables.update_mirror(other.number, promotions_ms=(*other.promotions_ms, now_ms))
 
 
 def exported_scope(tables: MirrorTables, row: StoredObject) -> bytes:
@@ -167,12 +177,18 @@ def exported_scope(tables: MirrorTables, row: StoredObject) -> bytes:
     mirrors = tables.mirrors_of(row) if is_policy else []
     if not mirrors or not has_own_topics(tables, mirrors[0], namespace_of(row.name)):
         return b""
-    numbers = [str(one.number) for one in mirrors]  # A backup's topics know no names of mirrors.
+    numbers = [
+        str(mirror.number) for mirror in mirrors
+    ]  # A backup's topics know no names of mirrors.
     return Policy(mirrors=numbers, promotions_ms=[tables.counters.wall_ms]).SerializeToString()
 
 
 def conclude(tables: MirrorTables, mirror: StoredMirror, key: str) -> None:
-    """Removes a definition with its unpromoted mirror, or notes the source of a promoted one."""
+    """Detaches one definition from a mirror that has ended.
+
+    After a promotion, the definition stays and its source is noted. If the mirror was deleted
+    unpromoted, a definition that only it has brought is removed.
+    """
     row = keys.find(tables, keys.parts_of(key))
     if not kinds.is_definition(row) or keys.key_of(row) != key:
         return
@@ -199,7 +215,8 @@ def _make_own(tables: MirrorTables, row: object, origin: Origin) -> None:
 
 
 def defining(handler: _Handler) -> _Handler:
-    """Extends a command of clients, so that a mirrored definition which it sets becomes local."""
+    """Wraps the handler of a client's command, so that a mirrored definition which it sets becomes
+    LOCAL."""
 
     def apply(tables: MirrorTables, command: CatalogCommand) -> CatalogReply:
         reply = handler(tables, command)
@@ -213,7 +230,7 @@ def defining(handler: _Handler) -> _Handler:
 
 def _defined_by(tables: MirrorTables, command: CatalogCommand) -> Iterator[object]:
     match command:
-        case PutObject() if command.kind != GROUP_KIND:  # A coordinator writes that by itself.
+        case PutObject() if command.kind != GROUP_KIND:  # Coordinators write groups, not clients.
             yield tables.objects.get((command.kind, command.name))
         case AddAcls():
             yield from map(tables.acls.get, command.rules)

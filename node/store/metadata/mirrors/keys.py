@@ -25,13 +25,14 @@ def key(*parts: str | int) -> str:
 
 def parts_of(row_key: str) -> list[Any]:
     """Decodes a key. Raises ValueError."""
-    if not isinstance(parts := json.loads(row_key), list) or len(parts) < 2:
+    parts = json.loads(row_key)
+    if not isinstance(parts, list) or len(parts) < 2:
         raise ValueError(f"not the key of a row: {row_key[:100]!r}")
     return parts
 
 
 def key_of(row: object) -> str | None:
-    """Returns None for a kind of row that is never copied."""
+    """Returns a row's key, or None for a kind of row that is never copied."""
     if type(row) not in kinds.BY_TYPE:
         return None
     kind = kinds.kind_of(row)
@@ -55,9 +56,12 @@ def label_of(row_key: str, row: object) -> tuple[str, str]:
     """Returns the kind and the name by which operators know a row."""
     kind, *rest = parts_of(row_key)
     if isinstance(row, StoredAcl):
-        rest[1] = row.rule.action.name.lower()
-    if isinstance(row, Topic | Subscription | StoredObject):
-        return row.kind if isinstance(row, StoredObject) else kind, row.name
+        rest[1] = row.rule.action.name.lower()  # The key has the action as a number.
+    if isinstance(row, StoredObject):
+        return row.kind, row.name
+    if isinstance(row, Topic | Subscription):
+        return kind, row.name
+    # Only a binding has more than four fields, and the first four name its two ends.
     return kind, " ".join(filter(None, map(str, rest[:4])))
 
 

@@ -1,6 +1,7 @@
-"""Applies the rows of a source to this catalog, deterministically.
+"""Applies the CopyRows command, which copies catalog rows from a mirror's source cluster.
 
-A local topic, queue or user is never taken over, and definitions.py decides on the other rows.
+It never overwrites a local topic, queue or user. For the other rows without a topic, such as
+policies and exchanges, definitions.py decides whether the source's version wins.
 
 A row arrives with the ids of the source. It is stored under local ids, mostly through the command
 that a client would use, and a COPIED page maps its key to the copy. A row that cannot be stored
@@ -51,7 +52,7 @@ from node.store.metadata.topics.model import (
 
 
 class _NoParent(Exception):
-    """The row belongs to one that is not copied, which has a problem of its own."""
+    """The row is skipped silently, because the row that it belongs to was not copied."""
 
 
 def copy_rows(tables: MirrorTables, command: CopyRows) -> CatalogReply:
@@ -62,8 +63,8 @@ def copy_rows(tables: MirrorTables, command: CopyRows) -> CatalogReply:
     if command.next_producer_id > mirror.end_producer_id:
         _reserve_producer_ids(tables, mirror, command.next_producer_id)
     copier = _RowCopier(tables, command)
-    for one in command.rows:
-        copier.apply(one)
+    for incoming in command.rows:
+        copier.apply(incoming)
     return Done()
 
 
@@ -81,47 +82,50 @@ def _reserve_producer_ids(tables: MirrorTables, mirror: StoredMirror, source_nex
 
 
 class _RowCopier:
+    """Applies the rows of one command. A `source` argument is a row as the source has it."""
+
     def __init__(self, tables: MirrorTables, command: CopyRows) -> None:
         self._tables = tables
         self._mirror = command.mirror
         self._keep_ms = command.keep_deleted_ms
         self._topics = TopicCopier(tables, command)
 
-    def apply(self, one: MirroredRow) -> None:
+    def apply(self, incoming: MirroredRow) -> None:
         """Stores or removes the copy of one row, and records or clears its problem."""
         tables = self._tables
-        name = one.key.encode()
+        name = incoming.key.encode()
         row = None
         try:
-            row = tables.decode_page(one.row) if one.row else None
+            row = tables.decode_page(incoming.row) if incoming.row else None
             if kinds.is_definition(row) and confines_copies(tables):
-                self._put_definition(row, one)
-            elif one.row:
-                number = self._put(row, one)
+                self._put_definition(row, incoming)
+            elif incoming.row:
+                number = self._put(row, incoming)
                 tables.put_mirror_page(self._mirror, COPIED, name, number.to_bytes(8))
             elif tables.mirror_page(self._mirror, COPIED, name) is not None:
-                self._drop(keys.parts_of(one.key))
+                self._drop(keys.parts_of(incoming.key))
                 tables.put_mirror_page(self._mirror, COPIED, name, None)
         except _NoParent:
             pass
         except NotCopied as error:
-            subject = f"{keys.parts_of(one.key)[0]} {getattr(row, 'name', '')}".strip()
+            tag, *_ = keys.parts_of(incoming.key)
+            subject = f"{tag} {getattr(row, 'name', '')}".strip()
             if str(error) == DIFFERS and not isinstance(row, StoredExchange):
-                subject = " ".join(keys.label_of(one.key, row))
+                subject = " ".join(keys.label_of(incoming.key, row))
             problem = RowProblem(subject, str(error), error.topic_id)
-            tables.put_problem(self._mirror, one.key, problem)
+            tables.put_problem(self._mirror, incoming.key, problem)
             return
         tables.put_mirror_page(self._mirror, PROBLEM, name, None)
 
-    def _put_definition(self, source: object, one: MirroredRow) -> None:
+    def _put_definition(self, source: object, incoming: MirroredRow) -> None:
         tables = self._tables
         mirror = tables.mirrors[self._mirror]
-        local = keys.find(tables, keys.parts_of(one.key))
+        local = keys.find(tables, keys.parts_of(incoming.key))
         origin = definitions.origin_of(tables, mirror, local)
         if self._configures_own_group(source):
             raise _NoParent
         if local is None or self._is_followed(local, source):
-            self._put(source, one)
+            self._put(source, incoming)
         elif definitions.conflicts(local, source):
             raise NotCopied(DIFFERS)
         elif isinstance(source, NamedProducer):  # The promotion needs its id and its epoch.
@@ -135,7 +139,7 @@ class _RowCopier:
         if isinstance(local, StoredUser) or not mirror.peer_cluster_id:
             return True
         if isinstance(local, StoredExchange) and not definitions.conflicts(local, source):
-            # It comes again with each of its bindings, which are too many to visit every time.
+            # The exchange is resent with each binding, and `may_change` would visit all of them.
             return definitions.origin_of(self._tables, mirror, local) is not Origin.LOCAL
         return definitions.may_change(self._tables, mirror, local)
 
@@ -147,13 +151,13 @@ class _RowCopier:
         group = self._tables.objects.get((GROUP_KIND, source.name))
         return group is not None and not self._is_followed(group, source)
 
-    def _put(self, row: object, one: MirroredRow) -> int:
+    def _put(self, row: object, incoming: MirroredRow) -> int:
         """Returns the local number by which the row is found later, or 0 if its key suffices."""
         match row:
             case Topic():
                 return self._topics.put(row)
             case Subscription():
-                return self._put_subscription(row, self._topic(one.topic_id))
+                return self._put_subscription(row, self._topic(incoming.topic_id))
             case StoredObject():
                 self._put_object(row)
             case StoredExchange():
@@ -163,7 +167,7 @@ class _RowCopier:
             case NamedProducer():
                 self._put_producer(row)
             case StoredUser() | StoredToken() | StoredAcl() | StoredQuota():
-                self._put_security(row, keys.find(self._tables, keys.parts_of(one.key)))
+                self._put_security(row, keys.find(self._tables, keys.parts_of(incoming.key)))
             case _:
                 raise NotCopied("this release does not know that kind of row")
         return 0
@@ -202,7 +206,7 @@ class _RowCopier:
         copy = replace(
             row,
             settings=source.settings,
-            settings_version=row.settings_version + (row.settings != source.settings),
+            settings_version=row.settings_version + (0 if row.settings == source.settings else 1),
             created_at_ms=source.created_at_ms,
             source_id=source.subscription_id,
         )
@@ -213,18 +217,20 @@ class _RowCopier:
     def _put_object(self, source: StoredObject) -> None:
         tables = self._tables
         topic_id = self._topic(source.topic_id).topic_id if source.topic_id else ""
-        owner = topic_id, self._subscription_id(source.subscription_id)
+        subscription_id = self._subscription_id(source.subscription_id)
         if (old := tables.objects.get((source.kind, source.name))) is not None:
             if self._is_foreign(old):
                 raise NotCopied(f"this cluster has another {old.kind} of that name", old.topic_id)
-            if (old.topic_id, old.subscription_id) != owner:
+            if (old.topic_id, old.subscription_id) != (topic_id, subscription_id):
                 tables.drop(old)
                 old = None
             elif old.value == source.value:
                 return
         request_id = old.request_id + 1 if old else 1
         put = PutObject.over(old, source.kind, source.name, source.value, request_id)
-        require(put_object(tables, replace(put, topic_id=topic_id, subscription_id=owner[1])))
+        require(
+            put_object(tables, replace(put, topic_id=topic_id, subscription_id=subscription_id))
+        )
 
     def _is_foreign(self, row: StoredObject) -> bool:
         """Returns whether the object belongs to a topic or a queue that is no copy of this
@@ -259,7 +265,8 @@ class _RowCopier:
         require(import_topology(tables, ImportTopology(exchanges=(), bindings=(row,))))
 
     def _put_producer(self, source: NamedProducer) -> None:
-        """The copy keeps its id if it can. Otherwise a page has the id for the promotion."""
+        """Copies a named producer, with the same id if that is free here. A page maps the source's
+        id to the local one, for the promotion."""
         tables = self._tables
         mirror = self._tables.mirrors[self._mirror]
         if (row := tables.producer(source.name)) is None:
@@ -303,11 +310,12 @@ class _RowCopier:
         """Removes the copy of a row that the source has deleted. A topic is only set aside."""
         tables = self._tables
         mirror = self._mirror
-        if parts[0] == keys.TOPIC:
-            set_aside(tables, self._topic(parts[1]), self._keep_ms)
-        elif parts[0] == keys.SUBSCRIPTION:
-            if (one := tables.copied_subscription(mirror, parts[1])) is not None:
-                kinds.SUBSCRIPTION.remove(tables, one)
+        tag, source_id = parts[:2]
+        if tag == keys.TOPIC:
+            set_aside(tables, self._topic(source_id), self._keep_ms)
+        elif tag == keys.SUBSCRIPTION:
+            if (subscription := tables.copied_subscription(mirror, source_id)) is not None:
+                kinds.SUBSCRIPTION.remove(tables, subscription)
         elif (row := keys.find(tables, parts)) is not None and self._is_same(row, parts):
             is_checked = kinds.is_definition(row) and confines_copies(tables)
             if is_checked and not definitions.may_change(tables, tables.mirrors[mirror], row):
@@ -324,5 +332,6 @@ class _RowCopier:
 
 
 def _lacks_subscriptions(tables: MirrorTables, topic: Topic, source: Subscription) -> bool:
+    """Returns whether the cluster-wide limit leaves no room for this subscription."""
     _, (_, limit, count) = subscription_limits(tables, topic.number, source.kind)
     return count >= limit

@@ -17,14 +17,15 @@ from quorumq.v1.mirrors_pb2 import MirrorConfig
 class Selection:
     """Holds the part of a mirror's configuration that its source evaluates."""
 
-    namespaces: frozenset[str]
+    namespaces: frozenset[str]  # An empty set selects all.
     pattern: NamePattern | None
     pattern_text: str
     includes_security: bool
 
     def covers(self, other: Selection) -> bool:
-        """Returns whether this is sure to have every topic of the other one."""
-        has_namespaces = not self.namespaces or frozenset() < other.namespaces <= self.namespaces
+        """Returns whether this selection is sure to include every topic that `other` selects."""
+        is_subset = bool(other.namespaces) and other.namespaces <= self.namespaces
+        has_namespaces = not self.namespaces or is_subset
         return has_namespaces and self.pattern_text in ("", other.pattern_text)
 
     def has_namespace(self, namespace: str) -> bool:
@@ -32,22 +33,25 @@ class Selection:
         return is_listed and namespace != SET_ASIDE_NAMESPACE
 
     def has_name(self, name: str) -> bool:
-        """Takes a name as the clients of the source know it."""
+        """Returns whether the pattern matches an unescaped name, as clients know it."""
         return self.pattern is None or self.pattern.occurs_in(name)
 
     def has_topic(self, topic: Topic) -> bool:
-        """A topic's delayed messages go with it. The copies of other mirrors are not passed on."""
+        """Returns whether the mirror copies the topic. It never passes on another mirror's copy."""
         namespace, _, name = topic.name.partition("/")
         is_ordinary = not (topic.is_internal or topic.is_hidden or topic.mirror)
         if not (is_ordinary and self.has_namespace(namespace)):
             return False
+        # The queue that holds a topic's delayed messages is selected together with the topic.
         names = name, name.removesuffix(HOLDING_SUFFIX)
-        return self.pattern is None or any(self.has_name(unescape(one) or one) for one in names)
+        return self.pattern is None or any(
+            self.has_name(unescape(stored) or stored) for stored in names
+        )
 
 
 @lru_cache(maxsize=256)
 def selection_of(config: bytes) -> Selection:
-    """Takes a serialized MirrorConfig. Raises ValueError if its pattern is invalid."""
+    """Parses a serialized MirrorConfig. Raises ValueError if its pattern is invalid."""
     parsed = MirrorConfig.FromString(config)
     pattern = compile_pattern(parsed.pattern) if parsed.pattern else None
     return Selection(frozenset(parsed.namespaces), pattern, parsed.pattern, parsed.include_security)

@@ -1,16 +1,19 @@
-"""Holds the catalog's mirrors, what they have copied, and the recent changes that they ask for.
+"""Holds the catalog's state for mirrors, on both sides: the source and the standby that copies it.
 
-The pages of a mirror begin with `m` and its number as a u64, followed by one of these:
+A source remembers which rows have changed recently, so that its standbys can poll for them. A
+standby records what each mirror has copied in *pages*, the catalog's on-disk values. Their names
+begin with `m` and the mirror's number as a u64, followed by one of these:
 
-    i  id of a source's producer u64     the local id of that named producer
-    k  key of a source's row             the local number of a topic or subscription, or an Origin
-    n  topic number u64                  what only a local topic that it has set aside holds
-    p  key of a source's row             why it is not copied: a JSON list, as in RowProblem
-    s  slot u8, topic number u64         a shared topic that it fills
-    u                                    the Origin of the definitions whose pages hold none
-    z  wall time u64, topic number u64   a topic that it has set aside until then
+    PRODUCER    source's producer id u64   the local id of that named producer
+    COPIED      key of a source's row      the local topic or subscription number, or an Origin
+    NOTE        topic number u64           describes the data that only a set-aside local topic has
+    PROBLEM     key of a source's row      why it is not copied: a JSON list, as in RowProblem
+    SLOT        slot u8, topic number u64  a shared topic that the mirror fills
+    UNRECORDED                             the Origin of the definitions whose pages hold none
+    SET_ASIDE   wall time u64, topic u64   a topic that the mirror has set aside until then
 
-The pages `k` of the number 0 name the source clusters of definitions that were promoted.
+Under the number FORMER_MIRRORS, COPIED pages name the source clusters of promoted definitions.
+model.py and definitions.py define the terms.
 """
 
 from __future__ import annotations
@@ -52,13 +55,13 @@ SET_ASIDE = b"z"
 UNRECORDED = b"u"
 FORMER_MIRRORS = 0
 REMEMBERED_CHANGES_MAX = 50_000
-_SKIPPED_CHANGES = 1 << 32
+_SKIPPED_CHANGES = 1 << 32  # far more than are remembered
 _PROBLEMS_PER_PAGE = 64
-_selected_by = attrgetter("name", "is_hidden", "mirror")
+_selected_by = attrgetter("name", "is_hidden", "mirror")  # decide whether a mirror copies a topic
 
 
 class RowProblem(NamedTuple):
-    """`topic_id` is that of a local topic which is in the way, if any."""
+    """Why a row was not copied. `topic_id` names a local topic that is in the way, if any."""
 
     subject: str
     message: str
@@ -67,8 +70,11 @@ class RowProblem(NamedTuple):
 
 
 class MirrorTables(SweepTables, EventTables):
-    """Counts the changes of rows while other clusters copy them, and remembers the latest keys.
-    All nodes have the same count, but one that has restarted remembers fewer."""
+    """Adds mirrors to the catalog's tables.
+
+    While a standby copies this cluster, every change of a row is counted. The count is replicated,
+    but the changed keys are only in memory, so a node that has restarted remembers fewer.
+    """
 
     def _clear(self) -> None:
         super()._clear()
@@ -92,11 +98,13 @@ class MirrorTables(SweepTables, EventTables):
         return self._mirror_counters.rows.get(0) or MirrorCounters()
 
     def changed_keys(self, after: int, count_max: int) -> list[str] | None:
-        """Returns the keys of the changes after so many, or None if they are not known."""
+        """Returns the keys that changed after change number `after`, or None if they are
+        forgotten."""
         behind = self.mirror_counters.changes - after
         if not 0 <= behind <= len(self._changed_keys):
             return None
-        return list(islice(reversed(self._changed_keys), behind))[::-1][:count_max]
+        newest_first = list(islice(reversed(self._changed_keys), behind))
+        return newest_first[::-1][:count_max]
 
     def forget_changes(self, count: int = _SKIPPED_CHANGES) -> None:
         """Makes every standby list all rows again."""
@@ -147,14 +155,16 @@ class MirrorTables(SweepTables, EventTables):
         return topic is not None and (topic.is_hidden or topic.mirror > 0)
 
     def is_passive(self, number: int) -> bool:
-        """Returns whether the topic's leaders must not act by themselves."""
+        """Returns whether the topic is being restored or is read-only, so that its leaders must not
+        act by themselves."""
         topic = self.topic(number)
         if topic is None or topic.is_hidden:
             return topic is not None
         return bool(self.mirrors and self.why_read_only(topic))
 
     def is_filling(self, topic: Topic, is_from_source: bool) -> bool:
-        """Returns whether the topic's mirror may propose a command of the source, or its own."""
+        """Returns whether the topic's mirror may write to it. During a promotion, it may write only
+        its own commands, and no longer those from the source."""
         if not topic.mirror or topic.kept_until_ms:
             return False
         phase = self.mirrors[topic.mirror].phase
@@ -168,21 +178,21 @@ class MirrorTables(SweepTables, EventTables):
 
         Only the source knows when an auto-delete exchange has lost its last binding.
         """
-        found = super()._dependents(row)
+        dependents = super()._dependents(row)
         if not isinstance(row, StoredBinding):
-            return found
-        return [exchange for exchange in found if not self._is_followed(exchange)]
+            return dependents
+        return [exchange for exchange in dependents if not self._is_followed(exchange)]
 
     def _is_followed(self, row: object) -> bool:
-        mirrors = (one for one in self.mirrors.values() if one.phase in FOLLOWING_PHASES)
-        return any(self.is_copied(one.number, row) for one in mirrors)
+        mirrors = (mirror for mirror in self.mirrors.values() if mirror.phase in FOLLOWING_PHASES)
+        return any(self.is_copied(mirror.number, row) for mirror in mirrors)
 
     def is_copied(self, mirror: int, row: object) -> bool:
         """Returns whether the mirror has copied a row. Its key must contain no id."""
         return self.mirror_page(mirror, COPIED, keys.page_name(row)) is not None
 
     def origin(self, mirror: StoredMirror, row: object) -> Origin | None:
-        """Returns None unless the mirror's source has this definition."""
+        """Returns why this cluster has a definition, or None if the mirror's source lacks it."""
         page = self.mirror_page(mirror.number, COPIED, keys.page_name(row))
         if page is None:
             return None
@@ -195,8 +205,9 @@ class MirrorTables(SweepTables, EventTables):
     def unrecorded_origin(self, mirror: StoredMirror) -> Origin:
         """Returns the origin of the definitions whose pages have none.
 
-        Earlier releases recorded no origins. What they copied may be this cluster's own if the
-        source has copied it from here, of which a replacement can be the only trace.
+        Earlier releases recorded no origins. A definition may be this cluster's own if the source
+        once copied this cluster. A rescan that replaced conflicting rows can be the only trace of
+        that.
         """
         if page := self.mirror_page(mirror.number, UNRECORDED, b""):
             return Origin(page[0])
@@ -204,8 +215,8 @@ class MirrorTables(SweepTables, EventTables):
 
     def is_source_of(self, mirror: StoredMirror) -> bool:
         """Returns whether the mirror's source copies this cluster, or has taken over from it."""
-        outgoing = (one for one in self.mirrors.values() if one.phase in OUTGOING_PHASES)
-        return any(one.peer_cluster_id == mirror.peer_cluster_id for one in outgoing)
+        outgoing = (other for other in self.mirrors.values() if other.phase in OUTGOING_PHASES)
+        return any(other.peer_cluster_id == mirror.peer_cluster_id for other in outgoing)
 
     def set_origin(self, mirror: int, row: object, origin: Origin | None) -> None:
         name = keys.page_name(row)
@@ -223,13 +234,13 @@ class MirrorTables(SweepTables, EventTables):
             return [self.mirrors[row.mirror]] if row.mirror else []
         if not self.mirrors or not kinds.is_definition(row):
             return []
-        mirrors = (one for _, one in sorted(self.mirrors.items()))
-        found = [one for one in mirrors if self.origin(one, row) is Origin.MIRRORED]
-        return found if all(one.is_unpromoted for one in found) else []
+        mirrors = (mirror for _, mirror in sorted(self.mirrors.items()))
+        importers = [mirror for mirror in mirrors if self.origin(mirror, row) is Origin.MIRRORED]
+        return importers if all(mirror.is_unpromoted for mirror in importers) else []
 
     @property
     def is_standby(self) -> bool:
-        return any(one.is_unpromoted for one in self.mirrors.values())
+        return any(mirror.is_unpromoted for mirror in self.mirrors.values())
 
     def put(self, row: object) -> None:
         super().put(row)
@@ -237,14 +248,15 @@ class MirrorTables(SweepTables, EventTables):
             self._forget_policies()
 
     def drop(self, row: object) -> None:
-        """A later definition of the same name must not inherit the origin of this one."""
+        """Also forgets a definition's origin, which a later one of its name must not inherit."""
         super().drop(row)
         if kinds.is_definition(row) and self.counters.machine_version >= features.CONFINED_COPIES:
             for mirror in FORMER_MIRRORS, *sorted(self.mirrors):
                 self.put_mirror_page(mirror, COPIED, keys.page_name(row), None)
 
     def update_mirror(self, number: int, **values: Any) -> None:
-        """Does not count among the `edits`, each of which makes services review their caches."""
+        """Updates a mirror's row without raising `edits`, which would invalidate services'
+        caches."""
         self._mirrors.put(replace(self.mirrors[number], **values))
         self.changed = True
 
@@ -260,7 +272,8 @@ class MirrorTables(SweepTables, EventTables):
     def mirror_pages(
         self, mirror: int, kind: bytes, count_max: int, after: bytes = b""
     ) -> list[tuple[bytes, bytes]]:
-        """Returns the next pages of a kind, with the rest of their names."""
+        """Returns the (name, value) of the next pages of a kind. Names omit the mirror and the
+        kind."""
         first = _prefix(mirror) + kind
         pages = self.pages.scan(first + after + b"\0", first + b"\xff" * 9)
         return [(name[len(first) :], value) for name, value in islice(pages, count_max)]
@@ -272,13 +285,14 @@ class MirrorTables(SweepTables, EventTables):
         return self.topic(self.copied_number(mirror, keys.key(keys.TOPIC, source_id)))
 
     def copied_subscription(self, mirror: int, source_id: str) -> Subscription | None:
-        """Ignores those of a topic that is set aside, whose pages go with the source's rows."""
+        """Returns the local copy of a source's subscription, unless its topic has been set
+        aside."""
         row = self.subscription(self.copied_number(mirror, keys.key(keys.SUBSCRIPTION, source_id)))
         topic = None if row is None else self.topic(row.topic)
         return None if topic is None or topic.kept_until_ms else row
 
     def copied_producer_id(self, mirror: int, source_id: int) -> int:
-        """Returns 0 unless the source's producer has a name."""
+        """Returns the local id of a source's producer, or 0 if it is not a named producer."""
         return int.from_bytes(self.mirror_page(mirror, PRODUCER, source_id.to_bytes(8)) or b"")
 
     def dedicated_copies(self, mirror: int) -> list[Topic]:
@@ -291,7 +305,8 @@ class MirrorTables(SweepTables, EventTables):
         return [int.from_bytes(name) for name, _ in pages]
 
     def put_problem(self, mirror: int, key: str, problem: RowProblem) -> None:
-        self.put_mirror_page(mirror, PROBLEM, key.encode(), json.dumps(problem[:3]).encode())
+        value = json.dumps((problem.subject, problem.message, problem.topic_id))
+        self.put_mirror_page(mirror, PROBLEM, key.encode(), value.encode())
 
     def row_problems(self, mirror: int, count_max: int) -> list[RowProblem]:
         pages = self.mirror_pages(mirror, PROBLEM, count_max)

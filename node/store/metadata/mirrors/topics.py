@@ -36,7 +36,7 @@ from node.store.metadata.topics.model import (
     namespace_of,
 )
 
-_KEPT_CHARACTERS = 180
+_KEPT_CHARACTERS = 180  # of a topic's name, within its set-aside name
 
 
 class NotCopied(Exception):
@@ -60,11 +60,11 @@ class TopicCopier:
     def __init__(self, tables: MirrorTables, command: CopyRows) -> None:
         self._tables = tables
         self._command = command
-        self._nodes = command.assignment
-        self._expendable: list[Topic] = []  # the oldest last
+        self._nodes = command.assignment  # the part that is still unused
+        self._expendable: list[Topic] = []  # the copies that `make_room` may delete, oldest last
 
     def put(self, source: Topic) -> int:
-        """Returns the number of the copy. Raises NotCopied."""
+        """Creates or updates the copy of a topic, and returns its number. Raises NotCopied."""
         tables = self._tables
         command = self._command
         _check(source)
@@ -75,13 +75,14 @@ class TopicCopier:
         self._free_name(source.name, topic)
         topic = self._create(source) if topic is None else self._follow_move(topic, source)
         group_ids = topic.group_ids + self._grow(topic, source.partitions - topic.partitions)
+        is_altered = topic.settings != source.settings
         copy = replace(
             topic,
             name=source.name,
             partitions=len(group_ids),
             group_ids=group_ids,
             settings=source.settings,
-            settings_version=topic.settings_version + (topic.settings != source.settings),
+            settings_version=topic.settings_version + (1 if is_altered else 0),
             partition_epoch=source.partition_epoch,
             slot_map=source.slot_map,
             growths=source.growths,
@@ -90,11 +91,12 @@ class TopicCopier:
         copy = with_sources(copy, topic.denied_sources)  # This cluster has deny entries too.
         if copy != topic:
             tables.put(copy)
-            tables.edits += copy.name != topic.name  # See renaming.py.
+            if copy.name != topic.name:
+                tables.edits += 1  # Caches must notice that the old name is gone.
         return topic.number
 
     def make_room(self, is_full: Callable[[], object]) -> None:
-        """Deletes the oldest dedicated copies that are set aside, until a limit is not reached."""
+        """Deletes the oldest dedicated copies that are set aside, for as long as `is_full()`."""
         while is_full():
             if not self._expendable:
                 topics = self._tables.topics_in(SET_ASIDE_NAMESPACE)
@@ -141,12 +143,10 @@ class TopicCopier:
             is_shared=is_shared,
             group_settings=command.group_settings,
         )
-        # One leader then follows each shared group of a quorumq source.
+        # Using the source's slot keeps the topics of each of its shared groups under one leader.
         slot = slot_of_instance(source.group_ids[0]) if is_shared and source.group_ids else None
-        while slot is not None and (count := self._shared_group_count()) <= slot:
-            require(choose_slot(tables, creation, adds_group=True))
-            if self._shared_group_count() == count:
-                raise NotCopied("a shared group cannot be created; resume the mirror to try again")
+        if slot is not None:
+            self._add_shared_groups(creation, slot)
         require(create_topic(tables, creation, slot))
         topic = tables.topic_by_name(source.name)
         assert topic is not None, f"{source.name} was not created"
@@ -158,12 +158,21 @@ class TopicCopier:
         )
         tables.put(topic)
         _list(tables, topic, is_listed=True)
-        number = topic.number.to_bytes(8)  # A later step may fail.
+        # Record the copy at once, because a later step of `put` may fail.
+        number = topic.number.to_bytes(8)
         tables.put_mirror_page(topic.mirror, COPIED, _page_name(topic), number)
         return topic
 
+    def _add_shared_groups(self, creation: CreateTopic, slot: int) -> None:
+        """Creates shared groups until there is one at position `slot`."""
+        while (count := self._shared_group_count()) <= slot:
+            require(choose_slot(self._tables, creation, adds_group=True))
+            if self._shared_group_count() == count:
+                raise NotCopied("a shared group cannot be created; resume the mirror to try again")
+
     def _shared_group_count(self) -> int:
-        return 0 if (pool := self._tables.shared_groups()) is None else pool.partitions
+        pool = self._tables.shared_groups()
+        return 0 if pool is None else pool.partitions
 
     def _follow_move(self, topic: Topic, source: Topic) -> Topic:
         """Moves a shared copy to a Raft group of its own, if the source has moved its topic."""
@@ -175,6 +184,7 @@ class TopicCopier:
         return self._tables.topic(topic.number) or topic
 
     def _grow(self, topic: Topic, count: int) -> tuple[int, ...]:
+        """Creates the Raft groups of `count` more partitions, and returns their ids."""
         if count <= 0:
             return ()
         factor = self._command.replication_factor
@@ -193,6 +203,7 @@ class TopicCopier:
         )
 
     def _take(self, partitions: int) -> tuple[int, ...]:
+        """Removes and returns the nodes for this many partitions from the assignment."""
         count = partitions * self._command.replication_factor
         taken = self._nodes[:count]
         self._nodes = self._nodes[count:]
@@ -206,8 +217,9 @@ def _check(source: Topic) -> None:
     """
     if not is_topic_name(source.name) or namespace_of(source.name) == SET_ASIDE_NAMESPACE:
         raise NotCopied(f"not a topic name: {source.name[:401]!r}")
-    if not 1 <= source.partitions <= (most := 1 if source.is_shared else PARTITIONS_PER_TOPIC_MAX):
-        raise NotCopied(f"partitions is not within 1 to {most}")
+    partitions_max = 1 if source.is_shared else PARTITIONS_PER_TOPIC_MAX
+    if not 1 <= source.partitions <= partitions_max:
+        raise NotCopied(f"partitions is not within 1 to {partitions_max}")
     if len(source.settings) > SETTINGS_BYTES_MAX:
         raise NotCopied(f"the settings have more than {SETTINGS_BYTES_MAX} bytes")
     slots, rest = divmod(len(source.slot_map), 2)
@@ -282,6 +294,7 @@ def unlist_deleted(tables: MirrorTables, topic: Topic) -> None:
 
 
 def _rename(tables: MirrorTables, topic: Topic) -> None:
+    """Moves a topic into the set-aside namespace, under a name that is free."""
     name = topic.name
     if not name.startswith(f"{SET_ASIDE_NAMESPACE}/"):
         if confines_copies(tables):
@@ -297,7 +310,8 @@ def _rename(tables: MirrorTables, topic: Topic) -> None:
 def _list(tables: MirrorTables, topic: Topic, *, is_listed: bool) -> None:
     """Adds a topic to its mirror's counts and pages, or removes it."""
     row = tables.mirrors[topic.mirror]
-    step, value = (1, b"") if is_listed else (-1, None)
+    step = 1 if is_listed else -1
+    value = b"" if is_listed else None
     if topic.kept_until_ms:
         name = topic.kept_until_ms.to_bytes(8) + topic.number.to_bytes(8)
         tables.put_mirror_page(row.number, SET_ASIDE, name, value)
