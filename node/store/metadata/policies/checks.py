@@ -49,8 +49,8 @@ def check_policy(policy: pb.Policy) -> None:
     retention = TopicConfig(**values_of(settings, TOPIC_LIMITS))
     for field, text in violations(retention, feature_level_max=1):
         raise bad_config(field.replace("config", "policy.settings", 1), text)
-    for name in _NOT_FOR_OPERATORS if policy.is_operator else ():
-        if values_of(settings, (name,)):
+    for name in _NOT_FOR_OPERATORS:
+        if policy.is_operator and values_of(settings, (name,)):
             raise bad_config(f"policy.settings.{name}", "cannot be set by an operator policy")
 
 

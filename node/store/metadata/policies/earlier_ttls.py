@@ -1,8 +1,9 @@
-"""Keeps the TTL of a RabbitMQ policy from the messages that a queue stored before it applied there.
+"""Prevents a new or lowered policy TTL from expiring the messages that a queue already holds.
 
-RabbitMQ fixes a message's expiry when it arrives. Here a leader may compute it much later, so such
-a policy records the earlier versions of itself, and of the policies whose queues it has inherited.
-Undoing these changes yields the TTL of any append time.
+RabbitMQ fixes a message's expiry when it arrives, but here a leader may compute it much later. A
+policy with RabbitMQ's semantics therefore stores `earlier_ttls`: the earlier versions of itself,
+and of the policies whose queues it has taken over. Undoing these changes, newest first, yields the
+TTL that applied at any append time. Within this module, `inf` stands for no TTL.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ def keeps_history(policy: pb.Policy) -> bool:
 
 
 def changes_reach(former: pb.Policy, policy: pb.Policy | None) -> bool:
-    """Returns whether a replacement, or a deletion, can give queues another policy."""
+    """Returns whether replacing `former` by `policy`, or by None, can give queues another
+    policy."""
     if policy is None or matched_kinds(policy) != matched_kinds(former):
         return True
     return policy.pattern != former.pattern or policy.priority != former.priority
@@ -37,7 +39,7 @@ def record_earlier_ttls(policy: pb.Policy, former: pb.Policy | None, now_ms: int
     if not keeps_history(policy):
         return
     if former is None:
-        policy.earlier_ttls.add(until_ms=now_ms, name=policy.name)
+        policy.earlier_ttls.add(until_ms=now_ms, name=policy.name)  # It matched nothing until now.
     elif changes_reach(former, policy) or _ttl_ms(policy.settings) < _ttl_ms(former.settings):
         inherit(policy, former, now_ms)
     else:
@@ -45,7 +47,7 @@ def record_earlier_ttls(policy: pb.Policy, former: pb.Policy | None, now_ms: int
 
 
 def inherit(policy: pb.Policy, former: pb.Policy, now_ms: int) -> None:
-    """Adds a policy that ends now, with its own history, to the history of another."""
+    """Adds `former`, which ends now, and its earlier versions to the history of `policy`."""
     ended = pb.EarlierTtl(
         until_ms=now_ms,
         name=former.name,
@@ -56,6 +58,7 @@ def inherit(policy: pb.Policy, former: pb.Policy, now_ms: int) -> None:
     )
     versions = _oldest_first([*policy.earlier_ttls, *former.earlier_ttls, ended])
     if forgotten := versions[:-_VERSIONS_MAX]:
+        # A version without a name stands for all forgotten ones, and gives their messages no TTL.
         versions = [pb.EarlierTtl(until_ms=forgotten[-1].until_ms), *versions[-_VERSIONS_MAX:]]
     policy.ClearField("earlier_ttls")
     policy.earlier_ttls.extend(versions)
@@ -64,8 +67,11 @@ def inherit(policy: pb.Policy, former: pb.Policy, now_ms: int) -> None:
 def ttl_periods(
     policies: PolicySet, subject: Subject, *, own_ms: int | None, present_ms: int
 ) -> tuple[TtlPeriod, ...]:
-    """Returns the TTLs of a queue's older messages, oldest first. None is below the present one."""
-    if not any(one.earlier_ttls for one in policies.matching(subject) if one):
+    """Returns the TTLs of a queue's older messages, oldest first.
+
+    Each is limited by the queue's own TTL `own_ms`, and is at least its current TTL `present_ms`.
+    """
+    if not any(policy.earlier_ttls for policy in policies.matching(subject) if policy):
         return ()
     histories = _histories(policies, subject)
     periods = []
@@ -77,13 +83,16 @@ def ttl_periods(
 
 def spares_backlog(before: PolicySet, after: PolicySet, subject: Subject) -> bool:
     """Returns whether a change of policies gives the queue a TTL only for later messages."""
-    known = before.ttl_changes_ms
-    matched = filter(None, after.matching(subject))
-    added = [p.until_ms for one in matched for p in one.earlier_ttls if p.until_ms not in known]
-    if not added:
+    change_times_ms = [
+        version.until_ms
+        for policy in filter(None, after.matching(subject))
+        for version in policy.earlier_ttls
+        if version.until_ms not in before.ttl_changes_ms
+    ]
+    if not change_times_ms:
         return False
     former_ms = _ttl_at_ms(_histories(before, subject), inf)
-    return _ttl_at_ms(_histories(after, subject), min(added)) >= former_ms
+    return _ttl_at_ms(_histories(after, subject), min(change_times_ms)) >= former_ms
 
 
 def _histories(policies: PolicySet, subject: Subject) -> list[_History]:
@@ -95,22 +104,27 @@ def _histories(policies: PolicySet, subject: Subject) -> list[_History]:
 
 
 def _history(ranked: list[pb.Policy], subject: Subject) -> _History:
-    """Undoes the changes that a queue's matching policies have recorded, newest first."""
+    """Returns a queue's TTL over time, given the policies that match it now, by precedence."""
     if not ranked:
         return {inf: inf}
     history = {inf: _ttl_ms(ranked[0].settings)}
     if not ranked[0].earlier_ttls:
         return history
-    matching = {one.name: (-one.priority, one.name, _ttl_ms(one.settings)) for one in ranked}
-    for version in reversed(_oldest_first(old for one in ranked for old in one.earlier_ttls)):
+    # The policies that matched at the time reached. The smallest tuple is the one that applied.
+    matching = {
+        policy.name: (-policy.priority, policy.name, _ttl_ms(policy.settings)) for policy in ranked
+    }
+    versions = _oldest_first(version for policy in ranked for version in policy.earlier_ttls)
+    for version in reversed(versions):
         history[version.until_ms] = inf
         if not version.name:
-            break
+            break  # The older versions are forgotten.
         matching.pop(version.name, None)
         if _matches(version, subject):
             matching[version.name] = -version.priority, version.name, _ttl_ms(version)
         if matching:
-            _, _, history[version.until_ms] = min(matching.values())
+            _, _, ttl_ms = min(matching.values())
+            history[version.until_ms] = ttl_ms
     return history
 
 
@@ -132,7 +146,11 @@ def _oldest_first(versions: Iterable[pb.EarlierTtl]) -> list[pb.EarlierTtl]:
 
 def _ttl_at_ms(histories: list[_History], at_ms: float) -> float:
     """Returns the lowest TTL that the histories have for an append time."""
-    return min(history[min(end for end in history if end >= at_ms)] for history in histories)
+    lowest_ms = inf
+    for history in histories:
+        period_end_ms = min(end for end in history if end >= at_ms)
+        lowest_ms = min(lowest_ms, history[period_end_ms])
+    return lowest_ms
 
 
 def _ttl_ms(holder: pb.PolicySettings | pb.EarlierTtl) -> float:

@@ -130,7 +130,7 @@ def topic_exemptions(config: TopicConfig, subject: Subject | None) -> Iterator[E
 
 
 def without_exempt(fields: Iterable[str], exemptions: Iterable[Exemption]) -> list[str]:
-    skipped = {name for one in exemptions for name in one.fields}
+    skipped = {name for exemption in exemptions for name in exemption.fields}
     return [name for name in fields if name not in skipped]
 
 
@@ -144,14 +144,14 @@ def queue_warnings(catalog: TopicTables, row: Subscription, matched: Matched) ->
     if row.name == SHARE_SUBSCRIPTION:
         exemptions.append(_MQTT_MEMBERS)
     yield from _warnings(exemptions, matched)
-    if _MQTT_OVERFLOW not in exemptions and any(
-        one.settings.overflow in _REJECTING for one in matched if one
-    ):
+    rejects_publishers = any(policy.settings.overflow in _REJECTING for policy in matched if policy)
+    if rejects_publishers and _MQTT_OVERFLOW not in exemptions:
         yield from _rejection_warnings(catalog, row)
 
 
 def _rejection_warnings(catalog: TopicTables, row: Subscription) -> Iterator[str]:
-    """These queues do not skip the setting, because they would then drop confirmed messages."""
+    """Warns of the side effects of rejecting publishers. These queues cannot skip that setting,
+    because they would then drop confirmed messages."""
     stored = catalog.queue_object_of(row.subscription_id)
     if stored is not None and SUBSCRIBER_ATTRIBUTE in definition_of(stored).attributes:
         yield "one full JMS or STOMP subscriber, even an offline one, stops its topic's publishers"
@@ -200,7 +200,9 @@ def exclusive_warnings(matched: Matched) -> Iterator[str]:
 
 
 def _warnings(exemptions: Iterable[Exemption], matched: Matched) -> Iterator[str]:
-    given = {field.name for one in matched if one for field, _ in one.settings.ListFields()}
+    given = {
+        field.name for policy in matched if policy for field, _ in policy.settings.ListFields()
+    }
     for fields, text in exemptions:
         if names := [name for name in fields if name in given]:
             verb = "is" if len(names) == 1 else "are"

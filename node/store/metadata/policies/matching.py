@@ -86,34 +86,43 @@ class PolicySet:
         earlier = earlier if self.policies else None
         self._generation: int = earlier._generation + 1 if earlier else 0
         self._matched: dict[Subject, _Result] = earlier._matched.copy() if earlier else {}
+        # The generation in which each rule appeared, by all that decides what the rule matches.
         self._since: dict[tuple[object, ...], int] = {}
+        # The rules in order of precedence, by namespace and `is_operator`.
         self._ranked: dict[tuple[str, bool], list[_Rule]] = {}
-        self._added: dict[tuple[str, bool, int], list[_Rule]] = {}  # after a generation
+        # A cache of those among them that are newer than a given generation.
+        self._added: dict[tuple[str, bool, int], list[_Rule]] = {}
         self._fields = {
-            field.name for one in self.policies for field, _ in one.settings.ListFields()
+            field.name for policy in self.policies for field, _ in policy.settings.ListFields()
         }
-        self.ttl_changes_ms = {p.until_ms for one in self.policies for p in one.earlier_ttls}
-        known = earlier._since if earlier else {}
-        for one in self.policies:
-            kinds = matched_kinds(one)
-            scope = *one.mirrors, *one.promotions_ms
-            key = one.namespace, one.is_operator, _rank(one), kinds, one.pattern, scope
-            since = self._since[key] = known.get(key, self._generation)
+        self.ttl_changes_ms = {
+            version.until_ms for policy in self.policies for version in policy.earlier_ttls
+        }
+        earlier_since = earlier._since if earlier else {}
+        for policy in self.policies:
+            kinds = matched_kinds(policy)
+            scope = *policy.mirrors, *policy.promotions_ms
+            key = policy.namespace, policy.is_operator, _rank(policy), kinds, policy.pattern, scope
+            since = earlier_since.get(key, self._generation)
+            self._since[key] = since
             with suppress(ValueError):  # Only a restore can store an unchecked pattern.
-                pattern = compile_pattern(one.pattern)
-                rule = _Rule(_rank(one), kinds, pattern, one, since)
-                self._ranked.setdefault((one.namespace, one.is_operator), []).append(rule)
+                pattern = compile_pattern(policy.pattern)
+                rule = _Rule(_rank(policy), kinds, pattern, policy, since)
+                self._ranked.setdefault((policy.namespace, policy.is_operator), []).append(rule)
 
     def __bool__(self) -> bool:
         return bool(self.policies)
 
     def without(self, others: PolicySet) -> PolicySet:
         """Returns the policies that are missing from the other set, or differ there."""
-        known = {(one.namespace, one.is_operator, one.name): one for one in others.policies}
+        by_name = {
+            (policy.namespace, policy.is_operator, policy.name): policy
+            for policy in others.policies
+        }
         return PolicySet(
-            one
-            for one in self.policies
-            if known.get((one.namespace, one.is_operator, one.name)) != one
+            policy
+            for policy in self.policies
+            if by_name.get((policy.namespace, policy.is_operator, policy.name)) != policy
         )
 
     def sets(self, *fields: str) -> bool:
@@ -121,19 +130,20 @@ class PolicySet:
         return not self._fields.isdisjoint(fields)
 
     def matching(self, subject: Subject | None) -> Matched:
-        """Takes None for a resource of the broker's own, to which no policy applies."""
+        """Returns the policies that apply. `subject` is None for a resource that is exempt from
+        all."""
         if subject is None or not self.policies:
             return UNMATCHED
-        generation, known = self._matched.get(subject, (-1, UNMATCHED))
+        generation, matched = self._matched.get(subject, (-1, UNMATCHED))
         if generation != self._generation:
             if len(self._matched) >= _REMEMBERED_MAX:
                 self._matched.clear()
-            known = Matched(
-                self._first(subject, False, generation, known.policy),
-                self._first(subject, True, generation, known.operator),
+            matched = Matched(
+                self._first(subject, False, generation, matched.policy),
+                self._first(subject, True, generation, matched.operator),
             )
-            self._matched[subject] = self._generation, known
-        return known
+            self._matched[subject] = self._generation, matched
+        return matched
 
     def all_matching(self, subject: Subject, *, is_operator: bool) -> list[pb.Policy]:
         """Returns the matching policies by priority."""
@@ -158,11 +168,14 @@ class PolicySet:
     ) -> pb.Policy | None:
         """Returns the matching policy of the highest priority.
 
-        Skips the rules that `generation` has tried in vain before it found `former`.
+        `former` was the result in `generation`. The rules that ranked above it then did not match,
+        so only newer ones are tested, followed by all rules from its rank on.
         """
         ranked = self._ranked.get((subject.namespace, is_operator), [])
-        if (added := self._added.get(key := (subject.namespace, is_operator, generation))) is None:
-            added = self._added[key] = [rule for rule in ranked if rule.since > generation]
+        key = subject.namespace, is_operator, generation
+        if (added := self._added.get(key)) is None:
+            added = [rule for rule in ranked if rule.since > generation]
+            self._added[key] = added
         rules: Iterable[_Rule] = added
         if former is not None:
             start = (_rank(former),)
@@ -181,21 +194,22 @@ def _rank(policy: pb.Policy) -> tuple[int, str]:
 
 
 def policies_of(catalog: TopicTables) -> PolicySet:
-    """Returns the same instance until a policy changes."""
-    known = catalog.policy_set
-    if not isinstance(known, PolicySet) or catalog.is_policy_set_stale:
+    """Returns the catalog's policies. The result is the same object until a policy changes."""
+    policies = catalog.policy_set
+    if not isinstance(policies, PolicySet) or catalog.is_policy_set_stale:
         rows = (*catalog.objects_of(POLICY_KIND), *catalog.objects_of(OPERATOR_POLICY_KIND))
-        found = (_with_mirrors(catalog, row) for row in rows)
-        earlier = known if isinstance(known, PolicySet) else None
-        known = catalog.policy_set = PolicySet(filter(None, found), earlier)
+        decoded = (_with_mirrors(catalog, row) for row in rows)
+        earlier = policies if isinstance(policies, PolicySet) else None
+        policies = PolicySet(filter(None, decoded), earlier)
+        catalog.policy_set = policies
         catalog.is_policy_set_stale = False
-    return known
+    return policies
 
 
 def _with_mirrors(catalog: TopicTables, row: StoredObject) -> pb.Policy | None:
     policy = stored_policy(row.kind, row.name, row.value)
     if policy is not None:
-        policy.mirrors[:] = [one.name for one in catalog.mirrors_of(row)]
+        policy.mirrors[:] = [mirror.name for mirror in catalog.mirrors_of(row)]
     return policy
 
 
@@ -214,7 +228,7 @@ def stored_policy(kind: str, key: str, value: bytes) -> pb.Policy | None:
 
 
 def _adopt_strategy(policy: pb.Policy) -> None:
-    """Earlier releases stored the dead-letter strategy among the keys without an effect."""
+    """Turns `dead-letter-strategy` into a setting. Earlier releases stored it as an ignored key."""
     keys = untyped_keys(policy)
     if keys.pop("dead-letter-strategy", None) == "at-least-once" and not policy.is_operator:
         policy.settings.dead_letter_strategy = DEAD_LETTER_STRATEGY_AT_LEAST_ONCE

@@ -1,4 +1,8 @@
-"""Combines a resource's own settings with those of its policies, by RabbitMQ's rules."""
+"""Combines a resource's own settings with those of its policies, by RabbitMQ's rules.
+
+The policy applies first, and then the operator policy, which administrators use to cap values. For
+most of a queue's limits, the lowest value wins. Each result records where its value came from.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,7 @@ Settings = dict[str, Sourced]  # by the names of PolicySettings
 
 
 def values_of(message: Message, fields: Collection[str]) -> dict[str, Any]:
+    """Returns those of the named fields that are set in the message."""
     return {field.name: value for field, value in message.ListFields() if field.name in fields}
 
 
@@ -53,9 +58,10 @@ def combine(
     own: Mapping[str, Any],
     is_quorum: bool = False,
 ) -> Settings:
-    """Returns `base`, which holds without policies, with their values for these fields.
+    """Applies the `matched` policies' values for `fields` to `base`, the settings without policies.
 
-    Only the values in `own` compete with a policy. The others of `base` give way to it.
+    `own` has the values that the resource has chosen, which can win against a policy. A policy
+    always replaces the other values of `base`.
     """
     settings = dict(base)
     if matched.policy is not None:
@@ -73,7 +79,8 @@ def combine(
 def stream_timeout(matched: Matched) -> Settings:
     """Returns the acknowledgement timeout of a stream queue, which only RabbitMQ's policies set."""
     policies = (
-        one if one and one.matching == pb.POLICY_MATCHING_RABBITMQ else None for one in matched
+        policy if policy and policy.matching == pb.POLICY_MATCHING_RABBITMQ else None
+        for policy in matched
     )
     return combine({}, Matched(*policies), ("ack_timeout_ms",), own={})
 
@@ -84,7 +91,9 @@ def _keeps_own(name: str, own: Any, by_policy: Any, is_quorum: bool) -> bool:
         return bool(own <= by_policy)
     if name == "replication_factor":
         return bool(own > by_policy)
-    return name not in TOPIC_LIMITS and not (name == "overflow" and is_quorum)
+    if name == "overflow":
+        return not is_quorum
+    return name not in TOPIC_LIMITS
 
 
 def _is_overruled(name: str, current: Sourced, by_operator: Any, is_quorum: bool) -> bool:

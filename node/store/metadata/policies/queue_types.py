@@ -1,7 +1,8 @@
 """Decides which types of queues a policy skips, so that one of a lower priority applies to them.
 
-Each policy stores its rule in `Policy.matching`. An upgrade, a restore or a mirror therefore never
-brings a queue under another policy. Only setting a policy does, for which there is an estimate.
+A policy skips a type of queue for which its settings were not meant, as a TTL is not for a stream.
+The exact rule has changed between releases, so each policy stores its own in `Policy.matching`. An
+upgrade, a restore or a mirror therefore never brings a queue under another policy.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ _UNSUPPORTED_KEYS = {
     ResourceKind.QUORUM_QUEUE: _CLASSIC_KEYS | _STREAM_KEYS,
     ResourceKind.STREAM_QUEUE: _CLASSIC_KEYS | _QUORUM_KEYS | _BACKLOG_KEYS,
 }
-# The other fields that matter here have the names of their keys.
+# RabbitMQ's key for a field of PolicySettings, where it is not just the field's name with hyphens.
 _KEYS_BY_FIELD = {
     "message_ttl_ms": "message-ttl",
     "idle_expiry_ms": "expires",
@@ -72,7 +73,8 @@ def skipped_kinds(policy: pb.Policy, matching: int | None = None) -> dict[Resour
     causes = {}
     if is_for_backlogs(policy) and not (retention or asks_for_tiering(policy.settings)):
         causes[ResourceKind.STREAM_QUEUE] = fields
-    if matching != pb.POLICY_MATCHING_UNSPECIFIED and retention and fields == retention:
+    has_only_retention = bool(retention) and fields == retention
+    if has_only_retention and matching != pb.POLICY_MATCHING_UNSPECIFIED:
         causes[ResourceKind.CLASSIC_QUEUE] = fields
         causes[ResourceKind.QUORUM_QUEUE] = fields
     if matching == pb.POLICY_MATCHING_RABBITMQ:
@@ -89,6 +91,7 @@ def differences_from_rabbitmq(policy: pb.Policy) -> set[ResourceKind]:
 
 
 def is_for_backlogs(policy: pb.Policy) -> bool:
+    """Returns whether the policy has a setting that stream queues have no use for."""
     fields = {field.name for field, _ in policy.settings.ListFields()}
     if policy.matching == pb.POLICY_MATCHING_UNSPECIFIED:
         fields.discard("dead_letter_strategy")  # Earlier releases ignored it.
@@ -105,6 +108,7 @@ def untyped_keys(policy: pb.Policy) -> dict[str, Any]:
 
 
 def _rabbitmq_keys(policy: pb.Policy, fields: list[str]) -> set[str]:
+    """Returns the keys that the policy would have as a RabbitMQ definition."""
     keys = set(untyped_keys(policy))
     is_age = "retention_ms" in fields and policy.settings.retention_ms % 1_000 == 0
     if is_age and "retention-ms" not in keys:

@@ -56,6 +56,8 @@ _RULE_FIELDS = tuple(field.name for field in fields(QueueRules) if field.name in
 
 
 class _Derived(NamedTuple):
+    """A cached result, which is valid while the queue's `exemptions_version` stays the same."""
+
     settings: QueueSettings
     exemptions_version: int
 
@@ -67,8 +69,10 @@ def settings_with_policies(catalog: MirrorTables, row: Subscription) -> QueueSet
         rules = replace(settings.rules, auto_delete=False, idle_expiry_ms=None)
         return replace(settings, rules=rules)
     if catalog.mirrors and _may_expire(settings) and is_drained(catalog, row):
-        kept = settings.rules and replace(settings.rules, auto_delete=False, idle_expiry_ms=None)
-        return replace(settings, rules=kept, idle_expiry_ms=0)
+        lasting_rules = settings.rules and replace(
+            settings.rules, auto_delete=False, idle_expiry_ms=None
+        )
+        return replace(settings, rules=lasting_rules, idle_expiry_ms=0)
     return settings
 
 
@@ -81,9 +85,9 @@ def _settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSet
     if not (policies := policies_of(catalog)):
         return queue_settings(row.settings)
     version = exemptions_version(catalog, row) if policies.sets("idle_expiry_ms") else 0
-    known = catalog.policy_results.get(row.subscription_id)
-    if isinstance(known, _Derived) and known.exemptions_version == version:
-        return known.settings
+    cached = catalog.policy_results.get(row.subscription_id)
+    if isinstance(cached, _Derived) and cached.exemptions_version == version:
+        return cached.settings
     if (current := catalog.subscription(row.number)) is None:
         return queue_settings(row.settings)
     settings = queue_settings(current.settings)
@@ -91,10 +95,10 @@ def _settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSet
     subject = queue_subject(catalog, current)
     if topic and subject and (matched := policies.matching(subject)) != UNMATCHED:
         own_ms = settings.message_ttl_ms
-        found = subscription_values(catalog, current, matched)
-        settings = _with_values(settings, found, max(topic.partitions, topic.pending_partitions))
+        values = subscription_values(catalog, current, matched)
+        settings = _with_values(settings, values, max(topic.partitions, topic.pending_partitions))
         if settings.rules is not None and "message_ttl_ms" in settings.by_policy:
-            present_ms = found["message_ttl_ms"].value
+            present_ms = values["message_ttl_ms"].value
             periods = ttl_periods(policies, subject, own_ms=own_ms, present_ms=present_ms)
             settings = replace(settings, rules=replace(settings.rules, earlier_ttls=periods))
     catalog.policy_results[row.subscription_id] = _Derived(settings, version)
@@ -106,39 +110,52 @@ def subscription_values(catalog: TopicTables, row: Subscription, matched: Matche
     config = SubscriptionConfig.FromString(row.settings)
     plain = queue_settings(row.settings)
     own = values_of(config.declared, QUEUE_FIELDS)
-    # The policy of a declaration stands in for one of the cluster's, and so gives way to those.
-    yielding = with_source(values_of(config.policy, QUEUE_FIELDS), OWN)
-    if config.policy.dead_letter_routing_key == DEAD_LETTER_QUEUE:
-        yielding |= with_source(values_of(config.policy, DEAD_LETTER_FIELDS), DEFAULT)
-    if matched.policy is not None and matched.policy.settings.HasField("dead_letter_exchange"):
-        yielding.pop("dead_letter_routing_key", None)
+    overrides = _declared_policy_values(config, matched)
 
     # AlterSubscription may have changed the attempt limit since the declaration.
     limit = plain.failed_attempts_max - 1
     defaults = dict[str, Any]()
-    if yielding.get("delivery_limit") != (limit, OWN):
-        yielding.pop("delivery_limit", None)
+    if overrides.get("delivery_limit") != (limit, OWN):
+        overrides.pop("delivery_limit", None)
         own.pop("delivery_limit", None)
         if limit >= 0:
             is_own = config.HasField("failed_attempts_max") or wide_delivery_limit(config.declared)
-            (own if is_own else defaults)["delivery_limit"] = limit
+            if is_own:
+                own["delivery_limit"] = limit
+            else:
+                defaults["delivery_limit"] = limit
     if config.idle_expiry_ms:
         own["idle_expiry_ms"] = min(config.idle_expiry_ms, own.get("idle_expiry_ms", 2**63))
     for name in RETRY_FIELDS:
         # The protocols that count every delivery store a delay of 0, which no client chose.
-        is_chosen = config.HasField(name) and (
-            getattr(config, name) or not plain.count_every_delivery
-        )
-        (own if is_chosen else defaults)[name] = getattr(plain, name)
+        is_implied = plain.count_every_delivery and not getattr(config, name)
+        if config.HasField(name) and not is_implied:
+            own[name] = getattr(plain, name)
+        else:
+            defaults[name] = getattr(plain, name)
 
+    # The default limit of the queue's type applies once a policy gives dead letters a destination.
     has_exchange = matched.policy and matched.policy.settings.HasField("dead_letter_exchange")
     is_unlimited = limit < 0 and not config.HasField("failed_attempts_max")
     if has_exchange and is_unlimited and config.declared.HasField("default_delivery_limit"):
         defaults["delivery_limit"] = config.declared.default_delivery_limit
 
-    base = with_source(defaults, DEFAULT) | with_source(own, OWN) | yielding
+    base = with_source(defaults, DEFAULT) | with_source(own, OWN) | overrides
     names = without_exempt(QUEUE_FIELDS, queue_exemptions(catalog, row))
     return _completed(base, matched, own, config.declared, names)
+
+
+def _declared_policy_values(config: SubscriptionConfig, matched: Matched) -> Settings:
+    """Returns the values of the `policy` field that a queue was declared with.
+
+    They override the queue's arguments, but give way to the cluster's policies.
+    """
+    values = with_source(values_of(config.policy, QUEUE_FIELDS), OWN)
+    if config.policy.dead_letter_routing_key == DEAD_LETTER_QUEUE:
+        values |= with_source(values_of(config.policy, DEAD_LETTER_FIELDS), DEFAULT)
+    if matched.policy is not None and matched.policy.settings.HasField("dead_letter_exchange"):
+        values.pop("dead_letter_routing_key", None)
+    return values
 
 
 def exclusive_values(declared: QueueConfig, matched: Matched) -> Settings:
@@ -154,7 +171,7 @@ def exclusive_config(
     declared: QueueConfig, matched: Matched
 ) -> tuple[QueueConfig, tuple[int, int]]:
     """Returns the settings of an exclusive queue, and its first and its longest retry delay."""
-    values = {name: one.value for name, one in exclusive_values(declared, matched).items()}
+    values = {name: setting.value for name, setting in exclusive_values(declared, matched).items()}
     first_ms = values.pop("retry_delay_ms", 0)
     longest_ms = values.pop("retry_delay_ms_max", max(first_ms, RETRY_DELAY_MS_LONGEST))
     config = QueueConfig()
@@ -179,13 +196,15 @@ def _completed(
         settings.pop("dead_letter_routing_key", None)
     delay = settings.get("retry_delay_ms")
     longest = settings.get("retry_delay_ms_max")
+    # The default maximum must not shorten a retry delay that a policy has set.
     if delay and longest and longest.source == DEFAULT and delay.source not in (DEFAULT, OWN):
         settings["retry_delay_ms_max"] = Sourced(max(delay.value, longest.value), DEFAULT)
     return settings
 
 
 def _apply_wide_delivery_limits(settings: Settings, matched: Matched) -> None:
-    """Applies a RabbitMQ `delivery-limit` that its field cannot hold. A negative one is none."""
+    """Applies a RabbitMQ `delivery-limit` outside the range of its field. A negative one means no
+    limit."""
     for policy, source in zip(matched, (POLICY, OPERATOR), strict=True):
         limit = untyped_keys(policy).get("delivery-limit") if policy else None
         if policy is None or not isinstance(limit, int):
@@ -222,9 +241,9 @@ def dead_letters_expired(own: QueueSettings, values: Settings) -> bool:
     return own.dead_letter_expired or (is_imposed and bool(own.dead_letter_topic))
 
 
-def _with_values(settings: QueueSettings, found: Settings, partitions: int) -> QueueSettings:
+def _with_values(settings: QueueSettings, effective: Settings, partitions: int) -> QueueSettings:
     """Converts the effective values into the settings that a queue's leader uses."""
-    values = {name: one.value for name, one in found.items()}
+    values = {name: setting.value for name, setting in effective.items()}
     idle_expiry_ms = settings.idle_expiry_ms
     rules = {name: values[name] for name in _RULE_FIELDS if name in values}
     if "idle_expiry_ms" in rules and (partitions > 1 or not settings.is_declared):
@@ -241,8 +260,8 @@ def _with_values(settings: QueueSettings, found: Settings, partitions: int) -> Q
         retry_delay_ms=values["retry_delay_ms"],
         retry_delay_ms_max=values["retry_delay_ms_max"],
         idle_expiry_ms=idle_expiry_ms,
-        dead_letter_expired=dead_letters_expired(settings, found),
+        dead_letter_expired=dead_letters_expired(settings, effective),
         by_policy=frozenset(
-            name for name, one in found.items() if one.source in (POLICY, OPERATOR)
+            name for name, setting in effective.items() if setting.source in (POLICY, OPERATOR)
         ),
     )

@@ -1,8 +1,9 @@
-"""Confines a mirrored policy to the copies that came with it.
+"""Limits a policy that a mirror has copied, so that it cannot affect the standby's own resources.
 
-Until the promotion, it applies only to the copies of its mirrors. Afterwards it also applies to new
-resources, but not to those that the standby had of its own. The policy and the copies then carry
-the time of that promotion, which tells them from the others in every backup and further mirror.
+Until the mirror is promoted, the policy applies only to the resources that the mirror has copied.
+Afterwards it also applies to new resources, but still not to the standby's older ones. For that,
+the policy and the copied topics store the time of the promotion, which backups and further mirrors
+keep.
 """
 
 from __future__ import annotations
@@ -16,17 +17,17 @@ from quorumq.v1.policies_pb2 import Policy
 
 
 class Provenance(NamedTuple):
-    """Describes where a resource is from. The defaults are those of a new one."""
+    """Where a resource came from. The defaults describe one that is about to be created here."""
 
-    mirrors: tuple[str, ...] = ()
-    promotions_ms: tuple[int, ...] = ()
+    mirrors: tuple[str, ...] = ()  # the names of the mirrors that copy it
+    promotions_ms: tuple[int, ...] = ()  # the promotions that it has been through
     created_at_ms: float = inf
 
 
 def provenance_of(catalog: TopicTables, row: object) -> Provenance:
     """Returns where a topic or an exchange is from."""
     mirrors = catalog.mirrors_of(row)
-    names = tuple(one.name for one in mirrors)
+    names = tuple(mirror.name for mirror in mirrors)
     if not isinstance(row, Topic):
         return Provenance(names)
     pending_ms = mirrors[0].promotions_ms if mirrors else ()
@@ -34,7 +35,7 @@ def provenance_of(catalog: TopicTables, row: object) -> Provenance:
 
 
 def reaches(policy: Policy, resource: Provenance) -> bool:
-    """Returns whether a policy may apply to a resource from there."""
+    """Returns whether the resource is within the policy's scope."""
     if policy.mirrors and not any(name in policy.mirrors for name in resource.mirrors):
         return False
     return all(
@@ -44,6 +45,7 @@ def reaches(policy: Policy, resource: Provenance) -> bool:
 
 
 def clear_scope(policy: Policy) -> None:
+    """Removes the fields that the broker maintains, and leaves what a user has defined."""
     policy.ClearField("mirrors")
     policy.ClearField("promotions_ms")
     policy.ClearField("earlier_ttls")

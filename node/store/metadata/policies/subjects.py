@@ -1,4 +1,4 @@
-"""Gives each row of the catalog the name and the kind by which policies match it."""
+"""Derives the `Subject` of a topic or a queue: the name and the kind by which policies match it."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.queues_pb2 import QueueConfig
 
-SUBSCRIBER_ATTRIBUTE = "activemq"
+SUBSCRIBER_ATTRIBUTE = "activemq"  # marks the queue of a JMS or STOMP subscriber
 
 
 def named_subject(key: str, kind: ResourceKind, given_name: str = "") -> Subject:
-    """Returns the subject for a name in the catalog.
+    """Returns the subject for `key`, an escaped name with its namespace.
 
-    Takes an escaped name with its namespace. Only a hashed one needs the `given_name`.
+    `given_name` is the client's name, which is needed only if the key is a hash of it.
     """
     namespace, _, escaped = key.partition("/")
     return Subject(namespace, unescape(escaped) or given_name or escaped, kind)
@@ -39,9 +39,8 @@ def queue_kind(declared: QueueConfig) -> ResourceKind:
 def queue_subject(catalog: TopicTables, row: Subscription) -> Subject | None:
     """Returns how policies see a queue subscription, or None if none applies to it.
 
-    A queue subscription without a name of its own has that of its topic.
-
-    It keeps that when it is named TOPIC::SUBSCRIPTION, which must neither lift nor add a limit.
+    A subscription that is not a named queue is matched by its topic's name. So is one that a client
+    addresses as TOPIC::SUBSCRIPTION, because doing that must neither lift nor add a limit.
     """
     topic = catalog.topic(row.topic)
     if topic is None or held_for(catalog, topic.name):
@@ -56,9 +55,11 @@ def _named_queue(catalog: TopicTables, topic: Topic, row: Subscription) -> Subje
         return named_subject(topic.name, kind)
     definition = definition_of(stored)
     if definition.owns_topic and SUBSCRIBER_ATTRIBUTE in definition.attributes:
-        return None  # Its member queues have the messages and the consumers, so it looks unused.
+        # It only stands for a subscriber's per-topic queues, so a policy would find it unused.
+        return None
     if row.is_placeholder and not definition.owns_topic:
-        return unowned_subject(topic.name, topic.settings)  # Its retention must not change.
+        # Declaring an existing topic as a stream queue must not change its retention.
+        return unowned_subject(topic.name, topic.settings)
     if not definition.owns_subscription and SEPARATOR in definition.name:
         return named_subject(topic.name, kind)
     return named_subject(stored.name, kind, definition.name)
@@ -89,7 +90,7 @@ def unowned_subject(topic_name: str, settings: bytes) -> Subject:
 def owning_queue(catalog: TopicTables, topic: Topic) -> Subscription | None:
     """Returns the subscription of the named queue for which the topic was created."""
     for stored in catalog.objects_of_topic(topic.topic_id):
-        if stored.kind == QUEUE_KIND:  # It is older than any other queue on the topic.
+        if stored.kind == QUEUE_KIND:  # Only the topic's oldest queue can own it.
             is_owner = definition_of(stored).owns_topic
             return catalog.subscription_by_id(stored.subscription_id) if is_owner else None
     return None

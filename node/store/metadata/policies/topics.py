@@ -1,4 +1,8 @@
-"""Applies policies to topics and exchanges."""
+"""Applies policies to topics and exchanges.
+
+A policy can set a topic's retention, tiering, replication factor and placement, and an exchange's
+alternate exchange. precedence.py decides between its values and the resource's own.
+"""
 
 from __future__ import annotations
 
@@ -48,9 +52,9 @@ _ALTERNATE = "alternate_exchange"
 def topic_values(
     topic: Topic | catalog_pb2.Topic, subject: Subject | None, matched: Matched
 ) -> Settings:
-    """Returns what applies to a topic under these policies.
+    """Returns a topic's settings under the `matched` policies.
 
-    Their local retention skips the topics that cannot be tiered.
+    Compacted and shared topics cannot be tiered, so they ignore a policy's local retention.
     """
     config = TopicConfig.FromString(topic.settings)
     own = {**values_of(config, TOPIC_LIMITS), _FACTOR: topic.replication_factor}
@@ -65,7 +69,11 @@ def topic_values(
 
 
 def _for_stream(policy: Policy | None) -> Policy | None:
-    """Makes `length_bytes_max` the retention. One meant for backlogs must not delete history."""
+    """Returns the policy as a stream queue sees it, with `length_bytes_max` as its size retention.
+
+    A policy for queue backlogs stays unchanged, because its limit must not delete a stream's
+    history.
+    """
     if (
         policy is None
         or is_for_backlogs(policy)
@@ -80,47 +88,55 @@ def _for_stream(policy: Policy | None) -> Policy | None:
 
 def attainable_values(catalog: TopicTables, topic: Topic, values: Settings) -> Settings:
     """Limits the replication factor in `topic_values` to what the cluster's size allows."""
-    most = max(topic.replication_factor, catalog.active_machine_count())
-    return values | {_FACTOR: values[_FACTOR]._replace(value=min(values[_FACTOR].value, most))}
+    factor_max = max(topic.replication_factor, catalog.active_machine_count())
+    factor = values[_FACTOR]
+    return values | {_FACTOR: factor._replace(value=min(factor.value, factor_max))}
 
 
 def maintained_settings(catalog: TopicCatalog, number: int) -> TopicSettings | None:
-    """Works like `settings_of_number`, but includes the total and local retention of policies."""
+    """Returns a topic's effective settings, or None if it is deleted, read-only or being
+    restored."""
     topic = catalog.topic(number)
-    return (
-        None if topic is None or catalog.is_passive(number) else effective_settings(catalog, topic)
-    )
+    if topic is None or catalog.is_passive(number):
+        return None
+    return effective_settings(catalog, topic)
 
 
 def effective_settings(catalog: TopicTables, topic: Topic) -> TopicSettings:
-    """Also answers for a topic that a restore or a mirror is filling."""
+    """Returns a topic's settings with the total and local retention of its policies applied."""
     settings = settings_of(topic)
     policies = policies_of(catalog)
     if not policies.sets(*TOPIC_LIMITS, "length_bytes_max"):
         return settings
-    if not isinstance(known := catalog.policy_results.get(topic.topic_id), TopicSettings):
-        subject = topic_subject(catalog, topic)
-        values = topic_values(topic, subject, policies.matching(subject))
-        retention = {name: values[name].value for name in TOPIC_LIMITS if name in values}
-        known = catalog.policy_results[topic.topic_id] = replace(settings, **retention)
-    return known
+    cached = catalog.policy_results.get(topic.topic_id)
+    if isinstance(cached, TopicSettings):
+        return cached
+    subject = topic_subject(catalog, topic)
+    values = topic_values(topic, subject, policies.matching(subject))
+    retention = {name: values[name].value for name in TOPIC_LIMITS if name in values}
+    settings = replace(settings, **retention)
+    catalog.policy_results[topic.topic_id] = settings
+    return settings
 
 
 def policy_factor(catalog: TopicTables, subject: Subject | None) -> int:
     """Returns the replication factor that policies ask for, within the cluster's size, or 0."""
-    wanted = combine({}, policies_of(catalog).matching(subject), (_FACTOR,), own={}).get(_FACTOR)
+    matched = policies_of(catalog).matching(subject)
+    wanted = combine({}, matched, (_FACTOR,), own={}).get(_FACTOR)
     return min(wanted.value, catalog.active_machine_count()) if wanted else 0
 
 
 def policy_placement(catalog: TopicTables, subject: Subject | None, asked: int) -> int:
     """Returns the placement for a new topic, or 0 if neither its request nor a policy has one."""
     policy, operator = policies_of(catalog).matching(subject)
-    by_policy, by_operator = (one.settings.placement if one else 0 for one in (policy, operator))
+    by_policy = policy.settings.placement if policy else 0
+    by_operator = operator.settings.placement if operator else 0
     return by_operator or asked or by_policy
 
 
 def topic_factor(catalog: TopicTables, topic: Topic) -> int:
-    """Works like `policy_factor`. A holding queue gets the replicas of the topic that it serves."""
+    """Returns `policy_factor` for a topic. The queue that holds a topic's delayed messages gets the
+    factor of that topic."""
     if (served := held_for(catalog, topic.name)) is not None:
         subject = named_subject(served, ResourceKind.TOPIC)
         return policy_factor(catalog, subject._replace(provenance=provenance_of(catalog, topic)))
@@ -142,8 +158,9 @@ def exchange_values(exchange: StoredExchange, matched: Matched) -> Settings:
 
 
 def alternates_of(catalog: TopicTables, exchange: StoredExchange) -> list[str]:
-    """Returns the exchange that takes the unroutable messages of this one, if there is one."""
-    if not (policies := policies_of(catalog)).sets(_ALTERNATE):
+    """Returns the exchange for this one's unroutable messages, as a list of at most one name."""
+    policies = policies_of(catalog)
+    if not policies.sets(_ALTERNATE):
         return [*(exchange.alternate or exchange.default_alternate)]
     values = exchange_values(exchange, policies.matching(exchange_subject(catalog, exchange)))
-    return [one.value for one in values.values()]
+    return [setting.value for setting in values.values()]
