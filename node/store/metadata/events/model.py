@@ -58,9 +58,10 @@ BROKER = EventCaller()
 
 @dataclass(frozen=True, slots=True)
 class StoredEvent:
-    """Holds an Event of events.proto. `resource_id` tells apart the resources that had one name.
+    """The stored form of an Event of events.proto.
 
-    An event that `is_continuous` is reported in arbitrary parts, which `count` leaves out.
+    `resource_id` distinguishes successive resources with the same name. An event that
+    `is_continuous` is one ongoing activity, so merging its reports leaves `count` at 1.
     """
 
     operation: str
@@ -80,21 +81,22 @@ class StoredEvent:
 
     @property
     def kind(self) -> tuple[str, bool]:
-        """Events compete for room with those of the same kind."""
+        """The event's class for eviction: a full log drops events of its most frequent kind."""
         return self.operation, self.messages > 0
 
     @property
     def source(self) -> tuple[str, EventCaller]:
-        """Within a kind, each source has an equal claim to room."""
+        """Where the event came from. Within a kind, the most frequent sources are evicted first."""
         return self.resource.namespace, self.caller
 
     def repeats_deletion(self, earlier: StoredEvent) -> bool:
         """Returns whether two callers have raced to delete one resource."""
-        return self.deleted and earlier.deleted and "" != self.resource_id == earlier.resource_id
+        is_same_resource = self.resource_id != "" and self.resource_id == earlier.resource_id
+        return self.deleted and earlier.deleted and is_same_resource
 
     def continued_by(self, later: StoredEvent) -> StoredEvent | None:
-        """Takes the next event of this operation and resource, and returns one that stands for
-        both, or None if they must stay apart."""
+        """Returns this event merged with `later`, the next event of the same operation and
+        resource, or None if they must stay separate."""
         if self.operation == UNROUTABLE:  # This event is the exchange's running total.
             return self.plus(later) if self.resource_id == later.resource_id else None
         if later.repeats_deletion(self):
@@ -104,7 +106,7 @@ class StoredEvent:
 
     def plus(self, later: StoredEvent) -> StoredEvent:
         """Merges a later event into this one."""
-        counted = [one.messages for one in (self, later) if one.messages != NOT_COUNTED]
+        counted = [event.messages for event in (self, later) if event.messages != NOT_COUNTED]
         keys = tuple(dict.fromkeys(later.recent_keys + self.recent_keys))
         return replace(
             later,
@@ -116,6 +118,7 @@ class StoredEvent:
         )
 
     def _traits(self) -> tuple[object, ...]:
+        """Returns the fields that must be equal for two events to be merged."""
         return self.kind, self.caller, self.policy, self.detail, self.deleted
 
 

@@ -1,4 +1,7 @@
-"""Names the catalog's rows in events, and finds the policy behind a limit."""
+"""Builds the event log's entries for topics and subscriptions.
+
+An event names its resource as clients know it, and names the policy whose limit has caused it.
+"""
 
 from __future__ import annotations
 
@@ -28,18 +31,20 @@ class Limits(NamedTuple):
     matched: Matched
 
     def describe(self, names: Iterable[str]) -> str:
-        found = [name for name in names if name in self.values]
-        return ", ".join(f"{name}={self.values[name].value}" for name in found)
+        """Formats the settings among `names` that apply, as `name=value`."""
+        return ", ".join(
+            f"{name}={self.values[name].value}" for name in names if name in self.values
+        )
 
     def policy_of(self, names: Iterable[str]) -> str:
-        """Returns the policies that set any of these settings."""
+        """Returns the names of the policies that decide any of these settings."""
         sources = {self.values[name].source for name in names if name in self.values}
         policies = (POLICY, self.matched.policy), (OPERATOR, self.matched.operator)
-        return ", ".join(one.name for source, one in policies if one and source in sources)
+        return ", ".join(policy.name for source, policy in policies if policy and source in sources)
 
 
 class Target(NamedTuple):
-    """Refers to a subscription, or without one to a topic."""
+    """The resource that an event is about: a subscription, or the whole topic if that is None."""
 
     catalog: TopicTables
     topic: Topic
@@ -52,7 +57,7 @@ class Target(NamedTuple):
         return None if topic is None else cls(catalog, topic, row)
 
     def current(self) -> Target | None:
-        """Returns the present rows, or None if the target has been deleted."""
+        """Looks the target up in the catalog again. Returns None if it has been deleted."""
         if self.subscription is not None:
             return self.of_subscription(self.catalog, self.subscription.subscription_id)
         topic = self.catalog.topic(self.topic.number)
@@ -63,6 +68,7 @@ class Target(NamedTuple):
         return replace(self._named(), former_names=former)
 
     def _named(self) -> EventResource:
+        """Names the target as a topic, a named queue or a plain subscription."""
         topic = self.topic
         row = self.subscription
         if row is None:

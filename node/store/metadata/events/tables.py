@@ -22,8 +22,12 @@ _EVICTED_AT_ONCE = 50  # Choosing them visits all events of a kind.
 
 
 class EventTables(Tables):
-    """Keeps `events` and its indexes in the order of the numbers: a new or repeated event gets the
-    highest, and a restore loads them in order. Events do not count among the `edits`."""
+    """The event log's tables. A *series* is all events with the same operation and resource.
+
+    `events` and its indexes iterate from oldest to newest: a new or repeated event gets the highest
+    number, and a restore loads them in order. Events do not raise `edits`, which would invalidate
+    the services' caches.
+    """
 
     def _clear(self) -> None:
         super()._clear()
@@ -34,6 +38,7 @@ class EventTables(Tables):
         self.events = table.rows
         self._events_by_kind = table.grouped(lambda row: row.kind)
         self._event_series = table.grouped(lambda row: (row.operation, row.resource))
+        # These two file all events that are not deletions under the key False.
         self._deletions_by_topic = table.grouped(lambda row: row.deleted and row.resource.topic)
         self._deletions_by_name = table.grouped(lambda row: row.deleted and row.resource.name)
 
@@ -43,17 +48,21 @@ class EventTables(Tables):
 
     def deletions_like(self, resource: EventResource) -> list[StoredEvent]:
         """Returns the deletions that have the resource's name or topic, newest first."""
-        found = dict(self._deletions_by_name.get(resource.name, {}))
+        deletions = dict(self._deletions_by_name.get(resource.name, {}))
         if resource.topic:
-            found |= self._deletions_by_topic.get(resource.topic, {})
-        return [found[number] for number in sorted(found, reverse=True)]
+            deletions |= self._deletions_by_topic.get(resource.topic, {})
+        return [deletions[number] for number in sorted(deletions, reverse=True)]
 
     def record_events(self, command: RecordEvents) -> CatalogReply:
         writer = command.writer
-        known = self._event_writers.rows.get(writer.node_id)
-        if known is not None and known.run == writer.run and known.sequence >= writer.sequence:
-            return Done()
-        if known is None:
+        previous = self._event_writers.rows.get(writer.node_id)
+        if (
+            previous is not None
+            and previous.run == writer.run
+            and previous.sequence >= writer.sequence
+        ):
+            return Done()  # The command is a retry.
+        if previous is None:
             self._forget_former_writers()
         self._event_writers.put(writer)
         for event in command.events:
@@ -74,15 +83,16 @@ class EventTables(Tables):
 
     def _add_event(self, event: StoredEvent) -> None:
         """Merges the event into the previous one of its series, or else adds it. If the log is
-        full, the kind with the most events gives up some."""
+        full, it evicts some events of the most frequent kind."""
         deletions = self._deletions_by_name.get(event.resource.name)
         if deletions and event.repeats_deletion(next(reversed(deletions.values()))):
             return
         number = next(reversed(self.events), 0) + 1
         latest = self.latest_event(event.operation, event.resource)
-        if latest is not None and (both := latest.continued_by(event)) is not None:
+        merged = None if latest is None else latest.continued_by(event)
+        if latest is not None and merged is not None:
             self._events.drop(latest)
-            event = both
+            event = merged
         elif len(self.events) >= EVENTS_MAX:
             by_kind = self._events_by_kind
             largest = max(by_kind, key=lambda kind: (len(by_kind[kind]), kind))
@@ -92,11 +102,11 @@ class EventTables(Tables):
 
 
 def _most_dispensable(events: Mapping[int, StoredEvent]) -> list[StoredEvent]:
-    """Returns the oldest events of the sources that have the most."""
-    newer = Counter[object]()
+    """Returns the events to evict: those that have the most newer events from the same source."""
+    seen_by_source = Counter[object]()
     ranked = []
     for number in sorted(events, reverse=True):
         source = events[number].source
-        rank = newer[source] = newer[source] + 1
-        ranked.append((-rank, number))
+        seen_by_source[source] += 1
+        ranked.append((-seen_by_source[source], number))
     return [events[number] for _, number in sorted(ranked)[:_EVICTED_AT_ONCE]]

@@ -1,4 +1,8 @@
-"""Reads and writes catalog objects for the services."""
+"""Reads and writes catalog objects for the services.
+
+An *object* is a named value with a revision, such as a queue's definition or a policy. A write is a
+compare-and-set on the revision, and is retried if it loses a race.
+"""
 
 from __future__ import annotations
 
@@ -49,11 +53,13 @@ class CatalogObjects:
     async def get(
         self, kind: str, name: str, deadline: Deadline, *, fresh: bool = False
     ) -> StoredObject | None:
-        """Asks the controller only if `fresh` is set or the object is not known here."""
+        """Returns an object. It asks the controller only if `fresh` is set or the object is unknown
+        here."""
         if not fresh and (row := self.catalog.object_by_name(kind, name)) is not None:
             return row
         is_fresh = await self.refresh(deadline)
-        if (row := self.catalog.object_by_name(kind, name)) is None and not is_fresh:
+        row = self.catalog.object_by_name(kind, name)
+        if row is None and not is_fresh:
             raise not_known(f"{kind} {name}")
         return row
 
@@ -69,14 +75,15 @@ class CatalogObjects:
     async def create(
         self, make: Callable[[int], CatalogCommand | None], deadline: Deadline
     ) -> StoredObject | None:
-        """Works like `write`, with the shortcut of `CatalogAccess.create`."""
+        """Works like `write`, but may create a shared queue without first catching up with the
+        controller."""
         request_id = self._random.randrange(1, NUMBER_MAX)
 
         def required() -> CatalogCommand:
             return _required(make(request_id))
 
         if self.is_enabled:
-            with suppress(_NothingToDo):  # That may be outdated.
+            with suppress(_NothingToDo):  # The catalog may be stale, so `write` checks again.
                 return (await self._access.create(required, o.ObjectStored, deadline)).row
         return await self.write(make, deadline)
 

@@ -1,4 +1,7 @@
-"""Applies the catalog commands on objects, deterministically."""
+"""Applies the catalog commands on objects, such as named queues and policies, deterministically.
+
+A refused command must change nothing, so each handler makes its checks before its first change.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +81,7 @@ def declare_queue(tables: RoutingTables, command: o.DeclareQueue) -> CatalogRepl
 
 
 def _refuse_further_queue(tables: TopicTables, put: o.PutObject) -> CatalogRefused | None:
+    """Returns a refusal if a new queue would exceed the limit of its virtual host."""
     namespace = namespace_of(put.name)
     host = host_in_force(tables, namespace)
     if host is None or not host.HasField("queues_max") or put.revision:
@@ -88,7 +92,11 @@ def _refuse_further_queue(tables: TopicTables, put: o.PutObject) -> CatalogRefus
 
 
 def _refuse_session(tables: RoutingTables, owner: str) -> CatalogRefused | None:
-    """Decides in the log, because other nodes may add sessions or delete the user meanwhile."""
+    """Returns a refusal if `owner` may not have another persistent MQTT session.
+
+    Only the state machine can check this, because other nodes may add sessions or delete the user
+    meanwhile.
+    """
     if not owner or owner.startswith("$"):  # Root and anonymous callers have no quota.
         return None
     user = tables.users.get(owner)
@@ -109,7 +117,8 @@ def change_queue(tables: TopicTables, command: o.ChangeQueue) -> CatalogReply:
     if len(command.subscription.settings) > SETTINGS_BYTES_MAX:
         return apply_topics.LONG_SETTINGS
     # Altering the topic is the last step that can be refused.
-    if isinstance(reply := apply_topics.alter_topic(tables, command.topic), CatalogRefused):
+    reply = apply_topics.alter_topic(tables, command.topic)
+    if isinstance(reply, CatalogRefused):
         return reply
     apply_topics.alter_subscription(tables, command.subscription)
     return _store(tables, command.put)
@@ -147,12 +156,14 @@ def _early_reply(
     if not _has_owner(tables, put):
         return stale(f"the topic or subscription of {put.kind} {put.name} was deleted")
     if is_shared or tables.is_paged(put.kind, put.topic_id):
-        return _refuse_content(tables, put)
+        return _refuse_content(tables, put)  # It stays on disk, so the totals do not count it.
     added_bytes = len(put.value) - (0 if old is None else len(old.value))
-    return _refuse_content(tables, put) or _refuse_growth(tables, int(old is None), added_bytes)
+    added_count = 1 if old is None else 0
+    return _refuse_content(tables, put) or _refuse_growth(tables, added_count, added_bytes)
 
 
 def _has_owner(tables: TopicTables, row: o.PutObject | StoredObject) -> bool:
+    """Returns whether the topic and the subscription that the object names, if any, exist."""
     topic = tables.topic_by_id(row.topic_id)
     if row.subscription_id:
         subscription = tables.subscription_by_id(row.subscription_id)

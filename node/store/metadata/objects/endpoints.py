@@ -1,7 +1,7 @@
 """Keeps the advertised addresses of each node's protocol listeners in the catalog.
 
-They are objects, not fields of a member, because a node registers in clusters of any version, whose
-older replicas would drop the fields.
+Each node has a catalog object for them. They are not fields of its member row, because a node may
+register in a cluster whose older replicas would drop unknown fields.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from node.v1.objects_pb2 import NodeDefinition
 logger = logging.getLogger(__name__)
 
 CHECK_EVERY_S = 1.0
+# For this long after its start, a node waits for its entry and checks more often.
 _STARTING_S = 3.0
 _STARTING_CHECK_S = 0.05
 
@@ -46,7 +47,9 @@ async def advertise(
                 if endpoints and endpoints_of(catalog, node_id) != endpoints:
                     update = partial(_update_command, catalog, node_id, endpoints)
                     await objects.write(update, Deadline(HOLD_S))
-                if (find := partial(_find_obsolete, catalog, 0 if endpoints else node_id))():
+                without_listeners = 0 if endpoints else node_id
+                find = partial(_find_obsolete, catalog, without_listeners)
+                if find():
                     await objects.delete(find, Deadline(HOLD_S))
             except RequestRefused as refused:
                 logger.debug("cannot advertise the protocol listeners yet: %s", refused)
@@ -59,8 +62,11 @@ async def await_advertised(
 ) -> None:
     """Waits for this node's entry, but briefly, because an old cluster cannot store one."""
     if endpoints:
-        update = partial(_update_command, catalog, node_id, endpoints, 0)
-        await poll_until(lambda: not update(), _STARTING_CHECK_S, Deadline(_STARTING_S))
+        await poll_until(
+            lambda: endpoints_of(catalog, node_id) == endpoints,
+            _STARTING_CHECK_S,
+            Deadline(_STARTING_S),
+        )
 
 
 def _update_command(
@@ -74,6 +80,7 @@ def _update_command(
 
 
 def _find_obsolete(catalog: TopicTables, without_listeners: int) -> StoredObject | None:
+    """Returns the entry of a removed node, or of the node whose id is `without_listeners`."""
     names = {
         _object_name(row.node_id) for row in catalog.members() if row.node_id != without_listeners
     }

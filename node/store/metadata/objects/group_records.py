@@ -1,4 +1,8 @@
-"""Encodes the catalog objects of consumer groups, and finds the members of a subscription."""
+"""Encodes the catalog objects of Kafka groups, and finds the members of a subscription.
+
+Each group is one object that holds a compressed GroupRecord. In each topic that it reads, it uses
+the subscription with its name: a stream for a consumer group, and a queue for a share group.
+"""
 
 from __future__ import annotations
 
@@ -93,12 +97,13 @@ def empty_generation(catalog: TopicTables, topic: Topic, subscription: Subscript
 
 
 def has_members(record: GroupRecord) -> bool:
-    """Also covers the members that are stored elsewhere, or did not fit into the object."""
+    """Returns whether the group has members, even if the record does not list them."""
     return bool(record.has_members or record.members or record.active_topics)
 
 
 def directory_entry(record: GroupRecord) -> GroupRecord:
-    """Returns what the catalog keeps of a group whose members are in a partition."""
+    """Returns the catalog's summary of a group whose members are stored in a coordinator's
+    partition."""
     return GroupRecord(
         name=record.name,
         owner=record.owner,
@@ -125,15 +130,16 @@ def members_in(
 def group_members(
     catalog: TopicTables, topic: Topic, subscription: Subscription
 ) -> list[tuple[GroupMemberRecord, list[int]]]:
-    """Returns the subscription's members as long as the controller coordinates the groups."""
+    """Returns the subscription's members from the catalog, which lists them only while the
+    controller coordinates the groups."""
     return members_in(active_group(catalog, topic, subscription), topic)
 
 
 async def refuse_active_group(
     access: CatalogAccess, topic: Topic, subscription: Subscription, *, or_share_group: bool = False
 ) -> None:
-    """Raises RequestRefused OPERATION_CONFLICT while a group's members use the subscription. Those
-    of a share group count only on request, because other consumers may share their queue."""
+    """Raises RequestRefused OPERATION_CONFLICT while a group's members use the subscription. A
+    share group counts only with `or_share_group`, because other consumers may share its queue."""
     is_shared = or_share_group and subscription.kind is SubscriptionKind.QUEUE
     find = _active_share_group if is_shared else active_group
     if find(access.catalog, topic, subscription) is None:
@@ -158,15 +164,17 @@ def _active_share_group(
 
 def _partitions(member: GroupMemberRecord, topic: Topic) -> list[int]:
     assigned = {
-        n for one in member.assignment.topics if one.topic == topic.name for n in one.partitions
+        partition
+        for entry in member.assignment.topics
+        if entry.topic == topic.name
+        for partition in entry.partitions
     }
     return sorted(partition for partition in assigned if 0 <= partition < topic.partitions)
 
 
 @lru_cache(maxsize=16)
 def _decode(value: bytes, cluster_id: str) -> GroupRecord:
-    """Omits the members of a record from another cluster, since they never connected to this
-    one."""
+    """Decodes a record. If it comes from another cluster, its members are omitted."""
     record = GroupRecord.FromString(zlib.decompress(value))
     if record.cluster_id != cluster_id:
         record.ClearField("members")

@@ -32,7 +32,7 @@ class GroupSummary(NamedTuple):
 
 @dataclass(slots=True)
 class _Derived:
-    """Caches what follows from one catalog, until the catalog's counts of changes differ."""
+    """The cache for one catalog. It is valid while its two counters equal the catalog's."""
 
     object_changes: int = 0
     subscription_changes: int = 0
@@ -44,7 +44,8 @@ _DERIVED: WeakKeyDictionary[TopicTables, _Derived] = WeakKeyDictionary()
 
 
 def group_summaries(catalog: TopicTables) -> Mapping[str, GroupSummary]:
-    """Returns a snapshot by escaped name. An unchanged group keeps the identical summary."""
+    """Returns all summaries by escaped group name. An unchanged group keeps the same summary
+    object."""
     return _derived(catalog).summaries
 
 
@@ -61,19 +62,23 @@ def monitored_subscriptions(catalog: TopicTables, topic: Topic) -> Sequence[Subs
         for row in catalog.consuming_subscriptions(topic.number):
             group = derived.summaries.get(row.name) if row.kind is SubscriptionKind.STREAM else None
             is_empty = group is not None and topic.name in group.topics and not group.has_members
-            (empty if is_empty else others).append(row)
+            if is_empty:
+                empty.append(row)
+            else:
+                others.append(row)
         empty.sort(key=lambda row: -derived.summaries[row.name].row.revision)
         derived.monitored[topic.number] = others + empty[:MONITORED_EMPTY_GROUPS]
     return derived.monitored[topic.number]
 
 
 def _derived(catalog: TopicTables) -> _Derived:
+    """Returns the catalog's cache, after decoding the groups that have changed."""
     derived = _DERIVED.setdefault(catalog, _Derived())
     if derived.object_changes != catalog.object_changes:
-        known = derived.summaries
         summaries = {}
         for row in catalog.objects_of(GROUP_KIND):
-            old = known.get(key := key_of(row))
+            key = key_of(row)
+            old = derived.summaries.get(key)
             summaries[key] = old if old and old.row is row else _summarize(catalog, row)
         derived.object_changes = catalog.object_changes
         derived.summaries = summaries

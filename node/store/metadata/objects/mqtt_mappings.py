@@ -3,7 +3,7 @@
 An *inbound* mapping stores the MQTT messages that match a filter in a topic or an exchange, its
 *target*. An *outbound* mapping publishes the messages of its target to MQTT subscribers.
 
-One object holds all filters of a topic or an exchange in one direction, so a message crosses once
+One catalog object holds all filters of a target in one direction, so a message is forwarded once
 however many of them match. An outbound object belongs to the subscription that feeds it.
 """
 
@@ -31,7 +31,7 @@ from node.store.metadata.objects.model import MQTT_INBOUND_KIND, MQTT_OUTBOUND_K
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.v1.mqtt_topics_pb2 import MappedFilter, StoredMappings
 
-_MATCH_US = 3
+_MATCH_US = 3  # the estimated time to test one filter
 _SWAP = str.maketrans("/.", "./")
 
 
@@ -49,7 +49,8 @@ def mapped_filter_fault(topic_filter: str) -> str:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TargetMappings:
-    """Holds one revision of an object. Instances are shared, and must not be modified."""
+    """The decoded mappings of one target in one direction. It is shared, and must not be
+    modified."""
 
     row: StoredObject
     namespace: str
@@ -58,39 +59,46 @@ class TargetMappings:
 
     def outgoing(self, subject: str) -> tuple[str, MappedFilter] | None:
         """Returns the MQTT topic for a subject, and the oldest filter that matches it."""
-        for mapped in self.filters if not name_fault(subject) else ():
+        if name_fault(subject):
+            return None
+        for mapped in self.filters:
             name = translated(subject, mapped)
             if matches_topic(mapped.topic_filter, name) and not name_fault(name):
                 return name, mapped
         return None
 
     def outgoing_key(self, key: bytes) -> tuple[str, MappedFilter] | None:
-        """Does the same for a key, which is never translated."""
+        """Returns a record's key as an MQTT topic, untranslated, and the oldest filter that
+        matches."""
         try:
             name = key.decode()
         except UnicodeDecodeError:
             return None
-        filters = self.filters if not name_fault(name) else ()
-        return next(((name, one) for one in filters if matches_topic(one.topic_filter, name)), None)
+        if name_fault(name):
+            return None
+        for mapped in self.filters:
+            if matches_topic(mapped.topic_filter, name):
+                return name, mapped
+        return None
 
 
-InboundMatch = tuple[TargetMappings, int]  # with the place of a filter
-OutboundMatch = tuple[TargetMappings, str]  # with a filter
+InboundMatch = tuple[TargetMappings, int]  # with the index of the matching filter
+OutboundMatch = tuple[TargetMappings, str]  # with the matching filter
 
 
 class MappingDirectory:
-    """Decodes the objects again only after one of them has changed."""
+    """Indexes of all mappings. A lookup rebuilds them if a mapping has changed."""
 
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
-        self._edits = -1
+        self._edits = -1  # the catalog's `alterations` at the last check
         self._rows: list[StoredObject] = []
-        self._waiting: set[int] = set()  # the numbers of those that await a promotion
+        self._waiting: set[int] = set()  # the rows that are inactive until their mirror is promoted
         self._all: list[TargetMappings] = []
         self._inbound: dict[str, FilterTrie[int, InboundMatch]] = {}  # by namespace
         self._outbound: dict[str, TargetMappings] = {}  # by topic id
-        self._exchanges: dict[tuple[str, str], TargetMappings] = {}  # outbound ones
-        self._published: dict[str, FilterTrie[int, OutboundMatch]] = {}  # by namespace
+        self._exchanges: dict[tuple[str, str], TargetMappings] = {}  # outbound, by full name
+        self._published: dict[str, FilterTrie[int, OutboundMatch]] = {}  # outbound, by namespace
 
     def all(self) -> Sequence[TargetMappings]:
         self._update()
@@ -109,18 +117,24 @@ class MappingDirectory:
         """Yields the outbound filters that match every topic of this filter or name."""
         self._update()
         if (trie := self._published.get(namespace)) is not None:
-            found = trie.match(topic_filter.replace("+", "\0").replace("#", "\0"))
-            yield from ((target, own) for target, own in found if covers(own, topic_filter))
+            # No filter contains a NUL, so only a wildcard matches a level that was a wildcard.
+            as_name = topic_filter.replace("+", "\0").replace("#", "\0")
+            for target, mapped_filter in trie.match(as_name):
+                if covers(mapped_filter, topic_filter):
+                    yield target, mapped_filter
 
     def overlapping(self, namespace: str, topic_filter: str) -> Iterator[OutboundMatch]:
         """Yields the outbound filters that match any topic of this filter."""
         for target in self.outbound().values():
-            for mapped in target.filters if target.namespace == namespace else ():
+            if target.namespace != namespace:
+                continue
+            for mapped in target.filters:
                 if overlaps(mapped.topic_filter, topic_filter):
                     yield target, mapped.topic_filter
 
     def outbox(self, namespace: str, exchange: str, keys: Iterable[str]) -> Steps[Topic | None]:
-        """Returns the topic that takes a message from an exchange to MQTT, if any."""
+        """Returns the topic that takes a message from an exchange to MQTT, if one of its routing
+        `keys` is mapped. It yields the microseconds spent, so that the caller can pause."""
         self._update()
         if (target := self._exchanges.get((namespace, exchange))) is not None:
             for key in keys:
@@ -146,19 +160,21 @@ class MappingDirectory:
         self._exchanges = {}
         self._all = list(filter(None, map(_decoded, sorted(rows, key=attrgetter("number")))))
         for target in self._all:
-            if target.row.number in waiting:
-                continue
-            if target.row.kind == MQTT_INBOUND_KIND:
-                trie = self._inbound.setdefault(target.namespace, FilterTrie())
-                for place, mapped in enumerate(target.filters):
-                    trie.add(mapped.topic_filter, target.row.number, (target, place))
-            elif target.row.subscription_id:
-                self._outbound[target.row.topic_id] = target
-                published = self._published.setdefault(target.namespace, FilterTrie())
-                for one in target.filters:
-                    published.add(one.topic_filter, target.row.number, (target, one.topic_filter))
-                if target.exchange:
-                    self._exchanges[target.namespace, target.exchange] = target
+            if target.row.number not in waiting:
+                self._index(target)
+
+    def _index(self, target: TargetMappings) -> None:
+        if target.row.kind == MQTT_INBOUND_KIND:
+            trie = self._inbound.setdefault(target.namespace, FilterTrie())
+            for index, mapped in enumerate(target.filters):
+                trie.add(mapped.topic_filter, target.row.number, (target, index))
+        elif target.row.subscription_id:
+            self._outbound[target.row.topic_id] = target
+            published = self._published.setdefault(target.namespace, FilterTrie())
+            for mapped in target.filters:
+                published.add(mapped.topic_filter, target.row.number, (target, mapped.topic_filter))
+            if target.exchange:
+                self._exchanges[target.namespace, target.exchange] = target
 
 
 def _decoded(row: StoredObject) -> TargetMappings | None:
@@ -167,5 +183,5 @@ def _decoded(row: StoredObject) -> TargetMappings | None:
         stored = StoredMappings.FromString(row.value)
     except DecodeError:
         return None
-    filters = [one for one in stored.filters if not mapped_filter_fault(one.topic_filter)]
+    filters = [mapped for mapped in stored.filters if not mapped_filter_fault(mapped.topic_filter)]
     return TargetMappings(row, namespace_of(row.name), stored.exchange, filters)

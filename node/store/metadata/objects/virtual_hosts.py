@@ -30,7 +30,8 @@ def host_of(row: StoredObject) -> VirtualHost:
 
 
 def host_in_force(tables: TopicTables, namespace: str) -> VirtualHost | None:
-    """Settings that a mirror has copied wait for its promotion, as quotas do."""
+    """Returns the settings that apply to a namespace, if any. Those that a mirror has copied apply
+    only after its promotion."""
     if not tables.count_objects(VIRTUAL_HOST_KIND):
         return None
     row = host_row(tables, namespace)

@@ -45,6 +45,7 @@ def create_hidden_topic(tables: RoutingTables, command: r.CreateHiddenTopic) -> 
     reply = create_topic(tables, command.topic)
     if (topic := tables.topic_by_name(name)) is not None:
         if command.growths:
+            # Replay each addition of partitions, so that keys map to the same ones as before.
             topic = replace(topic, partitions=len(command.growths[0].boundary_offsets))
             topic = reduce(grown, command.growths, topic)
         history = history_of(tables, command)
@@ -53,7 +54,7 @@ def create_hidden_topic(tables: RoutingTables, command: r.CreateHiddenTopic) -> 
         )
         tables.put(topic)
         _count_hidden(tables, topic, 1)
-        # A restored partition that has had a redrive remembers it as operation 1.
+        # A restored partition remembers its last redrive as operation 1, so skip that id.
         if tables.counters.next_operation == 1:
             tables.take_number("next_operation")
     return reply
@@ -70,7 +71,8 @@ def end_hidden_topic(tables: RoutingTables, command: r.EndHiddenTopic) -> Catalo
     if topic is None:
         return refusal(TopicReason.TOPIC_NOT_FOUND, "the restore was aborted")
     if topic.is_hidden:
-        # A subscription that the backup caught before it opened in an added partition opens now.
+        # Count all subscriptions as older than the added partitions. One that had no position in
+        # such a partition when the backup was taken then reads all of it.
         number = tables.numbers.next_subscription
         growths = tuple(replace(growth, next_subscription=number) for growth in topic.growths)
         tables.put(replace(topic, is_hidden=False, growths=growths))
@@ -81,46 +83,48 @@ def end_hidden_topic(tables: RoutingTables, command: r.EndHiddenTopic) -> Catalo
 def create_hidden_shared_topics(
     tables: RoutingTables, command: r.CreateHiddenSharedTopics
 ) -> CatalogReply:
-    for one in command.topics:
-        if isinstance(reply := _create_hidden_shared(tables, command, one), CatalogRefused):
-            return Done() if tables.changed else reply
+    for shared in command.topics:
+        reply = _create_hidden_shared(tables, command, shared)
+        if isinstance(reply, CatalogRefused):
+            return Done() if tables.changed else reply  # A refusal means that nothing has changed.
     return Done()
 
 
 def _create_hidden_shared(
-    tables: RoutingTables, command: r.CreateHiddenSharedTopics, one: r.HiddenSharedTopic
+    tables: RoutingTables, command: r.CreateHiddenSharedTopics, shared: r.HiddenSharedTopic
 ) -> CatalogReply:
     create = CreateTopic(
-        name=one.name,
+        name=shared.name,
         partitions=1,
         replication_factor=command.replication_factor,
-        settings=one.settings,
+        settings=shared.settings,
         assignment=command.assignment,
         is_shared=True,
         group_settings=command.group_settings,
     )
     hidden = r.CreateHiddenTopic(
         backup_id=command.backup_id,
-        original_id=one.original_id,
+        original_id=shared.original_id,
         topic=create,
-        created_at_ms=one.created_at_ms,
-        **history_of(tables, one),
+        created_at_ms=shared.created_at_ms,
+        **history_of(tables, shared),
     )
     reply = create_hidden_topic(tables, hidden)
-    if not (one.subscriptions or one.queues):
+    if not (shared.subscriptions or shared.queues):
         return reply
-    if not isinstance(reply, TopicCreated) or tables.hidden_topic(one.name) is None:
+    if not isinstance(reply, TopicCreated) or tables.hidden_topic(shared.name) is None:
         return reply
     topic_id = reply.topic_id
-    ids = {}
-    for row in one.subscriptions:
+    ids_by_name = {}
+    for row in shared.subscriptions:
         reply = create_subscription(tables, replace(row, topic_id=topic_id))
         if not isinstance(reply, SubscriptionCreated):
             return reply
-        ids[row.name] = reply.subscription_id
+        ids_by_name[row.name] = reply.subscription_id
+    # In the command, a queue's `subscription_id` holds the name of its subscription.
     queues = tuple(
-        replace(row, topic_id=topic_id, subscription_id=ids.get(row.subscription_id, ""))
-        for row in one.queues
+        replace(row, topic_id=topic_id, subscription_id=ids_by_name.get(row.subscription_id, ""))
+        for row in shared.queues
     )
     return import_objects(tables, ImportObjects(objects=queues))
 
@@ -182,12 +186,12 @@ def _may_restore(tables: RoutingTables, row: object, mark: str) -> bool:
 
 def _import_producer(tables: RoutingTables, producer: NamedProducer) -> None:
     """Ensures that the name's next epoch is above the one that the restored partitions know."""
-    known = tables.producer(producer.name)
-    if known is None:
+    existing = tables.producer(producer.name)
+    if existing is None:
         producer_id = tables.take_number("next_producer_id", of=TopicCounters)
         tables.put(replace(producer, producer_id=producer_id))
-    elif known.epoch < producer.epoch:
-        tables.put(replace(known, epoch=producer.epoch))
+    elif existing.epoch < producer.epoch:
+        tables.put(replace(existing, epoch=producer.epoch))
 
 
 def refuse_rows(

@@ -90,12 +90,13 @@ def import_topology(tables: RoutingTables, command: r.ImportTopology) -> Catalog
 def full_routing_limit(
     tables: RoutingTables, exchanges: int, bindings: Collection[StoredBinding]
 ) -> tuple[str, int] | None:
-    """Returns the name and value of the limit that these additions would exceed, if any."""
+    """Returns the name and value of the limit that adding `bindings` and a number of `exchanges`
+    would exceed, if any."""
     size = tables.binding_bytes + sum(row.size_bytes for row in bindings)
     sources = Counter((row.namespace, row.source) for row in bindings)
     queues = Counter(row.queue_key for row in bindings if row.queue_key)
     targets = Counter((row.namespace, row.destination) for row in bindings if not row.queue_key)
-    at_ends = (
+    bindings_per_end = (
         *(len(tables.bindings_from(*name)) + added for name, added in sources.items()),
         *(len(tables.bindings_to_queue(key)) + added for key, added in queues.items()),
         *(len(tables.bindings_to_exchange(*name)) + added for name, added in targets.items()),
@@ -103,10 +104,10 @@ def full_routing_limit(
     limits = (
         ("exchanges", EXCHANGES_MAX, len(tables.exchanges) + exchanges),
         ("bindings", BINDINGS_MAX, len(tables.bindings) + len(bindings)),
-        ("bindings_per_exchange_or_queue", BINDINGS_PER_END_MAX, max(at_ends, default=0)),
+        ("bindings_per_exchange_or_queue", BINDINGS_PER_END_MAX, max(bindings_per_end, default=0)),
         ("binding_bytes", ALL_BINDINGS_BYTES_MAX, size),
     )
-    return next(((name, most) for name, most, wanted in limits if wanted > most), None)
+    return next(((name, limit) for name, limit, wanted in limits if wanted > limit), None)
 
 
 def _add(
@@ -114,8 +115,9 @@ def _add(
     exchanges: Collection[StoredExchange],
     bindings: Collection[StoredBinding],
 ) -> CatalogReply:
-    if (limit := full_routing_limit(tables, len(exchanges), bindings)) is not None:
-        return over_limit(f"the cluster can have at most {limit[1]} {limit[0].replace('_', ' ')}")
+    if (exceeded := full_routing_limit(tables, len(exchanges), bindings)) is not None:
+        name, limit = exceeded
+        return over_limit(f"the cluster can have at most {limit} {name.replace('_', ' ')}")
     for exchange in exchanges:
         number = tables.take_number("next_exchange", of=RoutingCounters)
         tables.put(replace(exchange, number=number))
@@ -132,6 +134,7 @@ def _missing(tables: RoutingTables, bindings: Iterable[StoredBinding]) -> list[S
 def _has_exchanges(
     tables: RoutingTables, row: StoredBinding, added: Collection[tuple[str, str]]
 ) -> bool:
+    """Returns whether the binding's exchanges exist, or are `added` by the same command."""
     names = (row.source,) if row.queue_key else (row.source, row.destination)
     return all(
         (row.namespace, name) in added or tables.exchange(row.namespace, name) for name in names
@@ -145,6 +148,7 @@ def _has_queue(tables: RoutingTables, row: StoredBinding, objects: Collection[in
     stored = tables.objects.get((QUEUE_KIND, row.queue_key))
     if stored is not None:
         is_same = stored.subscription_id == row.subscription_id
+        # An exclusive queue has no subscription, so the number of its object identifies it.
         return is_same and (bool(row.subscription_id) or stored.number in objects)
     topic = tables.topic_of_subscription(row.subscription_id)
     return topic is not None and topic.name == row.queue_key

@@ -1,7 +1,8 @@
 """Indexes the MQTT topic filters of queues in the catalog's pages.
 
-The filters themselves are an attribute of their queue, so they are deleted, backed up and mirrored
-with it. These pages are derived from that attribute:
+Persistent sessions and shared subscriptions (*shares*) each have a queue. The filters are an
+attribute of that queue, so they are deleted, backed up and mirrored with it. These pages, which
+stay on disk, are derived from that attribute:
 
     f  space, path                   how many filters end at the path or continue with a wildcard
     g  space, filter, 0, topic id    the options of one subscription, and the key of its queue
@@ -40,8 +41,10 @@ FILTERS_BYTES_MAX = 2 << 20  # A queue's object has this room for them, from fea
 _MARK = FILTERS_ATTRIBUTE.encode()
 _OWNER_MARK = OWNER_ATTRIBUTE.encode()
 _COUNTS = struct.Struct(">4I")
-_OPTIONS = struct.Struct(">B??I")
-_EXACT, _HASH, _PLUS, _ALL = range(4)  # Only the empty path counts all filters of its space.
+_OPTIONS = struct.Struct(">B??I")  # the last four fields of a Subscriber
+# The counts in an `f` page: the filters that end at the path, that continue with `#`, and that
+# continue with `+`. The last one, which only the empty path uses, is all filters of the space.
+_EXACT, _HASH, _PLUS, _ALL = range(4)
 _NO_COUNTS = (0, 0, 0, 0)
 _CACHE_ENTRY_BYTES = 150
 _SUBSCRIBERS_PER_SCAN = 256
@@ -69,6 +72,8 @@ class Subscriber(NamedTuple):
 
 
 class _Entry(NamedTuple):
+    """Identifies one `g` page."""
+
     namespace: str
     kind: FilterKind
     filter: str
@@ -76,11 +81,11 @@ class _Entry(NamedTuple):
 
 
 class FilterIndex:
-    """Caches recently used counts, which never affects a result. Reads raise CorruptRow."""
+    """Matches topic names against the index, and keeps it up to date. Reads raise CorruptRow."""
 
     def __init__(self, pages: Pages) -> None:
         self._pages = pages
-        self._cached: dict[bytes, tuple[int, ...]] = {}
+        self._cached: dict[bytes, tuple[int, ...]] = {}  # recently used counts, by page name
         self._cached_bytes = 0
 
     def has_any(self, namespace: str, kind: FilterKind) -> bool:
@@ -92,32 +97,33 @@ class FilterIndex:
         return self._counts(b"f" + namespace + FilterKind.MEMBER.value + b"/" + name)[_EXACT] > 0
 
     def count_sessions(self, owner: str | None) -> int:
-        """Counts the sessions of an owner, or for None all that have the attribute."""
+        """Counts the sessions of an owner, or with None all sessions that have an owner."""
         root = b"f" + FilterKind.OWNER.value
         if owner is None:
             return self._counts(root)[_ALL]
         return self._counts(root + b"/" + _digest(owner).encode())[_EXACT]
 
     def sessions_of(self, owner: str) -> Iterator[str]:
-        """Yields the keys of their queues. The catalog may change meanwhile."""
-        return (one.queue_key for one in self.subscribers("", FilterKind.OWNER, _digest(owner)))
+        """Yields the queue keys of an owner's sessions. The catalog may change meanwhile."""
+        sessions = self.subscribers("", FilterKind.OWNER, _digest(owner))
+        return (session.queue_key for session in sessions)
 
     def find(self, namespace: str, kind: FilterKind, name: str, found: list[str]) -> Iterator[int]:
-        """Adds the filters that match a topic name to `found`. It yields the microseconds of long
-        work, and the catalog may change meanwhile."""
+        """Adds the filters that match a topic name to `found`. A long search yields the
+        microseconds spent, so that the caller can pause. The catalog may change during a pause."""
         root = b"f" + namespace.encode() + kind.value
         if not self._counts(root)[_ALL]:
             return
         levels = name.encode().split(b"/")
         start = len(root) + 1
         lookups = 0
-        branches = [(root, 0)]
+        branches = [(root, 0)]  # the paths to explore, each with the number of levels it covers
         while branches:
             path, first = branches.pop()
             for depth in range(first, len(levels) + 1):
                 counts = self._counts(path)
                 is_last = depth == len(levels)
-                if depth or not name.startswith("$"):
+                if depth or not name.startswith("$"):  # A leading wildcard never matches `$...`.
                     if counts[_HASH]:
                         found.append((path + b"/#")[start:].decode())
                     if counts[_PLUS] and not is_last:
@@ -126,7 +132,8 @@ class FilterIndex:
                     path += b"/" + levels[depth]
                 elif counts[_EXACT]:
                     found.append(path[start:].decode())
-            if (lookups := lookups + len(levels) - first + 1) >= _LOOKUPS_PER_STEP:
+            lookups += len(levels) - first + 1
+            if lookups >= _LOOKUPS_PER_STEP:
                 yield lookups * _LOOKUP_US
                 lookups = 0
 
@@ -144,8 +151,8 @@ class FilterIndex:
             begin = pages[-1][0] + b"\0"
 
     def replace(self, old: StoredObject | None, new: StoredObject | None) -> list[str]:
-        """Follows a change of a queue's object, and may be repeated. Returns the keys of the shares
-        that have got their first persistent member or lost their last."""
+        """Updates the index after a change of a queue's object, idempotently. Returns the keys of
+        the shares that have gained their first persistent member or lost their last."""
         removed, added = _changed_filters(old, new)
         before = _entries(old, removed) | _owner_entries(old)
         after = _entries(new, added) | _owner_entries(new)
@@ -155,29 +162,38 @@ class FilterIndex:
             if value == before.get(entry):
                 continue
             page = _entry_page(entry)
-            step = (value is not None) - (self._pages.get(page) is not None)
+            existed = self._pages.get(page) is not None
+            exists = value is not None
             self._pages.put(page, value)
-            if step and self._count(entry, step) and entry.kind is FilterKind.MEMBER:
+            if exists == existed:
+                continue
+            is_first_or_last = self._count(entry, 1 if exists else -1)
+            if is_first_or_last and entry.kind is FilterKind.MEMBER:
                 shares.append(f"{entry.namespace}/{entry.filter}")
         return shares
 
     def _count(self, entry: _Entry, step: int) -> bool:
-        """Returns whether the subscription is the first or the last of its filter."""
+        """Adds `step`, 1 or -1, to the counts along a filter's path. Returns whether the filter has
+        gained its first subscriber or lost its last."""
         path = b"f" + entry.namespace.encode() + entry.kind.value
         self._add(path, _ALL, step)
-        *leading, last = levels = entry.filter.encode().split(b"/")
-        for level in leading if last == b"#" else levels:
+        levels = entry.filter.encode().split(b"/")
+        ends_with_hash = levels[-1] == b"#"
+        if ends_with_hash:
+            del levels[-1]
+        for level in levels:
             if level == b"+":
                 self._add(path, _PLUS, step)
             path += b"/" + level
-        return self._add(path, _HASH if last == b"#" else _EXACT, step) == max(step, 0)
+        subscribers = self._add(path, _HASH if ends_with_hash else _EXACT, step)
+        return subscribers == (1 if step > 0 else 0)
 
-    def _add(self, path: bytes, place: int, step: int) -> int:
+    def _add(self, path: bytes, counter: int, step: int) -> int:
         counts = list(self._counts(path))
-        counts[place] += step
+        counts[counter] += step
         self._cached[path] = tuple(counts)
         self._pages.put(path, _COUNTS.pack(*counts) if any(counts) else None)
-        return counts[place]
+        return counts[counter]
 
     def _counts(self, path: bytes) -> tuple[int, ...]:
         if (counts := self._cached.get(path)) is None:
@@ -185,13 +201,14 @@ class FilterIndex:
                 self._cached = {}
                 self._cached_bytes = 0
             page = self._pages.get(path)
-            counts = self._cached[path] = _NO_COUNTS if page is None else _COUNTS.unpack(page)
+            counts = _NO_COUNTS if page is None else _COUNTS.unpack(page)
+            self._cached[path] = counts
             self._cached_bytes += len(path) + _CACHE_ENTRY_BYTES
         return counts
 
 
 def has_filters(value: bytes) -> bool:
-    """Returns False if the value of a queue's object certainly has none."""
+    """Returns whether a queue's object may have filters, without decoding its value."""
     return _MARK in value
 
 
@@ -211,8 +228,8 @@ def portions(filters: Iterable[str]) -> Iterator[slice]:
     first = 0
     end = 0
     pages = 0
-    for end, one in enumerate(filters, start=1):
-        pages += 2 + count_wildcards(one)
+    for end, topic_filter in enumerate(filters, start=1):
+        pages += 2 + count_wildcards(topic_filter)
         if pages >= _PAGES_PER_COMMAND:
             yield slice(first, end)
             first = end
@@ -222,7 +239,8 @@ def portions(filters: Iterable[str]) -> Iterator[slice]:
 
 
 def without_a_portion(attribute: bytes) -> bytes:
-    """Removes the first filters, unless one command can remove them all."""
+    """Returns the attribute without its first portion of filters, or unchanged if it has only
+    one."""
     stored = decode_filters(attribute)
     first = next(portions(one.filter for one in stored.filters), None)
     if first is None or first.stop == len(stored.filters):
@@ -259,6 +277,7 @@ def _changed_filters(
 
 
 def encoded_filters(stored: StoredFilters) -> list[bytes]:
+    """Returns each filter in serialized form, in which it is cheap to compare."""
     return OpaqueFilters.FromString(stored.SerializeToString()).filters[:]
 
 
@@ -273,10 +292,16 @@ def _entries(row: StoredObject | None, stored: StoredFilters) -> dict[_Entry, by
     namespace = namespace_of(row.name)
     own_kind = FilterKind.SHARE if stored.is_share else FilterKind.SESSION
     entries = {}
-    for one in stored.filters:
-        kind = FilterKind.MEMBER if one.share_queue else own_kind
-        if "\0" not in (text := one.share_queue or one.filter):
-            options = min(one.qos, 2), one.no_local, one.retain_as_published, one.identifier
+    for subscription in stored.filters:
+        kind = FilterKind.MEMBER if subscription.share_queue else own_kind
+        text = subscription.share_queue or subscription.filter
+        if "\0" not in text:
+            options = (
+                min(subscription.qos, 2),
+                subscription.no_local,
+                subscription.retain_as_published,
+                subscription.identifier,
+            )
             value = _OPTIONS.pack(*options) + row.name.encode()
             entries[_Entry(namespace, kind, text, row.topic_id)] = value
     return entries
@@ -302,7 +327,7 @@ def _owner_entries(row: StoredObject | None) -> dict[_Entry, bytes]:
 
 
 def _digest(owner: str) -> str:
-    """The name of an OIDC subject may contain slashes and wildcards."""
+    """Hashes an owner's name for use as a filter. An OIDC subject may contain `/`, `+` and `#`."""
     return sha256(owner.encode()).hexdigest()[:32]
 
 

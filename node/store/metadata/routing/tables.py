@@ -63,11 +63,11 @@ class RoutingTables(SecurityTables):
         )
         self._by_subscription = bindings.grouped(lambda row: row.subscription_id)
         self.binding_bytes = 0
-        # By namespace and exchange. An index that a reader puts here is kept up to date, until
-        # the exchange has no bindings left.
+        # By namespace and exchange. The message router adds an index on first use, and the catalog
+        # keeps it up to date until the exchange has no bindings left.
         self.binding_indexes: dict[tuple[str, str], BindingIndex] = {}
         bindings.follow(self._binding_changed)
-        self.route_index: RouteIndex | None = None  # A reader puts it here.
+        self.route_index: RouteIndex | None = None  # set by api/auth/forwards.py on first use
         self.filters = FilterIndex(self.pages)
 
     def _binding_changed(self, old: StoredBinding | None, new: StoredBinding | None) -> None:
@@ -79,7 +79,10 @@ class RoutingTables(SecurityTables):
         if source not in self._by_source:
             self.binding_indexes.pop(source, None)
         elif (index := self.binding_indexes.get(source)) is not None:
-            (index.add if new else index.remove)(row)
+            if new:
+                index.add(row)
+            else:
+                index.remove(row)
 
     def exchange(self, namespace: str, name: str) -> StoredExchange | None:
         """Returns a stored or predeclared exchange."""

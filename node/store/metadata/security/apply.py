@@ -80,7 +80,8 @@ def set_verifiers(tables: SecurityTables, command: s.SetVerifiers) -> CatalogRep
         if not command.scram_sha256 and not command.scram_sha512:
             return _no_user(name)
         add = s.AddUser(name=name, scram_sha256="", scram_sha512="", request_id=request_id)
-        if isinstance(reply := add_user(tables, add), CatalogRefused):
+        reply = add_user(tables, add)
+        if isinstance(reply, CatalogRefused):
             return reply
     user = tables.users[name]
     sha256 = command.scram_sha256 if command.sets_sha256 else user.scram_sha256
@@ -91,11 +92,16 @@ def set_verifiers(tables: SecurityTables, command: s.SetVerifiers) -> CatalogRep
 
 
 def _replace_user(tables: SecurityTables, user: StoredUser) -> None:
-    """Keeps the verifiers that the change replaces, unless it leaves the user no password."""
+    """Stores a changed user. It remembers the replaced SCRAM verifiers, unless no password is
+    left."""
     former = []
     if user.password_id and tables.counters.machine_version >= features.FORMER_PASSWORDS:
         present = user.scram_sha256, user.scram_sha512
-        former = [one for one in tables.users[user.name].known_verifiers if one not in present]
+        former = [
+            verifier
+            for verifier in tables.users[user.name].known_verifiers
+            if verifier not in present
+        ]
     tables.put(replace(user, former_verifiers=tuple(former[:_FORMER_VERIFIERS_MAX])))
 
 

@@ -23,7 +23,8 @@ class AddUser(CatalogCommand):
 class ChangeUser(CatalogCommand):
     """Replaces a user's password, its disabled flag, or the notes with the given keys.
 
-    An upgrade has no effect unless the user still has the imported hash that `import_id` names.
+    With `is_upgrade`, a login replaces an imported hash by SCRAM verifiers. That has no effect
+    unless the user still has the hash that `import_id` names.
     """
 
     name: str
@@ -35,7 +36,7 @@ class ChangeUser(CatalogCommand):
     imported_hash: str = field(default="", repr=False)
     import_id: str = field(default="", repr=False)
     is_upgrade: bool = False
-    notes: tuple[UserNote, ...] = ()  # One without values is removed.
+    notes: tuple[UserNote, ...] = ()  # A note without values is removed.
 
 
 class SetVerifiers(CatalogCommand):

@@ -19,7 +19,9 @@ NOTES_LENGTH_MAX = 32_768  # of all notes of a user
 DEFAULT_PRINCIPAL = "*"
 CONSUMER_GROUP_PREFIX = "consumer-group:"  # No topic pattern has a colon.
 TRANSACTIONAL_ID_PREFIX = "transactional-id:"
-MQTT_TOPIC_PREFIX, REDIS_CHANNEL_PREFIX = CHANNEL_PREFIXES = "mqtt-topic:", "redis-channel:"
+MQTT_TOPIC_PREFIX = "mqtt-topic:"
+REDIS_CHANNEL_PREFIX = "redis-channel:"
+CHANNEL_PREFIXES = MQTT_TOPIC_PREFIX, REDIS_CHANNEL_PREFIX
 PRINCIPAL_LIMITS = (
     "produce_bytes_per_s",
     "consume_bytes_per_s",
@@ -80,8 +82,8 @@ class UserNote:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredUser:
-    """Represents a user. The verifiers are empty if it has no password or an imported hash. A
-    Kafka client can set just one of them."""
+    """A user. Its two SCRAM *verifiers* are salted hashes of its password. Both are empty if it has
+    no password or only an imported hash. A Kafka client can set just one of them."""
 
     number: int
     name: str
@@ -93,11 +95,11 @@ class StoredUser:
     request_id: str
     # See node/api/auth/imported_hashes.py. The first login replaces it with verifiers.
     imported_hash: str = field(default="", repr=False)
-    # This identifies an imported password, also after that replacement, or verifiers that were
-    # set one at a time or with the salt of earlier ones.
+    # The `password_id`, where `scram_sha256` cannot serve as one: for an imported password, even
+    # after its first login, and for verifiers that were set singly or with an earlier salt.
     import_id: str = field(default="", repr=False)
     notes: tuple[UserNote, ...] = ()
-    # These tell a client with a replaced password from a guess. The newest come first.
+    # Newest first. They distinguish a client with an outdated password from one that is guessing.
     former_verifiers: tuple[str, ...] = field(default=(), repr=False)
 
     @property
@@ -151,7 +153,7 @@ class AclRule:
 
     @property
     def is_on_topics(self) -> bool:
-        """Returns whether it names topics, as one on the cluster does."""
+        """Returns whether it applies to topics, which a rule on the whole cluster also does."""
         return not (self.is_on_groups or self.is_on_transactional_ids or self.is_on_channels)
 
     @property
@@ -161,12 +163,10 @@ class AclRule:
             return features.GIVEN_PREFIXES
         if self.is_on_channels:
             return features.MQTT
-        if (
-            self.is_deny
-            or self.principal == DEFAULT_PRINCIPAL
-            or (self.is_on_groups and self.action in CONFIG_ACTIONS)
-            or (not self.topic and self.action >= Action.ALTER)
-        ):
+        is_on_group_configs = self.is_on_groups and self.action in CONFIG_ACTIONS
+        alters_cluster = not self.topic and self.action >= Action.ALTER
+        is_for_everyone = self.principal == DEFAULT_PRINCIPAL
+        if self.is_deny or is_for_everyone or is_on_group_configs or alters_cluster:
             return features.DENY_ENTRIES
         if self.is_on_transactional_ids:
             return features.TRANSACTIONS

@@ -24,8 +24,8 @@ Row = TypeVar("Row")
 class SecurityTables(TopicTables):
     """Adds the security tables to the catalog. Only `put` and `drop` may change the indexes."""
 
-    # This rises with every change of who may reach which records: of a user, a token, an ACL entry
-    # or the name of a topic. It differs between nodes.
+    # A local counter for invalidating cached rights. It rises with every change of a user, a token,
+    # an ACL entry or the name of a topic.
     access_changes = 0
 
     def _clear(self) -> None:
@@ -86,7 +86,8 @@ class SecurityTables(TopicTables):
         return self.quota_in_force("", namespace)
 
     def quota_in_force(self, principal: str, namespace: str) -> StoredQuota | None:
-        """A mirrored quota waits for the promotion, unless it is that of a mirrored user."""
+        """Returns the quota that applies, if any. One that a mirror has copied applies only after
+        the promotion, unless it is a user's quota."""
         quota = self.quotas.get((principal, namespace))
         if quota is None or principal in self.users:
             return quota
