@@ -31,9 +31,11 @@ NOTICES_PER_COMMAND = 2_000
 def choose_slot(
     tables: TopicTables, command: CreateTopic, given: int | None = None, *, adds_group: bool = False
 ) -> int | CatalogRefused:
-    """Returns the shared group for a new topic. If another group is due, or with `adds_group`, it
-    creates one with the command's assignment. This is the last step of a creation that can be
-    refused."""
+    """Returns the slot for a new shared topic, which is `given` if that is set.
+
+    If another group is due, or with `adds_group`, it creates one. A caller must therefore make all
+    checks that can refuse the topic before this call.
+    """
     counters = tables.shared.counters
     pool = tables.shared_groups()
     if command.partitions != 1:
@@ -45,13 +47,22 @@ def choose_slot(
     factor = command.replication_factor
     is_due = missing_groups(tables) > 0 if adds_group else is_group_due(tables)
     if pool is not None and not (is_due and pool.replication_factor == factor):
-        # The first topics take turns, since they may be all that a cluster ever has.
+        # The first topics alternate singly, since they may be all that a cluster ever has.
         is_early = _grows_gradually(tables) and counters.topics_ever < TOPICS_PER_RUN
-        return counters.topics_ever // (1 if is_early else TOPICS_PER_RUN) % pool.partitions
-    # Concurrent commands have the same plan, so each must take another part of it.
+        run_length = 1 if is_early else TOPICS_PER_RUN
+        return (counters.topics_ever // run_length) % pool.partitions
+    return _add_group(tables, command)
+
+
+def _add_group(tables: TopicTables, command: CreateTopic) -> int | CatalogRefused:
+    """Creates a shared group and returns its slot. If that fails, it picks an existing group."""
+    pool = tables.shared_groups()
+    factor = command.replication_factor
+    # The assignment has nodes for all groups that were missing when the command was planned.
+    # Counting from its end gives each of several concurrent commands a different part.
     nodes = command.assignment[-factor * missing_groups(tables) :][:factor]
     if refused := refuse_groups(tables, partitions=1, replication_factor=factor, assignment=nodes):
-        return refused if pool is None else counters.topics_ever % pool.partitions
+        return refused if pool is None else tables.shared.counters.topics_ever % pool.partitions
     pool = pool or _new_pool(tables, command)
     group_ids = create_groups(
         tables,
@@ -67,14 +78,18 @@ def choose_slot(
 def is_group_due(tables: TopicTables) -> bool:
     """Returns whether the next shared topic creates a group."""
     pool = tables.shared_groups()
-    if pool is None or not missing_groups(tables) or not _grows_gradually(tables):
-        return missing_groups(tables) > 0
+    if not missing_groups(tables):
+        return False
+    if pool is None or not _grows_gradually(tables):
+        return True
     members = sum(member.state == MemberState.ACTIVE for member in tables.members())
     filled = tables.shared.counters.topics // TOPICS_PER_GROUP
     return pool.partitions < max(FIRST_GROUPS, members, filled + 1)
 
 
 def _grows_gradually(tables: TopicTables) -> bool:
+    """Returns False in older machine versions, where each new topic adds a group until all
+    exist."""
     return tables.counters.machine_version >= features.PARKED_APPENDS
 
 
@@ -120,14 +135,16 @@ def replace_shared_group(tables: TopicTables, command: ReplaceSharedGroup) -> Ca
     ):
         return refused
     tables.drop(lost)
-    (new,) = create_groups(
+    (new_id,) = create_groups(
         tables,
         owner=pool.number,
         replication_factor=factor,
         assignment=assignment,
         first_partition=lost.partition,
     )
-    group_ids = tuple(new if one == lost.group_id else one for one in pool.group_ids)
+    group_ids = tuple(
+        new_id if group_id == lost.group_id else group_id for group_id in pool.group_ids
+    )
     tables.put(replace(pool, group_ids=group_ids))
     return Done()
 

@@ -24,8 +24,8 @@ _SLOT_BITS = 8
 
 
 def instance_id(topic: int, slot: int) -> int:
-    """Takes the topic's number, and the partition of the internal topic that holds it."""
-    return FIRST_INSTANCE_ID | topic << _SLOT_BITS | slot
+    """Returns the id for a topic's number and its *slot*, the position of its shared group."""
+    return FIRST_INSTANCE_ID | (topic << _SLOT_BITS) | slot
 
 
 def topic_of_instance(group_id: int) -> int:
@@ -33,7 +33,7 @@ def topic_of_instance(group_id: int) -> int:
 
 
 def slot_of_instance(group_id: int) -> int:
-    return group_id & (1 << _SLOT_BITS) - 1
+    return group_id & ((1 << _SLOT_BITS) - 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,13 +47,15 @@ class SharedCounters:
     topics: int = 0
     subscriptions: int = 0
     topics_ever: int = 0
+    # By slot: the number of the oldest stored notice, and the number that the next one gets.
     first_notices: tuple[int, ...] = (0,) * SHARED_GROUPS
     next_notices: tuple[int, ...] = (0,) * SHARED_GROUPS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SharedRows:
-    """Is the page of one shared topic. `objects` are those of its queues."""
+    """All rows of one shared topic, which are stored together. `objects` define its named
+    queues."""
 
     topic: Topic
     subscriptions: tuple[Subscription, ...]

@@ -50,7 +50,10 @@ def begin_move(tables: TopicTables, command: BeginMove) -> CatalogReply:
             founding=(),  # A replica that has no copy must start without a configuration.
             desired=founders,
             desired_learners=(),
-            replicas=tuple(replace(one, replica_id=n) for n, one in enumerate(sources, first)),
+            replicas=tuple(
+                replace(source, replica_id=replica_id)
+                for replica_id, source in enumerate(sources, first)
+            ),
             observed=ObservedReplicas(voters=founders),
             machine_version=tables.counters.machine_version,
         )
@@ -65,7 +68,7 @@ def staying_voters(host: CatalogGroup) -> tuple[int, ...]:
     voters = host.observed.voters
     if host.observed.voters_outgoing or not set(voters) <= set(host.desired):
         return ()
-    return tuple(one for one in host.desired if one in voters)
+    return tuple(replica_id for replica_id in host.desired if replica_id in voters)
 
 
 def finish_move(tables: TopicTables, command: FinishMove) -> CatalogReply:
@@ -79,9 +82,10 @@ def refuse_move(tables: TopicTables, topic: Topic) -> CatalogRefused | None:
     """Returns a refusal if a shared topic cannot get a group of its own."""
     if topic.is_hidden:
         return conflict(f"topic {topic.name} is being restored from a backup")
-    if (full := exceeded_limit(tables, topic)) is not None:
+    if (exceeded := exceeded_limit(tables, topic)) is not None:
+        name, limit = exceeded
         message = (
-            f"{topic.name} needs a Raft group of its own, but the limit {full[0]}_max of {full[1]}"
+            f"{topic.name} needs a Raft group of its own, but the limit {name}_max of {limit}"
             " is reached"
         )
         return over_limit(message)

@@ -1,5 +1,8 @@
 """Stores the rows of shared topics in the catalog's pages, and caches those in use.
 
+There can be millions of shared topics, so their rows stay on disk, as named values called *pages*.
+The first byte of a page's name gives its kind:
+
     t  full topic name              SharedRows
     #  topic number u64             the topic's name
     s  subscription number u64      the number of its topic
@@ -46,7 +49,8 @@ _by_name = attrgetter("name")
 
 
 class Notice(NamedTuple):
-    """Names topics that have changed. One that `is_new` was just created or restored."""
+    """Tells a shared group's leader that topics have changed, or with `is_new` that one was just
+    created or restored."""
 
     numbers: range
     is_new: bool
@@ -105,7 +109,8 @@ class SharedTopics:
     """Finds, lists and changes the rows of shared topics. Reads raise CorruptRow.
 
     `changes` rises with every change. `factor` is the replication factor of the shared groups,
-    which every row shows. `released` receives each topic that has changed or left the cache.
+    which every returned topic shows. It is 0 until the first group exists, and lookups then skip
+    the disk. `released` is called with each topic that has changed or left the cache.
     """
 
     _pages: Pages
@@ -116,12 +121,12 @@ class SharedTopics:
     def __post_init__(self) -> None:
         self.changes = 0
         self.factor = 0
-        self._cached: OrderedDict[int, SharedTopic] = OrderedDict()
+        self._cached: OrderedDict[int, SharedTopic] = OrderedDict()  # by number, in LRU order
         self._by_name: dict[str, SharedTopic] = {}
         self._by_subscription: dict[int, SharedTopic] = {}
-        self._absent: set[str] = set()  # A creation asks for its name many times.
-        self._unsaved: dict[int, SharedTopic] = {}
-        self._changed: dict[int, Topic] = {}  # by instance id
+        self._absent: set[str] = set()  # unknown names, which a creation looks up many times
+        self._unsaved: dict[int, SharedTopic] = {}  # changed since the last `save`
+        self._changed: dict[int, Topic] = {}  # since the last `take_changed`, by instance id
 
     @property
     def counters(self) -> SharedCounters:
@@ -131,39 +136,44 @@ class SharedTopics:
         if factor != self.factor:
             self.factor = factor
             self.changes += 1
-            for one in self._cached.values():
-                one.topic = replace(one.topic, replication_factor=factor)
-                self._released(one)
+            for shared in self._cached.values():
+                shared.topic = replace(shared.topic, replication_factor=factor)
+                self._released(shared)
 
     # --- lookups ---------------------------------------------------------------------------------
 
     def numbered(self, number: int) -> SharedTopic | None:
-        if (found := self._cached.get(number)) is not None:
+        if (shared := self._cached.get(number)) is not None:
             self._cached.move_to_end(number)
-            return found
-        name = self._pages.get(b"#" + _u64(number)) if self.factor and number >> 64 == 0 else None
+            return shared
+        if not self.factor or not 0 <= number < 2**64:
+            return None
+        name = self._pages.get(b"#" + _u64(number))
         return None if name is None else self._load(name)
 
     def named(self, name: str) -> SharedTopic | None:
-        if (found := self._by_name.get(name)) is not None:
-            self._cached.move_to_end(found.topic.number)
-            return found
+        if (shared := self._by_name.get(name)) is not None:
+            self._cached.move_to_end(shared.topic.number)
+            return shared
         if not self.factor or name in self._absent:
             return None
-        if (found := self._load(name.encode(errors="replace"))) is None and is_topic_name(name):
+        shared = self._load(name.encode(errors="replace"))
+        if shared is None and is_topic_name(name):
             if len(self._absent) >= _ABSENT_NAMES_MAX:
                 self._absent.clear()
             self._absent.add(name)
-        return found
+        return shared
 
     def with_subscription(self, number: int) -> SharedTopic | None:
-        found = self._by_subscription.get(number)
-        return found or (self._referred(b"s" + _u64(number)) if number >> 64 == 0 else None)
+        if (shared := self._by_subscription.get(number)) is not None:
+            return shared
+        return self._referred(b"s" + _u64(number)) if 0 <= number < 2**64 else None
 
     def queue_object(self, key: str) -> StoredObject | None:
-        if (found := self.named(key)) is None or key not in found.objects:
-            found = self._referred(b"q" + key.encode(errors="replace"))
-        return None if found is None else found.objects[key]
+        shared = self.named(key)
+        if shared is None or key not in shared.objects:
+            shared = self._referred(b"q" + key.encode(errors="replace"))
+        return None if shared is None else shared.objects[key]
 
     def count_in(self, namespace: str) -> int:
         page = self._pages.get(b"c" + namespace.encode(errors="replace")) if self.factor else None
@@ -211,68 +221,72 @@ class SharedTopics:
     # --- changes ---------------------------------------------------------------------------------
 
     def put_topic(self, topic: Topic) -> Topic | None:
-        """Returns the row that it replaces, if any."""
-        one = self.numbered(topic.number)
-        old = None if one is None else one.topic
-        if one is None:
-            one = SharedTopic(topic)
+        """Stores a topic's row, and returns the row that it replaces, if any."""
+        shared = self.numbered(topic.number)
+        old = None if shared is None else shared.topic
+        if shared is None:
+            shared = SharedTopic(topic)
             self._count(topic, 1)
         else:
-            del self._by_name[one.topic.name]
-            if one.topic.name != topic.name:
-                self._pages.put(b"t" + one.topic.name.encode(), None)
-            if namespace_of(one.topic.name) != namespace_of(topic.name):
-                self._count(one.topic, -1)
+            del self._by_name[shared.topic.name]
+            if shared.topic.name != topic.name:
+                self._pages.put(b"t" + shared.topic.name.encode(), None)
+            if namespace_of(shared.topic.name) != namespace_of(topic.name):
+                self._count(shared.topic, -1)
                 self._count(topic, 1)
-        one.topic = topic
+        shared.topic = topic
         self._absent.discard(topic.name)
         if old is None or old.name != topic.name:
             self._pages.put(b"#" + _u64(topic.number), topic.name.encode())
-        self._cached[topic.number] = self._by_name[topic.name] = one
-        self._touch(one)
+        self._cached[topic.number] = shared
+        self._by_name[topic.name] = shared
+        self._touch(shared)
         return old
 
-    def drop_topic(self, one: SharedTopic) -> None:
+    def drop_topic(self, shared: SharedTopic) -> None:
         """Deletes a topic that has no other rows left."""
-        topic = one.topic
-        assert not one.subscriptions, f"{topic.name} has subscriptions"
-        self._touch(one)
+        topic = shared.topic
+        assert not shared.subscriptions, f"{topic.name} has subscriptions"
+        self._touch(shared)
         del self._unsaved[topic.number]
-        self._evict(one)
+        self._evict(shared)
         self._pages.put(b"#" + _u64(topic.number), None)
         self._pages.put(b"t" + topic.name.encode(), None)
         self._count(topic, -1)
 
-    def put(self, one: SharedTopic, row: Subscription | StoredObject | IdleMark) -> None:
-        self._touch(one)
+    def put(self, shared: SharedTopic, row: Subscription | StoredObject | IdleMark) -> None:
+        self._touch(shared)
         if isinstance(row, Subscription):
-            if row.number not in one.subscriptions:
+            if row.number not in shared.subscriptions:
                 self._pages.put(b"s" + _u64(row.number), _u64(row.topic))
                 self._update(subscriptions=self.counters.subscriptions + 1)
-                one.queue_count += _is_queue(row)
-            one.subscriptions[row.number] = one.subscription_by_name[row.name] = row
-            self._by_subscription[row.number] = one
+                if _is_queue(row):
+                    shared.queue_count += 1
+            shared.subscriptions[row.number] = row
+            shared.subscription_by_name[row.name] = row
+            self._by_subscription[row.number] = shared
         elif isinstance(row, StoredObject):
-            if row.name != one.topic.name:
-                self._pages.put(b"q" + row.name.encode(), _u64(one.topic.number))
-            one.objects[row.name] = row
+            if row.name != shared.topic.name:
+                self._pages.put(b"q" + row.name.encode(), _u64(shared.topic.number))
+            shared.objects[row.name] = row
         else:
-            one.idle_marks[row.subscription] = row
+            shared.idle_marks[row.subscription] = row
 
-    def drop(self, one: SharedTopic, row: Subscription | StoredObject | IdleMark) -> None:
-        self._touch(one)
+    def drop(self, shared: SharedTopic, row: Subscription | StoredObject | IdleMark) -> None:
+        self._touch(shared)
         if isinstance(row, Subscription):
             self._pages.put(b"s" + _u64(row.number), None)
             self._update(subscriptions=self.counters.subscriptions - 1)
-            one.queue_count -= _is_queue(row)
-            del one.subscriptions[row.number], one.subscription_by_name[row.name]
+            if _is_queue(row):
+                shared.queue_count -= 1
+            del shared.subscriptions[row.number], shared.subscription_by_name[row.name]
             del self._by_subscription[row.number]
         elif isinstance(row, StoredObject):
-            if row.name != one.topic.name:
+            if row.name != shared.topic.name:
                 self._pages.put(b"q" + row.name.encode(), None)
-            del one.objects[row.name]
+            del shared.objects[row.name]
         else:
-            del one.idle_marks[row.subscription]
+            del shared.idle_marks[row.subscription]
 
     def add_notice(self, topic: Topic, *, is_new: bool = False) -> None:
         page = _u64(topic.number) + (_NEW if is_new else b"")
@@ -298,8 +312,8 @@ class SharedTopics:
     def save(self) -> None:
         """Puts the changed topics into their pages, which allows the cache to evict them."""
         while self._unsaved:
-            _, one = self._unsaved.popitem()
-            self._pages.put(b"t" + one.topic.name.encode(), one.rows())
+            _, shared = self._unsaved.popitem()
+            self._pages.put(b"t" + shared.topic.name.encode(), shared.rows())
         while len(self._cached) > CACHED_TOPICS_MAX:
             self._evict(next(iter(self._cached.values())))
 
@@ -309,20 +323,21 @@ class SharedTopics:
         changed, self._changed = self._changed, {}
         return changed
 
-    def _touch(self, one: SharedTopic) -> None:
+    def _touch(self, shared: SharedTopic) -> None:
+        """Marks a topic as changed."""
         self.changes += 1
-        one.forget_views()
-        if one.topic.number not in self._unsaved:
-            self._released(one)
-        self._unsaved[one.topic.number] = one
-        self._changed[one.topic.group_ids[0]] = one.topic
+        shared.forget_views()
+        if shared.topic.number not in self._unsaved:
+            self._released(shared)
+        self._unsaved[shared.topic.number] = shared
+        self._changed[shared.topic.group_ids[0]] = shared.topic
 
     def _count(self, topic: Topic, step: int) -> None:
         namespace = namespace_of(topic.name)
         counters = self.counters
         count = self.count_in(namespace) + step
         self._pages.put(b"c" + namespace.encode(), _u64(count) if count else None)
-        self._update(topics=counters.topics + step, topics_ever=counters.topics_ever + (step > 0))
+        self._update(topics=counters.topics + step, topics_ever=counters.topics_ever + max(step, 0))
 
     def _update(self, **values: Any) -> None:
         self._counters.put(replace(self.counters, **values))
@@ -330,6 +345,7 @@ class SharedTopics:
     # --- the cache -------------------------------------------------------------------------------
 
     def _referred(self, name: bytes) -> SharedTopic | None:
+        """Returns the topic whose number is stored in the page `name`."""
         number = self._pages.get(name) if self.factor else None
         return None if number is None else self.numbered(int.from_bytes(number))
 
@@ -345,7 +361,7 @@ class SharedTopics:
         if not self._unsaved:  # Otherwise a command is under way, and may hold cached topics.
             self.save()
         rows = self._rows(value)
-        one = SharedTopic(
+        shared = SharedTopic(
             rows.topic,
             {row.number: row for row in rows.subscriptions},
             {row.name: row for row in rows.subscriptions},
@@ -353,15 +369,16 @@ class SharedTopics:
             {row.subscription: row for row in rows.idle_marks},
             sum(map(_is_queue, rows.subscriptions)),
         )
-        self._cached[one.topic.number] = self._by_name[one.topic.name] = one
-        self._by_subscription.update(dict.fromkeys(one.subscriptions, one))
-        return one
+        self._cached[shared.topic.number] = shared
+        self._by_name[shared.topic.name] = shared
+        self._by_subscription.update(dict.fromkeys(shared.subscriptions, shared))
+        return shared
 
-    def _evict(self, one: SharedTopic) -> None:
-        del self._cached[one.topic.number], self._by_name[one.topic.name]
-        for number in one.subscriptions:
+    def _evict(self, shared: SharedTopic) -> None:
+        del self._cached[shared.topic.number], self._by_name[shared.topic.name]
+        for number in shared.subscriptions:
             del self._by_subscription[number]
-        self._released(one)
+        self._released(shared)
 
 
 _NO_COUNTERS = SharedCounters()

@@ -1,7 +1,8 @@
 """Defines the row and the commands of a sweep.
 
-A parked instance has a due time, which follows from the policies and the clock at that moment. When
-these change, a *sweep* visits the shared topics by name and leaves a notice for each affected one.
+An idle shared topic stays on disk until its due time, which was computed from the policies and the
+clock when it was unloaded. When these change, a *sweep* visits the shared topics by name. For each
+affected one it leaves a *notice* in the catalog, on which the topic's leader loads it again.
 """
 
 from __future__ import annotations

@@ -63,10 +63,12 @@ LONG_SETTINGS = bad_config(f"the settings have more than {SETTINGS_BYTES_MAX} by
 def create_topic(
     tables: SecurityTables, command: t.CreateTopic, given_slot: int | None = None
 ) -> CatalogReply:
-    """`given_slot` names an existing shared group for a shared topic."""
+    """Creates a topic. A shared one goes to the existing shared group `given_slot`, if that is
+    set."""
     version = COORDINATOR_VERSIONS.get(command.name)
     is_internal = version is not None and tables.counters.machine_version >= version
-    existing = (tables.internal_topic if is_internal else tables.topic_by_name)(command.name)
+    find_topic = tables.internal_topic if is_internal else tables.topic_by_name
+    existing = find_topic(command.name)
     if existing is not None:
         return _existing_topic(existing, command)
     if not is_internal and (refused := _refuse_topic(tables, command)):
@@ -145,7 +147,7 @@ def may_raise_replication(tables: TopicTables, topic: Topic, factor: int) -> boo
 
 
 def raise_replication(tables: TopicTables, command: t.RaiseReplication) -> CatalogReply:
-    """Starts no operations, because thousands of topics would fill their list for a day."""
+    """Raises the factors without starting operations, whose list thousands of topics would fill."""
     factor = command.replication_factor
     for topic_id, version in zip(command.topic_ids, command.settings_versions, strict=False):
         topic = tables.topic_by_id(topic_id)
@@ -308,27 +310,27 @@ def allocate_producer_ids(tables: TopicTables, command: t.AllocateProducerIds) -
 
 
 def open_named_producer(tables: TopicTables, command: t.OpenNamedProducer) -> CatalogReply:
-    known = tables.producer(command.name)
-    if known is None and not is_topic_name(command.name):
+    existing = tables.producer(command.name)
+    if existing is None and not is_topic_name(command.name):
         return bad_name(f"not a producer name: {command.name[:200]!r}")
-    if known is None and tables.producer_count >= NAMED_PRODUCERS_MAX:
+    if existing is None and tables.producer_count >= NAMED_PRODUCERS_MAX:
         return over_limit(f"the cluster has {NAMED_PRODUCERS_MAX} named producers, the maximum")
-    owner = known.owner if known is not None else ""
+    owner = existing.owner if existing is not None else ""
     if command.owner and owner not in ("", command.owner) and not command.takes_over:
         return refusal(
             t.TopicReason.PERMISSION_DENIED,
             f"the producer name {command.name} belongs to another principal",
         )
-    if known is not None and known.epoch < EPOCH_MAX:
-        producer_id = known.producer_id
-        epoch = known.epoch + 1
+    if existing is not None and existing.epoch < EPOCH_MAX:
+        producer_id = existing.producer_id
+        epoch = existing.epoch + 1
     elif tables.numbers.next_producer_id < NUMBER_MAX:
         producer_id = tables.take_number("next_producer_id", of=TopicCounters)
         epoch = 1
     else:
         return over_limit("producer ids are used up")
-    if known is not None:
-        tables.drop(known)  # The name gets a new id if its epochs are exhausted.
+    if existing is not None:
+        tables.drop(existing)  # The name gets a new id if its epochs are exhausted.
     tables.put(
         NamedProducer(
             producer_id=producer_id,
@@ -342,7 +344,7 @@ def open_named_producer(tables: TopicTables, command: t.OpenNamedProducer) -> Ca
 
 
 def advance_version(tables: TopicTables, command: t.AdvanceVersion) -> CatalogReply:
-    tables.put(tables.counters)
+    tables.put(tables.counters)  # Storing any row, even unchanged, raises the version.
     return Done()
 
 

@@ -42,7 +42,8 @@ def begin_growth(tables: SecurityTables, command: BeginGrowth) -> CatalogReply:
 
 
 def finish_growth(tables: SecurityTables, command: FinishGrowth) -> CatalogReply:
-    """Cancels a growth that now exceeds a limit. The epoch rises even then, to lift the fences."""
+    """Adds the pending partitions, or none if they now exceed a limit. The epoch rises in either
+    case, to lift the fences."""
     topic = tables.topic_by_id(command.topic_id)
     if topic is None:
         return unknown_topic(tables, command.topic_id)
@@ -122,8 +123,8 @@ def grown_slot_map(owners: list[int], before: int, after: int) -> bytes:
     assert before < after, f"{before} partitions cannot grow to {after}"
     while len(owners) < _SLOTS_PER_PARTITION_MIN * after:
         owners = owners * 2
-    share, larger = divmod(len(owners), after)
-    capacity = [share + (partition < larger) for partition in range(before)]
+    share, remainder = divmod(len(owners), after)
+    capacity = [share + 1 if partition < remainder else share for partition in range(before)]
     grown = []
     moved = 0
     for owner in owners:

@@ -28,7 +28,7 @@ class KafkaLimits(NamedTuple):
 
 
 def kafka_limits_of(settings: bytes) -> KafkaLimits | None:
-    """Returns None if the topic has none of them."""
+    """Returns the limits in a topic's serialized settings, or None if it has none."""
     given = {
         name: int(text)
         for name, text in kafka_configs_of(settings).items()
@@ -45,7 +45,10 @@ def kafka_limits_of(settings: bytes) -> KafkaLimits | None:
 
 
 def kafka_configs_of(settings: bytes) -> dict[str, str]:
-    return {one.name: one.value for one in StoredKafkaConfigs.FromString(settings).kafka_configs}
+    return {
+        config.name: config.value
+        for config in StoredKafkaConfigs.FromString(settings).kafka_configs
+    }
 
 
 def takes_group_letters(settings: bytes) -> bool:
@@ -55,15 +58,15 @@ def takes_group_letters(settings: bytes) -> bool:
 
 def uses_append_time(configs: Iterable[KafkaConfig]) -> bool:
     return any(
-        one.name == "message.timestamp.type" and one.value.strip() == "LogAppendTime"
-        for one in configs
+        config.name == "message.timestamp.type" and config.value.strip() == "LogAppendTime"
+        for config in configs
     )
 
 
 def with_kafka_configs(settings: bytes, configs: Iterable[KafkaConfig]) -> bytes:
     """Returns the settings with these configs in place of the stored ones."""
-    others = StoredKafkaConfigs.FromString(settings)
+    others = StoredKafkaConfigs.FromString(settings)  # keeps the rest as unknown fields
     others.ClearField("kafka_configs")
-    ordered = sorted(configs, key=lambda one: one.name)
+    ordered = sorted(configs, key=lambda config: config.name)
     stored = StoredKafkaConfigs(kafka_configs=ordered)
     return others.SerializeToString() + stored.SerializeToString()

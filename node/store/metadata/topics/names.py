@@ -19,7 +19,8 @@ _HASHED = ".sha"
 _LENGTH_MAX = 200
 _UNSAFE_BYTE = re.compile(rb"\A_|[^A-Za-z0-9_-]")
 _ESCAPED_BYTE = re.compile(rb"\.([0-9A-F]{2})")
-_CUT_BYTE = re.compile(r"\.[0-9A-F]?(?=\.[0-9a-f]{64}\.sha\Z)")  # what a hash has left of one
+# The incomplete `.XX` that can remain where a long name was cut before its hash.
+_CUT_BYTE = re.compile(r"\.[0-9A-F]?(?=\.[0-9a-f]{64}\.sha\Z)")
 
 
 @lru_cache(maxsize=4_096)
@@ -55,7 +56,8 @@ def readable_start(escaped: str) -> str:
     """Returns the original of an escaped name, or the beginning of it that a hashed name keeps."""
     if not escaped.endswith((_ESCAPED, _HASHED)):
         return escaped
-    data = escaped.rsplit(".", 1 if escaped.endswith(_ESCAPED) else 2)[0].encode()
+    suffix_dots = 1 if escaped.endswith(_ESCAPED) else 2  # `.esc`, or `.HASH.sha`
+    data = escaped.rsplit(".", suffix_dots)[0].encode()
     data = _ESCAPED_BYTE.sub(lambda match: bytes.fromhex(match[1].decode()), data)
     return data.decode(errors="replace")
 

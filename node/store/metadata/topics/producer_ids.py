@@ -23,7 +23,8 @@ class ProducerIds:
         self._lock = asyncio.Lock()
 
     def discard_block(self) -> None:
-        """Makes the next id the highest so far. A crowded partition forgets even recent ids."""
+        """Makes the next id come from a new block, so that it is the highest so far. A partition
+        with too many producers may take even a recent id for an expired one."""
         self._next = self._end
 
     async def next(self, *, timeout_ms: int) -> int:

@@ -51,6 +51,7 @@ _NOT_IN_POLICY = (
 )
 STREAM_LIMITS = ("retention_ms", "length_bytes_max")
 STREAM_FIELDS = ("stream", "durable", "ack_timeout_ms", *STREAM_LIMITS, *_ARGUMENT_FIELDS)
+# A repeated declaration may differ from the queue in these fields.
 _NOT_COMPARED = (
     "dead_letter_strategy",
     "shows_delivery_count",
@@ -166,6 +167,7 @@ def other_setting(queue: str, field: str, received: str, stored: str) -> Request
 
 
 def _text(config: pb.QueueConfig, name: str) -> str:
+    """Formats a setting for comparison and for the error message."""
     value = getattr(config, name)
     if name == "overflow":
         label = pb.QueueOverflow.Name(value or pb.QUEUE_OVERFLOW_DROP_HEAD)

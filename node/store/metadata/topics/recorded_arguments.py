@@ -1,4 +1,4 @@
-"""Checks the arguments that are stored with a declaration, and decides when they may be added.
+"""Maintains `arguments_json`, the verbatim AMQP arguments with which a queue was declared.
 
 Tools such as Terraform replace a queue whose arguments do not read back as they were declared. The
 arguments that a queue is created with never change. A queue that was created without any, as by an
@@ -14,7 +14,8 @@ from node.store.metadata.topics.subscription_settings import bad_config
 from quorumq.v1.queues_pb2 import QueueConfig
 
 ARGUMENTS_BYTES_MAX = 4_096
-# Earlier releases have accepted these arguments without storing a setting. Neither deletes data.
+# Earlier releases accepted these arguments without storing a setting, so a later declaration may
+# add the setting. That is safe, because neither deletes data.
 _ADDED_SETTINGS = ("dead_letter_strategy", "ack_timeout_ms")
 
 
@@ -46,10 +47,11 @@ def has_original_arguments(config: QueueConfig) -> bool:
 
 
 def with_recorded(current: QueueConfig, asked: QueueConfig, *, replaces: bool) -> QueueConfig:
-    """Returns the settings of a queue after an equivalent declaration.
+    """Returns a queue's `current` settings after the equivalent declaration `asked`.
 
-    Only one that `replaces` overwrites the arguments of another, because applications may disagree
-    about those that are not compared.
+    Arguments that another declaration has added are overwritten only with `replaces`, or if a
+    setting is added too, because applications may disagree about the arguments that are not
+    compared.
     """
     if has_original_arguments(current) or not _describes(asked, current):
         return current
@@ -59,7 +61,7 @@ def with_recorded(current: QueueConfig, asked: QueueConfig, *, replaces: bool) -
             setattr(result, field.name, value)
     if current.HasField("arguments_json"):
         is_recorded = replaces or result != current
-    else:  # The type reads back in any case, which spares most queues a change of the catalog.
+    else:  # `x-queue-type` is reported anyway, so it alone is not worth a change of the catalog.
         is_recorded = bool(json.loads(asked.arguments_json).keys() - {"x-queue-type"})
     if is_recorded:
         result.arguments_json = asked.arguments_json
@@ -68,7 +70,8 @@ def with_recorded(current: QueueConfig, asked: QueueConfig, *, replaces: bool) -
 
 
 def _describes(asked: QueueConfig, current: QueueConfig) -> bool:
-    """Returns whether there are arguments that also match the settings which are not compared."""
+    """Returns whether `asked` has arguments that are true of the queue, even in the settings that
+    an equivalent declaration need not match."""
     return (
         asked.HasField("arguments_json")
         and asked.shows_delivery_count == current.shows_delivery_count

@@ -1,7 +1,8 @@
 """Maps the limits of a stream queue to the retention of its topic, and back.
 
-The topic can be altered, whereas the declaration stays as clients repeat it. The difference is the
-queue's own policy, with which exported definitions recreate the retention.
+A stream queue's declared limits never change, because clients repeat their declarations. Its
+topic's retention can be altered, though. Exported definitions express the difference as a policy
+for that queue.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ _UNLIMITED_BYTES = 2**53 - 1
 
 
 def topic_limits(declared: QueueConfig, policy: QueueConfig | None = None) -> TopicConfig:
+    """Returns the retention for the declared limits, which those in `policy` override."""
     limits = TopicConfig()
     for given in (declared, policy or QueueConfig()):
         if given.HasField("retention_ms"):
@@ -30,7 +32,8 @@ def altered_limits(declared: QueueConfig, topic: TopicConfig) -> QueueConfig:
     original = topic_limits(declared)
     policy = QueueConfig()
     if topic.retention_ms != original.retention_ms:
-        policy.retention_ms = (topic.retention_ms + 999) // 1_000 * 1_000 or _UNLIMITED_MS
+        rounded_up_ms = (topic.retention_ms + 999) // 1_000 * 1_000
+        policy.retention_ms = rounded_up_ms or _UNLIMITED_MS
     if topic.retention_bytes != original.retention_bytes:
         policy.length_bytes_max = topic.retention_bytes or _UNLIMITED_BYTES
     return policy

@@ -131,7 +131,7 @@ class QueueRules:
 
     @property
     def needs_rows(self) -> bool:
-        """Whether even plain records must be classified into waiting rows."""
+        """Whether the leader must track even records without attributes before it delivers them."""
         return self.message_ttl_ms is not None or self.priority_max > 0 or self.drops_head
 
     @property
@@ -239,20 +239,26 @@ def check(config: pb.SubscriptionConfig, *, topic: str) -> None:
     refuse_unknown_fields(config, "config")
     if config.kind == pb.SUBSCRIPTION_KIND_UNSPECIFIED:
         raise bad_config("config.kind", "is required: STREAM or QUEUE")
-    known = _FIELDS.get(config.kind)
-    if known is None:
+    allowed = _FIELDS.get(config.kind)
+    if allowed is None:
         raise not_enabled(f"kind_{config.kind}")
     for field, value in config.ListFields():
         if field.name == "kind" or (field.name in _OFF_WHEN_EMPTY and not value):
             continue
         name = f"config.{field.name}"
-        if field.name not in known:
+        if field.name not in allowed:
             kind = pb.SubscriptionKind.Name(config.kind).removeprefix("SUBSCRIPTION_KIND_")
             raise bad_config(name, f"is no setting of a subscription of kind {kind}")
         if field.name in _MAXIMA and not 0 <= value <= _MAXIMA[field.name]:
             raise bad_config(name, f"{value} is not within 0 to {_MAXIMA[field.name]}")
+    _check_constraints(config, topic)
+
+
+def _check_constraints(config: pb.SubscriptionConfig, topic: str) -> None:
+    """Checks the minimums, the texts, and the settings that exclude or need each other."""
     for name in ("lease_ms", "lease_total_ms_max"):
-        if 0 < (value := getattr(config, name)) < LEASE_MS_MIN:
+        value = getattr(config, name)
+        if 0 < value < LEASE_MS_MIN:
             raise bad_config(f"config.{name}", f"{value} is below {LEASE_MS_MIN}")
     if config.accept_late_acks and config.ordered_by_key:
         raise bad_config("config.accept_late_acks", "cannot be combined with ordered_by_key")
@@ -271,8 +277,8 @@ def check(config: pb.SubscriptionConfig, *, topic: str) -> None:
         raise bad_config("config.dead_letter_expired", "needs a dead_letter_topic")
     if config.filter:
         _check_filter(config.filter)
-    for name in ("ordered_by_key", "tenant_header") if config.message_groups else ():
-        if getattr(config, name):
+    for name in ("ordered_by_key", "tenant_header"):
+        if config.message_groups and getattr(config, name):
             raise bad_config("config.message_groups", f"cannot be combined with {name}")
     check_selector_setting(config.selector)
 
@@ -366,7 +372,8 @@ def with_defaults(kind: int, settings: bytes) -> pb.SubscriptionConfig:
 
 
 def _default_attempts_max(config: pb.SubscriptionConfig) -> int:
-    """A limit that nobody has asked for applies only if dead letters have somewhere to go."""
+    """Returns the default attempt limit, which is 0 (none) unless dead letters have a
+    destination."""
     if config.dead_letter_topic:
         return _FAILED_ATTEMPTS_MAX
     has_limit = config.declared.HasField("default_delivery_limit")
@@ -394,7 +401,8 @@ def queue_settings(settings: bytes) -> QueueSettings:
 
 
 def with_ack_timeout(settings: QueueSettings, timeout_ms: int) -> QueueSettings:
-    """Also limits extensions, which would otherwise let a lease outlast the timeout."""
+    """Sets the acknowledgement timeout, and limits lease extensions so that they cannot exceed
+    it."""
     if not timeout_ms:
         return settings
     timeout_ms = max(LEASE_MS_MIN, timeout_ms)

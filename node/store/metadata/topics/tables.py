@@ -89,8 +89,12 @@ class _Objects(Mapping[tuple[str, str], StoredObject]):
         self._shared = shared
 
     def __getitem__(self, key: tuple[str, str]) -> StoredObject:
-        may_be_paged = key[0] == QUEUE_KIND and key not in self._rows
-        return (self._shared.queue_object(key[1]) if may_be_paged else None) or self._rows[key]
+        kind, name = key
+        if kind == QUEUE_KIND and key not in self._rows:
+            paged = self._shared.queue_object(name)
+            if paged is not None:
+                return paged
+        return self._rows[key]
 
     def __iter__(self) -> Iterator[tuple[str, str]]:
         return iter(self._rows)
@@ -105,6 +109,8 @@ class TopicTables(Tables):
     The rows of shared topics are on disk. Lookups find them like any other, but the methods that
     list or count the rows of all topics omit them, and `shared` offers those. `changed_shared` has
     the shared topics of the latest Changes, including deleted ones, by the ids of their instances.
+
+    A change of a shared topic also adds a *notice*, which tells its leader to load or delete it.
     """
 
     # These rise with every change of such a row. They differ between nodes, and serve caches.
@@ -112,7 +118,7 @@ class TopicTables(Tables):
     subscription_changes = 0
     object_changes = 0
     policy_changes = 0
-    policy_set: object = None
+    policy_set: object = None  # the cache of `policies_of` in policies/matching.py
 
     def _clear(self) -> None:
         super()._clear()
@@ -137,8 +143,10 @@ class TopicTables(Tables):
             self.pages, counters, lambda data: self.decode_page(data), self._shared_released
         )
         self.changed_shared: Mapping[int, Topic] = {}
-        self._noticed: tuple[int, int] = (-1, 0)  # the version and the topic of the last notice
-        self._created: tuple[int, int] = (-1, 0)  # the same for the last new shared topic
+        # The catalog version and the topic number of the last notice, and of the last shared topic
+        # created. An equal version means that it happened within the current command.
+        self._noticed: tuple[int, int] = (-1, 0)
+        self._created: tuple[int, int] = (-1, 0)
 
         self._add(Table("object_numbers", ObjectCounters, lambda _: 0, block_rows=1))
         self._objects = _ObjectTable()
@@ -147,7 +155,7 @@ class TopicTables(Tables):
         self.object_bytes = 0
 
     def _forget_policies(self) -> None:
-        """Readers keep the decoded policies here, and their results by topic or subscription id."""
+        """Invalidates the decoded policies, and the results cached by topic or subscription id."""
         self.policy_changes += 1
         self.is_policy_set_stale = True
         self.policy_results: dict[str, object] = {}
@@ -179,17 +187,17 @@ class TopicTables(Tables):
                 self.policy_results.pop(row.topic_id, None)
                 self.policy_results.pop(row.subscription_id, None)
 
-    def _shared_released(self, one: SharedTopic) -> None:
-        self.policy_results.pop(one.topic.topic_id, None)
-        for row in one.subscriptions.values():
+    def _shared_released(self, shared: SharedTopic) -> None:
+        self.policy_results.pop(shared.topic.topic_id, None)
+        for row in shared.subscriptions.values():
             self.policy_results.pop(row.subscription_id, None)
 
     def note_change(self, row: object) -> None:
-        """Is called before a row is stored or dropped."""
+        """A hook for MirrorTables, called before a row is stored or dropped."""
 
     def mirrors_of(self, row: object) -> list[StoredMirror]:
-        """Returns the mirrors to whose copies a definition is confined, or the mirror of a topic.
-        There are none for what is this cluster's own."""
+        """Returns the mirrors that have copied a row, or none if it is this cluster's own.
+        MirrorTables overrides it."""
         return []
 
     def put(self, row: object) -> None:
@@ -197,7 +205,8 @@ class TopicTables(Tables):
         if isinstance(row, StoredObject) and row.kind == QUEUE_KIND:
             old = self.objects.get((row.kind, row.name))
             if old is not None and self._shared_topic_of(old) is not self._shared_topic_of(row):
-                TopicTables.drop(self, old)  # Its bindings stay.
+                # The queue moves to other storage. A subclass's `drop` would delete its bindings.
+                TopicTables.drop(self, old)
         if isinstance(row, Topic) and row.is_shared:
             self._shared_stored(row, self.shared.put_topic(row))
         elif isinstance(row, _SHARED_PARTS) and (shared := self._shared_topic_of(row)) is not None:
@@ -239,7 +248,8 @@ class TopicTables(Tables):
         return list(self._topics.by_moving.get(True, {}).values())
 
     def is_pinned(self, group: CatalogGroup) -> bool:
-        """The founders of a moving topic copy from the replicas of its shared group."""
+        """Returns whether a shared group's replicas must stay, because a moving topic is copied
+        from them."""
         if (pool := self.shared_groups()) is None or group.owner != pool.number:
             return False
         slots = (slot_of_instance(topic.group_ids[0]) for topic in self.moving_topics())
@@ -266,10 +276,10 @@ class TopicTables(Tables):
         return is_enabled and f"/{SESSION_QUEUE_PREFIX}" in row.name
 
     def _shared_stored(self, topic: Topic, old: Topic | None) -> None:
-        """Adds the notice for a stored row of a topic, whose own row was `old` before.
+        """Adds a notice, if one is needed, after a row of a shared topic was stored.
 
-        A new topic without other rows gives its leader no work. The end of a restore or a mirror
-        changes the topic again.
+        `old` is the topic's previous row, or None for a new topic, which alone gives its leader no
+        work. A hidden or mirrored topic gets its notice when the restore or the mirror ends.
         """
         self.changed = True
         if self.counters.machine_version < features.PARKED_CREATIONS:

@@ -103,7 +103,7 @@ def feature_level_of(catalog: TopicCatalog) -> int:
 
 def violations(config: pb.TopicConfig, *, feature_level_max: int) -> list[tuple[str, str]]:
     """Returns the name and a description of each invalid field."""
-    found = []
+    problems = []
     for name, (least, most, or_zero) in _RANGES.items():
         if not config.HasField(name):
             continue
@@ -112,30 +112,30 @@ def violations(config: pb.TopicConfig, *, feature_level_max: int) -> list[tuple[
             most = feature_level_max
         if not (least <= value <= most or (or_zero and value == 0)):
             zero = ", or 0" if or_zero else ""
-            found.append((f"config.{name}", f"{value} is not within {least} to {most}{zero}"))
+            problems.append((f"config.{name}", f"{value} is not within {least} to {most}{zero}"))
     full = with_defaults(config)
-    if not found and full.batch_bytes_max < full.record_bytes_max:
+    if not problems and full.batch_bytes_max < full.record_bytes_max:
         why = f"{full.batch_bytes_max} is below record_bytes_max {full.record_bytes_max}"
-        found.append(("config.batch_bytes_max", why))
+        problems.append(("config.batch_bytes_max", why))
     is_refusing = full.dedup_overflow == pb.DEDUP_OVERFLOW_REFUSE and full.dedup_window_count
     if is_refusing and not full.dedup_window_ms:
         why = "must be set with DEDUP_OVERFLOW_REFUSE, or a full window takes no new id ever again"
-        found.append(("config.dedup_window_ms", why))
-    return found or _tiering_violations(config)
+        problems.append(("config.dedup_window_ms", why))
+    return problems or _tiering_violations(config)
 
 
 def _tiering_violations(config: pb.TopicConfig) -> list[tuple[str, str]]:
-    found = []
+    problems = []
     for name in TIERING_FIELDS:
         total_name = name.removeprefix("local_")
         local = getattr(config, name)
         total = getattr(config, total_name)
         if local and config.compaction:
-            found.append((f"config.{name}", "a topic cannot be both tiered and compacted"))
+            problems.append((f"config.{name}", "a topic cannot be both tiered and compacted"))
         elif local > total > 0:
             why = f"{local} is above {total_name} {total}, which includes the local records"
-            found.append((f"config.{name}", why))
-    return found
+            problems.append((f"config.{name}", why))
+    return problems
 
 
 def with_defaults(config: pb.TopicConfig) -> pb.TopicConfig:
@@ -155,8 +155,8 @@ def with_defaults(config: pb.TopicConfig) -> pb.TopicConfig:
 
 @lru_cache(maxsize=1024)
 def parse(settings: bytes, version: int) -> TopicSettings:
-    """Parses the stored settings of a topic. They may include its Redis key, so the result is also
-    cached without that."""
+    """Parses the stored settings of a topic."""
+    # Many topics differ only in their Redis key, so removing it lets them share a cached result.
     stored = StoredRedisKey.FromString(settings)  # It keeps the other fields.
     stored.ClearField("redis_key")
     return _parse_common(stored.SerializeToString(), version)
@@ -198,6 +198,6 @@ def settings_of(topic: Topic) -> TopicSettings:
 
 
 def settings_of_number(catalog: TopicCatalog, number: int) -> TopicSettings | None:
-    """Returns None if the topic was deleted, or is passive and needs no maintenance."""
+    """Returns a topic's settings, or None if it is deleted, read-only or being restored."""
     topic = catalog.topic(number)
     return None if topic is None or catalog.is_passive(number) else settings_of(topic)
