@@ -44,7 +44,7 @@ from node.store.metadata.topics.model import (
     TopicCounters,
 )
 
-_FORGOTTEN_SUBSCRIPTIONS_MAX = 1 << 20
+_FORGOTTEN_SUBSCRIPTIONS_MAX = 1 << 20  # A forced recovery skips this many, and as many topics.
 _CREATIONS = t.CreateTopic, o.DeclareQueue
 
 
@@ -103,18 +103,19 @@ class TopicCatalog(MirrorTables, Catalog):
 
     @property
     def alterations(self) -> int:
-        """A count by which caches notice changes. It rises with `edits`, which omits shared topics,
-        and with every change of a shared topic other than its creation."""
+        """A counter for invalidating caches. It rises with every change of a row in memory
+        (`edits`), and with every change of a shared topic other than its creation."""
         return self.edits + self._shared_alterations
 
     def _apply(self, command: CatalogCommand) -> CatalogReply:
         if self.mirrors and (refused := apply_mirrors.refuse_read_only(self, command)):
             return replace(refused, version=self.version)
-        changes = self.shared.changes
-        topics = self.shared.counters.topics
+        changes_before = self.shared.changes
+        topics_before = self.shared.counters.topics
         reply = super()._apply(command)
-        is_creation = type(command) in _CREATIONS and self.shared.counters.topics > topics
-        self._shared_alterations += self.shared.changes != changes and not is_creation
+        is_creation = type(command) in _CREATIONS and self.shared.counters.topics > topics_before
+        if self.shared.changes != changes_before and not is_creation:
+            self._shared_alterations += 1
         return reply
 
     def put(self, row: object) -> None:
@@ -125,8 +126,8 @@ class TopicCatalog(MirrorTables, Catalog):
     def drop(self, row: object) -> None:
         if isinstance(row, Topic):
             list_inheriting(self, row, is_listed=False)
-        if isinstance(row, Topic) and row.mirror:
-            unlist_deleted(self, row)
+            if row.mirror:
+                unlist_deleted(self, row)
         super().drop(row)
 
     @property
@@ -137,8 +138,8 @@ class TopicCatalog(MirrorTables, Catalog):
     def heavy_groups(self) -> list[tuple[int, ...]]:
         """Returns the groups of each internal topic, whose leaders are balanced separately.
 
-        The transfer of a shared group or a coordinator disturbs many clients, so it must not offset
-        a partition that has come or gone.
+        Moving the leader of a shared group or a coordinator disturbs many clients, so the balancer
+        must not do that merely because an ordinary partition was created or deleted.
         """
         topics = map(self.internal_topic, INTERNAL_TOPICS)
         return [topic.group_ids for topic in topics if topic is not None]
@@ -162,5 +163,6 @@ class TopicCatalog(MirrorTables, Catalog):
         if group_id >= FIRST_INSTANCE_ID:
             topic = self.topic(topic_of_instance(group_id))
         else:
-            topic = self.topic(group.owner) if (group := self.group(group_id)) else None
+            group = self.group(group_id)
+            topic = self.topic(group.owner) if group else None
         return (topic.name, topic.group_ids.index(group_id)) if topic is not None else None

@@ -58,13 +58,14 @@ T = TypeVar("T")
 # stays available while the controller has no leader.
 FRESH_S = 1.0
 
-# Every other use of the controller waits behind the creations and deletions that are proposed.
+# The creations and deletions of shared topics in flight. All other requests queue behind them.
 PROPOSED_CHANGES_MAX = 128
-_PROPOSAL_S = 3.0  # One that waits for its turn keeps this much time, or half of what it has.
+# A command that waits for that limit gives up this long before its deadline, or at half time.
+_PROPOSAL_RESERVE_S = 3.0
 _COMMANDS_PER_BATCH = 64
 _BATCHED_BYTES_MAX = 4 << 10  # of the settings and attributes in one command
 _BATCHED_FILTER_BYTES_MAX = 1 << 10
-_LATE_S = 0.01  # A shared round reports its own failure first, which names the cause.
+_LATE_S = 0.01  # a grace period, in which a shared request can fail with a more specific error
 
 # The catalog's refusal reasons that have a different name in the public API.
 _PUBLIC_REASONS: dict[str, str] = {
@@ -75,6 +76,7 @@ _PUBLIC_REASONS: dict[str, str] = {
     c.CatalogReason.MACHINE_VERSION: "OPERATION_CONFLICT",
     c.CatalogReason.STALE: "OPERATION_CONFLICT",  # after retries until the deadline
 }
+# What creates each internal topic, for error messages.
 _CREATORS = {
     SHARED_TOPIC: "shared queue or stream",
     GROUPS_TOPIC: "Kafka group",
@@ -105,9 +107,10 @@ class CommandGuard(Protocol):
 class CatalogAccess:
     """Reads this node's replica of the catalog, and changes it through the controller.
 
-    With `tasks`, concurrent callers share their catch-ups, and the entries that create and delete
-    shared topics. `is_leased` returns whether this node is sure to know all policies, and has
-    recently reached the controller. `guard` is a function because the guard proposes commands too.
+    With `tasks`, concurrent callers share their requests to the controller: catch-ups, and the
+    commands that create and delete shared topics. `is_leased` returns whether this node is sure to
+    know all policies, and has recently reached the controller. `guard` returns the CommandGuard
+    lazily, because that needs this object.
     """
 
     def __init__(
@@ -205,17 +208,17 @@ class CatalogAccess:
         self, full: str, name: str, subscription_id: str | None
     ) -> tuple[Topic, Subscription]:
         topic = self.topic_here(full, None)
-        found = self.catalog.subscription_by_name(topic.number, name)
-        if found is None:
+        subscription = self.catalog.subscription_by_name(topic.number, name)
+        if subscription is None:
             raise RequestRefused(
                 "SUBSCRIPTION_NOT_FOUND", f"{topic.name} has no subscription {name}"
             )
-        if subscription_id not in (None, found.subscription_id):
+        if subscription_id not in (None, subscription.subscription_id):
             raise RequestRefused(
                 "TOPIC_REPLACED",
-                f"subscription {name} is {found.subscription_id}, not {subscription_id}",
+                f"subscription {name} is {subscription.subscription_id}, not {subscription_id}",
             )
-        return topic, found
+        return topic, subscription
 
     # Commands
 
@@ -242,13 +245,13 @@ class CatalogAccess:
                 command = make()
         if command is None or not self._is_batched(command):
             return await self.command(make, reply_type, deadline)
-        first = [command]
+        first = [command]  # The first attempt uses this command, and retries call `make` again.
         return await self.submit(lambda: first.pop() if first else make(), reply_type, deadline)
 
     async def submit(
         self, make: Callable[[], c.CatalogCommand], reply_type: type[R], deadline: Deadline
     ) -> R:
-        """Works like `command`, for one that does not depend on a current catalog."""
+        """Works like `command`, but does not catch up first."""
         while True:
             command = make()
             if self._guard is not None:
@@ -293,11 +296,10 @@ class CatalogAccess:
 
         Raises RequestRefused THROTTLED if the command would be proposed too late.
         """
-        reserve_s = min(_PROPOSAL_S, deadline.left_s() / 2)
+        reserve_s = min(_PROPOSAL_RESERVE_S, deadline.left_s() / 2)
+        gives_up_at = deadline.at - reserve_s if self._turns.locked() else None
         try:
-            async with asyncio.timeout_at(
-                deadline.at - reserve_s if self._turns.locked() else None
-            ):
+            async with asyncio.timeout_at(gives_up_at):
                 await self._turns.acquire()
         except TimeoutError:
             text = "too many queues and streams are being created or deleted through this node"
@@ -326,7 +328,8 @@ class CatalogAccess:
 
 
 def _has_many_filters(value: bytes) -> bool:
-    """Each filter and each wildcard changes a page, and a batch is applied without a pause."""
+    """Returns whether a queue has too many MQTT filters for a batch of commands. Each filter and
+    each wildcard changes a page, and a batch is applied without yielding."""
     return len(value) > _BATCHED_FILTER_BYTES_MAX and has_filters(value)
 
 
@@ -365,7 +368,7 @@ def found(lookup: Callable[[], T], *, is_fresh: bool) -> T:
 
 def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, int] | None:
     """Returns the name and value of the limit that the command would exceed, if any."""
-    limits: list[tuple[str, int, int]] = []  # usage after the command
+    limits: list[tuple[str, int, int]] = []  # (name, limit, usage after the command)
     match command:
         case t.CreateTopic(is_shared=True):
             limits = _shared_limits(catalog, command)
@@ -389,7 +392,7 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
             old = catalog.objects.get((command.kind, command.name))
             size = catalog.object_bytes + len(command.value) - len(old.value if old else b"")
             limits = [
-                ("catalog_objects", OBJECTS_MAX, len(catalog.objects) + (old is None)),
+                ("catalog_objects", OBJECTS_MAX, len(catalog.objects) + (0 if old else 1)),
                 ("catalog_object_bytes", ALL_OBJECTS_BYTES_MAX, size),
             ]
         case o.DeclareQueue() if command.topic.is_shared:
@@ -406,8 +409,9 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
         case x.AddBindings():
             return full_routing_limit(catalog, 0, command.bindings)
         case c.RegisterMember():
+            added_nodes = 0 if command.member.parent_id else 1  # A worker has a parent node.
             limits = [
-                ("nodes", MEMBERS_MAX, len(catalog.machines()) + (not command.member.parent_id)),
+                ("nodes", MEMBERS_MAX, len(catalog.machines()) + added_nodes),
                 ("workers", ALL_WORKERS_MAX, len(catalog.members()) + 1),
             ]
         case c.StartOperation():
@@ -416,11 +420,12 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
 
 
 def _shared_limits(catalog: TopicCatalog, command: t.CreateTopic) -> list[tuple[str, int, int]]:
-    """Once there is a shared group, only the quota of the namespace counts the partition."""
     count = catalog.shared.counters.topics + 1
-    own = _partition_limits(catalog, command, 1)
-    limit = "shared_topics", shared_model.SHARED_TOPICS_MAX, count
-    return [limit, *(own[2:] if catalog.shared_groups() else own)]
+    shared_topics = "shared_topics", shared_model.SHARED_TOPICS_MAX, count
+    partitions, replicas, *namespace_quota = _partition_limits(catalog, command, 1)
+    if catalog.shared_groups():  # The topic needs no new Raft group.
+        return [shared_topics, *namespace_quota]
+    return [shared_topics, partitions, replicas, *namespace_quota]
 
 
 def _partition_limits(

@@ -41,14 +41,16 @@ class CoordinatorPlacement:
         """Returns the groups of all coordinators, or none before their first use."""
         if self.known is None:
             await self._access.current(deadline)
-        return () if (topic := self.known) is None else topic.group_ids
+        topic = self.known
+        return () if topic is None else topic.group_ids
 
     async def group_of(self, key: str, deadline: Deadline) -> int:
         """Returns the id of the key's coordinator, and creates the coordinators if there are none.
 
         Raises RequestRefused, for example FEATURE_NOT_ENABLED while a node is too old.
         """
-        return group_among((self.known or await self.create(deadline)).group_ids, key)
+        topic = self.known or await self.create(deadline)
+        return group_among(topic.group_ids, key)
 
     async def create(self, deadline: Deadline) -> Topic:
         await self._router.ensure_cluster_version(COORDINATOR_VERSIONS[self._name])
@@ -58,6 +60,7 @@ class CoordinatorPlacement:
                 lambda: self._plan(self._name, config), TopicCreated, deadline
             )
         except RequestRefused as refused:
+            # Another node may have created the topic, or this command may still succeed.
             if self.known is None and refused.error.outcome_known:
                 raise
         if (topic := self.known) is None:

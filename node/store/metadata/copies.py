@@ -1,8 +1,10 @@
 """Keeps the copies of topics apart from the cluster's live traffic.
 
-A topic that was set aside or restored under another name is *inert*. Clients can use it by its new
-name, but no wildcard finds it, and it holds back its dead letters. The deny entries on its former
-names apply to it for good.
+A topic that a mirror has set aside, or that was restored under another name, is *inert* until it is
+activated. Clients can use it by its new name, but no wildcard finds it, and it does not forward its
+dead letters. The ACL deny entries on its former names always apply to it.
+
+A topic that a mirror fills is *standing by*: routing skips it until the mirror is promoted.
 """
 
 from __future__ import annotations
@@ -42,12 +44,14 @@ class History(Protocol):
 
 
 def confines_copies(tables: TopicTables) -> bool:
-    """Returns whether all nodes apply these rules. Older commands are replayed without them."""
+    """Returns whether the cluster's machine version has the rules of this module. Older commands
+    are replayed without them."""
     return tables.counters.machine_version >= features.CONFINED_COPIES
 
 
 def history_of(tables: TopicTables, original: History) -> dict[str, Any]:
-    """Returns the inherited fields, or none while some node could not store them."""
+    """Returns the `History` fields as keyword arguments, or none while some node cannot store
+    them."""
     if not confines_copies(tables):
         return {}
     keeps_sources = tables.counters.machine_version >= features.DENIED_SOURCES
@@ -60,20 +64,23 @@ def history_of(tables: TopicTables, original: History) -> dict[str, Any]:
 
 
 def is_inert(topic: Topic) -> bool:
-    """Also recognizes, by its name, a topic that a release without the field has set aside."""
+    # Older releases did not store the flag, so the topics that they set aside are known by name.
     return topic.is_inert or (not topic.former_names and topic.name.startswith(_SET_ASIDE_PREFIX))
 
 
 def is_live(tables: MirrorTables, topic: Topic | None) -> bool:
-    """Returns whether the topic takes part in traffic that does not name it."""
+    """Returns whether wildcards and other indirect routes may reach the topic."""
     if topic is None or topic.is_hidden or is_inert(topic):
         return False
     return not is_standing_by(tables, topic)
 
 
 def is_standing_by(tables: MirrorTables, topic: Topic | None) -> bool:
-    """Returns whether routes pass over this copy of a mirror. That ends for all its copies at once,
-    or a message could be confirmed after reaching only those that are already writable."""
+    """Returns whether the topic belongs to an unpromoted mirror, so that routing skips it.
+
+    This ends for all topics of a mirror at once. Otherwise a message could be confirmed after
+    reaching only those that are already writable.
+    """
     return topic is not None and topic.mirror > 0 and tables.mirrors[topic.mirror].is_unpromoted
 
 
@@ -90,7 +97,7 @@ def former_names(name: str, recorded: Sequence[str]) -> tuple[str, ...]:
     """Returns the names that a topic had before it was set aside or restored under this one.
 
     Earlier releases recorded none, but named a copy `set-aside/NAMESPACE.NAME.NUMBER`. Since a
-    namespace may contain dots, every reading of such a name counts.
+    namespace may contain dots, the result has a name for each dot that could be the separator.
     """
     if recorded or not name.startswith(_SET_ASIDE_PREFIX):
         return tuple(recorded)
@@ -100,7 +107,8 @@ def former_names(name: str, recorded: Sequence[str]) -> tuple[str, ...]:
 
 
 def names_after_renaming(name: str, recorded: Sequence[str]) -> tuple[str, ...]:
-    """Returns the former names of a copy of this topic. A holding queue has its topic's rights."""
+    """Returns the former names of a renamed copy of this topic. For the queue that holds a topic's
+    delayed messages, they include that topic, whose rights apply to the queue."""
     names = *former_names(name, recorded), name, name.removesuffix(HOLDING_SUFFIX)
     return tuple(dict.fromkeys(names))
 

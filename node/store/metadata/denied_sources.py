@@ -1,8 +1,11 @@
-"""Stores in a topic which denied resources have fed it, so that a deny outlives the route.
+"""Records in a topic that it may hold records from resources which an ACL entry denies.
 
-A *denied source* is the resource of a deny entry: a topic pattern, `PATTERN::SUBSCRIPTION` or an
-`mqtt-topic:` filter. It names no principal, and has an effect only while an entry covers it. The
-queues of MQTT also have `SOURCE via FILTER`, for an outbound mapping that was deleted.
+A user who may not read a resource must not read its records after they are forwarded to another
+topic either, even once that route is deleted. The topic therefore lists its *denied sources*.
+
+Each is the resource of a deny entry: a topic pattern, `PATTERN::SUBSCRIPTION` or an `mqtt-topic:`
+filter. It names no principal, and has an effect only while an entry covers it. MQTT queues can also
+have `SOURCE via FILTER`, for an outbound mapping that was deleted.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from node.store.metadata.topics.model import Topic
 
 SUBSCRIPTION_SEPARATOR = "::"
 MAPPING_SEPARATOR = " via "
-ANY_SOURCE = "*"  # It replaces too many sources, and every deny of `consume` covers it.
+ANY_SOURCE = "*"  # replaces a list that is too long; every deny of `consume` covers it
 DENIED_SOURCES_MAX = 1_000  # of one topic
 
 _PAGES_BEGIN = b"d"
@@ -29,7 +32,7 @@ _PAGES_END = b"e"
 def merged_sources(old: Iterable[str], new: Iterable[str]) -> tuple[str, ...]:
     sources = {*old, *new}
     if ANY_SOURCE in sources or len(sources) > DENIED_SOURCES_MAX:
-        mapped = sorted(one for one in sources if MAPPING_SEPARATOR in one)
+        mapped = sorted(source for source in sources if MAPPING_SEPARATOR in source)
         return (ANY_SOURCE, *mapped[:DENIED_SOURCES_MAX])
     return tuple(sorted(sources))
 
@@ -48,15 +51,15 @@ def add_denied_sources(tables: SecurityTables, command: AddDeniedSources) -> Cat
 
 
 def list_inheriting(tables: SecurityTables, topic: Topic, *, is_listed: bool) -> None:
-    """Keeps a page for each topic that can inherit deny entries, so that a node finds the shared
-    ones without reading all others."""
+    """Adds a topic to the on-disk index of those that can inherit deny entries, or removes it.
+    The index spares a scan of all shared topics."""
     can_inherit = topic.denied_sources or topic.former_names
     if can_inherit and tables.counters.machine_version >= features.DENIED_SOURCES:
         tables.pages.put(_page_name(topic.number), b"" if is_listed else None)
 
 
 def inheriting_numbers(tables: SecurityTables, after: int, count: int) -> list[int]:
-    """Returns the next numbers of the topics that `list_inheriting` has listed."""
+    """Returns up to `count` topic numbers above `after` from the index of `list_inheriting`."""
     pages = tables.pages.scan(_page_name(after + 1), _PAGES_END)
     return [int.from_bytes(name[1:]) for name, _ in islice(pages, count)]
 

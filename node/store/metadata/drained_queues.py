@@ -1,6 +1,7 @@
 """Remembers which queues a mirror fills by draining another broker, so that they do not expire.
 
-The mirror's position lists the numbers of their subscriptions. A queue is thus also kept while the
+Every mirror stores its progress in the catalog, as opaque bytes called its *position*. A draining
+mirror lists the numbers of the queues' subscriptions there. A queue is thus also kept while the
 mirror is paused or its source is unreachable.
 """
 
@@ -36,4 +37,6 @@ def drain_positions(catalog: MirrorTables) -> list[bytes]:
 
 
 def is_drained(catalog: MirrorTables, row: Subscription) -> bool:
-    return any(row.number in drained_subscriptions(one) for one in drain_positions(catalog))
+    return any(
+        row.number in drained_subscriptions(position) for position in drain_positions(catalog)
+    )

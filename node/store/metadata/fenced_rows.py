@@ -1,8 +1,8 @@
 """Writes a coordinator's rows to an internal partition, in order and fenced by its term.
 
-Kafka's groups and MQTT's client ids have such coordinators. One begins its term with an empty
-change, for which the partition issues a new epoch. From then on the partition ignores changes with
-any other epoch, and those whose sequence number it has already seen.
+Kafka's groups and MQTT's client ids have such coordinators. A new coordinator begins its term with
+an empty change, for which the partition issues a new epoch. From then on the partition ignores
+changes with any other epoch, and those whose sequence number it has already seen.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ class FencedRowWriter:
         self._send = send
         self._steps_max = steps_max
         self._sequence = 0
+        # A single queue, under the key None, which `_write` drains in a background task.
         self._steps = Coalescer[None, _Step](tasks, "write rows", self._write, lambda _: self.end())
         self._waiters: dict[asyncio.Future[None], None] = {}
 
@@ -72,10 +73,12 @@ class FencedRowWriter:
                 done.set_exception(NotLeader("the term has ended"))
 
     async def _write(self, _: None, waiting: deque[_Step]) -> None:
+        """Commits the next batch of steps, and then runs its callbacks."""
         sizes = (0 if callable(step) else sum(map(GroupRow.ByteSize, step)) for step in waiting)
         # The steps stay queued during the write, so that its cancellation ends the term.
         steps = list(islice(waiting, batch_length(sizes, self._steps_max, PAGE_BYTES)))
-        if rows := [row for step in steps if not callable(step) for row in step]:
+        rows = [row for step in steps if not callable(step) for row in step]
+        if rows:
             self._sequence += 1
             change = GroupRowsChange(epoch=self.term, sequence=self._sequence, rows=rows)
             try:

@@ -1,7 +1,8 @@
-"""Remembers for which queue a topic was created, if other subscriptions keep it after that queue.
+"""Marks a topic that outlives the named queue for which it was created.
 
-Policies go on matching such a topic as that queue, so the deletion changes no record's retention.
-The mark is part of the topic's stored settings, which backups and mirrors copy.
+The topic stays if it has other subscriptions. Policies go on matching it as that queue, so deleting
+the queue changes no record's retention. The mark is part of the topic's stored settings, which
+backups and mirrors copy.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ def former_queue(topic_settings: bytes) -> FormerQueue | None:
 def remember_queue(
     tables: TopicTables, topic: Topic, row: Subscription, stored: StoredObject
 ) -> None:
-    """Marks the topic if `stored`, an object of the deleted subscription, is its owning queue."""
+    """Marks the topic if it was created for the queue that is being deleted. `row` is the deleted
+    subscription, and `stored` is one of its catalog objects."""
     is_enabled = tables.counters.machine_version >= features.FORMER_QUEUES
     if not is_enabled or stored.kind != QUEUE_KIND:
         return
@@ -42,5 +44,6 @@ def remember_queue(
     former = FormerQueue(
         name=definition.name, is_stream=declared.stream, is_quorum=declared.shows_delivery_count
     )
+    # Concatenating protobuf messages merges their fields.
     settings = topic.settings + StoredFormerQueue(former_queue=former).SerializeToString()
     tables.put(replace(topic, settings=settings, settings_version=topic.settings_version + 1))

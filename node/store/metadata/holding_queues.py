@@ -26,15 +26,17 @@ _KEPT_CHARACTERS = 120
 
 def holding_key(topic: str) -> str:
     """Returns the full name of a topic's holding queue, which is also that of the queue's topic."""
-    if is_topic_name(key := topic + HOLDING_SUFFIX):
+    key = topic + HOLDING_SUFFIX
+    if is_topic_name(key):
         return key
+    # The name is too long, so a hash replaces its end.
     namespace, _, name = topic.partition("/")
     digest = hashlib.sha256(name.encode()).hexdigest()
     return f"{namespace}/{name[:_KEPT_CHARACTERS]}.{digest}{HOLDING_SUFFIX}"
 
 
 def held_for(catalog: TopicTables, name: str) -> str | None:
-    """Returns the topic whose messages wait in the queue or topic of this full name, if any."""
+    """Returns the topic that the holding queue `name` serves, or None if it is no holding queue."""
     if not name.endswith(HOLDING_SUFFIX):
         return None
     stored = catalog.object_by_name(QUEUE_KIND, name)
@@ -42,7 +44,7 @@ def held_for(catalog: TopicTables, name: str) -> str | None:
 
 
 def holding_topic(catalog: TopicTables, topic: str) -> Topic | None:
-    """Returns the topic that stores the waiting messages of this one."""
+    """Returns the topic of the holding queue for `topic`, if there is one."""
     key = holding_key(topic)
     return catalog.topic_by_name(key) if held_for(catalog, key) else None
 

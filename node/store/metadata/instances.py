@@ -36,24 +36,23 @@ logger = logging.getLogger(__name__)
 
 IDLE_S = 30.0
 BRIEF_IDLE_S = 0.5  # for an instance that no client has asked for, or that exceeds the budget
-WAKE_EARLY_MS = 3_000  # A queue's new leader waits this long for clients before it expires.
+WAKE_EARLY_MS = 3_000  # A newly loaded queue waits this long for clients before it may expire.
 _BUSY_PAUSE_S_MAX = 60.0
 
 
 @dataclass(slots=True)
 class _Loaded:
-    """Holds a loaded instance. It `is_brief` if only maintenance has asked for it, and
-    `busy_pause_s` is the time between checks while it is busy, or else 0."""
+    """A loaded instance, with the timer of its next idle check."""
 
     local: LocalReplica
     group: InstanceGroup
     timer: asyncio.Handle
-    is_brief: bool
-    busy_pause_s: float = 0.0
+    is_brief: bool  # Only maintenance has asked for it, and no client.
+    busy_pause_s: float = 0.0  # the time between checks while it is busy, or else 0
     reserved_bytes: int = 0
 
     def reserve(self) -> None:
-        """Takes its present size from the budget, if that has room."""
+        """Reserves the instance's current size in the memory budget, if it fits."""
         self.release()
         self.reserved_bytes = self.group.shared.budget.reserve(self.group.store.memory_bytes())
 
@@ -65,8 +64,10 @@ class _Loaded:
 class Instances:
     """Loads and unloads the instances of this node's shared groups.
 
-    - Each of `rests` returns for how many milliseconds a service has no work in an instance that
-      is led here, unless it changes. It is 0 while the instance has to stay loaded.
+    Services register these hooks:
+
+    - Each of `rests` returns the milliseconds until a service next has work in an instance that
+      is led here, provided that nothing changes. It is 0 while the instance has to stay loaded.
     - `led_watchers` receive the id of an instance whose leadership here may have begun or ended,
       or that was imported.
     - `parked_watchers` receive the changes of the parked instances that are led here.
@@ -93,7 +94,7 @@ class Instances:
         return None if host_id == group_id else self._replicas.get(host_id)
 
     def get(self, group_id: int, *, is_brief: bool = False) -> LocalReplica | None:
-        """Returns an instance, or None if the id is not that of one that this node can serve."""
+        """Returns an instance, loading it if needed, or None if this node cannot serve it."""
         if group_id < FIRST_INSTANCE_ID:
             return None
         if (loaded := self._loaded.get(group_id)) is not None:
@@ -105,7 +106,7 @@ class Instances:
         try:
             return self._load(group_id, is_brief)
         except RaftRefused:
-            return None  # Its opening has to wait.
+            return None  # The first commands of a new instance cannot be proposed now.
         except OF_ONE_GROUP as error:
             logger.critical("instance %d cannot be loaded: %r", group_id, error, exc_info=error)
             return None
@@ -140,12 +141,13 @@ class Instances:
         *,
         expected_term: int,
     ) -> asyncio.Future[object]:
-        """Works like `propose_commands`, for commands that may have become outdated."""
+        """Calls `propose_commands`, after checking that the term and the topics are unchanged."""
         shared = host.store
         assert isinstance(shared, SharedStore)
         if shared.leader_term != expected_term:
             raise NotLeader("leadership was lost meanwhile")
-        for number, data in {one.number: one.header for one in commands}.items():
+        headers = {command.number: command.header for command in commands}
+        for number, data in headers.items():
             may_change = shared.is_new(number) if images else shared.may_serve(number)
             if not may_change or self._topic_of(shared.id_of(number)) is None:
                 raise Transferring("a topic has changed meanwhile")
@@ -184,11 +186,11 @@ class Instances:
             group.end()
 
     def due_at_ms(self, rest_ms: float) -> int | None:
-        """Returns the due time of an instance that has no work for so long, or 0 for never. It is
-        None if the instance has work now, or would be loaded again almost at once."""
+        """Returns when to wake an instance whose next work is in `rest_ms`, or 0 for never. Returns
+        None if it should stay loaded, because it would be loaded again almost at once."""
         if rest_ms == inf:
             return 0
-        if rest_ms <= WAKE_EARLY_MS + 2_000 * BRIEF_IDLE_S:
+        if rest_ms <= WAKE_EARLY_MS + 2 * BRIEF_IDLE_S * 1000:
             return None
         time = self._cluster.time
         return time.now_ms() + int(time.real_wait_ms(rest_ms)) - WAKE_EARLY_MS
@@ -204,18 +206,23 @@ class Instances:
         used_at = group.used_at
         is_brief = loaded.is_brief
         if store.machine.transactions.open and group.is_leader and self._catalog.mirrors:
-            return 0  # A promotion looks for them among the instances that are awake.
-        # A passive topic is woken when that ends.
+            return 0  # A mirror's promotion looks for open transactions only in awake instances.
+        # A topic that is read-only or being restored has no work, and is woken when that ends.
         is_served = group.is_leader and not self._catalog.is_passive(store.number)
-        for rest in self.rests if is_served else ():
+        rests = self.rests if is_served else []
+        for rest in rests:
             try:
-                if not (rest_ms := min(rest_ms, rest(loaded.local))):
-                    break
+                rest_ms = min(rest_ms, rest(loaded.local))
             except OF_ONE_GROUP as error:
                 logger.warning("instance %d stays loaded: %r", group.group_id, error)
                 return 0
-        group.used_at, loaded.is_brief = used_at, is_brief  # These queries do not count as use.
-        return 0 if group.last_index > group.applied_index else rest_ms
+            if not rest_ms:
+                break
+        # The services may have looked the instance up, which must not count as use.
+        group.used_at = used_at
+        loaded.is_brief = is_brief
+        has_commands_in_flight = group.last_index > group.applied_index
+        return 0 if has_commands_in_flight else rest_ms
 
     def _ended(self, group: InstanceGroup) -> None:
         loaded = self._loaded.pop(group.group_id)
@@ -229,13 +236,15 @@ class Instances:
             changed(group_id)
 
     def _leader_changed(self, host_id: int) -> None:
-        if (host := self._replicas.get(host_id)) and isinstance(host.store, SharedStore):
+        host = self._replicas.get(host_id)
+        if host and isinstance(host.store, SharedStore):
             for store, _ in list(host.store.held.values()):
                 self.notify(store.group_id)
 
     def _catalog_changed(self, changes: Changes) -> None:
         for group_id in list(self._loaded if changes.everything else self._catalog.changed_shared):
-            if (loaded := self._loaded.get(group_id)) and self._topic_of(group_id) is None:
+            loaded = self._loaded.get(group_id)
+            if loaded and self._topic_of(group_id) is None:
                 loaded.group.end()
 
     def close(self) -> None:

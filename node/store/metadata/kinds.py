@@ -44,12 +44,12 @@ class RowKind:
     # A mirror copies a row if it selects the row and all its parents. A missing parent is None.
     is_selected: Callable[[Selection, Any], bool]
     parents: Callable[[RoutingTables, Any], Iterable[object]] = lambda _tables, _row: ()
-    # These rows are sent ahead of it if they are selected, but it is also copied without them.
+    # These rows are sent before the row if they are selected, but it is also copied without them.
     references: Callable[[RoutingTables, Any], Iterable[object]] = lambda _tables, _row: ()
     # This returns the principal to whom a token, an ACL entry or a quota belongs.
     principal: Callable[[Any], str] = lambda _row: ""
-    # An import checks this number of rows, and quotes the noun. A kind without a limit is imported
-    # through the command that creates it, which has checks of its own.
+    # The most rows that an import may leave, and their plural noun for the error message. A kind
+    # without a limit is imported through the command that creates it, which has checks of its own.
     limit: tuple[int, str] | None = None
     remove: Callable[[RoutingTables, Any], object] = lambda tables, row: tables.drop(row)
 
@@ -187,7 +187,7 @@ def _owning_user(tables: RoutingTables, row: object) -> list[object]:
 
 
 def _remove_user(tables: RoutingTables, row: security.StoredUser) -> None:
-    """Also removes its local tokens and rights, which the next user of its name would inherit."""
+    """Removes a user with its tokens and rights, which the next user of that name would inherit."""
     if tables.counters.machine_version >= features.CONFINED_COPIES:
         remove_user(tables, RemoveUser(number=row.number))
     else:

@@ -18,24 +18,25 @@ _DENIED_S = 0.02
 
 
 class Leaderships:
-    """Extends the methods of `Cluster` about leaders to the ids of instances."""
+    """Looks up and watches leaders like `Cluster`, but also accepts the ids of instances."""
 
     def __init__(self, cluster: Cluster, catalog: TopicCatalog) -> None:
         self._cluster = cluster
         self._catalog = catalog
-        self._denied: dict[int, Leadership] = {}
-        self._waiters: dict[int, dict[asyncio.Event, None]] = {}
+        self._denied: dict[int, Leadership] = {}  # by instance, for _DENIED_S
+        self._waiters: dict[int, dict[asyncio.Event, None]] = {}  # calls of `change`, by instance
         self._watchers: list[tuple[Callable[[int], None], Callable[[], Iterable[int]]]] = []
         cluster.watch_leaders(self._leader_changed)
         cluster.on_change(self._catalog_changed)
 
     def of(self, group_id: int) -> Leadership | None:
+        """Returns the node and the term of a partition's leader, or None if none is known."""
         if group_id < FIRST_INSTANCE_ID:
             return self._cluster.leader_of(group_id)
         if self._catalog.is_group_deleted(group_id):
             return None
-        known = self._cluster.leader_of(self._catalog.host_of(group_id))
-        return None if self._denied and self._denied.get(group_id) == known else known
+        leadership = self._cluster.leader_of(self._catalog.host_of(group_id))
+        return None if self._denied and self._denied.get(group_id) == leadership else leadership
 
     async def change(self, group_id: int, seen: Leadership | None) -> None:
         """Waits until `of(group_id)` may differ from `seen`, or the topic is deleted."""
@@ -62,8 +63,8 @@ class Leaderships:
     def forget(self, group_id: int, leadership: Leadership) -> None:
         """Discards a presumed leader that has replied that it does not lead.
 
-        An instance is also refused while it is being deleted or loaded again, which must not stop
-        the others of its group. It therefore merely counts as leaderless for a moment.
+        A leader also refuses an instance that is being deleted or reloaded, which must not affect
+        the rest of its group. The instance alone therefore counts as leaderless, for a moment.
         """
         if self._catalog.host_of(group_id) == group_id:
             self._cluster.forget_leader(group_id, leadership)
@@ -84,19 +85,24 @@ class Leaderships:
 
     def _leader_changed(self, group_id: int) -> None:
         self._notify(group_id)
-        if (pool := self._catalog.shared_groups()) is not None and group_id in pool.group_ids:
-            self._notify_instances(lambda one: self._catalog.host_of(one) == group_id)
+        pool = self._catalog.shared_groups()
+        if pool is not None and group_id in pool.group_ids:
+            self._notify_instances(
+                lambda instance_id: self._catalog.host_of(instance_id) == group_id
+            )
 
     def _catalog_changed(self, changes: Changes) -> None:
         if changes.everything:
-            self._notify_instances(lambda _one: True)
+            self._notify_instances(lambda _instance_id: True)
         for group_id in self._catalog.changed_shared:
             topic = self._catalog.topic(self._catalog.changed_shared[group_id].number)
             if topic is None or not topic.is_shared or group_id in self._waiters:
                 self._notify(group_id)
 
     def _notify_instances(self, is_affected: Callable[[int], bool]) -> None:
-        known = [one for _, among in self._watchers for one in among()] + list(self._waiters)
-        for group_id in dict.fromkeys(known):
+        watched = [instance_id for _, among in self._watchers for instance_id in among()] + list(
+            self._waiters
+        )
+        for group_id in dict.fromkeys(watched):
             if group_id >= FIRST_INSTANCE_ID and is_affected(group_id):
                 self._notify(group_id)

@@ -1,8 +1,10 @@
 """Lists dedicated and shared topics together, in the order of their full names.
 
-Each function yields what has `prefix` and sorts above `after`. It reads pages from disk and leaves
-the catalog's cache alone. Its iterator must not be used after the event loop has run, so a
-coroutine goes through a `Scan`, which also takes several prefixes.
+Each listing yields the items whose names begin with `prefix` and sort after `after`. It reads
+shared topics from disk, bypassing the catalog's cache. Its iterator must not be used across an
+`await`, so coroutines use a `Scan`, which also takes several prefixes.
+
+The catalog stores clients' names in the form that `escape` of topics/names.py gives them.
 """
 
 from __future__ import annotations
@@ -33,21 +35,25 @@ _UNHASHED_MAX = 131  # A hashed name keeps so many characters of its escaped for
 
 
 def escaped_prefix(start: str) -> str:
-    """Returns how the names that `escape` changes begin, if they began with `start`."""
+    """Returns the prefix of every escaped name whose original begins with `start`."""
     data = start.encode(errors="replace")
     return _ESCAPED_BYTE.sub(lambda byte: b".%02X" % ord(byte[0]), data).decode()[:_UNHASHED_MAX]
 
 
 def key_prefixes(namespace: str, start: str) -> list[str]:
-    """Returns the beginnings that `escape` can give the clients' names that begin with `start`."""
-    forms = [escaped_prefix(start), *([start] if start.isascii() else [])]
+    """Returns the prefixes of the catalog keys for all clients' names that begin with `start`."""
+    forms = [escaped_prefix(start)]
+    if start.isascii():
+        forms.append(start)  # A name that is already valid is stored unescaped.
     return disjoint([f"{namespace}/{form}" for form in forms])
 
 
 def disjoint(prefixes: Prefixes) -> list[str]:
     """Sorts prefixes, and drops those that another one covers."""
+    if isinstance(prefixes, str):
+        return [prefixes]
     kept: list[str] = []
-    for prefix in [prefixes] if isinstance(prefixes, str) else sorted(prefixes):
+    for prefix in sorted(prefixes):
         if not (kept and prefix.startswith(kept[-1])):
             kept.append(prefix)
     return kept
@@ -56,7 +62,8 @@ def disjoint(prefixes: Prefixes) -> list[str]:
 def topic_names(
     catalog: TopicTables, prefix: str = "", after: str = "", *, with_shared: bool = True
 ) -> Iterator[str]:
-    """Decodes no rows, and therefore includes the shared topics that are being restored."""
+    """Yields topic names. It decodes no rows, so it includes shared topics that are being
+    restored."""
     dedicated = (topic.name for topic in _dedicated(catalog, prefix, after))
     return merge(dedicated, catalog.shared.names(prefix, after) if with_shared else ())
 
@@ -74,10 +81,12 @@ def queue_keys(
     """Yields each key under which a queue may exist, and the sorted `others`. Some keys name only
     a topic."""
     in_memory = (_within(keys, prefix, after) for keys in (catalog.sorted_names(), others))
-    return (key for key, _ in groupby(merge(*in_memory, catalog.shared.queue_keys(prefix, after))))
+    merged = merge(*in_memory, catalog.shared.queue_keys(prefix, after))
+    return (key for key, _ in groupby(merged))  # without duplicates
 
 
 def rows_of(catalog: TopicTables, topic: Topic) -> SharedRows:
+    """Collects the rows of any topic in the form in which a shared topic stores them."""
     subscriptions = tuple(catalog.subscriptions_of(topic.number))
     objects = catalog.objects_of_topic(topic.topic_id)
     return SharedRows(
@@ -92,16 +101,16 @@ def rows_of(catalog: TopicTables, topic: Topic) -> SharedRows:
 class Scan(AsyncIterator[T], Generic[T]):
     """Reads a listing a few items at a time, and yields to the event loop between the reads.
 
-    Whatever exists throughout is yielded exactly once. An item may have changed since it was read
-    if the caller awaits. `after` is the key of the last item yielded, from which a new scan can
-    resume.
+    An item that exists throughout the scan is yielded exactly once. It may have changed since it
+    was read if the caller awaits. `after` is the key of the last item yielded, from which a new
+    scan can resume.
     """
 
-    _read: Callable[[str], Iterator[T]]
+    _read: Callable[[str], Iterator[T]]  # lists the items after a key
     _key: Callable[[T], str]
     after: str
     _per_turn: int
-    _items: deque[T] | None = None
+    _items: deque[T] | None = None  # read but not yet yielded; None before the first read
     _has_more: bool = True
 
     async def __anext__(self) -> T:
@@ -144,6 +153,7 @@ def scan_queue_keys(
 def _of_each(
     read: Callable[[str, str], Iterator[T]], prefixes: Prefixes
 ) -> Callable[[str], Iterator[T]]:
+    """Turns `read(prefix, after)` into a function of `after` that covers all the prefixes."""
     ordered = disjoint(prefixes)
     return lambda after: (item for prefix in ordered for item in read(prefix, after))
 

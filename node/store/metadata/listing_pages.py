@@ -1,4 +1,10 @@
-"""Cuts a scan of the catalog into pages, each of which takes a bounded amount of work."""
+"""Paginates listings of the catalog, with a bounded amount of work for each page.
+
+A page token normally holds the key of the last item returned. If few of very many shared topics
+match, a page ends early, and its token must also say where the scan stopped. The caller may have no
+right to know that topic's name, so the token has a *bookmark*: its number and a checksum of its
+name.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +23,17 @@ from node.store.metadata.topics.tables import TopicTables
 T = TypeVar("T")
 R = TypeVar("R")
 
-SCANNED_NAMES_MAX = 50_000
-NAMES_PER_ROW = 10  # Decoding the rows of a topic costs as much as passing so many names.
-_NAME_US = 8
+SCANNED_NAMES_MAX = 50_000  # for one page
+NAMES_PER_ROW = 10  # Decoding the rows of a topic costs as much as scanning this many names.
+_NAME_US = 8  # the estimated time to scan one name
 _CHECK_BITS = 13
-_BOOKMARK = "\1"
+_BOOKMARK = "\1"  # separates the last key from the bookmark in a token
 
 
 def bookmark(topic: Topic) -> int:
     """Returns a positive number that stands for the topic's name without revealing it."""
-    return topic.number << _CHECK_BITS | zlib.crc32(topic.name.encode()) % (1 << _CHECK_BITS)
+    checksum = zlib.crc32(topic.name.encode()) % (1 << _CHECK_BITS)
+    return (topic.number << _CHECK_BITS) | checksum
 
 
 def bookmarked_number(mark: int) -> int:
@@ -34,7 +41,7 @@ def bookmarked_number(mark: int) -> int:
 
 
 def before_bookmark(catalog: TopicTables, mark: int) -> str:
-    """Returns the `after` of a scan that begins with the topic, or "" if that is gone."""
+    """Returns a key just below the bookmarked topic's name, or "" if it was deleted or renamed."""
     topic = catalog.topic(bookmarked_number(mark))
     if topic is None or bookmark(topic) != mark:
         return ""
@@ -44,16 +51,16 @@ def before_bookmark(catalog: TopicTables, mark: int) -> str:
 def searched_name(full_name: str) -> str:
     """Returns the text that `name_contains` searches: the name as the console shows it."""
     namespace, _, name = full_name.partition("/")
-    name = (name.endswith(".esc") and unescape(name)) or name
+    if name.endswith(".esc"):
+        name = unescape(name) or name
     return (name if namespace == "default" else f"{namespace}/{name}").lower()
 
 
 class Page(Generic[R]):
     """Collects the items of one page. The constructor raises RequestRefused BAD_REQUEST.
 
-    `after` is the key of the last item of the earlier pages, and the scan continues above `start`.
-    Among many shared topics, a page ends early if few match. Its token then adds a bookmark,
-    because the caller may have no right to know the name at which the scan has stopped.
+    `after` is the key of the last item of the earlier pages. The caller passes `fill` a scan that
+    begins after `start`, and then takes the `result`.
     """
 
     def __init__(self, catalog: TopicTables, size: int, token: str) -> None:
@@ -62,43 +69,44 @@ class Page(Generic[R]):
         marked = before_bookmark(catalog, int(mark)) if mark.isdecimal() and mark.isascii() else ""
         self.start = max(self.after, marked)
         self._catalog = catalog
-        self._found: list[tuple[str, R]] = []
-        self._spent = 0
-        self._stopped_at: Topic | None = None
+        self._items: list[tuple[str, R]] = []  # each with its key
+        self._scanned_names = 0
+        self._stopped_at: Topic | None = None  # the first unscanned topic, if the page ended early
 
     def add(self, items: Iterable[tuple[str, R]]) -> None:
-        """Takes items with their keys, in any order."""
-        self._found += (item for item in items if item[0] > self.after)
+        """Adds (key, item) pairs in any order, except those that belong to earlier pages."""
+        self._items += ((key, item) for key, item in items if key > self.after)
 
     def count_row(self) -> None:
         """Notes that the rows of a topic were decoded."""
-        self._spent += NAMES_PER_ROW
+        self._scanned_names += NAMES_PER_ROW
 
     async def fill(self, scan: Scan[T], select: Callable[[T], Iterable[tuple[str, R]]]) -> None:
         """Adds what `select` returns for each scanned item, until the page is complete."""
         is_bounded = not is_surveyed(self._catalog)
         pace = WorkPace()
         async for item in scan:
-            if is_bounded and self._spent >= SCANNED_NAMES_MAX:
+            if is_bounded and self._scanned_names >= SCANNED_NAMES_MAX:
                 self._stopped_at = self._catalog.topic_by_name(scan.after)
                 if self._stopped_at is not None:
                     return
-            spent, self._spent = self._spent, self._spent + 1
-            self.add(select(item))
-            await pace.spend((self._spent - spent) * _NAME_US)
-            if len(self._found) > self.size:
+            scanned_before = self._scanned_names
+            self._scanned_names += 1
+            self.add(select(item))  # `select` may call `count_row`.
+            await pace.spend((self._scanned_names - scanned_before) * _NAME_US)
+            if len(self._items) > self.size:
                 return
 
     def result(self) -> tuple[list[R], str]:
         """Returns the items in the order of their keys, and the token of the next page."""
         stop = self._stopped_at
-        found = [one for one in self._found if stop is None or one[0] < stop.name]
-        found.sort(key=lambda item: item[0])
-        chosen = found[: self.size]
+        items = [(key, item) for key, item in self._items if stop is None or key < stop.name]
+        items.sort(key=lambda item: item[0])
+        chosen = items[: self.size]
         token = ""
-        last = chosen[-1][0] if chosen else self.after
-        if len(found) > self.size:
-            token = token_of(last)
+        last_key = chosen[-1][0] if chosen else self.after
+        if len(items) > self.size:
+            token = token_of(last_key)
         elif stop is not None:
-            token = token_of(f"{last}{_BOOKMARK}{bookmark(stop)}")
+            token = token_of(f"{last_key}{_BOOKMARK}{bookmark(stop)}")
         return [item for _, item in chosen], token

@@ -33,8 +33,11 @@ def read_only_state(catalog: TopicCatalog) -> tuple[int, ...]:
 
 
 def id_in(machine: PartitionMachine, row: Subscription) -> str:
-    """Returns the id under which a partition knows a subscription. A copy has the source's."""
-    return (row.source_id if machine.mirror.role == Role.COPY else "") or row.subscription_id
+    """Returns the id under which a partition knows a subscription. A mirrored partition uses the
+    source cluster's ids until it is promoted."""
+    if machine.mirror.role == Role.COPY and row.source_id:
+        return row.source_id
+    return row.subscription_id
 
 
 def stored_id(catalog: TopicCatalog, local: LocalReplica, subscription_id: str) -> str:

@@ -17,8 +17,8 @@ class RenameTopic(CatalogCommand):
     """Gives a topic another name in its namespace, and deletes the topic that has this name.
 
     It is refused as stale unless `settings_version` is current and `replaced_id` is that other
-    topic, or empty if there is none. The new `settings` are unique to a request, so that only its
-    own repeat succeeds.
+    topic, or empty if there is none. The new `settings` are unique to a request, which is how a
+    retry is recognized.
     """
 
     topic_id: str
@@ -45,8 +45,8 @@ def rename_topic(tables: RoutingTables, command: RenameTopic) -> CatalogReply:
     tables.put(
         replace(topic, name=command.name, settings=command.settings, settings_version=version)
     )
-    tables.access_changes += 1
-    tables.edits += 1  # The changes of shared topics would not show that a name has gone.
+    tables.access_changes += 1  # Other ACL entries may apply to the new name.
+    tables.edits += 1  # Caches must notice that the old name is gone, even for a shared topic.
     return Done()
 
 
@@ -67,7 +67,8 @@ def _refuse(tables: RoutingTables, topic: Topic, command: RenameTopic) -> Catalo
 
 
 def _is_named_elsewhere(tables: RoutingTables, topic: Topic) -> bool:
-    """These rows contain the topic's name, in forms that only their protocols could rewrite."""
+    """Returns whether other rows contain the topic's name. Only their protocols could rewrite
+    them."""
     if tables.objects_of_topic(topic.topic_id) or holding_topic(tables, topic.name):
         return True
     return any(tables.bindings_to(row) for row in tables.queues_of(topic.number))

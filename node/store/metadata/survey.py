@@ -1,4 +1,4 @@
-"""Decides which topics a view of the whole cluster covers, if it cannot be paged.
+"""Limits the topics in a *survey*: a view of the whole cluster that cannot be paginated.
 
 Statistics, metrics and Kafka's metadata cover the shared topics only while there are at most
 SURVEYED_MAX of them, and always cover the dedicated ones.
@@ -16,7 +16,8 @@ from node.store.metadata.topics.tables import TopicTables
 
 SURVEYED_MAX = 10_000
 
-_KNOWN: WeakKeyDictionary[SharedTopics, tuple[int, list[SharedRows]]] = WeakKeyDictionary()
+# For each catalog, the last result of `surveyed_shared` and the change counter at that time.
+_CACHE: WeakKeyDictionary[SharedTopics, tuple[int, list[SharedRows]]] = WeakKeyDictionary()
 
 
 def is_surveyed(catalog: TopicTables, namespace: str | None = None) -> bool:
@@ -27,20 +28,25 @@ def is_surveyed(catalog: TopicTables, namespace: str | None = None) -> bool:
 
 
 async def surveyed_shared(catalog: TopicTables) -> list[SharedRows]:
-    """Returns all visible shared topics by number, or none. Callers must not change the list."""
+    """Returns the visible shared topics by number, or none if there are too many. Callers must not
+    change the list."""
     shared = catalog.shared
     changes = catalog.shared.changes
     if not (shared.counters.topics and is_surveyed(catalog)):
-        _KNOWN.pop(shared, None)
+        _CACHE.pop(shared, None)
         return []
-    if (known := _KNOWN.get(shared)) is None or known[0] != changes:
-        found = [rows async for rows in scan_topics(catalog) if rows.topic.is_shared]
-        known = _KNOWN[shared] = changes, sorted(found, key=lambda rows: rows.topic.number)
-    return known[1]
+    cached_changes, topics = _CACHE.get(shared, (-1, []))
+    if cached_changes != changes:
+        topics = [rows async for rows in scan_topics(catalog) if rows.topic.is_shared]
+        topics.sort(key=lambda rows: rows.topic.number)
+        _CACHE[shared] = changes, topics
+    return topics
 
 
 async def surveyed_topics(catalog: TopicTables) -> list[Topic]:
     """Returns the dedicated topics and those of `surveyed_shared`, by number."""
     shared = await surveyed_shared(catalog)
-    topics = {topic.name: topic for topic in (*(one.topic for one in shared), *catalog.topics())}
+    topics = {rows.topic.name: rows.topic for rows in shared}
+    # A topic may have become dedicated during the scan.
+    topics |= {topic.name: topic for topic in catalog.topics()}
     return sorted(topics.values(), key=lambda topic: topic.number)

@@ -92,34 +92,38 @@ class Topology:
         """Returns the place of each partition, in order."""
         members = (member.node_id for member in self._catalog.members())
         live = frozenset(filter(self._router.reaches, members))
-        found = []
+        places = []
         for group_id in topic.group_ids:
             group = self._catalog.host_group(group_id)
             nodes = () if group is None else group.desired_nodes()
-            known = self._router.leadership(group_id)
-            leader = known[0] if known is not None and known[0] in live else 0
+            leader, _term = self._router.leadership(group_id) or (0, 0)
+            if leader not in live:
+                leader = 0
             voters = nodes
             if group is not None and not group.is_settled():
                 voters = tuple(map(group.node_of, group.observed.voters))
             if leader and leader not in voters:
                 voters += (leader,)  # The catalog lags behind a move.
-            if voters is not nodes:
+            is_moving = voters is not nodes
+            if is_moving:
                 nodes = tuple(dict.fromkeys(nodes + voters))
-            reachable = tuple(n for n in nodes if n in live)
-            in_sync = reachable if voters is nodes else tuple(n for n in reachable if n in voters)
-            found.append(PartitionPlace(leader, nodes, reachable, in_sync))
-        return found
+            reachable = tuple(node for node in nodes if node in live)
+            in_sync = reachable
+            if is_moving:
+                in_sync = tuple(node for node in reachable if node in voters)
+            places.append(PartitionPlace(leader, nodes, reachable, in_sync))
+        return places
 
     def moves(self, topic: Topic) -> dict[int, PartitionMove]:
         """Returns the partitions whose replicas are being moved."""
-        found = {}
+        moves = {}
         for partition, group_id in enumerate(topic.group_ids):
             if (group := self._catalog.host_group(group_id)) is not None:
                 present = tuple(map(group.node_of, group.observed.voters or group.founding))
                 desired = group.desired_nodes()
                 if sorted(present) != sorted(desired):
-                    found[partition] = PartitionMove(present, desired)
-        return found
+                    moves[partition] = PartitionMove(present, desired)
+        return moves
 
     async def await_leaders(self, topic: Topic, deadline: Deadline) -> None:
         """Returns when every partition has a reachable leader, or at the deadline."""
@@ -131,5 +135,8 @@ class Topology:
                 await asyncio.sleep(min(_POLL_S, deadline.left_s()) + 0.001)
 
     def _leader(self, group_id: int) -> int:
-        known = self._router.leadership(group_id)
-        return known[0] if known is not None and self._router.reaches(known[0]) else 0
+        """Returns the node that leads a group, or 0 if it is unknown or unreachable."""
+        if (leadership := self._router.leadership(group_id)) is None:
+            return 0
+        node_id, _term = leadership
+        return node_id if self._router.reaches(node_id) else 0

@@ -1,8 +1,10 @@
 """Keeps the leaders of read-only topics from proposing commands.
 
 A mirror's copy accepts only the commands of its mirror. A source that has handed over to its
-standby accepts only those that end earlier work. A partition can also name a version of the
-catalog, which its leader must know before it proposes anything.
+standby accepts only those that end earlier work.
+
+A leader with a stale catalog might not know that its topic is read-only. A partition can therefore
+require a version of the catalog, which its leader must know before it proposes anything.
 """
 
 from __future__ import annotations
@@ -49,8 +51,9 @@ class WriteGate:
         row = self._catalog.topic(topic)
         if codec.is_mirrored(data):
             if row is not None and not row.mirror and isinstance(codec.decode(data), Promote):
-                return  # See `due_promotion` in node/log/maintenance.py.
-            if row is None or not self._catalog.is_filling(row, codec.source_index(data) > 0):
+                return  # A late promotion; see `due_promotion` in node/log/maintenance.py.
+            is_from_source = codec.source_index(data) > 0
+            if row is None or not self._catalog.is_filling(row, is_from_source):
                 raise RaftRefused("the mirror has stopped")
         elif row is not None and (why := self._catalog.why_read_only(row)):
             command = codec.decode(data)
