@@ -1,4 +1,8 @@
-"""Turns the records that a queue has given up into those that their destinations store."""
+"""Turns the records that a queue has given up into those that their destinations store.
+
+For a dead-letter exchange, a record gets a *death*: an entry in its history, like RabbitMQ's
+`x-death`. For a dead-letter topic, it gets headers that describe its origin (letters.py).
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ from quorumq.v1 import queues_pb2
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, Death, DeathOrigin, DeathReason
 from quorumq.v1.records_pb2 import Record
 
-_LISTED_KEYS_MAX = 100  # of the additional ones in a death, of which a record can have many
+_LISTED_KEYS_MAX = 100  # A death lists this many of a record's additional routing keys.
 _REJECTED = "rejected"  # the reason that protocol adapters give
 
 
@@ -85,7 +89,8 @@ def routed_letter(
 
 
 def due_message(given_up: GivenUp) -> RoutedLetter:
-    """Converts a due record of a holding queue, which arrives as an ordinary message."""
+    """Converts a delayed message that has become due. It leaves its holding queue as a dead letter,
+    but must arrive as an ordinary message."""
     record = Record.FromString(given_up.data)
     record.ClearField("due")
     record.dedup_id = ""
@@ -97,26 +102,27 @@ def due_message(given_up: GivenUp) -> RoutedLetter:
 def topic_records(
     topic: str, partition: int, queue: str, batch: list[GivenUp], *, are_bare: bool
 ) -> list[bytes]:
-    """Returns as many records as one command holds, as the dead-letter topic stores them."""
-    found: list[bytes] = []
+    """Encodes as many dead letters as one command holds, for a dead-letter topic. With `are_bare`,
+    they have only the headers, without the original record."""
+    records: list[bytes] = []
     size = 0
     last_row = None
-    common = b""
+    row_headers = b""
     for row, number, offset, data in batch:
-        if number != batch[0].number + len(found):
+        if number != batch[0].number + len(records):
             break  # The command needs consecutive numbers.
         if row is not last_row:
             last_row = row
-            common = _headers(topic, partition, queue, row) + row.headers
+            row_headers = _headers(topic, partition, queue, row) + row.headers
         if are_bare:
-            record = common + encoded([("offset", offset), BARE_HEADER])
+            record = row_headers + encoded([("offset", offset), BARE_HEADER])
         else:
-            record = without_oldest_deaths(data) + common + encoded([("offset", offset)])
+            record = without_oldest_deaths(data) + row_headers + encoded([("offset", offset)])
         size += len(record)
-        if found and size > BATCH_BYTES:
+        if records and size > BATCH_BYTES:
             break
-        found.append(record)
-    return found
+        records.append(record)
+    return records
 
 
 def _headers(topic: str, partition: int, queue: str, row: DeadLetters) -> bytes:

@@ -3,6 +3,10 @@
 A letter waits until every queue on its current route has stored it or refused it for good. It is
 then kept if any has stored it, and dropped otherwise. With the at-least-once strategy no refusal is
 final, and a letter without a route waits too.
+
+A letter's *place* is its position among the dead letters of its source. Sets of letters are
+integers, in which bit n stands for place n. A RoutePlan has the destinations of one attempt, and a
+Transit remembers their answers across attempts.
 """
 
 from __future__ import annotations
@@ -29,7 +33,8 @@ _FINAL = frozenset({"QUOTA", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_B
 
 @dataclass(eq=False)
 class DeadLetterRouter:
-    """Serves all queues of a node. `exchanges` is a function because routing is built later."""
+    """Routes the dead letters of all queues of a node. `exchanges` is a function, because routing
+    is built after this object."""
 
     copies: PartitionCopies
     exchanges: Callable[[], Exchanges]
@@ -39,7 +44,8 @@ class DeadLetterRouter:
     async def route(self, plan: RoutePlan, origin: DeadLetterOrigin, transit: Transit) -> Outcome:
         """Makes one attempt with a new plan. Raises RequestRefused if it cannot be resolved."""
         await plan.resolve(self.exchanges())
-        for key, bits in (await self.copies.store_all(plan, origin, transit)).items():
+        overflowing = await self.copies.store_all(plan, origin, transit)
+        for key, bits in overflowing.items():
             full = RequestRefused("QUOTA", "the queue has reached its maximum length")
             self._note_refusal(plan, transit, key, bits, full)
         published = await self._publish(plan, transit)
@@ -48,22 +54,24 @@ class DeadLetterRouter:
         return outcome
 
     async def _publish(self, plan: RoutePlan, transit: Transit) -> int:
-        """Serves the queues that take letters as published messages. Returns the letters' bits."""
-        if not (queues := _queues_to_publish_to(plan, transit)):
+        """Publishes the letters to the queues that need that, such as exclusive ones. Returns the
+        bits of those letters."""
+        queues = _queues_to_publish_to(plan, transit)
+        if not queues:
             return 0
         copies = []
-        for place, some in queues.items():
+        for place, receivers in queues.items():
             record = plan.letters[place].record
-            copies.append(LetterCopy(record.SerializeToString(), some, bool(record.dedup_id)))
+            copies.append(LetterCopy(record.SerializeToString(), receivers, bool(record.dedup_id)))
         answers = await self.exchanges().copy_letters(plan.namespace, plan.exchange, copies)
-        for (place, some), refusals in zip(queues.items(), answers, strict=True):
-            for queue in some:
+        for (place, receivers), refusals in zip(queues.items(), answers, strict=True):
+            for queue in receivers:
                 key = DestinationKey(queue.storage_id)
                 if (refused := refusals.get(queue.storage_id)) is None:
                     transit.note_stored(key, 1 << place)
                 else:
                     self._note_refusal(plan, transit, key, 1 << place, refused)
-            await self.copies.spend(RECORD_US * len(some))
+            await self.copies.spend(RECORD_US * len(receivers))
         return sum(1 << place for place in queues)
 
     def _note_refusal(
@@ -74,6 +82,7 @@ class DeadLetterRouter:
         bits: int,
         refused: RequestRefused,
     ) -> None:
+        """Makes the letters wait for this destination, or counts them as lost to it."""
         if plan.is_at_least_once or not _is_final(refused):
             transit.obstacles.setdefault(key, refused)
             return
@@ -91,7 +100,8 @@ class DeadLetterRouter:
         self.counters.routed_messages += (routed & ~published).bit_count()
         final = offsets_of(0, routed & ~plan.retried)
         self.counters.routed_dead_letters += sum(not plan.letters[n].has_expired for n in final)
-        if not (unroutable := outcome.dropped & ~plan.routed):
+        unroutable = outcome.dropped & ~plan.routed
+        if not unroutable:
             return
         self.counters.lost_dead_letters += unroutable.bit_count()
         exchange = plan.catalog.exchange(plan.namespace, plan.exchange) or StoredExchange(
@@ -120,14 +130,15 @@ def _queues_to_publish_to(plan: RoutePlan, transit: Transit) -> dict[int, list[R
         elif bits and destination.queue is not None:
             audiences.setdefault(bits, []).append(destination.queue)
     queues: dict[int, list[ReceivingQueue]] = {}
-    for bits, some in audiences.items():
+    for bits, receivers in audiences.items():
         for place in offsets_of(0, bits & ~postponed):
-            queues[place] = queues[place] + some if place in queues else some
+            queues[place] = queues[place] + receivers if place in queues else receivers
     return dict(sorted(queues.items()))
 
 
 def _outcome(plan: RoutePlan, transit: Transit) -> Outcome:
-    """Also notes the routes of the letters that wait."""
+    """Divides the letters into kept, dropped and waiting ones, and notes in `transit` where the
+    waiting ones go."""
     waiting = 0
     obstacle = None
     for key, destination in plan.destinations.items():
@@ -135,7 +146,8 @@ def _outcome(plan: RoutePlan, transit: Transit) -> Outcome:
             waiting |= bits
             transit.routes[key] = transit.routes.get(key, 0) | bits
             obstacle = obstacle or transit.obstacles.get(key)
-    if plan.is_at_least_once and (unroutable := plan.bits & ~plan.routed & ~transit.kept):
+    unroutable = plan.bits & ~plan.routed & ~transit.kept
+    if plan.is_at_least_once and unroutable:
         waiting |= unroutable
         transit.unroutable |= unroutable
         transit.no_route = _no_route(plan)

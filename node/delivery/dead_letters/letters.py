@@ -1,4 +1,8 @@
-"""Adds, reads and removes the headers that describe a dead letter's origin."""
+"""Handles the headers that describe a dead letter's origin, and stores dead letters exactly once.
+
+Each time that a record goes to a dead-letter topic, it gets a set of headers that begins with
+`reason`. A dead-letter exchange keeps the history in DEATHS_HEADER instead.
+"""
 
 from __future__ import annotations
 
@@ -100,9 +104,9 @@ def without_letter(data: bytes, *, is_letter: bool) -> bytes:
     """
     record = records_pb2.Record.FromString(data)
     exchange = ""
-    firsts = [n for n, header in enumerate(record.headers) if header.name == _FIRST]
-    if firsts:
-        del record.headers[firsts[-1] :]
+    set_starts = [n for n, header in enumerate(record.headers) if header.name == _FIRST]
+    if set_starts:
+        del record.headers[set_starts[-1] :]
     elif is_letter and (history := deaths_of(record)) is not None:
         if history.HasField("origin"):
             exchange = history.origin.exchange
@@ -126,9 +130,10 @@ def without_oldest_deaths(record: bytes) -> bytes:
     if record.count(_FIRST.encode()) < _DEATHS_MAX:
         return record
     parsed = records_pb2.Record.FromString(record)
-    firsts = [n for n, header in enumerate(parsed.headers) if header.name == _FIRST]
-    if len(firsts) >= _DEATHS_MAX:
-        del parsed.headers[firsts[0] : firsts[1 - _DEATHS_MAX]]
+    set_starts = [n for n, header in enumerate(parsed.headers) if header.name == _FIRST]
+    if len(set_starts) >= _DEATHS_MAX:
+        # With the set that the caller adds, _DEATHS_MAX remain.
+        del parsed.headers[set_starts[0] : set_starts[1 - _DEATHS_MAX]]
     return parsed.SerializeToString()
 
 
@@ -153,7 +158,8 @@ async def store_once(
 ) -> pb.DeadLettersResponse:
     """Proposes the Append on the leader, deduplicated by its `origin`. Raises RequestRefused."""
     assert append.origin is not None, "a repeat could not be detected"
-    if (topic := router.catalog.topic(local.topic)) and settings_of(topic).uses_append_time:
+    topic = router.catalog.topic(local.topic)
+    if topic and settings_of(topic).uses_append_time:
         mark_batch(append, APPEND_TIMED)
     while True:
         router.refuse_if_full(local, disk_full=disk.full)
@@ -171,9 +177,10 @@ async def store_once(
         if refused.error.already_stored:
             return _stored_below(local, refused.error.expected_sequence)
         # A fence refuses a repeat too, and the sender would then store it in another partition.
-        is_stale = refused.reason == "STALE_PARTITIONS"
-        if is_stale and (repeat := local.store.machine.origins.check(append.origin)):
-            return _stored_below(local, repeat.expected_sequence)
+        if refused.reason == "STALE_PARTITIONS":
+            repeat = local.store.machine.origins.check(append.origin)
+            if repeat:
+                return _stored_below(local, repeat.expected_sequence)
         raise
     assert isinstance(reply, Appended), f"{reply}"
     return _stored_below(local, append.origin.number + reply.record_count)

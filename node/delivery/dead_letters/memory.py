@@ -51,8 +51,8 @@ class _PendingLetter(NamedTuple):
 
 @dataclass(eq=False)
 class MemoryLetters:
-    """Serves all queues of a node. `names_of` returns the namespace and the name of the queue that
-    has a subscription id."""
+    """Buffers a node's unstored dead letters, and routes them in batches. `names_of` returns the
+    namespace and the name of the queue that has a subscription id."""
 
     router: PartitionRouter
     exchanges: DeadLetterRouter
@@ -123,12 +123,11 @@ class MemoryLetters:
             return True
         rules = settings.rules
         assert rules is not None
-        is_kept = (
-            rules.overflow == queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX and overflow.refused
-        )
+        keeps_refused = rules.overflow == queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
         # The refusal aborts a transaction, none of whose records may appear anywhere.
-        is_kept = is_kept and append.transaction is None
-        is_kept = is_kept and not will_repeat
+        is_kept = (
+            keeps_refused and overflow.refused and append.transaction is None and not will_repeat
+        )
         names = self.names_of(leader.queue.subscription_id) if is_kept else None
         if names is not None and rules.dead_letter_exchange is not None:
             route = LetterRoute(rules.dead_letter_exchange, rules.dead_letter_routing_key)
@@ -140,7 +139,8 @@ class MemoryLetters:
         """Returns whether a batch comes from a queue that offers it again after a refusal."""
         catalog = self.router.catalog
         row = catalog.subscription_by_id(origin.subscription_id) if origin else None
-        if row is None or (source := catalog.topic(row.topic)) is None:
+        source = None if row is None else catalog.topic(row.topic)
+        if row is None or source is None:
             return False
         if held_for(catalog, source.name) is not None:
             return True
@@ -163,11 +163,13 @@ class MemoryLetters:
         failures = 0
         while True:
             outcome = await self._attempt(namespace, route, batch, origin, transit)
+            # In an outcome, bit n stands for `batch[n]`.
             for place in offsets_of(0, outcome.kept | outcome.dropped):
                 ended = batch.pop(place)
                 self._pending_bytes -= ended.size
                 if ended.on_end is not None:
-                    ended.on_end(bool(outcome.kept >> place & 1))
+                    was_kept = bool(outcome.kept & (1 << place))
+                    ended.on_end(was_kept)
             if outcome.obstacle is None:
                 self.wait_reasons.pop(key, None)
                 return

@@ -7,6 +7,8 @@ remembers the numbers of each source, so any leader can continue and a repeat is
 Each *pass* begins with the oldest letter. It goes on past routed letters that must wait, and takes
 up new ones until the next pass is due. A later pass offers each destination a single letter first,
 and reads the others only if that one is stored or the catalog has changed.
+
+In sets of letters, such as those of an Outcome, bit n stands for the oldest letter's number plus n.
 """
 
 from __future__ import annotations
@@ -61,10 +63,10 @@ WAITING_MAX = 1_000
 # It also ends this far behind the oldest letter, because destinations keep a bit for each number.
 OVERTAKING_MAX = 100_000
 
-_RETRIED_GROWTH = 8
+_RETRIED_GROWTH = 8  # Each batch of letters that have waited is this many times the previous one.
 _DEATH_US = 25  # to add a death to a record
 _DEATHS_PER_STEP = 50
-_ASK_S = 10.0
+_ASK_TIMEOUT_S = 10.0
 
 
 @dataclass(eq=False)
@@ -135,6 +137,7 @@ class _QueueMover:
         progress.note_wait("")
 
     async def _move_arrivals(self, retry: Deadline) -> None:
+        """Continues the pass with new letters, until the next pass is due at `retry`."""
         progress = self._leader.dead_letters
         while not self._pass.has_ended and await progress.await_letter(
             self._pass.next_number, retry
@@ -203,7 +206,7 @@ class _QueueMover:
         else:
             source = self._active_source()
             count_max = None
-            if movable >> (first - oldest) & 1:
+            if (movable >> (first - oldest)) & 1:
                 count_max = self._pass.retried_max
                 self._pass.retried_max = min(count_max * _RETRIED_GROWTH, WAITING_MAX)
             numbers = range(first, oldest + OVERTAKING_MAX)
@@ -229,6 +232,7 @@ class _QueueMover:
         return bool(skipped)
 
     def _rows(self) -> Iterator[DeadLetters]:
+        """Yields the rows of dead letters that the pass has not finished."""
         return (row for row in self._letters.values() if row.end_number > self._pass.next_number)
 
     def _route_of(self, row: DeadLetters) -> LetterRoute | None:
@@ -256,6 +260,7 @@ class _QueueMover:
                 self._pass.has_ended = True
 
     def _discard(self, rows: Iterable[DeadLetters], numbers: range) -> Outcome:
+        """Drops letters whose queue has no dead-letter topic or exchange."""
         end = max(
             row.end_number for row in takewhile(lambda row: row.first_number < numbers.stop, rows)
         )
@@ -283,7 +288,7 @@ class _QueueMover:
         self, source: Topic, name: str, origin: DeadLetterOrigin, batch: list[GivenUp]
     ) -> Outcome:
         node = self._node
-        target = await node.router.topic(name, None, Deadline(_ASK_S))
+        target = await node.router.topic(name, None, Deadline(_ASK_TIMEOUT_S))
         subscription = self._catalog.subscription_by_id(origin.subscription_id)
         if subscription is not None:
             node.admit(subscription.name, source.name, target.name)
@@ -317,7 +322,7 @@ class _QueueMover:
         self, name: str, origin: DeadLetterOrigin, batch: list[GivenUp]
     ) -> Outcome:
         """Moves the due records of a holding queue. They wait while a queue is full."""
-        topic = await self._node.router.topic(name, None, Deadline(_ASK_S))
+        topic = await self._node.router.topic(name, None, Deadline(_ASK_TIMEOUT_S))
         letters = await self._converted(batch, origin, due_message)
         bits = sum(1 << place for place in letters)
         key = DestinationKey(topic.topic_id)
@@ -342,16 +347,17 @@ class _QueueMover:
             raise RequestRefused("OPERATION_CONFLICT", "some queues are not restored yet")
         settings = self._leader.settings()
         machine = self._leader.local.store.machine
+        # Letters from before an upgrade are deduplicated by id instead of by number, and go first.
         unnumbered_end = origin.number + machine.origins.unnumbered(
             machine.machine_version, self._leader.queue
         )
         unnumbered = [one for one in batch if one.number < unnumbered_end]
-        place = DeathOrigin(
+        death_origin = DeathOrigin(
             topic=source.name, subscription=subscription.name, partition=origin.partition
         )
 
         def convert(given_up: GivenUp) -> RoutedLetter:
-            letter = routed_letter(given_up, queue, place, settings, route)
+            letter = routed_letter(given_up, queue, death_origin, settings, route)
             if unnumbered:  # Earlier releases give a letter the same id.
                 prefix = f"{origin.topic_id}/{origin.partition}/{origin.subscription_id}"
                 letter.record.dedup_id = f"{prefix}/{given_up.number}"

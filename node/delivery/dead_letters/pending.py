@@ -21,11 +21,12 @@ _UNION_BITS_MAX = 200_000  # Offsets times queues. Statistics count every partit
 class PendingLetters:
     """Determines which records of a partition have neither been redriven nor settled.
 
-    The queue that is named by `subscription` decides what is settled. The default is the topic's
-    named queues, or else its queue subscriptions that have no filter. A record is pending while one
-    of these has not settled it, if it precedes the start of all of them, or if there are none.
-    A purge passes `with_settled`, so that only a named `subscription` limits it.
-    The constructor and `count` raise CorruptRow.
+    If `subscription` names a queue, that queue decides what is settled. Otherwise the topic's named
+    queues decide, or else its queue subscriptions without a filter. A record is pending if one of
+    these has not settled it, if it precedes the start of all of them, or if there are none.
+
+    With `with_settled`, which a purge passes, settled records count too, unless a `subscription` is
+    named. The constructor and `count` raise CorruptRow.
     """
 
     def __init__(
@@ -72,15 +73,17 @@ class PendingLetters:
         """Counts without reading records. If the backlogs of several queues are too long to be
         merged cheaply, it takes the largest."""
         machine = self._machine
-        if early := machine.count_records(0, self._first_offset):
-            early -= departed_records(machine, self._first_offset)
+        before_queues = machine.count_records(0, self._first_offset)
+        if before_queues:
+            before_queues = max(0, before_queues - departed_records(machine, self._first_offset))
         if len(self._queues) > 1 and not machine.origins.is_empty:  # It may hold dead letters.
             first = self.next_candidate(max(self._first_offset, machine.first_offset))
             span = max(0, machine.stable_offset - first)
             if span * len(self._queues) <= _UNION_BITS_MAX:
-                return max(0, early) + (span and self.among(first, span).bit_count())
+                in_any_queue = self.among(first, span).bit_count() if span else 0
+                return before_queues + in_any_queue
         counts = (queue.pending_records(machine.stable_offset) for queue in self._queues)
-        return max(0, early) + max(counts, default=0)
+        return before_queues + max(counts, default=0)
 
 
 def departed_records(machine: PartitionMachine, end: int) -> int:
@@ -88,16 +91,23 @@ def departed_records(machine: PartitionMachine, end: int) -> int:
     if not machine.redrives.is_used:
         return 0
     departed = machine.redrives.departed
-    in_holes = sum(departed.count(*hole[:2]) for hole in machine.holes if hole[1] <= end)
+    in_holes = sum(
+        departed.count(hole.first_offset, hole.next_offset)
+        for hole in machine.holes
+        if hole.next_offset <= end
+    )
     return departed.count(machine.first_offset, end) - in_holes
 
 
 def _deciding_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscription]:
-    return named_subscriptions(catalog, topic) or [
-        row
-        for row in catalog.queues_of(topic.number)
-        if not (settings := queue_settings(row.settings)).filter and not settings.subject_filter
-    ]
+    if named := named_subscriptions(catalog, topic):
+        return named
+    unfiltered = []
+    for row in catalog.queues_of(topic.number):
+        settings = queue_settings(row.settings)
+        if not settings.filter and not settings.subject_filter:
+            unfiltered.append(row)
+    return unfiltered
 
 
 def _start_of(local: LocalReplica, topic: Topic, row: Subscription, queue: Queue) -> int:
@@ -132,7 +142,9 @@ def _unsettled(queue: Queue, first: int, count: int) -> int:
         offsets = queue.cancelled if len(queue.cancelled) < count else range(first, first + count)
         places = [n - first for n in offsets if 0 <= n - first < count and n in queue.cancelled]
         bits &= ~bits_at(places, count)
-    for row in queue.dead_letters.values() if bits else ():
+    if not bits:
+        return 0
+    for row in queue.dead_letters.values():
         if leaving := within(row, first, count):
             shift = row.base_offset - first
             bits &= ~(leaving << shift if shift >= 0 else leaving >> -shift)

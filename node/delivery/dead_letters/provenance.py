@@ -119,7 +119,9 @@ class NotesBuilder:
         if found is None:
             self._is_complete = False
             return
-        notes, (details, source_offset) = self._notes, found
+        details, source_offset = found
+        notes = self._notes
+        # Equal details are stored once, and records refer to them by index.
         index = self._indexes.setdefault(details.SerializeToString(), len(self._indexes))
         if index == len(notes.details):
             notes.details.append(details)
@@ -166,7 +168,9 @@ class LetterRecognizer:
         self._topic = topic
         self._local = local
         self._targets = TargetFinder(catalog)
-        self._batch = -1, False  # the latest base offset, and whether the batch has an origin
+        # These cache `_has_origin` for the latest batch.
+        self._batch_offset = -1
+        self._batch_has_origin = False
 
     def letter_of(self, record: Record, row: RecordRow) -> Letter | None:
         """Returns how a record of this batch was last given up, or None if it is no dead letter.
@@ -174,8 +178,10 @@ class LetterRecognizer:
         Raises CorruptEntry.
         """
         # An exchange removes the headers of a dead-letter topic, so those are the later ones.
-        if (letter := letter_of(record)) is not None or (history := deaths_of(record)) is None:
+        if (letter := letter_of(record)) is not None:
             return letter
+        if (history := deaths_of(record)) is None:
+            return None
         death = history.deaths[0]
         origin = history.origin
         # The name is used, because a restore may have renamed the namespace.
@@ -188,9 +194,11 @@ class LetterRecognizer:
         return Letter(reason_of(history), source.topic, partition, source.subscription, at_ms)
 
     def _has_origin(self, row: RecordRow) -> bool:
-        if self._batch[0] != row.base_offset:
-            self._batch = row.base_offset, is_given_up(append_of(self._local, row))
-        return self._batch[1]
+        """Returns whether the broker itself has stored the batch as dead letters."""
+        if self._batch_offset != row.base_offset:
+            self._batch_has_origin = is_given_up(append_of(self._local, row))
+            self._batch_offset = row.base_offset
+        return self._batch_has_origin
 
     def _is_earlier(self, record: Record, row: RecordRow, source: QueueAddress) -> bool:
         """Accepts the letters that an upgrade or a restore has left without an origin."""

@@ -33,17 +33,17 @@ def next_batch(
 ) -> list[GivenUp]:
     """Returns the first letters that have one of these numbers. Raises CorruptRow, CorruptEntry,
     and NotCached if the first is offloaded."""
-    found: list[GivenUp] = []
+    batch: list[GivenUp] = []
     size = 0
     added_bytes = 0
     for given_up in islice(until_miss(_stored_records(local, rows, numbers)), count_max):
         size += len(given_up.data)
         added_bytes += len(given_up.row.headers)
         is_too_large = size > BATCH_BYTES or added_bytes > _ADDED_BYTES_MAX
-        if found and (is_too_large or len(found) == BATCH_RECORDS):
+        if batch and (is_too_large or len(batch) == BATCH_RECORDS):
             break
-        found.append(given_up)
-    return found
+        batch.append(given_up)
+    return batch
 
 
 def _stored_records(

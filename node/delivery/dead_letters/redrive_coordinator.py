@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 _POLL_S = 0.25
 _REPORT_S = 1.0  # Each report costs an entry in the controller's log.
-_ASK_S = 10.0
+_ASK_TIMEOUT_S = 10.0
 _STEP_RECORDS = 1_000
 _NONE_MOVED = (
     "Nothing was moved, because no unsettled dead letter matches. A redrive skips those that were"
@@ -60,8 +60,8 @@ class _Progress:
     wanted: admin.RedriveRequest
     moved: int = 0
     here: int = 0
-    stuck_records: int = 0
-    stuck: errors_pb2.Error | None = None
+    stuck_records: int = 0  # dead letters that cannot be moved
+    stuck: errors_pb2.Error | None = None  # the reason for the first of them
     status: str = ""
     reported_at: float = 0.0
 
@@ -108,8 +108,8 @@ class RedriveCoordinator:
 
     def _is_mine(self, row: Operation, topic: Topic) -> bool:
         """Returns whether the operation is still running, and this node coordinates it."""
-        known = self.access.catalog.operation(row.operation_id)
-        is_running = known is not None and known.state == OperationState.RUNNING
+        current = self.access.catalog.operation(row.operation_id)
+        is_running = current is not None and current.state == OperationState.RUNNING
         is_active = is_running and not self.access.catalog.is_passive(topic.number)
         return is_active and self.router.led_here(topic.group_ids[0]) is not None
 
@@ -135,13 +135,13 @@ class RedriveCoordinator:
         loop = asyncio.get_running_loop()
         wanted = progress.wanted
         rate = wanted.records_per_s_max
-        left = wanted.max_records - progress.moved
+        partition_max = wanted.max_records - progress.moved
         position = 0
         failures = 0
         is_done = False
         redriver = self.redriver
         step = redriver.selective_step if wanted.HasField("selection") else redriver.step
-        while not is_done and (left > progress.here or not wanted.max_records):
+        while not is_done and (partition_max > progress.here or not wanted.max_records):
             if not self._is_mine(row, topic):
                 return False
             present = self.access.catalog.topic(topic.number) or topic  # It may have been renamed.
@@ -156,7 +156,7 @@ class RedriveCoordinator:
             before = progress.here
             count = min(_STEP_RECORDS, rate or _STEP_RECORDS)
             if wanted.max_records:
-                count = min(count, left - progress.here)
+                count = min(count, partition_max - progress.here)
             request = pb.RedriveStepRequest(
                 operation=row.number,
                 wanted=row.arguments,
@@ -164,9 +164,9 @@ class RedriveCoordinator:
                 count_max=count if wanted.dry_run else progress.here + count,
             )
             try:
-                answer = await self.router.ask(group_id, step, request, Deadline(_ASK_S))
+                answer = await self.router.ask(group_id, step, request, Deadline(_ASK_TIMEOUT_S))
             except RequestRefused as refused:
-                failures = failures + 1
+                failures += 1
                 progress.status = f"waits: {refused}"
                 await self._report(row, progress)
                 await asyncio.sleep(retry_after_s(failures))
@@ -196,7 +196,7 @@ class RedriveCoordinator:
                 steps_total=progress.count if is_complete else max(row.steps_total, progress.count),
                 progress=progress.status[:200],
             )
-            await self.access.command(lambda: update, c.Done, Deadline(_ASK_S))
+            await self.access.command(lambda: update, c.Done, Deadline(_ASK_TIMEOUT_S))
 
     async def _end(self, row: Operation, progress: _Progress, message: str) -> None:
         """Finishes the operation, as failed if any letters are stuck, and records an event."""
@@ -207,7 +207,7 @@ class RedriveCoordinator:
             reason="" if progress.stuck is None else reason_of(progress.stuck),
             message=message,
         )
-        await self.access.command(lambda: finish, c.Done, Deadline(_ASK_S))
+        await self.access.command(lambda: finish, c.Done, Deadline(_ASK_TIMEOUT_S))
         if progress.count and not progress.wanted.dry_run:
             verb = "discarded" if progress.wanted.discard else "moved"
             detail = f"operation {row.operation_id} has {verb} them"

@@ -1,4 +1,4 @@
-"""Moves dead letters back to a queue. Runs on partition leaders, and mirrors mover.py.
+"""Moves dead letters back to a queue. It runs on partition leaders, and reverses mover.py.
 
 The dead-letter topic's partition first logs that the letters are departing, and numbers them. The
 destination stores them for that subscription alone, and remembers the last number. They are then
@@ -77,7 +77,7 @@ _STEP_BYTES = 256 << 10
 _STEP_RECORDS = 1_000
 _SCANNED_MAX = 10_000
 _FETCHING_S = 1.0  # A step ends its search of offloaded letters before its caller gives up.
-_ASK_S = 2.0  # A step should answer before the coordinator repeats it.
+_ASK_TIMEOUT_S = 2.0  # A step should answer before the coordinator repeats it.
 _POLL_S = 1.0
 
 _GONE = RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted meanwhile")
@@ -202,18 +202,20 @@ class Redriver:
                 known = local.store.machine.redrives.state_of(request.operation)
                 state = known or await self._redrive(local, Redrive(UNSTAMPED, request.operation))
             room = request.count_max - state.count
-            found = await self._find(local, wanted, request.from_offset, state.end_offset, room)
+            selection = await self._find(local, wanted, request.from_offset, state.end_offset, room)
             if wanted.dry_run:
-                state.count = found.count
+                state.count = selection.count
             else:
-                for destination, offsets in found.letters.items():
-                    state = await self._move(local, request.operation, destination, offsets, found)
+                for destination, offsets in selection.letters.items():
+                    state = await self._move(
+                        local, request.operation, destination, offsets, selection
+                    )
         return pb.RedriveStepResponse(
-            next_offset=found.next_offset,
+            next_offset=selection.next_offset,
             count=state.count,
-            has_ended=found.next_offset >= state.end_offset,
-            stuck_records=found.stuck_records,
-            stuck_error=found.stuck.error if found.stuck is not None else None,
+            has_ended=selection.next_offset >= state.end_offset,
+            stuck_records=selection.stuck_records,
+            stuck_error=selection.stuck.error if selection.stuck is not None else None,
         )
 
     async def _move(
@@ -222,9 +224,9 @@ class Redriver:
         operation: int,
         to: _Destination,
         offsets: Sequence[int],
-        found: _Selection,
+        selection: _Selection,
     ) -> Redriven:
-        """Returns when the records have arrived, or `found` holds the reason why they stay."""
+        """Returns when the records have arrived, or `selection` has the reason why they stay."""
         bits = sum(1 << (offset - offsets[0]) for offset in offsets)
         state = await self._redrive(local, Redrive(UNSTAMPED, operation, offsets[0], bits, *to))
         if local.store.machine.redrives.departing is None:
@@ -235,10 +237,10 @@ class Redriver:
         if refused is not None and refused.reason in _PERMANENT_ERRORS and len(offsets) > 1:
             # One record may be the cause, so bisection lets the others pass.
             half = len(offsets) // 2
-            await self._move(local, operation, to, offsets[:half], found)
-            return await self._move(local, operation, to, offsets[half:], found)
+            await self._move(local, operation, to, offsets[:half], selection)
+            return await self._move(local, operation, to, offsets[half:], selection)
         if refused is not None:
-            found.add_stuck(len(offsets), refused)
+            selection.add_stuck(len(offsets), refused)
         return local.store.machine.redrives.state_of(operation) or state
 
     async def _redrive(self, local: LocalReplica, command: Redrive | EndRedrive) -> Redriven:
@@ -260,7 +262,7 @@ class Redriver:
 
     async def _send(self, local: LocalReplica, letters: DepartingLetters) -> RequestRefused | None:
         """Stores the letters at their destination, or returns the error that rules it out."""
-        deadline = Deadline(_ASK_S)
+        deadline = Deadline(_ASK_TIMEOUT_S)
         catalog = self.router.catalog
         target = catalog.topic_by_id(letters.topic_id)
         if target is None or target.growths or letters.partition >= target.partitions:
@@ -315,20 +317,23 @@ class Redriver:
         recognizer = LetterRecognizer(catalog, topic, local)
         selected = selected_offsets(wanted, local.partition)
         position = _next_candidate(local, selected, pending.next_candidate(position), end)
-        found = _Selection(wanted, position)
-        scan_end = found.next_offset + _SCANNED_MAX
+        selection = _Selection(wanted, position)
+        scan_end = selection.next_offset + _SCANNED_MAX
         fetcher = Fetcher()
         within = Deadline(_FETCHING_S)
-        while found.next_offset < min(end, scan_end) and (
+        while selection.next_offset < min(end, scan_end) and (
             within.left_s() or not fetcher.has_fetched
         ):
             await asyncio.sleep(0)
-            first = found.next_offset
+            first = selection.next_offset
             stored = await fetcher.read(local.store.read, first, bytes_max=0, end_offset=end)
             for row, offset, body in _pending_records(stored, pending, first, end):
-                if found.count >= min(count_max, _STEP_RECORDS) or found.size >= _STEP_BYTES:
-                    return found
-                found.next_offset = offset + 1
+                if (
+                    selection.count >= min(count_max, _STEP_RECORDS)
+                    or selection.size >= _STEP_BYTES
+                ):
+                    return selection
+                selection.next_offset = offset + 1
                 if body is None:
                     continue
                 if selected is not None and _next_candidate(local, selected, offset, end) != offset:
@@ -339,29 +344,31 @@ class Redriver:
                     letter = Letter("", "", local.partition, "")
                 if letter is None or not _is_wanted(wanted, letter, record):
                     continue
-                destination = await self._place(found, letter, record)
+                destination = await self._place(selection, letter, record)
                 if isinstance(destination, RequestRefused):
-                    found.add_stuck(1, destination)
+                    selection.add_stuck(1, destination)
                     continue
-                found.letters.setdefault(destination, []).append(offset)
-                found.count += 1
-                found.size += len(body)
+                selection.letters.setdefault(destination, []).append(offset)
+                selection.count += 1
+                selection.size += len(body)
             # Redriven letters may have been removed, and a read would not advance past that gap.
-            found.next_offset = _next_candidate(local, selected, found.next_offset, end)
-        return found
+            selection.next_offset = _next_candidate(local, selected, selection.next_offset, end)
+        return selection
 
     async def _place(
-        self, found: _Selection, letter: Letter, record: records_pb2.Record
+        self, selection: _Selection, letter: Letter, record: records_pb2.Record
     ) -> _Destination | RequestRefused:
         """Returns where a letter goes, or why it stays. Raises RequestRefused like `_queue_of`."""
-        wanted = found.wanted
+        wanted = selection.wanted
         if wanted.discard:
             return _Destination()
         if is_bare(record):
             return _BARE
-        if (source := (letter.topic, letter.subscription)) not in found.queues:
-            found.queues[source] = await self._queue_of(letter, wanted)
-        if isinstance(queue := found.queues[source], RequestRefused):
+        source = letter.topic, letter.subscription
+        if source not in selection.queues:
+            selection.queues[source] = await self._queue_of(letter, wanted)
+        queue = selection.queues[source]
+        if isinstance(queue, RequestRefused):
             return _without_names(queue, wanted)
         if queue.is_mqtt and not _has_mqtt_topic(record.SerializeToString(), letter):
             return _NO_MQTT_TOPIC
@@ -369,10 +376,10 @@ class Redriver:
         to = _Destination(queue.row.subscription_id, queue.topic.topic_id, partition)
         if wanted.dry_run:  # It needs no right on the destination, so it must not reveal a backlog.
             return to
-        if to not in found.rooms:
+        if to not in selection.rooms:
             group_id = queue.topic.group_ids[partition]
-            found.rooms[to] = await self._room_in(queue.row, group_id)
-        return to if found.rooms[to].take(len(record.value)) else _FULL
+            selection.rooms[to] = await self._room_in(queue.row, group_id)
+        return to if selection.rooms[to].take(len(record.value)) else _FULL
 
     async def _queue_of(
         self, letter: Letter, wanted: admin.RedriveRequest
@@ -391,7 +398,7 @@ class Redriver:
             text = "a dead letter comes from a topic that is not among allowed_topics"
             return RequestRefused("PERMISSION_DENIED", text)
         try:
-            within = Deadline(_ASK_S)
+            within = Deadline(_ASK_TIMEOUT_S)
             topic, row = await self.access.subscription(*names, wanted_id or None, within)
         except RequestRefused as refused:
             if refused.error.retriable:
@@ -417,7 +424,7 @@ class Redriver:
         if catalog.counters.machine_version < features.REDRIVE_ROOM:
             return room
         request = pb.RedriveBacklogRequest(subscription_id=row.subscription_id)
-        backlog = await self.router.ask(group_id, self._backlog, request, Deadline(_ASK_S))
+        backlog = await self.router.ask(group_id, self._backlog, request, Deadline(_ASK_TIMEOUT_S))
         if rules.length_max is not None:
             room.records = rules.length_max - backlog.records
         if rules.length_bytes_max is not None:
@@ -432,7 +439,8 @@ class Redriver:
         await local.group.read_index()
         machine = local.store.machine
         queue = machine.queues.get(request.subscription_id)
-        if queue is None or not (records := queue.backlog_records(machine.stable_offset)):
+        records = 0 if queue is None else queue.backlog_records(machine.stable_offset)
+        if queue is None or not records:
             return pb.RedriveBacklog()
         # Settled records may lie among the backlog, so it gets its share of the stored size.
         first = queue.done_below
@@ -482,16 +490,18 @@ async def _read_departing(
     done = 0
     fetcher = Fetcher()
     while done < len(offsets):
-        if not (found := await fetcher.read(local.store.read, offsets[done], bytes_max=0)):
+        batches = await fetcher.read(local.store.read, offsets[done], bytes_max=0)
+        if not batches:
             break
-        row = found[0].row
-        append = append_of(local, found[0].row)
-        bodies = records_of(found[0].batch)
+        row = batches[0].row
+        append = append_of(local, row)
+        bodies = records_of(batches[0].batch)
         done = bisect_left(offsets, row.next_offset)
         for offset in offsets[bisect_left(offsets, row.base_offset) : done]:
             body = bodies[offset - row.base_offset]
             record = records_pb2.Record.FromString(body)
-            originals.append((letter := recognizer.letter_of(record, row), record))
+            letter = recognizer.letter_of(record, row)
+            originals.append((letter, record))
             records.append(without_letter(body, is_letter=letter is not None))
             notes.add(offset, body, append)
         await asyncio.sleep(0)
@@ -566,9 +576,10 @@ def _partition_of(topic: Topic, letter: Letter | None, record: records_pb2.Recor
 
 def _epoch_of(target: Topic, partition: int, originals: Sequence[_Original]) -> int:
     """Returns an epoch that the partition refuses if a key has moved since the letters left."""
-    for letter, record in originals if target.growths else ():
-        if record.HasField("key") and _partition_of(target, letter, record) != partition:
-            return _FIRST_EPOCH
+    if target.growths:
+        for letter, record in originals:
+            if record.HasField("key") and _partition_of(target, letter, record) != partition:
+                return _FIRST_EPOCH
     return target.partition_epoch
 
 

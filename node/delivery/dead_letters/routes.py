@@ -1,4 +1,8 @@
-"""Resolves the destinations of a batch of dead letters that go through an exchange."""
+"""Resolves the destinations of a batch of dead letters that go through an exchange.
+
+A letter's *place* is its position among the dead letters of its source. Sets of letters are
+integers, in which bit n stands for place n.
+"""
 
 from __future__ import annotations
 
@@ -84,13 +88,12 @@ class RoutedLetter(NamedTuple):
 
 @dataclass(slots=True)
 class Destination:
-    """Holds the bits of the letters for a topic, or without one for a queue that takes them as
-    published messages. The `prompt` ones have passed no delayed exchange."""
+    """The letters that go to one topic or queue."""
 
     queue: ReceivingQueue | None
-    topic: Topic | None
+    topic: Topic | None  # None if the queue takes the letters as published messages
     bits: int = 0
-    prompt: int = 0
+    prompt: int = 0  # those of `bits` that have passed no delayed exchange
 
 
 @dataclass(slots=True)
@@ -120,26 +123,31 @@ class RoutePlan:
         """Fills in the destinations. Raises RequestRefused."""
         # Most letters share a cached route, which is therefore examined only once.
         routes: dict[int, Sequence[ReceivingQueue]] = {}
-        shares: dict[tuple[int, frozenset[str]], int] = {}
+        bits_by_route: dict[tuple[int, frozenset[str]], int] = {}
         for place, letter in self.letters.items():
-            more = letter.extra_keys.opened(self.catalog.cluster_id) if letter.extra_keys else ()
-            keys = letter.record.subject, *more
+            extra_keys = (
+                letter.extra_keys.opened(self.catalog.cluster_id) if letter.extra_keys else ()
+            )
+            keys = letter.record.subject, *extra_keys
             queues = await exchanges.route_letter(
                 self.namespace, self.exchange, keys, letter.record
             )
             routes[id(queues)] = queues
-            share = id(queues), letter.skipped
-            shares[share] = shares.get(share, 0) | 1 << place
-        for (route, skipped), bits in shares.items():
+            route_key = id(queues), letter.skipped
+            bits_by_route[route_key] = bits_by_route.get(route_key, 0) | (1 << place)
+        for (route, skipped), bits in bits_by_route.items():
             self.bits |= bits
             await exchanges.work.run(self._add_route(routes[route], skipped, bits))
 
     def _add_route(
         self, queues: Sequence[ReceivingQueue], skipped: frozenset[str], bits: int
     ) -> Steps[None]:
+        """Adds the queues as destinations of the letters in `bits`. Yields estimated
+        microseconds."""
         catalog = self.catalog
-        # A copy in the topic of a skipped queue would reach that queue too.
-        shared = {address_of(catalog, self.namespace, name).topic for name in skipped}
+        # A copy in the topic of a skipped queue would reach that queue too, so it gets an
+        # addressee: the only subscription that may receive it.
+        skipped_topics = {address_of(catalog, self.namespace, name).topic for name in skipped}
         yield _QUEUE_US * len(skipped)
         delay_queues = 0
         for queue in queues:
@@ -154,14 +162,15 @@ class RoutePlan:
                 raise destination_deleted()
             row = catalog.subscription_by_name(topic.number, queue.subscription or "")
             addressee = ""
-            if topic.name in shared:
+            if topic.name in skipped_topics:
                 if row is None or self.machine_version < features.ROUTED_LETTERS:
                     continue
                 addressee = row.subscription_id
             wanted = bits
             if row is not None and not row.is_placeholder:
                 settings = settings_with_policies(catalog, row)
-                delay_queues += settings.delay_ms is not None
+                if settings.delay_ms is not None:
+                    delay_queues += 1
                 wanted = yield from self._matching(settings, bits)
             self.routed |= bits
             is_published = not addressee and self._is_published(topic)

@@ -1,4 +1,9 @@
-"""Stores a batch of dead letters in one partition, each of them once."""
+"""Stores a batch of dead letters in one partition, each of them once.
+
+The batch's origin names the source queue and numbers the letters, by which the partition recognizes
+a repeat. Letters for a dead-letter topic have consecutive numbers. For letters that an exchange has
+routed, bit n of `origin.bits` stands for `origin.number` + n.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ from node.store.storage.disk_watch import DiskRoom
 from node.v1 import command_pb2
 from node.v1 import consume_pb2 as pb
 
-_ASK_S = 10.0
+_ASK_TIMEOUT_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +57,7 @@ class LetterStore:
     async def store(
         self, target: TargetPartition, origin: DeadLetterOrigin, batch: bytes
     ) -> pb.DeadLettersResponse:
-        """Raises RequestRefused if the call should be repeated."""
+        """Sends the batch to the leader. Raises RequestRefused if the call should be repeated."""
         request = pb.DeadLettersRequest(
             topic_id=origin.topic_id,
             partition=origin.partition,
@@ -67,7 +72,9 @@ class LetterStore:
         if (sender := self._mirrored_sender(origin)) is not None:
             request.sender_group_id = sender.group_id
             request.sender_index = sender.group.applied_index
-        response = await router.ask(target.group_id, self._operation, request, Deadline(_ASK_S))
+        response = await router.ask(
+            target.group_id, self._operation, request, Deadline(_ASK_TIMEOUT_S)
+        )
         if (sender := self._mirrored_sender(origin)) is not None:
             await depend_on(router.catalog, sender, target.group_id, response.index)
         return response
@@ -77,7 +84,8 @@ class LetterStore:
         router = self._router
         catalog = self._router.catalog
         row = catalog.subscription_by_id(origin.subscription_id) if catalog.is_mirrored else None
-        if row is None or (topic := catalog.topic(row.topic)) is None:
+        topic = None if row is None else catalog.topic(row.topic)
+        if topic is None:
             return None
         if (sender := router.led_here(router.group_id(topic, origin.partition))) is None:
             raise RequestRefused("NO_LEADER", "leadership was lost meanwhile")
@@ -124,7 +132,9 @@ class LetterStore:
         refused = 0
         fitting = origin.bits.bit_count()
         while bits := origin.bits & ~refused & ~local.store.machine.origins.stored(origin):
-            append = await _append(request, origin, lowest(bits, min(fitting, bits.bit_count())))
+            # All remaining letters are offered, unless the last refusal has said how many fit.
+            offered = lowest(bits, min(fitting, bits.bit_count()))
+            append = await _append(request, origin, offered)
             fitting = bits.bit_count()
             try:
                 await store_once(self._router, local, append, self._disk, self._gate)

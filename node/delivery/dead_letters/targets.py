@@ -42,17 +42,18 @@ class QueueAddress(NamedTuple):
 def address_of(catalog: TopicCatalog, namespace: str, queue: str, topic: str = "") -> QueueAddress:
     """Returns the address of a named queue, or the one that it would have if it were declared.
 
-    An ordinary queue may have the name TOPIC::SUBSCRIPTION too. It is meant unless the caller knows
-    the `topic` of the other one, whose namespace is ignored.
+    A name of the form TOPIC::SUBSCRIPTION can mean that subscription, or an ordinary queue with
+    this name. If both exist, it means the queue, unless `topic` names the subscription's topic. The
+    namespace of `topic` is ignored.
     """
     try:
         key = f"{namespace}/{escape(queue)}"
-        named = named_subscription(catalog, namespace, queue)
-        if named is not None and (
-            catalog.object_by_name(QUEUE_KIND, key) is None
-            or named[0].name == f"{namespace}/{topic.partition('/')[2]}"
-        ):
-            return QueueAddress(named[0].name, named[1].name)
+        if (named := named_subscription(catalog, namespace, queue)) is not None:
+            named_topic, subscription = named
+            has_queue = catalog.object_by_name(QUEUE_KIND, key) is not None
+            _, _, short_name = topic.partition("/")
+            if not has_queue or named_topic.name == f"{namespace}/{short_name}":
+                return QueueAddress(named_topic.name, subscription.name)
         return _address_of_key(catalog, key)
     except RequestRefused:  # A producer may have written the name into a header.
         return QueueAddress("", "")
@@ -116,15 +117,18 @@ class TargetFinder:
         return self._reachable[route]
 
     def queues_behind(self, namespace: str, first: str, key: str | None) -> list[QueueAddress]:
-        """Follows every binding that might match. Without a fixed routing key, the default exchange
-        is skipped: it would lead to all queues, but in practice returns a message to its own."""
+        """Returns the queues that a message to the exchange `first` might reach.
+
+        Without a fixed routing key, the default exchange is skipped. It could lead to any queue,
+        but in practice returns a message to the queue that it came from.
+        """
         catalog = self._catalog
-        found = list[QueueAddress]()
+        queues = list[QueueAddress]()
         names = [first]
         seen = {first}
         for name in names:  # The list grows.
             if name == DEFAULT_EXCHANGE and key:
-                found.append(address_of(catalog, namespace, key))
+                queues.append(address_of(catalog, namespace, key))
             if (exchange := catalog.exchange(namespace, name)) is None:
                 continue
             following = alternates_of(catalog, exchange)
@@ -133,12 +137,12 @@ class TargetFinder:
                 if is_exact and binding.routing_key != key:
                     continue
                 if binding.queue_key:
-                    found.append(_address_of_key(catalog, binding.queue_key))
+                    queues.append(_address_of_key(catalog, binding.queue_key))
                 else:
                     following.append(binding.destination)
             names += [one for one in dict.fromkeys(following) if one not in seen]
             seen.update(following)
-        return found
+        return queues
 
 
 def partition_of_key(topic: Topic, key: bytes) -> int:
@@ -154,7 +158,8 @@ def has_owned(topic: Topic, partition: int, key: bytes) -> bool:
 
 @lru_cache(maxsize=4)
 def _slot_owners(partitions: int, growths: tuple[TopicGrowth, ...]) -> list[list[int]]:
-    """Repeats the topic's growths, since the catalog keeps only the latest map."""
+    """Returns every slot map that the topic has had, as the partition of each slot. It replays the
+    growths, since the catalog keeps only the latest map."""
     maps = [[slot % partitions for slot in range(partitions * SLOTS_PER_PARTITION)]]
     for growth in growths:
         if growth.partitions > partitions:

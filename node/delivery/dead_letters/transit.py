@@ -32,20 +32,18 @@ class Outcome(NamedTuple):
 
 @dataclass(slots=True)
 class Transit:
-    """Lasts across the attempts for one source, so that no destination is asked twice for a letter.
+    """The state of one source's dead letters across attempts, which keeps a destination from being
+    asked twice. It is not replicated, since a partition also recognizes a repeat by its number."""
 
-    `answered` has the letters that a destination has stored or refused for good, and `kept` those
-    that any has stored. A destination in `obstacles` gets no later letters, which would overtake
-    those that wait. It is not replicated: a partition also recognizes a repeat by its number.
-
-    `routes` and `unroutable` tell where the waiting letters go, so that a retry need not read those
-    that cannot move. They hold only while the catalog is unchanged.
-    """
-
-    first_number: int = 0
-    kept: int = 0
+    first_number: int = 0  # of the letter at place 0
+    kept: int = 0  # the letters that some destination has stored
+    # The letters that each destination has stored, or refused for good.
     answered: dict[DestinationKey, int] = field(default_factory=dict)
+    # These destinations get no later letters, which would overtake those that wait.
     obstacles: dict[DestinationKey, RequestRefused] = field(default_factory=dict)
+
+    # Where the waiting letters go, so that a retry need not read those that cannot move. This is
+    # valid only while the catalog is unchanged.
     routes: dict[DestinationKey, int] = field(default_factory=dict)
     unroutable: int = 0
     no_route: RequestRefused | None = None  # the obstacle of the unroutable letters
@@ -85,11 +83,12 @@ class Transit:
 
 
 def _shifted(letters: dict[DestinationKey, int], places: int) -> dict[DestinationKey, int]:
-    return {key: rest for key, bits in letters.items() if (rest := bits >> places)}
+    return {key: bits >> places for key, bits in letters.items() if bits >> places}
 
 
 def wait_reason(refused: RequestRefused) -> str:
-    """Names no destination, because those who may describe the queue may have no right to it."""
+    """Returns why dead letters wait, for a queue's description. It names no destination, because
+    the reader may have no right to that."""
     match refused.reason:
         case "OPERATION_CONFLICT":
             return refused.error.message
