@@ -1,8 +1,9 @@
 """Answers the requests for Redis consumer groups on the leader of their partition.
 
 A group is a queue subscription, and a step is one operation on it. Steps go through the log (see
-`proposer`). The machine postpones a read whose window is outdated, and the leader then plans it
-again. A result has only ids and offsets, so the leader adds the records, called bodies.
+`proposer`). A read carries a window, which lists the entries that it may deliver. The state machine
+postpones a read whose window is outdated, and the leader then plans it again. A result has only ids
+and offsets, so the leader adds the records, called bodies.
 """
 
 from __future__ import annotations
@@ -54,8 +55,8 @@ from node.v1 import pending_pb2 as pb
 
 _Step = pb.GroupStep
 _READS = (_Step.KIND_READ_NEW, _Step.KIND_READ_HISTORY, _Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
-_FORCING = (_Step.KIND_CLAIM, _Step.KIND_NACK)
-_PLANS_MAX = 8
+_FORCING = (_Step.KIND_CLAIM, _Step.KIND_NACK)  # the steps that have the option FORCE
+_PLANS_MAX = 8  # attempts at a read that keeps being postponed
 _SEEN_LOGGED_MS = 10_000  # A read that finds nothing is logged this often for each consumer.
 _LIMITS = {
     "consumers_per_group": (SESSIONS_MAX, "consumers, and each of them has pending entries"),
@@ -67,7 +68,7 @@ _IDS_PER_TURN = 50
 
 
 class RedisGroupLeader:
-    """Offers operations that are safe to repeat. Their requests name a subscription by its id."""
+    """The leader's side of RedisGroupService. All of its operations are safe to repeat."""
 
     def __init__(self, router: PartitionRouter, find: FindQueue, tasks: TaskGroup) -> None:
         self._router = router
@@ -84,18 +85,22 @@ class RedisGroupLeader:
         self.info = offer("pending.info", self._info)
         self.locate = offer("pending.locate", self._locate, edits_request=True)
         self.connected = offer("pending.connected", self._connected)
-        router.instances.rests.append(lambda one: 0 if one.redis.readers.has_reports() else inf)
+        # A shared partition must not be parked while nodes report connected consumers.
+        router.instances.rests.append(lambda local: 0 if local.redis.readers.has_reports() else inf)
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         if local.store.machine.queues.get(subscription_id) is None:
             await local.group.read_index()  # A deposed leader may have missed its creation.
-        return self._find_known(local.group_id, subscription_id)[1]
+        _, leader = self._find_known(local.group_id, subscription_id)
+        return leader
 
     def _view(self, local: LocalReplica, subscription_id: str) -> tuple[Queue, QueueLeader | None]:
         return view_queue(self._router.catalog, self._find_known, local, subscription_id)
 
     def _find_known(self, group_id: int, subscription_id: str) -> tuple[LocalReplica, QueueLeader]:
+        """Finds the queue's leader. Raises LeaderNotReady, which the router retries, if it has
+        none."""
         try:
             return self._find(group_id, subscription_id)
         except RequestRefused as refused:
@@ -117,7 +122,8 @@ class RedisGroupLeader:
         for _ in range(_PLANS_MAX):
             if step.kind == _Step.KIND_READ_NEW:
                 await fetch_window(leader, step.count, self._router.catalog, fetcher)
-            if not (result := await self._submit(local, leader, step, early)).is_postponed:
+            result = await self._submit(local, leader, step, early)
+            if not result.is_postponed:
                 break
             if step.kind != _Step.KIND_READ_NEW:
                 raise LeaderNotReady("a transaction is acknowledging one of the entries")
@@ -137,7 +143,8 @@ class RedisGroupLeader:
         if step.kind in _READS and not step.just_id:
             offsets = result.entries.offsets[:]
             if step.kind == _Step.KIND_READ_NEW and WINDOW_BATCHES <= len(offsets) < step.count:
-                response.has_more = count_readable(leader)[0] > 0
+                readable, _ = count_readable(leader)
+                response.has_more = readable > 0
             if early is None or not early.take(offsets, response.bodies):
                 response.bodies.SetInParent()
                 with suppress(NotCached):  # The caller asks for the rest.
@@ -164,6 +171,8 @@ class RedisGroupLeader:
     async def _wait(
         self, local: LocalReplica, request: pb.GroupWaitRequest
     ) -> pb.GroupWaitResponse:
+        """Reports whether a read is worth a log entry. A request with a consumer is a poll, which
+        does not wait for entries. Other requests wait for up to WAIT_S."""
         leader = await self._leader(local, request.subscription_id)
         await _admit_reader(local, leader)
         if request.HasField("consumer"):
@@ -183,13 +192,14 @@ class RedisGroupLeader:
         return pb.GroupWaitResponse(should_read=should_read)
 
     def _needs_step(self, leader: QueueLeader, request: pb.GroupWaitRequest) -> bool:
-        """Returns False if the read would find nothing, and notes its time instead of the log."""
+        """Returns whether a poll must go through the log. If not, its time is noted in memory."""
         group = leader.queue.group
         now_ms = leader.reader.store.stamp().wall_time_ms
         consumer = None if group is None else group.consumers.get(request.consumer)
         if leader.has_ended or consumer is None or now_ms - consumer.seen_at_ms >= _SEEN_LOGGED_MS:
             return True
-        if count_readable(leader, _min_idle_ms(request))[0] > 0 or needs_scheduler(leader):
+        readable, _ = count_readable(leader, _min_idle_ms(request))
+        if readable > 0 or needs_scheduler(leader):
             return True
         seen = self._seen_at_ms.setdefault(leader, {})
         seen.pop(request.consumer, None)
@@ -272,28 +282,28 @@ async def drop_uncovered(leader: QueueLeader, row: Subscription, request: pb.Ste
     filters = PacedFilter(leader.settings())
     if filters.is_empty and not request.is_confined:
         return
-    asked = list(ids_of(request.step.entries))
+    requested_ids = list(ids_of(request.step.entries))
     covered = set[int]()
-    batch = -1
+    batch_offset = -1
     bodies: Sequence[bytes] = ()
-    ids = sorted(set(asked))
+    ids = sorted(set(requested_ids))
     fetcher = Fetcher()
     for entry_id, offset in zip(ids, await index.offsets_of_ids(store, ids), strict=True):
         if queue.group is None or queue.group.pending.get(entry_id) is None:
             if (stored := await fetcher.read(store.find, offset)) is None:
                 continue
             # A seek can make older records due again.
-            is_passed = request.is_confined and queue.settled.holds_all(offset, 1)
-            if is_passed and precedes_start(row, queue, stored, offset):
+            is_settled = request.is_confined and queue.settled.holds_all(offset, 1)
+            if is_settled and precedes_start(row, queue, stored, offset):
                 continue
             if not filters.is_empty:
-                if batch != stored.base_offset:
-                    batch = stored.base_offset
+                if batch_offset != stored.base_offset:
+                    batch_offset = stored.base_offset
                     bodies = records_of(await fetcher.read(store.batch, stored))
                     await asyncio.sleep(0)
-                if await filters.excludes(bodies[offset - batch]):
+                if await filters.excludes(bodies[offset - batch_offset]):
                     continue
         covered.add(entry_id)
         if not len(covered) % _IDS_PER_TURN:
             await asyncio.sleep(0)
-    request.step.entries.CopyFrom(columns_of([one for one in asked if one in covered]))
+    request.step.entries.CopyFrom(columns_of([one for one in requested_ids if one in covered]))

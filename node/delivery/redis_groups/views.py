@@ -1,7 +1,8 @@
-"""Presents named consumers and their pending entries as the sessions and leases of a queue.
+"""Presents Redis consumers and their pending entries as sessions and leases, for the admin API.
 
-An operator sees one lease for the entries of each consumer in each chunk of offsets. Its id derives
-from its first offset, and lies above the id of every row.
+A group keeps its pending entries in chunks of nearby offsets. The entries of one consumer in one
+chunk appear as one lease. Its id is its first offset plus _FIRST_LEASE_ID, which is above the ids
+of the queue's real leases.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from quorumq.v1 import admin_pb2 as pb
 
 SESSION_PREFIX = "redis:"
 _FIRST_LEASE_ID = 1 << 52
+_NO_END = 1 << 63  # above every offset
 
 
 def session_id_of(name: bytes) -> str:
@@ -35,7 +37,12 @@ def consumer_of(queue: Queue, session_id: str) -> Consumer | None:
     if queue.group is None or not session_id.startswith(SESSION_PREFIX):
         return None
     return next(
-        (one for one in queue.group.consumers if session_id_of(one.name) == session_id), None
+        (
+            consumer
+            for consumer in queue.group.consumers
+            if session_id_of(consumer.name) == session_id
+        ),
+        None,
     )
 
 
@@ -43,26 +50,28 @@ def sessions(local: LocalReplica, queue: Queue) -> Iterator[pb.SessionInfo]:
     if (group := queue.group) is not None:
         nodes = local.redis.readers.nodes(queue)
         now_ms = local.store.stamp().wall_time_ms
-        for one in group.consumers:
-            session_id = session_id_of(one.name)
+        for consumer in group.consumers:
+            session_id = session_id_of(consumer.name)
             yield pb.SessionInfo(
                 session_id=session_id,
                 consumer_name=session_id.removeprefix(SESSION_PREFIX),
-                node_id=nodes.get(one.name, 0),
+                node_id=nodes.get(consumer.name, 0),
                 partitions=[local.partition],
-                leased_records=group.pending.by_consumer.get(one.number, 0),
-                silent_ms=max(0, now_ms - one.seen_at_ms),
+                leased_records=group.pending.by_consumer.get(consumer.number, 0),
+                silent_ms=max(0, now_ms - consumer.seen_at_ms),
             )
 
 
 def leases(queue: Queue, partition: int, session_id: str, after: int) -> Iterator[pb.LeaseInfo]:
-    """Yields the leases with higher ids, of one session or, if its id is empty, of all."""
+    """Yields the leases with ids above `after`. An empty `session_id` selects all sessions."""
     wanted = consumer_of(queue, session_id)
-    if (group := queue.group) is None or (session_id and wanted is None):
+    group = queue.group
+    if group is None or (session_id and wanted is None):
         return
     for chunk in group.pending.chunks(max(0, after - _FIRST_LEASE_ID)):
         by_consumer: dict[int, list[Pending]] = {}
-        for entry in chunk.entries(chunk.bits if wanted is None else chunk.owned_by(wanted.number)):
+        bits = chunk.bits if wanted is None else chunk.owned_by(wanted.number)
+        for entry in chunk.entries(bits):
             by_consumer.setdefault(entry.consumer, []).append(entry)
         for entries in by_consumer.values():
             if lease_id_of(entries[0]) > after:
@@ -70,10 +79,14 @@ def leases(queue: Queue, partition: int, session_id: str, after: int) -> Iterato
 
 
 def _lease_info(group: StreamGroup, partition: int, entries: list[Pending]) -> pb.LeaseInfo:
-    runs = groupby(enumerate(entries), lambda one: (one[1].offset - one[0], one[1].deliveries))
+    def run_key(numbered: tuple[int, Pending]) -> tuple[int, int]:
+        """The key is equal for consecutive offsets with the same number of deliveries."""
+        position, entry = numbered
+        return entry.offset - position, entry.deliveries
+
     holder = holder_of(group, entries[0].consumer)
     info = pb.LeaseInfo(partition=partition, lease_id=lease_id_of(entries[0]), session_id=holder)
-    for _, numbered in runs:  # Each has consecutive offsets and one number of deliveries.
+    for _, numbered in groupby(enumerate(entries), run_key):
         run = [entry for _, entry in numbered]
         count = history_of(run[0]).delivery_count
         info.ranges.add(first=run[0].offset, last=run[-1].offset, delivery_count=count)
@@ -88,10 +101,12 @@ def entries_of(queue: Queue, lease_id: int) -> own.EntryColumns:
     """Returns the entries of a lease, unless its first one is no longer pending."""
     entries = own.EntryColumns()
     offset = lease_id - _FIRST_LEASE_ID
-    if (group := queue.group) is None or (first := group.pending.at_offset(offset)) is None:
+    if (group := queue.group) is None:
+        return entries
+    if (first := group.pending.at_offset(offset)) is None:
         return entries
     (chunk,) = group.pending.chunks(offset, offset + 1)
-    for entry in chunk.entries(chunk.owned_by(first.consumer) & chunk.between(offset, 1 << 63)):
+    for entry in chunk.entries(chunk.owned_by(first.consumer) & chunk.between(offset, _NO_END)):
         add_entry(entries, entry.id, entry.offset)
     return entries
 
@@ -102,16 +117,17 @@ def holder_of(group: StreamGroup, consumer: int) -> str:
 
 def rows_from(queue: Queue, offset: int, count: int) -> list[tuple[int, Lease, str]]:
     """Returns a lease id, a row and a session id for each of the next held entries."""
-    found: list[tuple[int, Lease, str]] = []
-    if (group := queue.group) is None or not group.pending.held:
-        return found
+    rows: list[tuple[int, Lease, str]] = []
+    group = queue.group
+    if group is None or not group.pending.held:
+        return rows
     for chunk in group.pending.chunks(max(offset, queue.settled.floor)):
-        for entry in chunk.entries(chunk.held & chunk.between(offset, 1 << 63)):
+        for entry in chunk.entries(chunk.held & chunk.between(offset, _NO_END)):
             row = Lease(entry.offset, 1, history_of(entry), 0, 0)
-            found.append((lease_id_of(entry), row, holder_of(group, entry.consumer)))
-            if len(found) == count:
-                return found
-    return found
+            rows.append((lease_id_of(entry), row, holder_of(group, entry.consumer)))
+            if len(rows) == count:
+                return rows
+    return rows
 
 
 async def release(service: RedisGroupService, group: Group, step: own.GroupStep) -> int:

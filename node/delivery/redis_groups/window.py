@@ -59,7 +59,7 @@ def entry_bytes(row: RecordRow) -> int:
 
 
 def needs_scheduler(leader: QueueLeader) -> bool:
-    """Returns whether the queue's leader must take a turn before a window can be planned."""
+    """Returns whether the queue's scheduler must run before a window can be planned."""
     queue = leader.queue
     if queue.waiting:
         return True
@@ -73,7 +73,7 @@ def needs_scheduler(leader: QueueLeader) -> bool:
 def count_readable(leader: QueueLeader, min_idle_ms: int | None = None) -> tuple[int, float]:
     """Returns how many entries a read may find, and the seconds until one has `min_idle_ms`.
 
-    The reported supply would not do, because it ends at the limit of leases and omits idle entries.
+    The scheduler's own count would not do: it stops at the limit of leases and omits idle entries.
     """
     queue = leader.queue
     store = leader.reader.store
@@ -84,7 +84,9 @@ def count_readable(leader: QueueLeader, min_idle_ms: int | None = None) -> tuple
     if min_idle_ms is not None and queue.group is not None and count <= 0:
         for oldest in idle_entries(StepContext(store.machine, queue, queue.group), ANY_STAMP, 1):
             due_ms = oldest.delivered_at_ms + min_idle_ms - store.stamp().wall_time_ms
-            return (0, min(WAIT_S, due_ms / 1000)) if oldest.consumer and due_ms > 0 else (1, inf)
+            if oldest.consumer and due_ms > 0:
+                return 0, min(WAIT_S, due_ms / 1000)
+            return 1, inf
     return count, inf
 
 
@@ -93,10 +95,12 @@ def is_stopped_by_group(leader: QueueLeader, catalog: TopicCatalog) -> bool:
     if not leader.scheduler.groups.are_seen:
         return False
     allowed = pb.ReadWindow()
-    whole = pb.ReadWindow()
+    unrestricted = pb.ReadWindow()
     plan_window(leader, 1, allowed, catalog)
-    plan_window(leader, 1, whole, None)
-    return len(allowed.rows or allowed.fresh.offsets) < len(whole.rows or whole.fresh.offsets)
+    plan_window(leader, 1, unrestricted, None)
+    return len(allowed.rows or allowed.fresh.offsets) < len(
+        unrestricted.rows or unrestricted.fresh.offsets
+    )
 
 
 def _before_groups(
@@ -107,13 +111,14 @@ def _before_groups(
     groups = leader.scheduler.groups
     if catalog is None or not offsets or not groups.detect_in(row):
         return offsets
-    own = catalog.subscription_by_id(leader.queue.subscription_id)
-    topic = None if own is None else catalog.topic(own.topic)
+    subscription = catalog.subscription_by_id(leader.queue.subscription_id)
+    topic = None if subscription is None else catalog.topic(subscription.topic)
     has_groups = leader.settings().message_groups
-    if topic and not has_groups and own not in named_subscriptions(catalog, topic):
+    if topic and not has_groups and subscription not in named_subscriptions(catalog, topic):
         return offsets
     keys = groups.at(row, [offset - row.base_offset for offset in offsets])
-    return offsets[: next((at for at, key in enumerate(keys) if key is not None), None)]
+    first_grouped = next((at for at, key in enumerate(keys) if key is not None), len(offsets))
+    return offsets[:first_grouped]
 
 
 def plan_window(
@@ -134,26 +139,31 @@ def plan_window(
 def _add_waiting(
     leader: QueueLeader, count: int, window: pb.ReadWindow, catalog: TopicCatalog | None
 ) -> int:
-    """Returns how many bytes are left for other entries."""
+    """Adds ready waiting entries, by priority and offset. Returns the bytes left for fresh entries,
+    or 0 if the window must end here."""
     room_bytes = READ_BYTES
     backlog = leader.scheduler.backlog
     reader = leader.reader
-    if not (waiting := leader.queue.waiting):
+    waiting = leader.queue.waiting
+    if not waiting:
         return room_bytes
 
     def in_order(rows: ReadyRows) -> Iterator[tuple[int, int, int, int, int]]:
         for row_id, ready_bits in rows.bits_by_row():
-            if (row := waiting.get(row_id)) and (bits := ready_bits & row.bits):
+            if (row := waiting.get(row_id)) is None:
+                continue
+            if bits := ready_bits & row.bits:
                 first = row.base_offset + first_bit(bits)
                 yield -row.history.priority, first, row_id, row.base_offset, bits
 
     ready = merge(in_order(backlog.ready), in_order(backlog.suspects))
     for _, _, row_id, base_offset, bits in islice(ready, count):
-        for stored, share in reader.split(base_offset, bits):
+        for stored, batch_bits in reader.split(base_offset, bits):
             _check_cached(leader, stored)
             ids = index.row_ids(reader.store, stored)
-            offsets = offsets_of(base_offset, share)[: count - len(window.rows)]
-            for offset in (allowed := _before_groups(leader, catalog, stored, offsets)):
+            offsets = offsets_of(base_offset, batch_bits)[: count - len(window.rows)]
+            allowed = _before_groups(leader, catalog, stored, offsets)
+            for offset in allowed:
                 add_entry(window.waiting, ids[offset - stored.base_offset], offset)
                 window.rows.append(row_id)
                 room_bytes -= entry_bytes(stored)
@@ -171,7 +181,7 @@ def _add_fresh(
     window: pb.ReadWindow,
     catalog: TopicCatalog | None,
 ) -> bool:
-    """Returns whether the window reaches the end of the stream."""
+    """Adds entries from the cursor on. Returns whether the window reaches the end of the stream."""
     queue = leader.queue
     store = leader.reader.store
     settings = leader.settings()
@@ -183,16 +193,19 @@ def _add_fresh(
     rows = leader.reader.scan(first)
     batches = 0
     while (row := next(rows, None)) is not None:
-        batches += bool(offsets)
+        if offsets:
+            batches += 1
         if len(offsets) == count or room_bytes <= 0 or batches == WINDOW_BATCHES:
             return False
-        known = index.row_ids(store, row)
+        ids = index.row_ids(store, row)
         base = row.base_offset
         live = index.live_offsets(machine, row, first, machine.stable_offset)
-        if live and last_id and not offsets and known[live[0] - base] <= last_id:
+        if live and last_id and not offsets and ids[live[0] - base] <= last_id:
             # The group was set to an id that the stream had not reached.
             first = min(index.offset_after(store, last_id), machine.stable_offset)
-            window.first_offset, rows, last_id = first, leader.reader.scan(first), None
+            window.first_offset = first
+            rows = leader.reader.scan(first)
+            last_id = None
             continue
         if needs_classification(row_features(row), settings):
             return False
@@ -200,7 +213,7 @@ def _add_fresh(
         taken = live[: min(count - len(offsets), 1 + room_bytes // entry_bytes(row))]
         taken = _before_groups(leader, catalog, row, taken)
         offsets.extend(taken)
-        add_ids(window.fresh, index.ids_at(known, base, taken))
+        add_ids(window.fresh, index.ids_at(ids, base, taken))
         room_bytes -= len(taken) * entry_bytes(row)
         if len(taken) < len(live):
             return False
@@ -208,6 +221,7 @@ def _add_fresh(
 
 
 def _check_cached(leader: QueueLeader, row: RecordRow) -> None:
+    """Raises NotCached if the batch must first be fetched from the remote store."""
     store = leader.reader.store
     if row.base_offset < store.machine.local_offset:
         store.batch(row)
