@@ -1,11 +1,15 @@
 """Lists the unsettled records of a queue in one partition, in order and with their states.
 
 The event loop runs during the scan, so a state may be slightly outdated. Each record appears once.
+
+Below the queue's cursor, each unsettled record is in a row, whose type gives its state. Bit n of a
+row stands for the offset `base_offset + n`. Records from the cursor on have no row yet.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from heapq import nsmallest
 from itertools import islice
 from typing import NamedTuple
@@ -46,7 +50,7 @@ class _Place(NamedTuple):
     offset: int
     row_id: int
     row: Row
-    holder: str = ""  # the session id of a named consumer
+    holder: str = ""  # the session id of a Redis consumer
 
 
 async def browse(
@@ -68,26 +72,23 @@ async def browse(
         cursor = queue.cursor
         rows = await _rows_from(queue, position)
         begin = rows[0].offset if rows else max(position, cursor)
-        found = await fetcher.read(store.read, begin, bytes_max=0)
-        if not found:
-            return response  # that was the last one
-        stored = found[0]
+        batches = await fetcher.read(store.read, begin, bytes_max=0)
+        if not batches:
+            return response  # The partition has no further records.
+        stored = batches[0]
         begin = max(store.machine.live_offset(begin), stored.row.base_offset)  # some may be gone
         columns = command_pb2.Columns.FromString(row_columns(stored.row))
         addressee = store.machine.mirror.addressee(columns.subscription_id)
-        if addressee not in ("", queue.subscription_id):  # it came back to another
+        if addressee not in ("", queue.subscription_id):  # The batch is for another queue alone.
             position = stored.row.next_offset
-            scanned = scanned + stored.row.record_count
+            scanned += stored.row.record_count
             continue
         end = min(begin + _RECORDS_AT_ONCE, stored.row.next_offset, store.machine.next_offset)
-        if len(rows) == _RECORDS_AT_ONCE:  # of the others nothing is known here
+        if len(rows) == _RECORDS_AT_ONCE:  # Later records may be in rows that were left out.
             end = min(end, rows[-1].offset + 1)
         bodies = records_of(stored.batch)
         held = _held(queue, cursor, rows, begin, end)
-        removed = store.machine.compacted.bits(begin, max(0, end - begin))
-        for offset in sorted(held):
-            if removed >> offset - begin & 1:
-                continue
+        for offset in _without_compacted(local, held, begin, end):
             body = bodies[offset - stored.row.base_offset]
             # The queue has yet to apply its filters from the cursor on. Redriven records skip them.
             if offset >= cursor and not columns.subscription_id and await filters.excludes(body):
@@ -104,28 +105,38 @@ async def browse(
             if is_full or not within.left_s():
                 response.next_page_token = str(offset + 1)
                 return response
-        position, scanned = end, scanned + end - begin
+        position = end
+        scanned += end - begin
         if request.selector:
             await asyncio.sleep(0)
     response.next_page_token = str(position)
     return response
 
 
+def _without_compacted(
+    local: LocalReplica, offsets: Iterable[int], begin: int, end: int
+) -> list[int]:
+    """Sorts offsets from `begin` to before `end`, and drops those that compaction has removed."""
+    removed = local.store.machine.compacted.bits(begin, max(0, end - begin))
+    return [offset for offset in sorted(offsets) if not (removed >> (offset - begin)) & 1]
+
+
 async def _rows_from(queue: Queue, position: int) -> list[_Place]:
     """Returns up to _RECORDS_AT_ONCE rows that hold the next records, in order."""
     pending = named.rows_from(queue, position, _RECORDS_AT_ONCE)
-    found = [_Place(row.base_offset, row_id, row, holder) for row_id, row, holder in pending]
+    nearest = [_Place(row.base_offset, row_id, row, holder) for row_id, row, holder in pending]
     # All tables are copied at once, so that a row that moves between them is not missed.
     for rows in [iter(list(table.items())) for table in queue.tables]:
-        while some := list(islice(rows, _ROWS_AT_ONCE)):
-            for row_id, row in some:
+        while chunk := list(islice(rows, _ROWS_AT_ONCE)):
+            for row_id, row in chunk:
                 skipped = max(0, position - row.base_offset)
                 if rest := row.bits >> skipped:
-                    first = row.base_offset + skipped + (rest & -rest).bit_length() - 1
-                    found.append(_Place(first, row_id, row))
-            found = nsmallest(_RECORDS_AT_ONCE, found)
+                    lowest_bit = (rest & -rest).bit_length() - 1
+                    first = row.base_offset + skipped + lowest_bit
+                    nearest.append(_Place(first, row_id, row))
+            nearest = nsmallest(_RECORDS_AT_ONCE, nearest)
             await asyncio.sleep(0)
-    return found
+    return nearest
 
 
 def _held(
@@ -175,7 +186,7 @@ async def _is_wanted(
     if request.states and shown.state not in request.states:
         return False
     record = records_pb2.Record.FromString(body)
-    if shown.due_at_ms and not shown.delivery_count:  # its row may be due before or behind it
+    if shown.due_at_ms and not shown.delivery_count:  # Its row's due time need not be its own.
         shown.due_at_ms = record.deliver_at_ms or shown.append_time_ms + record.delay_ms
     if request.HasField("key") and (not record.HasField("key") or record.key != request.key):
         return False
@@ -185,8 +196,11 @@ async def _is_wanted(
             return False
     if selector is not None:
         # A waiting record is judged as it would be for its next delivery.
-        count = shown.delivery_count + (shown.state != pb.RECORD_STATE_LEASED)
-        is_selected = selector.selects(fields := selector_lookup(record, count))
+        count = shown.delivery_count
+        if shown.state != pb.RECORD_STATE_LEASED:
+            count += 1
+        fields = selector_lookup(record, count)
+        is_selected = selector.selects(fields)
         await pace.spend(fields.spent_us)
         if not is_selected:
             return False

@@ -40,7 +40,8 @@ RANGES_MAX = 20_000
 
 @dataclass(eq=False)
 class ConsumerViews:
-    """Serves requests whose `subscription` and page tokens hold ids, not names."""
+    """The leader's side of AdminConsumers. In its requests, `subscription` and page tokens hold ids
+    instead of names."""
 
     router: PartitionRouter
     find: FindQueue
@@ -78,23 +79,26 @@ class ConsumerViews:
         self, local: LocalReplica, request: pb.ReleaseLeasesRequest
     ) -> pb.ReleaseLeasesResponse:
         """Releases the leases on behalf of their consumers."""
-        leader = self.find(local.group_id, request.subscription)[1]
+        _, leader = self.find(local.group_id, request.subscription)
         queue = leader.queue
         wanted = dict.fromkeys(lease.lease_id for lease in request.leases)
         group = Group(local.group_id, request.subscription)
-        pending = 0
+        redis_records = 0
         if (consumer := named.consumer_of(queue, request.session_id)) is not None:
-            pending += await named.release(self.groups, group, GroupStep(consumer=consumer.name))
+            redis_records += await named.release(
+                self.groups, group, GroupStep(consumer=consumer.name)
+            )
         for lease_id in wanted:
-            if (entries := named.entries_of(queue, lease_id)).ms:
-                pending += await named.release(self.groups, group, GroupStep(entries=entries))
+            entries = named.entries_of(queue, lease_id)
+            if entries.ms:
+                redis_records += await named.release(self.groups, group, GroupStep(entries=entries))
         for number in _sessions_by_id(queue, request.session_id).values():
             wanted.update(queue.leases_of[number])
         counts = {i: queue.leases[i].bits.bit_count() for i in wanted if i in queue.leases}
         outcomes = await leader.settle(release_request(counts)) if counts else b""
         results = zip(counts.values(), outcomes, strict=True)
         leased = sum(count for count, outcome in results if outcome == SettlementOutcome.SETTLED)
-        return pb.ReleaseLeasesResponse(released_records=pending + leased)
+        return pb.ReleaseLeasesResponse(released_records=redis_records + leased)
 
     async def _sessions(
         self, local: LocalReplica, request: pb.ListSessionsRequest
@@ -103,21 +107,24 @@ class ConsumerViews:
         await local.group.read_index()
         if read_only_refusal(self.router.catalog, local.topic) is not None:
             return pb.ListSessionsResponse()  # No consumer is connected to this cluster.
-        if (known := local.store.machine.queues.get(request.subscription)) is None:
+        stored_queue = local.store.machine.queues.get(request.subscription)
+        if stored_queue is None:  # It is a stream subscription.
             merged: dict[str, pb.SessionInfo] = {}
-            for one in self.owners.sessions(local, request.subscription):
-                merge_session(merged.setdefault(one.session_id, one), one)
+            for info in self.owners.sessions(local, request.subscription):
+                merge_session(merged.setdefault(info.session_id, info), info)
             return _page(merged.values(), request)
-        if known.group is not None:
-            await in_turns(known.group.pending.update_counts())
-        leader = self.find(local.group_id, request.subscription)[1]
+        if stored_queue.group is not None:
+            await in_turns(stored_queue.group.pending.update_counts())
+        _, leader = self.find(local.group_id, request.subscription)
         queue = leader.queue
         response = pb.ListSessionsResponse()
         session_ids = (i for i in queue.session_numbers if i > request.page_token)
         for session_id in nsmallest(request.page_size, session_ids):
             number = queue.session_numbers[session_id]
-            session, (node_id, silent_ms) = queue.sessions[number], leader.sessions.activity(number)
-            if (fetcher := fetching_node(session_id)) and self.router.reaches(fetcher):
+            session = queue.sessions[number]
+            node_id, silent_ms = leader.sessions.activity(number)
+            fetcher = fetching_node(session_id)  # the node of a share group's member
+            if fetcher and self.router.reaches(fetcher):
                 node_id = fetcher
             consumer = leader.consumers.get(session_id)
             groups = leader.scheduler.backlog.groups
@@ -144,12 +151,12 @@ class ConsumerViews:
             if not await self.owners.kick(local, request):
                 raise _no_session(request.session_id)
             return pb.KickSessionResponse()
-        leader = self.find(local.group_id, request.subscription_id)[1]
+        _, leader = self.find(local.group_id, request.subscription_id)
         if (consumer := named.consumer_of(leader.queue, request.session_id)) is not None:
             return await self._kick_redis_consumer(local, leader.queue, request, consumer)
         sessions = _sessions_by_id(leader.queue, request.session_id)
         held = sum(leader.queue.held_by[number] for number in sessions.values())
-        # Also by its own name: it may have a stream here, and no session yet.
+        # The requested id is always included: its consumer may be attached without a session yet.
         session_ids = dict.fromkeys((request.session_id, *sessions))
         if request.message:
             kicks = [leader.sessions.kick(one, request.message) for one in session_ids]
@@ -176,7 +183,7 @@ class ConsumerViews:
 def _leases(
     local: LocalReplica, queue: Queue, session_id: str, after: int
 ) -> Iterator[pb.LeaseInfo]:
-    """Yields the leases with higher ids, in order."""
+    """Yields the leases with ids above `after`, in order."""
     lease_ids: Iterable[int] = queue.leases
     if session_id:
         numbers = _sessions_by_id(queue, session_id).values()
@@ -212,11 +219,11 @@ def _page(
 
 def _sessions_by_id(queue: Queue, session_id: str) -> dict[str, int]:
     """Returns session numbers by id. A caller of Pull has one session for each request."""
-    pulls = sessions_of(session_id)
+    pull_prefix = sessions_of(session_id)
     return {
-        known: number
-        for known, number in queue.session_numbers.items()
-        if known == session_id or known.startswith(pulls)
+        open_id: number
+        for open_id, number in queue.session_numbers.items()
+        if open_id == session_id or open_id.startswith(pull_prefix)
     }
 
 

@@ -19,7 +19,7 @@ from quorumq.v1 import admin_pb2 as pb
 
 RELEASES_MAX = 10_000
 
-# These call the subscription `name`, and the others `subscription`.
+# These requests name the subscription in the field `name`, and the others in `subscription`.
 _ByName = (
     pb.AlterSubscriptionRequest | pb.DeleteSubscriptionRequest | pb.DescribeSubscriptionRequest
 )
@@ -60,16 +60,16 @@ class AdminConsumers:
             answer = await self.router.ask(group_id, self.views.leases, wanted, deadline)
             return list(answer.leases), answer.next_page_token
 
-        found, token = await partition_page(topic, request, ask, lambda one: one.lease_id)
+        leases, token = await partition_page(topic, request, ask, lambda one: one.lease_id)
         range_count = 0
-        for count, lease in enumerate(found):
+        for count, lease in enumerate(leases):
             range_count += len(lease.ranges)
             if range_count > RANGES_MAX and count:
-                last = found[count - 1]
-                found = found[:count]
+                last = leases[count - 1]
+                leases = leases[:count]
                 token = place_token(last.partition, last.lease_id)
                 break
-        return pb.ListLeasesResponse(leases=found, next_page_token=token)
+        return pb.ListLeasesResponse(leases=leases, next_page_token=token)
 
     async def release_leases(
         self, request: pb.ReleaseLeasesRequest, call: Call
@@ -83,21 +83,23 @@ class AdminConsumers:
                 "leases", f"{len(request.leases)} given, {RELEASES_MAX} at most are allowed"
             )
         topic, row = await queue_subscription(self.access, request, deadline)
-        asked: dict[int, pb.ReleaseLeasesRequest] = {}
+        by_partition: dict[int, pb.ReleaseLeasesRequest] = {}
         partitions = range(topic.partitions) if request.session_id else ()
         for partition in (*partitions, *(lease.partition for lease in request.leases)):
             self.router.group_id(topic, partition)  # raises RequestRefused
-            asked[partition] = pb.ReleaseLeasesRequest(
+            by_partition[partition] = pb.ReleaseLeasesRequest(
                 subscription=row.subscription_id, session_id=request.session_id
             )
         for lease in request.leases:
-            asked[lease.partition].leases.append(lease)
+            by_partition[lease.partition].leases.append(lease)
 
         async def ask(partition: int) -> pb.ReleaseLeasesResponse:
             group_id = topic.group_ids[partition]
-            return await self.router.ask(group_id, self.views.release, asked[partition], deadline)
+            return await self.router.ask(
+                group_id, self.views.release, by_partition[partition], deadline
+            )
 
-        answers = await ask_each(list(asked), ask)
+        answers = await ask_each(list(by_partition), ask)
         return pb.ReleaseLeasesResponse(released_records=sum(a.released_records for a in answers))
 
     async def list_sessions(
@@ -116,7 +118,8 @@ class AdminConsumers:
         async def ask(group_id: int) -> pb.ListSessionsResponse:
             return await self.router.ask(group_id, self.views.sessions, wanted, deadline)
 
-        known = {
+        # The members of a Kafka group are listed as sessions too.
+        sessions = {
             member.member_id: pb.SessionInfo(
                 session_id=member.member_id,
                 consumer_name=member.instance_id or member.client_id,
@@ -129,13 +132,13 @@ class AdminConsumers:
         }
         for answer in await ask_each(topic.group_ids, ask):
             for session in answer.sessions:
-                merge_session(known.setdefault(session.session_id, session), session)
-        chosen = sorted(known)[:size]
-        for session in map(known.__getitem__, chosen):
+                merge_session(sessions.setdefault(session.session_id, session), session)
+        chosen = sorted(sessions)[:size]
+        for session in map(sessions.__getitem__, chosen):
             session.node_id = self.access.catalog.machine_of(session.node_id)
         return pb.ListSessionsResponse(
-            sessions=[known[session_id] for session_id in chosen],
-            next_page_token=token_of(chosen[-1]) if len(known) > size else "",
+            sessions=[sessions[session_id] for session_id in chosen],
+            next_page_token=token_of(chosen[-1]) if len(sessions) > size else "",
         )
 
     async def kick_session(
@@ -149,17 +152,17 @@ class AdminConsumers:
         if any(member.member_id == request.session_id for member, _ in members):
             await self.groups.remove_member(row.name, request.session_id)
             return pb.KickSessionResponse()
-        by = call.client_host() or "an unknown address"
+        host = call.client_host() or "an unknown address"
         # A request without a message only looks the session up.
         lookup = own.KickRequest(subscription_id=row.subscription_id, session_id=request.session_id)
-        kick = own.KickRequest(message=f"an operator at {by} ended the session (KickSession)")
+        kick = own.KickRequest(message=f"an operator at {host} ended the session (KickSession)")
         kick.MergeFrom(lookup)
 
         async def ask(group_id: int) -> pb.KickSessionResponse:
-            there = await self.router.ask(group_id, self.views.kick, lookup, deadline)
+            looked_up = await self.router.ask(group_id, self.views.kick, lookup, deadline)
             with ignoring("SESSION_NOT_FOUND"):  # An attempt whose answer was lost has ended it.
                 return await self.router.ask(group_id, self.views.kick, kick, deadline)
-            return there
+            return looked_up
 
         answers = await ask_all(topic.group_ids, ask)
         refusals = [answer for answer in answers if isinstance(answer, RequestRefused)]

@@ -29,27 +29,27 @@ async def partition_page(
     first, after = place_of(request.page_token)
     named = [request.partition] if request.HasField("partition") else []
     partitions = chosen_partitions(topic, named)
-    rest = [number for number in partitions if number >= first]
-    found: list[T] = []
+    rest = [partition for partition in partitions if partition >= first]
+    page: list[T] = []
 
-    async def ask_one(number: int) -> tuple[Sequence[T], str]:
-        return await ask(topic.group_ids[number], str(after if number == first else 0))
+    async def ask_one(partition: int) -> tuple[Sequence[T], str]:
+        return await ask(topic.group_ids[partition], str(after if partition == first else 0))
 
     for at in range(0, len(rest), AT_ONCE_MAX):
         asked = rest[at : at + AT_ONCE_MAX]
-        for number, answer in zip(asked, await ask_all(asked, ask_one), strict=True):
+        for partition, answer in zip(asked, await ask_all(asked, ask_one), strict=True):
             if isinstance(answer, RequestRefused):
                 raise answer
             items, next_after = answer
-            room = page_size(request.page_size) - len(found)
+            room = page_size(request.page_size) - len(page)
             if len(items) > room:
-                found += items[:room]
+                page += items[:room]
                 # Full before this partition: the next page begins with its first item.
-                return found, place_token(number, id_of(items[room - 1]) if room else 0)
-            found += items
+                return page, place_token(partition, id_of(items[room - 1]) if room else 0)
+            page += items
             if int(next_after or 0):
-                return found, place_token(number, int(next_after))
-    return found, ""
+                return page, place_token(partition, int(next_after))
+    return page, ""
 
 
 def chosen_partitions(topic: Topic, wanted: Sequence[int]) -> list[int]:

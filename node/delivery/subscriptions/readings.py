@@ -1,8 +1,8 @@
 """Reads the figures of a partition, from which statistics, history and metrics are all summed.
 
 A reading uses only applied state, so it wakes no Raft group. It holds times instead of ages, so it
-stays valid until the partition changes. That of a parked instance is therefore taken only once,
-and then follows its appends.
+stays valid until the partition changes. A parked instance, which is a shared topic's partition that
+is only on disk, is therefore read once. Its appends then update that reading.
 """
 
 from __future__ import annotations
@@ -110,17 +110,18 @@ def read_partition(
                 reading.settled_records = max(0, reading.present_records - pending)
     yield READ_US
     for row in rows:
-        one, queue = _read_subscription(local, row)
-        reading.subscriptions.append(one)
-        if local.partition == 0 and (members := group_members(catalog, topic, row)):
-            one.members = len(members)
-            one.owners += tuple(member.member_id for member, _ in members)
+        subscription, queue = _read_subscription(local, row)
+        reading.subscriptions.append(subscription)
+        members = group_members(catalog, topic, row) if local.partition == 0 else None
+        if members:
+            subscription.members = len(members)
+            subscription.owners += tuple(member.member_id for member, _ in members)
         latest: list[Row] = []
-        if scans and queue is not None and one.progress.oldest_offset is not None:
+        if scans and queue is not None and subscription.progress.oldest_offset is not None:
             latest += islice(reversed(queue.leases.values()), FAILING_ROWS_MAX)
             latest += islice(reversed(queue.waiting.values()), FAILING_ROWS_MAX)
             failing = (held for held in latest if held.history.failed_attempts)
-            one.failing_records = sum(held.bits.bit_count() for held in failing)
+            subscription.failing_records = sum(held.bits.bit_count() for held in failing)
         yield READ_US * (1 + len(latest) // _ROWS_PER_STEP)
     return reading
 
@@ -151,8 +152,10 @@ def _read_subscription(
 class InstanceReader:
     """Chooses the shared topics to monitor, and reads parked ones without keeping them loaded.
 
-    On the leader, every change of an instance or of its catalog rows loads it or is a ParkedChange,
-    so a reading is valid until the load or until the term ends.
+    On the leader, a change of an instance or of its catalog rows either loads the instance or is
+    reported as a ParkedChange. A cached reading is therefore valid until the load, or until the
+    term ends. The shared topics are *surveyed*, which means all monitored, unless there are too
+    many.
     """
 
     def __init__(self, router: PartitionRouter) -> None:
@@ -173,7 +176,9 @@ class InstanceReader:
             busiest = dict.fromkeys((*_busiest_instances(self.router.led()), *self._latest))
             topics += (one for one in map(catalog.topic, busiest) if one and one.is_shared)
         kept = {topic.group_ids[0] for topic in topics + self._backlogged if topic.is_shared}
-        self._known = {one: known for one, known in self._known.items() if one in kept}
+        self._known = {
+            group_id: cached for group_id, cached in self._known.items() if group_id in kept
+        }
         return topics
 
     async def select_backlogged_topics(self) -> list[Topic]:
@@ -193,10 +198,15 @@ class InstanceReader:
         """Returns None unless the instance is led here, and could be read by the deadline."""
         group_id = topic.group_ids[0]
         host = self.router.instances.host(group_id)
-        if host is None or not (host.group.is_leader and (term := host.store.leader_term)):
+        if host is None or not host.group.is_leader:
             return None
-        if (known := self._known.get(group_id)) is not None and known[0] == term:
-            return known[1]
+        term = host.store.leader_term
+        if not term:
+            return None
+        if group_id in self._known:
+            cached_term, cached = self._known[group_id]
+            if cached_term == term:
+                return cached
         if not within.left_s():
             return None
         if (reading := self._load_and_read(host, topic)) is not None:
@@ -225,8 +235,10 @@ class InstanceReader:
         self._latest.move_to_end(store.number)
         if len(self._latest) > _LATEST_SHOWN_MAX:
             self._latest.popitem(last=False)
-        known = self._known.get(store.group_id)
-        if known is not None and not (change.records and _add_append(known[1], change)):
+        if store.group_id not in self._known:
+            return
+        _, reading = self._known[store.group_id]
+        if not (change.records and _add_append(reading, change)):
             self._forget(store.group_id)
 
 
@@ -234,16 +246,18 @@ def _add_append(reading: PartitionReading, change: ParkedChange) -> bool:
     """Updates a reading, unless the partition has to be read again. Returns whether it did."""
     machine = change.store.machine
     records = change.records
-    for one in reading.subscriptions:
-        if one.balance is None or one.row.kind != SubscriptionKind.QUEUE:
+    for queue in reading.subscriptions:
+        if queue.balance is None or queue.row.kind != SubscriptionKind.QUEUE:
             return False
-    for one in reading.subscriptions:
-        assert one.balance is not None
-        one.balance = one.balance.with_arrivals(records)
-        one.progress = one.progress._replace(backlog_records=one.progress.backlog_records + records)
-        if one.progress.oldest_offset is None:
-            one.progress = one.progress._replace(oldest_offset=reading.appended_records)
-            one.oldest_at_ms = machine.wall_time_ms
+    for queue in reading.subscriptions:
+        assert queue.balance is not None
+        queue.balance = queue.balance.with_arrivals(records)
+        queue.progress = queue.progress._replace(
+            backlog_records=queue.progress.backlog_records + records
+        )
+        if queue.progress.oldest_offset is None:
+            queue.progress = queue.progress._replace(oldest_offset=reading.appended_records)
+            queue.oldest_at_ms = machine.wall_time_ms
     reading.producers = machine.producers.count
     reading.appended_records += records
     reading.stored_records += records
@@ -256,8 +270,10 @@ def _busiest_instances(replicas: Iterable[LocalReplica]) -> list[int]:
     """Returns the topic numbers of the instances that store the most records, or changed last."""
     instances = [local for local in replicas if local.group is not local.raft]
     largest = nlargest(LOADED_SHOWN_MAX, instances, key=_span)
-    latest = nlargest(_LATEST_SHOWN_MAX, instances, key=lambda one: one.store.machine.wall_time_ms)
-    return list(dict.fromkeys(one.topic for one in largest + latest))
+    latest = nlargest(
+        _LATEST_SHOWN_MAX, instances, key=lambda local: local.store.machine.wall_time_ms
+    )
+    return list(dict.fromkeys(local.topic for local in largest + latest))
 
 
 def _span(local: LocalReplica) -> int:

@@ -29,6 +29,8 @@ BROWSE_S = 1.0
 
 
 class AdminRecords:
+    """Serves both calls on any node, by asking the leaders of the queue's partitions."""
+
     def __init__(
         self, router: PartitionRouter, access: CatalogAccess, offsets: Offsets, find: FindQueue
     ) -> None:
@@ -93,7 +95,8 @@ class AdminRecords:
     async def cancel_records(
         self, request: pb.CancelRecordsRequest, call: Call
     ) -> pb.CancelRecordsResponse:
-        """May be repeated. If it raises RequestRefused, some records may have been cancelled."""
+        """Cancels records by offset or dedup id. It may be repeated. If it raises RequestRefused,
+        some records may have been cancelled."""
         deadline = Deadline.of(call)
         count = len(request.records) + len(request.dedup_ids)
         if not 1 <= count <= CANCELS_MAX:
@@ -101,23 +104,23 @@ class AdminRecords:
                 "records", f"and dedup_ids: {count} given, 1 to {CANCELS_MAX} are allowed"
             )
         topic, row = await queue_subscription(self._access, request, deadline)
-        asked: dict[int, pb.CancelRecordsRequest] = {}
+        by_partition: dict[int, pb.CancelRecordsRequest] = {}
         everywhere = range(topic.partitions) if request.dedup_ids else ()
         for partition in (*everywhere, *(record.partition for record in request.records)):
             self._router.group_id(topic, partition)  # raises RequestRefused
-            asked[partition] = pb.CancelRecordsRequest(
+            by_partition[partition] = pb.CancelRecordsRequest(
                 subscription=row.subscription_id, dedup_ids=request.dedup_ids
             )
         for record in request.records:
-            asked[record.partition].records.append(record)
+            by_partition[record.partition].records.append(record)
 
         async def ask(partition: int) -> pb.CancelRecordsResponse:
             group_id = topic.group_ids[partition]
-            return await self._router.ask(group_id, self._cancel, asked[partition], deadline)
+            return await self._router.ask(group_id, self._cancel, by_partition[partition], deadline)
 
         by_place: dict[tuple[int, int], pb.CancelResult] = {}
         by_id: dict[str, list[pb.CancelResult]] = {}
-        for answer in await ask_each(list(asked), ask):
+        for answer in await ask_each(list(by_partition), ask):
             for result in answer.results:
                 if result.dedup_id:
                     by_id.setdefault(result.dedup_id, []).append(result)
@@ -150,17 +153,17 @@ class AdminRecords:
         self, local: LocalReplica, request: pb.CancelRecordsRequest
     ) -> pb.CancelRecordsResponse:
         """Returns a result for each of `records`, and for each known one of `dedup_ids`."""
-        leader = self._find(local.group_id, request.subscription)[1]
+        _, leader = self._find(local.group_id, request.subscription)
         machine = local.store.machine
         response = pb.CancelRecordsResponse()
         for record in request.records:
             response.results.add(partition=local.partition, offset=record.offset)
         now_ms = local.store.stamp().log_time_ms
         for dedup_id in request.dedup_ids:
-            known = machine.dedup.find(dedup_id.encode(), machine.settings, now_ms)
-            if known is not None:
+            stored = machine.dedup.find(dedup_id.encode(), machine.settings, now_ms)
+            if stored is not None:
                 response.results.add(
-                    partition=local.partition, offset=known.base_offset, dedup_id=dedup_id
+                    partition=local.partition, offset=stored.base_offset, dedup_id=dedup_id
                 )
         offsets = tuple(sorted({result.offset for result in response.results}))
         if offsets:

@@ -101,7 +101,8 @@ class AdminSubscriptions:
         if self.access.catalog.subscription_by_name(topic.number, request.name) is not None:
             return None
         # A partition that refused the start later would be left without the subscription.
-        if (start := request.start).offset:
+        start = request.start
+        if start.offset:
             queries = [pb.OffsetQuery(partition=n, start=start) for n in range(topic.partitions)]
             await self.offsets.resolve(topic, queries, deadline)
         command = t.CreateSubscription(
@@ -286,15 +287,15 @@ def _seek_queries(request: pb.SeekRequest, topic: Topic) -> list[pb.OffsetQuery]
         check_start("start", request.start)
     wanted = request.partitions or [pb.SeekPartition(partition=n) for n in range(topic.partitions)]
     starts: dict[int, StartPosition] = {}
-    for number, one in enumerate(wanted):
+    for number, target in enumerate(wanted):
         field = f"partitions[{number}]"
-        if one.partition in starts:
-            raise bad_request(field, f"partition {one.partition} is named twice")
-        if one.HasField("start"):
-            check_start(f"{field}.start", one.start)
+        if target.partition in starts:
+            raise bad_request(field, f"partition {target.partition} is named twice")
+        if target.HasField("start"):
+            check_start(f"{field}.start", target.start)
         elif not request.HasField("start"):
             raise bad_request("start", "is required unless each partition has one of its own")
-        starts[one.partition] = one.start if one.HasField("start") else request.start
+        starts[target.partition] = target.start if target.HasField("start") else request.start
     return [pb.OffsetQuery(partition=n, start=start) for n, start in starts.items()]
 
 
@@ -312,7 +313,7 @@ def _moved(row: Subscription, answers: list[R | RequestRefused]) -> list[R]:
 
 
 def _refuse_other_settings(row: Subscription, config: pb.SubscriptionConfig) -> None:
-    """Raises RequestRefused ALREADY_EXISTS unless the settings asked for are those that hold."""
+    """Raises RequestRefused ALREADY_EXISTS unless the subscription has the requested settings."""
     there = _comparable(settings.with_defaults(row.kind, row.settings))
     asked = _comparable(settings.with_defaults(config.kind, settings.stored(config)))
     refuse_others(f"subscription {row.name}", asked=asked, there=there)

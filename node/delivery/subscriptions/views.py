@@ -30,11 +30,14 @@ from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2 as messaging
 
 _REFRESH_S = 0.25
-_ASK_S, _ASKED_MAX = 1.0, 2  # of older partitions, for exclusive use
+# An added partition asks this many older ones about exclusive use, each with this timeout.
+_ASKED_MAX = 2
+_ASK_TIMEOUT_S = 1.0
 
 
 class SubscriptionViews:
-    """Serves requests whose `name` or `subscription` holds the id of a subscription."""
+    """The leader's side of AdminSubscriptions. In its requests, `name` and `subscription` hold the
+    id of a subscription."""
 
     def __init__(self, router: PartitionRouter, find: FindQueue) -> None:
         self._router = router
@@ -105,12 +108,14 @@ class SubscriptionViews:
         request = pb.DescribeSubscriptionRequest(name=subscription_id)
         for group_id in topic.group_ids[: min(topic.initial_partitions, _ASKED_MAX)]:
             try:
-                found = await self._router.ask(group_id, self._exclusive, request, Deadline(_ASK_S))
+                session = await self._router.ask(
+                    group_id, self._exclusive, request, Deadline(_ASK_TIMEOUT_S)
+                )
             except RequestRefused:
                 continue  # The new partition must not depend on the older ones for long.
-            if found.session_id:
+            if session.session_id:
                 await self._router.ensure_machine_version(local, features.INHERITED_USE)
-            return found
+            return session
         return OpenConsumer()
 
     async def _exclusive_here(
@@ -198,8 +203,8 @@ async def _move_stream(local: LocalReplica, subscription_id: str, offset: int, c
     """Returns the previous position. The owner loses the partition first, because it could commit
     an older position afterwards."""
     positions = local.store.machine.positions
-    while (known := positions.get(subscription_id)) is not None:
-        generation = known.generation
+    while (stored := positions.get(subscription_id)) is not None:
+        generation = stored.generation
         owner = positions.owners.get(subscription_id)
         with ignoring("STALE_GENERATION"):  # Another consumer has taken the partition meanwhile.
             if owner is not None:
@@ -209,7 +214,7 @@ async def _move_stream(local: LocalReplica, subscription_id: str, offset: int, c
                 assert isinstance(reply, commands.PartitionAssigned), f"{reply}"
                 generation = reply.generation
             await _commit(local, subscription_id, offset, generation=generation, cause=cause)
-            return known.position
+            return stored.position
     text = f"partition {local.partition} does not know the subscription yet: create it again"
     raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
 
