@@ -34,9 +34,11 @@ WINDOW_BYTES = 64 << 20
 SESSION_TIMEOUT_MS_MIN = 5_000
 SESSION_TIMEOUT_MS_MAX = 3_600_000
 _OUT_BYTES_MAX = 2 << 20  # of the deliveries that are buffered or being written
-_UNCONTESTED_BYTES_MAX = 16 << 10  # the same while the node is short of memory
+_UNCONTESTED_BYTES_MAX = 16 << 10  # replaces that limit while the node is short of memory
 _OUT_MESSAGES_MAX = 1_000  # other buffered messages
-_MERGED_MAX, _MERGED_BYTES_MAX = 64, 512  # Together they fit into the smallest message.
+# So many Settled of this size can share a response, and still fit into the smallest message.
+_MERGED_MAX = 64
+_MERGED_BYTES_MAX = 512
 _REVIEW_COST = 5  # This limits a turn of the event loop to 100 heartbeats.
 
 
@@ -81,13 +83,13 @@ class ConsumerStream:
         self._failing: dict[int, bool] = {}  # partitions with an error; True for a warning
         self._out: deque[tuple[wire.ConsumeResponse, int]] = deque()  # with the bytes of its batch
         self._out_bytes = 0
-        self._out_messages = 0
+        self._out_messages = 0  # the responses in `_out` that have no batch
         self._refused: RequestRefused | None = None
         self._ignores_errors = False
         self._has_ended = False
         self._woken = asyncio.Event()
         self._written = asyncio.Event()
-        self._is_silent = True
+        self._is_silent = True  # Nothing has been written since the last `_review`.
         self._was_leaderless = False
         self.answers = DeferredAnswers(self._send_settled)
 
@@ -121,11 +123,12 @@ class ConsumerStream:
         self._append(response, len(delivery.batch))
 
     def _attach(self, answers: list[pb.Settled], response: wire.ConsumeResponse) -> bool:
-        """Returns False, and leaves the response as it was, if it would be too large."""
+        """Adds the answers to a delivery. Returns False instead if it would become too large."""
         response.attached_settled.CopyFrom(answers[0])
         for settled in answers[1:]:
             response.more_settled.add().CopyFrom(settled)
-        if not (fits := response.ByteSize() <= self.attach_within_bytes):
+        fits = response.ByteSize() <= self.attach_within_bytes
+        if not fits:
             response.ClearField("attached_settled")
             response.ClearField("more_settled")
         return fits
@@ -133,7 +136,8 @@ class ConsumerStream:
     def _append(self, response: wire.ConsumeResponse, size: int) -> None:
         self._out_bytes += size
         self.read_ahead.counters.read_ahead_bytes_now += size
-        self._out_messages += not size
+        if not size:
+            self._out_messages += 1
         self._out.append((response, size))
         self._woken.set()
 
@@ -218,6 +222,7 @@ class ConsumerStream:
             reviews.remove(self._review)
 
     def _review(self) -> int:
+        """Sends a heartbeat and warnings if they are due. Returns its cost for IdleReviews."""
         is_leaderless = all(map(self.lacks_leader, self.partitions))
         # Two checks in a row rule out an ordinary election.
         if self._was_leaderless and is_leaderless:
@@ -240,7 +245,7 @@ class ConsumerStream:
                 self._failing[partition] = True
 
     def _withdraw_warnings(self) -> None:
-        """Withdraws those warnings. The session withdraws the errors that it has sent itself."""
+        """Reports the recovery of warned partitions. The session withdraws its own errors."""
         for partition, is_warning in list(self._failing.items()):
             if is_warning and not self.lacks_leader(partition):
                 self.send_status(partition)
@@ -250,7 +255,8 @@ class ConsumerStream:
         while True:
             while self._out:
                 response, size = self._out.popleft()
-                self._out_messages -= not size
+                if not size:
+                    self._out_messages -= 1
                 self._is_silent = False
                 await self.write(response)
                 del response  # An idle stream would keep the batch in memory.
@@ -321,10 +327,12 @@ class ConsumerSession(ABC):
                 flow.set_window(checked_window(window.window_records), window.window_bytes)
             case "pause" | "resume" as command:
                 named = getattr(request, command).partitions
-                known = range(self._topic.partitions)
+                existing = range(self._topic.partitions)
+                is_paused = command == "pause"
                 if not named:
-                    self._is_all_paused = command == "pause"
-                flow.pause([one for one in named or known if one in known], command == "pause")
+                    self._is_all_paused = is_paused
+                partitions = [number for number in named or existing if number in existing]
+                flow.pause(partitions, is_paused)
             case "open":
                 raise bad_request("open", "comes first, and only once")
             case command if command != "heartbeat":

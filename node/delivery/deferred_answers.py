@@ -12,12 +12,12 @@ from quorumq.v1 import messaging_pb2 as pb
 DEFER_S = 0.02
 _DEFERRED_MAX = 6  # A larger group of answers is worth a message of its own.
 _CARRIED_MAX = 24  # by one delivery, if it can carry several
-_OVERLAP_S = 1.0
-_PAUSE_S = 2.0
+_OVERLAP_S = 1.0  # Answers may wait for this long after two acknowledgements have overlapped.
+_PAUSE_S = 2.0  # None waits for this long after the consumer has fallen silent.
 
 
 class DeferredAnswers:
-    """Saves a message per job for a consumer that is served from a reserve.
+    """Saves a message per job for a consumer whose records the leader has leased in advance.
 
     Such a consumer receives its next record before its acknowledgement is durable. The answer then
     waits for a later delivery, provided that the consumer has a job in hand and has recently sent
@@ -30,7 +30,9 @@ class DeferredAnswers:
         self._send = send
         self._answers: deque[tuple[float, pb.Settled]] = deque()  # with the time of arrival
         self._has_job = False
-        self._delivered_at = self._overlaps_until = self._paused_until = -math.inf
+        self._delivered_at = -math.inf
+        self._overlaps_until = -math.inf
+        self._paused_until = -math.inf
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -59,10 +61,15 @@ class DeferredAnswers:
 
     def for_delivery(self) -> list[pb.Settled]:
         """Returns the answers that the caller must send with a delivery."""
-        self._has_job, self._delivered_at = True, self._loop.time()
-        if not (answers := self._answers):
-            return []
-        return [answers.popleft()[1] for _ in range(len(answers) if self.shares_delivery else 1)]
+        self._has_job = True
+        self._delivered_at = self._loop.time()
+        carried = []
+        while self._answers:
+            _, settled = self._answers.popleft()
+            carried.append(settled)
+            if not self.shares_delivery:
+                break
+        return carried
 
     def interrupt(self) -> None:
         """Sends all answers, and defers none until acknowledgements overlap again."""
@@ -78,13 +85,15 @@ class DeferredAnswers:
 
     def _send_all(self) -> None:
         while self._answers:
-            self._send(self._answers.popleft()[1])
+            _, settled = self._answers.popleft()
+            self._send(settled)
 
     def _expire(self, arrived_at: float) -> None:
+        """Sends all answers if the one that arrived at this time still waits."""
         self._timer = None
         if not self._answers:
             return
-        oldest_at = self._answers[0][0]
+        oldest_at, _ = self._answers[0]
         if oldest_at > arrived_at:
             self._timer = self._loop.call_at(oldest_at + DEFER_S, self._expire, oldest_at)
             return

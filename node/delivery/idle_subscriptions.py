@@ -1,10 +1,12 @@
 """Deletes subscriptions that have been unused for `idle_expiry_ms`.
 
-The leader of partition 0 polls the subscription's use a few times per expiry period, and measures
-how long it has stayed the same. It stores the beginning of that time in the catalog, once, so that
-the next leader continues from there. Between polls, the work does not depend on the number of
-subscriptions. The instance of a shared topic is followed only while it is loaded, and is parked
-until its next poll.
+The leader of partition 0 polls a *digest* of the subscription's use a few times per expiry period,
+and measures how long it has stayed the same. It stores the digest and its first time in the catalog
+as an IdleMark, so that the next leader continues from there. Between polls, the work does not
+depend on the number of subscriptions.
+
+The instance of a shared topic is followed only while it is loaded, and is parked until its next
+poll.
 """
 
 from __future__ import annotations
@@ -50,12 +52,12 @@ _TICK_S = 1.0
 _POLLS = 4  # per expiry period; each one wakes all partitions
 _RECENT_POLL_MS = 3_600_000  # The end of a use is noticed within this time.
 _RETRY_MS = 5_000
-_ASK_S = 5.0
+_ASK_TIMEOUT_S = 5.0
 _CHANGED_PER_TURN = 256
 _ROWS_PER_POLL = 200
 _PLACES_PER_POLL = 5_000  # A place is one subscription in one partition.
 
-IN_USE = b""
+IN_USE = b""  # the digest of a subscription that has a consumer now
 
 
 @dataclass(slots=True)
@@ -84,9 +86,11 @@ class _TopicClocks:
     ) -> None:
         """Keeps the clocks of known subscriptions. New and altered ones are due at once."""
         known = {clock.row.number: clock for clock in self.clocks}
-        self.rows, self.clocks = rows, [known.get(row.number) or _Clock(row) for row in rows]
+        self.rows = rows
+        self.clocks = [known.get(row.number) or _Clock(row) for row in rows]
         for clock, row in zip(self.clocks, rows, strict=True):
-            if (period_ms := period_of(row)) != clock.period_ms or clock.row != row:
+            period_ms = period_of(row)
+            if period_ms != clock.period_ms or clock.row != row:
                 clock.row = row
                 clock.period_ms = period_ms
                 clock.poll_at_ms = 0
@@ -126,21 +130,18 @@ class IdleSubscriptions:
         led: dict[int, _TopicClocks] = {}
         async for elapsed_ms in every(_TICK_S):
             self._now_ms += elapsed_ms
-            if (changes := self._changes()) != seen_changes:
+            changes = self._changes()
+            if changes != seen_changes:
                 seen_changes = changes
-                expiring = {}
-                self._changed.update((one.group_id, None) for one in self.router.led())
-                subscriptions = list(catalog.subscriptions(with_hidden=True))
-                async for row in PacedItems(subscriptions, MATCHED_PER_TURN):
-                    if self._period_ms(row):
-                        expiring.setdefault(row.topic, []).append(row)
-            known, led = led, {}
+                self._changed.update((local.group_id, None) for local in self.router.led())
+                expiring = await self._expiring_by_topic()
+            previous, led = led, {}
             for number, rows in expiring.items():
                 topic = catalog.topic(number)
                 is_active = topic and not catalog.is_passive(number)
                 if not (topic and is_active and self.router.led_here(topic.group_ids[0])):
                     continue
-                clocks = led[number] = known.get(number) or _TopicClocks()
+                clocks = led[number] = previous.get(number) or _TopicClocks()
                 if clocks.is_polling:
                     continue
                 if clocks.rows is not rows:
@@ -151,12 +152,21 @@ class IdleSubscriptions:
             for clocks in self._instances.values():
                 self._poll_if_due(clocks)
 
+    async def _expiring_by_topic(self) -> dict[int, list[Subscription]]:
+        expiring: dict[int, list[Subscription]] = {}
+        subscriptions = list(self._catalog.subscriptions(with_hidden=True))
+        async for row in PacedItems(subscriptions, MATCHED_PER_TURN):
+            if self._period_ms(row):
+                expiring.setdefault(row.topic, []).append(row)
+        return expiring
+
     def _catalog_changed(self) -> None:
         for group_id in self._catalog.changed_shared:
             if self.router.led_here(group_id, loads=False):
                 self._changed[group_id] = None
 
     def _follow_instance(self, group_id: int) -> None:
+        """Creates, updates or drops the clocks of a changed instance."""
         clocks = self._instances.get(group_id)
         rows = []
         if group_id not in self._changed or (clocks and clocks.is_polling):
@@ -182,8 +192,9 @@ class IdleSubscriptions:
         return left_ms if left_ms > GRACE_MS and not clocks.is_polling else 0
 
     def _poll_if_due(self, clocks: _TopicClocks) -> None:
-        is_due = clocks.poll_at_ms <= self._now_ms and not clocks.is_polling
-        if is_due and (topic := self._catalog.topic(clocks.rows[0].topic)):
+        if clocks.poll_at_ms > self._now_ms or clocks.is_polling:
+            return
+        if topic := self._catalog.topic(clocks.rows[0].topic):
             with suppress(TaskGroupClosing):
                 self.tasks.start(self._poll_due(topic, clocks), name=f"poll {topic.name}")
                 clocks.is_polling = True
@@ -224,9 +235,10 @@ class IdleSubscriptions:
         clocks.is_polling = False
 
     async def _poll(self, topic: Topic, clocks: Sequence[_Clock]) -> None:
-        """Raises RequestRefused if a partition or the controller does not answer."""
+        """Deletes the expired subscriptions, and stores the marks of the others. Raises
+        RequestRefused if a partition or the controller does not answer."""
         rows = [clock.row for clock in clocks]
-        digests = await self._probe.digests(topic, rows, Deadline(_ASK_S))
+        digests = await self._probe.digests(topic, rows, Deadline(_ASK_TIMEOUT_S))
         if (local := self.router.led_here(topic.group_ids[0])) is None:
             raise RequestRefused("NO_LEADER", "another node leads partition 0")
         wall_ms = local.store.stamp().wall_time_ms
@@ -235,14 +247,16 @@ class IdleSubscriptions:
         expired = {}
         for clock, digest in zip(clocks, digests, strict=True):
             mark = self._observe(clock, digest, wall_ms)
-            if self._schedule(clock, wall_ms) and not (has_jumped and clock.is_inherited):
+            has_expired = self._schedule(clock, wall_ms)
+            # Inherited idle time comes from the wall clock, which cannot be trusted after a jump.
+            if has_expired and not (has_jumped and clock.is_inherited):
                 expired[f"{clock.row.name} of {topic.name}"] = clock.row
             elif self._must_store(mark, clock.row, topic):
                 marks.append(mark)
         await reap("subscription", expired, lambda row: self._delete(topic, row))
         if marks:
             command = t.SetIdleMarks(marks=tuple(marks))
-            await self.access.command(lambda: command, c.Done, Deadline(_ASK_S))
+            await self.access.command(lambda: command, c.Done, Deadline(_ASK_TIMEOUT_S))
 
     def _observe(self, clock: _Clock, digest: bytes, wall_ms: int) -> IdleMark:
         """Applies the result of a poll. Returns the mark that the catalog should have."""
@@ -293,7 +307,7 @@ class IdleSubscriptions:
         return is_enabled and mark != stored and self._period_ms(row) > GRACE_MS
 
     async def _delete(self, topic: Topic, row: Subscription) -> None:
-        """Deletes it unless it was altered meanwhile. Each partition then drops its own state.
+        """Deletes the subscription unless it was altered. Each partition then drops its own state.
 
         A policy also deletes the topic that was created for a named queue, unless others use that.
         """
@@ -311,7 +325,7 @@ class IdleSubscriptions:
 
         target = Target(catalog, topic, row)
         async with self.events.deleting(target, target.idle_expiry(self._period_ms(row))):
-            await self.access.command(command, c.Done, Deadline(_ASK_S))
+            await self.access.command(command, c.Done, Deadline(_ASK_TIMEOUT_S))
         logger.info("subscription %s of %s was idle and is deleted", row.name, topic.name)
 
 

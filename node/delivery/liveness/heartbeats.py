@@ -40,7 +40,7 @@ class SessionLiveness:
     heard_at: float | None  # loop time; None if the consumer is this node itself
     keys: TimeoutKeys | None = None
     has_ended: bool = False
-    fallback_round: int = 0  # It falls back once for the heartbeats of all its leaders.
+    fallback_round: int = 0  # limits it to one fallback per round, however many leaders it has
 
 
 @dataclass(slots=True)
@@ -87,7 +87,8 @@ class NodeHeartbeats:
         while await self._has_sessions.wait():
             due_at = self._now() + HEARTBEAT_S
             await asyncio.sleep(HEARTBEAT_S)
-            if (late_s := self._now() - due_at) > HEARTBEAT_S:
+            late_s = self._now() - due_at
+            if late_s > HEARTBEAT_S:
                 self._discount_pause(late_s)
             due, self.due = self.due, {}
             async for function in PacedItems(due, _SESSIONS_PER_TURN):

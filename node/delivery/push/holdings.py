@@ -37,7 +37,7 @@ UnsentSettlement = tuple[int, Action, int]  # lease, action, offset
 
 @dataclass(slots=True, eq=False)
 class HeldLease:
-    """Identifies a lease. A receipt is a pair of this and the record's offset."""
+    """Identifies a lease. A message's receipt is the pair of its HeldLease and its offset."""
 
     holdings: PartitionHoldings
     lease_id: int
@@ -133,14 +133,19 @@ class PartitionHoldings:
         """Completes the request in flight. `is_lost` means that a part of it had no effect."""
         self.in_flight = None
         self.confirmed += self._in_flight_records
-        for first, _, on_lost in list(self.watchers) if is_lost else ():
-            if first < self.confirmed:
-                on_lost()
-        while self.watchers and self.watchers[0][1] <= self.confirmed:
+        if is_lost:
+            for queued_before, _, on_lost in list(self.watchers):
+                if queued_before < self.confirmed:
+                    on_lost()
+        while self.watchers:
+            _, queued_after, _ = self.watchers[0]
+            if queued_after > self.confirmed:
+                break
             self.watchers.popleft()
 
 
 def _by_lease(entries: Iterable[UnsentSettlement]) -> dict[tuple[int, Action], list[int]]:
+    """Returns the offsets by lease and action."""
     by_lease: dict[tuple[int, Action], list[int]] = {}
     for key, same in groupby(entries, itemgetter(0, 1)):
         by_lease.setdefault(key, []).extend(map(itemgetter(2), same))
@@ -151,7 +156,8 @@ def _runs(offsets: list[int]) -> Iterator[tuple[int, int]]:
     """Sorts distinct offsets, and yields the first and last of each consecutive run."""
     offsets.sort()
     first = last = offsets[0]
-    if offsets[-1] - first >= len(offsets):
+    has_gaps = offsets[-1] - first >= len(offsets)
+    if has_gaps:
         for offset in offsets:
             if offset > last + 1:
                 yield first, last

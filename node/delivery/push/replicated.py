@@ -85,7 +85,8 @@ class ReplicatedSource:
     is_private: bool = False
 
     def __post_init__(self) -> None:
-        self.on_groups: Callable[[], None] | None = None  # for each turn once the queue has some
+        # Called in each turn once the queue has message groups.
+        self.on_groups: Callable[[], None] | None = None
         self.roster = ConsumerRoster()
         self.failure: RequestRefused | None = None
         self.uses = 0  # The owner compares this to find out whether the source is idle.
@@ -132,7 +133,8 @@ class ReplicatedSource:
         if self._loop.time() > self._polls.taken_at + PROMPT_S:
             self._polls.prompt_streak = 0
         try:
-            if (message := await self._take_ahead() or await self._take_counted()) is not None:
+            message = await self._take_ahead() or await self._take_counted()
+            if message is not None:
                 self._count_take()
             self._polls.ready = max(0, self._polls.ready - 1)
             return message, self._polls.ready
@@ -146,7 +148,7 @@ class ReplicatedSource:
     def leased(self) -> tuple[str, int]:
         if (shared := self._shared) is None:
             return "", 0
-        unanswered = sum(count - one.confirmed for one, count in shared.settlements())
+        unanswered = sum(count - holdings.confirmed for holdings, count in shared.settlements())
         return shared.session_id, shared.delivered + unanswered
 
     def is_standby(self, receiver: PushReceiver) -> bool:
@@ -201,7 +203,8 @@ class ReplicatedSource:
             by_partition.setdefault(lease.holdings, []).append(
                 (lease.lease_id, disposition, offset)
             )
-        if (shared := self._shared) is None or any(one.is_void for one in by_partition):
+        shared = self._shared
+        if shared is None or any(holdings.is_void for holdings in by_partition):
             text = "a message has returned to its queue, because this node lost its session there"
             raise RequestRefused("LEASE_LOST", text)
         request = AckRequest()
@@ -226,14 +229,14 @@ class ReplicatedSource:
         await self._until(
             lambda: (
                 roster.confirmed_version >= version
-                and all(one.is_void or one.confirmed >= count for one, count in due)
+                and all(holdings.is_void or holdings.confirmed >= count for holdings, count in due)
             )
         )
         if not self._rotation:  # The node may be about to stop.
             await self._given_back()
 
     async def quiesce(self) -> None:
-        """Returns when the leaders count as ready all that no consumer of this node has got."""
+        """Returns when every record that no consumer has received is back in the queue."""
         self._stop_leasing_ahead()
         await self._settle_all()
 
@@ -356,7 +359,9 @@ class ReplicatedSource:
         use up their attempts, and some queues are deleted when they have no consumer.
         """
         shared.has_new_read_failure = False
-        if shared.delivered or shared.buffer or (settings := self.settings()) is None:
+        if shared.delivered or shared.buffer:
+            return
+        if (settings := self.settings()) is None:
             return
         rules = settings.rules
         if rules is not None and (rules.auto_delete or rules.idle_expiry_ms is not None):
@@ -442,7 +447,7 @@ class ReplicatedSource:
         self.changed()
 
     async def _take_ahead(self) -> SourcedMessage | None:
-        """Returns a record that is leased ahead. The last one of a queue is counted instead."""
+        """Returns a record that is leased ahead. A queue's last one is left to `_take_counted`."""
         shared = self._shared
         if shared is None or not self._ahead.records or self._polls.ready <= 1:
             return None

@@ -71,10 +71,12 @@ class ConsumerRoster:
 
     def sync(self) -> None:
         """Takes the leaders' answer, and sends the next report."""
-        if self.confirmed_version == self.version or (session := self._session) is None:
+        session = self._session
+        if self.confirmed_version == self.version or session is None:
             return
         if (version := self._reported_version) is not None:
-            if (is_accepted := session.is_presence_accepted()) is None:
+            is_accepted = session.is_presence_accepted()
+            if is_accepted is None:  # The report is still in flight.
                 return
             self._answered(version, is_accepted)
         if self.confirmed_version < self.version:

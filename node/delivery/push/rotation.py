@@ -84,8 +84,8 @@ class ReceiverRotation:
             if (room := receiver.room()) <= 0:
                 full.append(receiver)
                 continue
-            total = total + min(room, each_max)
-            counted = counted + 1
+            total += min(room, each_max)
+            counted += 1
             if total >= total_max or counted == _COUNTED_MAX:
                 break
         for receiver in full:
@@ -93,6 +93,7 @@ class ReceiverRotation:
         return min(total, total_max)
 
     def _active(self) -> tuple[PushReceiver, ...]:
+        """Returns the single active receiver, or nothing if it is not awake."""
         oldest = next(iter(self._members), None)
         if oldest is None or oldest not in self._awake.get(oldest.priority, ()):
             return ()

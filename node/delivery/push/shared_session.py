@@ -39,7 +39,8 @@ class SharedSession:
 
     Records that nobody takes are given back without counting as delivered. A partition is paused
     until its leader has all returned records again, so that later ones cannot overtake them.
-    `changed` is called when a leader's answer leaves something to do, or `is_awaited`.
+    `changed` is called when a leader's answer leaves something to do, or while `is_awaited` says
+    that a caller waits for answers.
     """
 
     session: ConsumeSession
@@ -96,7 +97,7 @@ class SharedSession:
     def pop(self) -> SourcedMessage:
         """Removes the next record from the buffer, for a consumer that will settle it."""
         message = self.buffer.popleft()
-        lease = message.receipt[0]
+        lease, _ = message.receipt
         lease.holdings.delivered += 1
         self.delivered += 1
         self._waiting_time.taken += 1
@@ -149,8 +150,9 @@ class SharedSession:
 
     def give_back(self) -> None:
         """Returns the buffered records, and recalls credit that no consumer has room for."""
-        for partition in self.session.partitions if self._may_have_surplus else ():
-            self._pause(self._holdings(partition))
+        if self._may_have_surplus:
+            for partition in self.session.partitions:
+                self._pause(self._holdings(partition))
         self._may_have_surplus = False
         messages, self.buffer = self.buffer, deque()
         self._waiting_time.taken += len(messages)
@@ -209,10 +211,11 @@ class SharedSession:
     def resume_quiet(self) -> None:
         """Resumes the paused partitions from which no more records are on their way."""
         for partition, holdings in list(self.paused.items()):
-            if holdings.awaits_quiet and (
-                self.session.is_quiet(partition, held=holdings.delivered + len(holdings.unsent))
-                or (holdings.paused_ticks or 0) > _PAUSED_TICKS_MAX
-            ):
+            if not holdings.awaits_quiet:
+                continue
+            held = holdings.delivered + len(holdings.unsent)
+            is_overdue = (holdings.paused_ticks or 0) > _PAUSED_TICKS_MAX
+            if self.session.is_quiet(partition, held=held) or is_overdue:
                 del self.paused[partition]
                 holdings.paused_ticks = None
                 holdings.is_returning = False
@@ -227,7 +230,9 @@ class SharedSession:
     def settlements(self) -> list[tuple[PartitionHoldings, int]]:
         """Returns the partitions with unconfirmed settlements, and the count each must reach."""
         return [
-            (one, one.queued) for one in self._partitions.values() if one.confirmed < one.queued
+            (holdings, holdings.queued)
+            for holdings in self._partitions.values()
+            if holdings.confirmed < holdings.queued
         ]
 
     def end(self) -> None:
@@ -239,7 +244,7 @@ class SharedSession:
             holdings.is_void = True
             holdings.unsent.clear()
             while holdings.watchers:
-                on_lost = holdings.watchers.popleft()[2]
+                _, _, on_lost = holdings.watchers.popleft()
                 if self.settings() is not None:
                     on_lost()
 
@@ -286,7 +291,8 @@ class SharedSession:
                 holdings.is_returning = True
                 self._pause(holdings)
             holdings.unsent.append((lease.lease_id, action, offset))
-            holdings.returned_until = holdings.queued = holdings.queued + 1
+            holdings.queued += 1
+            holdings.returned_until = holdings.queued
         self.unsent += len(messages)
 
     def _pause(self, holdings: PartitionHoldings) -> None:

@@ -26,7 +26,7 @@ class Disposition(Enum):
 
     ACKNOWLEDGE = auto()
     REQUEUE = auto()  # It returns to its former place, and counts as delivered.
-    RETURN = auto()  # The same, but the client never saw it, so it does not count.
+    RETURN = auto()  # It returns to its former place as undelivered, since no client saw it.
     REJECT = auto()  # It is dead-lettered or dropped.
     COMMITTED = auto()  # A transaction has settled it; see `MessageSource.enlist`.
 
@@ -107,7 +107,7 @@ class SettlingSource(Protocol):
         """
 
     async def quiesce(self) -> None:
-        """Returns when others can receive all that no consumer of this source has got."""
+        """Returns when the messages that this source has only buffered are back in the queue."""
 
     async def flush(self) -> None:
         """Returns when earlier calls of `settle` and `detach` are in effect on all nodes."""
@@ -137,7 +137,7 @@ class LeasingSource(Protocol):
 
     @property
     def leased(self) -> tuple[str, int]:
-        """Has the session's id, which is empty between two sessions, and how many of its records
+        """The session's id, which is empty between two sessions, and how many of its records
         consumers hold or have settled without an answer."""
 
     def is_standby(self, receiver: PushReceiver) -> bool:
@@ -145,7 +145,7 @@ class LeasingSource(Protocol):
 
 
 class ReadOnlySource:
-    """Is the base of sources that read without leasing. A receipt begins with its place."""
+    """The base of sources that read without leasing. A receipt begins with its `place_of`."""
 
     def settle(
         self,

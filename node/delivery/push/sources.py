@@ -1,4 +1,8 @@
-"""Owns the shared sessions of a node, and replaces those that are lost."""
+"""Gives the AMQP, JMS and STOMP consumers of a node their message sources.
+
+A source (replicated.py) serves its consumers from one broker session on a replicated queue. This
+module decides which consumers share a source, and replaces sessions that are lost.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ class SessionRole(Enum):
     SHARED = auto()  # It serves a single active consumer, or the polls of a queue with groups.
     UNGROUPED = auto()  # It is shared until the queue has message groups.
     PRIVATE = auto()  # It has one consumer at a time.
-    TAKEOVER = auto()  # It has one consumer, which takes over.
+    TAKEOVER = auto()  # It has one of ActiveMQ's exclusive consumers; see ConsumerOptions.
 
 
 OpenShared = Callable[

@@ -1,6 +1,7 @@
 """Lets the consumers of a queue share a session until a message group appears.
 
-Most queues never see one, and a session for each of a thousand consumers is expensive.
+Leaders assign message groups to sessions, so each consumer then needs its own. Most queues never
+see a group, and a session for each of a thousand consumers is expensive.
 """
 
 from __future__ import annotations
@@ -53,8 +54,9 @@ class UngroupedConsumers:
             self._moving.start(self, self._move_all)
 
     async def _move_all(self) -> None:
-        while some := list(islice(self.members, _MOVES_AT_ONCE)):
-            if not all(await asyncio.gather(*(member.move() for member in some))):
+        while batch := list(islice(self.members, _MOVES_AT_ONCE)):
+            moved = await asyncio.gather(*(member.move() for member in batch))
+            if not all(moved):
                 await asyncio.sleep(_RETRY_S)
 
 
@@ -77,8 +79,10 @@ class MovableSource:
             self._shared.changed()
 
     async def move(self) -> bool:
-        """Returns False if it has to be tried again. The consumer joins before it leaves, because
-        a queue may be deleted with its last consumer."""
+        """Moves the consumer to a private source. Returns False if that must be tried again.
+
+        It joins the new source first, because a queue may be deleted with its last consumer.
+        """
         if (receiver := self._receiver) is None:
             return True
         private = self._joining = self._consumers.open_private()
@@ -133,19 +137,21 @@ class MovableSource:
         headers: bytes = b"",
         on_lost: Callable[[], None] | None = None,
     ) -> None:
-        for source, own in self._by_source(receipts):
-            source.settle(own, disposition, reason=reason, headers=headers, on_lost=on_lost)
+        for source, its_receipts in self._by_source(receipts):
+            source.settle(
+                its_receipts, disposition, reason=reason, headers=headers, on_lost=on_lost
+            )
 
     @contextmanager
     def enlist(
         self, receipts: Sequence[Any], disposition: Disposition
     ) -> Iterator[AckRequest | None]:
         with ExitStack() as stack:
-            requests = [
-                request
-                for source, own in self._by_source(receipts)
-                if (request := stack.enter_context(source.enlist(own, disposition))) is not None
-            ]
+            requests = []
+            for source, its_receipts in self._by_source(receipts):
+                request = stack.enter_context(source.enlist(its_receipts, disposition))
+                if request is not None:
+                    requests.append(request)
             for other in requests[1:]:
                 requests[0].settlements.extend(other.settlements)
             yield requests[0] if requests else None
@@ -159,9 +165,13 @@ class MovableSource:
                 await source.flush()
 
     def _by_source(self, receipts: Sequence[Any]) -> list[tuple[ReplicatedSource, Sequence[Any]]]:
+        """Splits the receipts into those from before and after the move."""
         shared = self._shared
         current = self._current
-        if current is shared or not (earlier := [one for one in receipts if shared.holds(one)]):
+        if current is shared:
             return [(current, receipts)]
-        later = [one for one in receipts if not shared.holds(one)]
+        earlier = [receipt for receipt in receipts if shared.holds(receipt)]
+        if not earlier:
+            return [(current, receipts)]
+        later = [receipt for receipt in receipts if not shared.holds(receipt)]
         return [(shared, earlier), (current, later)] if later else [(shared, earlier)]

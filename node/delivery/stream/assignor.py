@@ -50,7 +50,8 @@ class ConsumerGroup:
             return sorted(request.owned)  # It keeps them until its session expires.
         known = self.members.get(session_id)
         member = known or SharingConsumer(timeout_ms)
-        former, member.wanted = member.wanted, frozenset(request.wanted)
+        former = member.wanted
+        member.wanted = frozenset(request.wanted)
         member.timeout_ms = timeout_ms
         member.owned = frozenset(request.owned)
         member.name = request.consumer_name
@@ -85,6 +86,7 @@ class ConsumerGroup:
                 newcomer.share[partition] = holder.share.pop(partition)
 
     def _rebalance(self) -> None:
+        """Gives each free partition to the least loaded member, and then evens out the shares."""
         held: dict[int, None] = {}
         for member in self.members.values():
             member.share = {p: None for p in member.share if member.takes(p)}
@@ -93,8 +95,10 @@ class ConsumerGroup:
             if partition not in held:
                 takers = [m for m in self.members.values() if m.takes(partition)]
                 if takers:
-                    min(takers, key=lambda m: len(m.share)).share[partition] = None
-        receivers = members = list(self.members.values())
+                    least_loaded = min(takers, key=lambda m: len(m.share))
+                    least_loaded.share[partition] = None
+        members = list(self.members.values())
+        receivers = members
         while receivers:
             receiver = min(receivers, key=lambda member: len(member.share))
             if max(len(member.share) for member in members) < len(receiver.share) + 2:

@@ -27,14 +27,14 @@ from node.v1 import wire_pb2 as wire
 from quorumq.v1 import errors_pb2
 from quorumq.v1 import messaging_pb2 as pb
 
-_HEARTBEAT_S = 3600.0  # The feed ignores those of its Read, which would only wake the node.
+_HEARTBEAT_S = 3600.0  # The feed ignores its Read's heartbeats, which would only wake the node.
 _RETRY_S = 0.5
-# A batch that does not fit is then cut, as a consumer may need more before it commits.
+# A batch waits this long to fit, and is then cut, as a consumer may need more before it commits.
 _FILL_S = 0.05
 # A partition that stores no commit for this long stops delaying the others.
 _STORE_S = 0.5
 
-_Batches = deque[tuple[Sequence[int], int]]
+_Batches = deque[tuple[Sequence[int], int]]  # the offsets and the bytes of each batch
 
 
 @dataclass(slots=True, eq=False)
@@ -66,7 +66,8 @@ class OwnedPartition:
         """Notes a stored commit. Returns the records and bytes that leave the window."""
         freed = self.request_commit(position)
         self.position = max(self.position, position)
-        self.unstored -= _take_below(position, self.sent)[0]
+        stored_records, _ = _take_below(position, self.sent)
+        self.unstored -= stored_records
         return freed
 
 
@@ -74,8 +75,11 @@ def _take_below(position: int, batches: _Batches) -> tuple[int, int]:
     """Removes the records below the position, and returns their count and size."""
     records = 0
     size = 0
-    while batches and position > batches[0][0][0]:
-        offsets, batch_bytes = batches.popleft()
+    while batches:
+        offsets, batch_bytes = batches[0]
+        if position <= offsets[0]:
+            break
+        batches.popleft()
         below = len(offsets) if position > offsets[-1] else bisect_left(offsets, position)
         records += below
         if below < len(offsets):
@@ -151,7 +155,8 @@ class StreamFeed:
             await self._freed.wait()
 
     def set_window(self, window_records: int, window_bytes: int) -> None:
-        self.window_records, self.window_bytes = window_records, window_bytes or self.window_bytes
+        self.window_records = window_records
+        self.window_bytes = window_bytes or self.window_bytes
         self._free(0, 0)
 
     def _free(self, records: int, size: int) -> None:
@@ -238,7 +243,7 @@ class StreamFeed:
         """Ends the Read unless the consumer takes the batch soon, as others need its memory."""
 
         def end_read() -> None:
-            owned.is_late = 0 < owned.unstored >= self.window_records
+            owned.is_late = owned.unstored > 0 and owned.unstored >= self.window_records
             self._changed.set()
 
         restart = asyncio.get_running_loop().call_later(2 * _FILL_S, end_read)
@@ -255,7 +260,7 @@ class StreamFeed:
         done = 0
         while done < len(offsets):
             await self.stream.until_deliveries_drain()
-            if 0 < owned.unstored >= self.window_records:
+            if owned.unstored > 0 and owned.unstored >= self.window_records:
                 await self._commits_stored(owned)
             # This wait comes last, so that nothing is sent after the window has closed.
             count = await self._until_fitting(len(offsets) - done, size)
@@ -299,7 +304,7 @@ class StreamFeed:
         the Read restarts without this partition."""
         try:
             async with asyncio.timeout(_STORE_S):
-                while 0 < owned.unstored >= self.window_records:
+                while owned.unstored > 0 and owned.unstored >= self.window_records:
                     await self._freed.wait()
         except TimeoutError:
             owned.is_late = True
@@ -310,11 +315,11 @@ class StreamFeed:
         """Waits until at least one of these records may be sent, and returns how many."""
         loop = asyncio.get_running_loop()
         fill_at: float | None = None
-        while (left := self._fitting(records, size)) < records:
-            if left > 0:
+        while (fitting := self._fitting(records, size)) < records:
+            if fitting > 0:
                 fill_at = fill_at or loop.time() + _FILL_S
                 if not self._held_records or loop.time() >= fill_at:
-                    return left
+                    return fitting
             else:
                 fill_at = None  # The consumer has reduced its window.
             with suppress(TimeoutError):
@@ -324,8 +329,10 @@ class StreamFeed:
 
     def _fitting(self, records: int, size: int) -> int:
         """Returns how many of these records fit. One always fits into the remaining bytes."""
-        left = min(records, self.window_records - self._held_records)
+        fitting = min(records, self.window_records - self._held_records)
         bytes_left = self.window_bytes - self._held_bytes
-        if left <= 0 or bytes_left <= 0:
+        if fitting <= 0 or bytes_left <= 0:
             return 0
-        return left if size <= bytes_left else max(1, min(left, records * bytes_left // size))
+        if size <= bytes_left:
+            return fitting
+        return max(1, min(fitting, records * bytes_left // size))

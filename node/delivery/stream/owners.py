@@ -117,13 +117,13 @@ class PartitionOwners:
             is_owner = owner is not None and owner.session_id == request.session_id
             if not is_owner and (request.is_coming_back or self._is_taken(local, request)):
                 return own.TakePartitionResponse()
-            known = positions.get(request.subscription_id)
-            if known is None and self._is_being_created(local, request.subscription_id):
+            stored = positions.get(request.subscription_id)
+            if stored is None and self._is_being_created(local, request.subscription_id):
                 return own.TakePartitionResponse()
             command = AssignPartition(
                 local.store.stamp(),
                 request.subscription_id,
-                known.generation if known is not None else 0,
+                stored.generation if stored is not None else 0,
                 owner.stream if owner is not None else 0,
                 request.session_id,
                 request.session_timeout_ms,
@@ -149,8 +149,8 @@ class PartitionOwners:
         """Returns whether an added partition must wait until the older ones are consumed. A
         position beyond the first record shows that the wait has ended before."""
         machine = local.store.machine
-        known = machine.positions.get(subscription_id)
-        if known is not None and known.position > machine.live_offset(0):
+        stored = machine.positions.get(subscription_id)
+        if stored is not None and stored.position > machine.live_offset(0):
             return False
         return not await self._order.may_begin(local, subscription_id)
 
@@ -176,10 +176,10 @@ class PartitionOwners:
         for kept in request.partitions:
             if (local := self._router.led_here(kept.group_id)) is None:
                 continue
-            known = local.store.machine.positions.get(request.subscription_id)
-            if known is None or known.generation < kept.generation:
+            stored = local.store.machine.positions.get(request.subscription_id)
+            if stored is None or stored.generation < kept.generation:
                 continue
-            if known.generation > kept.generation:
+            if stored.generation > kept.generation:
                 answer.lost.append(kept.group_id)
                 continue
             owner = local.store.machine.positions.owners[request.subscription_id]
@@ -224,9 +224,9 @@ class PartitionOwners:
         group = self._groups.get((local.group_id, local.store.leader_term, subscription_id))
         is_known = group is not None and session_id in group.members
         positions = local.store.machine.positions
-        known = positions.get(subscription_id)
+        stored = positions.get(subscription_id)
         owner = positions.owners.get(subscription_id)
-        owns = known is not None and owner is not None and owner.session_id == session_id
+        owns = stored is not None and owner is not None and owner.session_id == session_id
         if not request.message:
             return is_known or owns
         if group is not None and is_known:
@@ -234,9 +234,9 @@ class PartitionOwners:
             if len(self._kicked) > _KICKED_MAX:
                 del self._kicked[next(iter(self._kicked))]
             group.remove(session_id)
-        if known is None or owner is None or owner.session_id != session_id:
+        if stored is None or owner is None or owner.session_id != session_id:
             return is_known
-        await _release(local, subscription_id, known.generation, owner.stream)
+        await _release(local, subscription_id, stored.generation, owner.stream)
         return True
 
     # --- timeouts --------------------------------------------------------------------------------

@@ -1,7 +1,8 @@
-"""Keeps the timeouts of stream consumers running: as owners of partitions, and as members.
+"""Times out silent stream consumers, both as owners of partitions and as members of a group.
 
-A key covers everything on which the consumer's node and the leader have to agree. Once either has
-news for the other, heartbeats are therefore not confirmed, and the session asks the leader.
+The heartbeats between nodes renew a timeout by its key (liveness/). The key is a hash of all that
+the consumer's node and the leader must agree on, such as the assignment. After a change on either
+side the keys differ, so the heartbeat is not confirmed, and the session asks the leader.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class OwnerTimeouts:
         self._node = node
         self._on_expiry = on_expiry
         self._due = router.attention.owners_due
-        self._running: dict[int, dict[Ownership, ConsumerTimeout]] = {}  # by group
+        self._running: dict[int, dict[Ownership, ConsumerTimeout]] = {}  # by Raft group
         router.watch_read_only(lambda: self._due.update(router.attention.supervised))
 
     def record_heartbeat(self, local: LocalReplica, subscription_id: str, silent_ms: int) -> None:
@@ -69,6 +70,8 @@ class OwnerTimeouts:
         return self._running.get(local.group_id, {}).get(_ownership(local, subscription_id))
 
     def follow_changes(self) -> None:
+        """Starts and cancels timeouts in the partitions whose owners or leaders may have
+        changed."""
         while self._due:
             group_id, _ = self._due.popitem()
             former = self._running.pop(group_id, {})
@@ -95,6 +98,7 @@ class OwnerTimeouts:
         running = self._running.get(group_id, {})
         if ownership in running:
             (local,) = self._router.led_among([group_id])
+            # The new timeout is almost over, so that a failed expiry is soon tried again.
             silent_ms = timeout_ms - _EXPIRY_RETRY_MS
             running[ownership] = self._start(local, ownership, timeout_ms, silent_ms)
             self._on_expiry(local, ownership)
@@ -102,10 +106,10 @@ class OwnerTimeouts:
 
 def _ownership(local: LocalReplica, subscription_id: str) -> Ownership:
     positions = local.store.machine.positions
-    known = positions.get(subscription_id)
-    assert known is not None, f"{subscription_id} has an owner and no position"
+    position = positions.get(subscription_id)
+    assert position is not None, f"{subscription_id} has an owner and no position"
     stream = positions.owners[subscription_id].stream
-    return Ownership(subscription_id, known.generation, stream, local.store.leader_term)
+    return Ownership(subscription_id, position.generation, stream, local.store.leader_term)
 
 
 class TimedGroup(ConsumerGroup):
@@ -154,7 +158,12 @@ class TimedGroup(ConsumerGroup):
 
     def remove_expired(self) -> None:
         running = self._running.items()
-        if expired := [one for one, timeout in running if self.silent_ms(one) > timeout.timeout_ms]:
+        expired = [
+            session_id
+            for session_id, timeout in running
+            if self.silent_ms(session_id) > timeout.timeout_ms
+        ]
+        if expired:
             self.remove(*expired)
 
     def _cancel(self, session_id: str) -> None:

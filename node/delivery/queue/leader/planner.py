@@ -212,9 +212,7 @@ class LeasePlanner(LeaderPart):
                 returning=returning,
                 is_reclaiming=any(reclaim.row_id for reclaim in batch.reclaimed),
             )
-        plan.leased_rows.update(
-            (reclaim.row_id, None) for reclaim in batch.reclaimed if reclaim.row_id
-        )
+        plan.leased_rows.update((one.row_id, None) for one in batch.reclaimed if one.row_id)
         if batch.returned:
             self._spare_requeued(batch, settings, now)
         if plan.damage is not None:

@@ -63,7 +63,9 @@ T = TypeVar("T")
 HELD_RUNS_MAX = 10_000  # A fetcher that holds this many is leased no more.
 LEASED_PARTITIONS_MAX = 32  # in one fetch
 LEASING_MAX = 32  # fetches of a node that hold records in memory
-_SETTLE_S, _PULL_S, _PROBE_S = 10.0, 5.0, 1.0  # the deadlines of these requests
+_SETTLE_TIMEOUT_S = 10.0
+_PULL_TIMEOUT_S = 5.0
+_PROBE_TIMEOUT_S = 1.0
 _PROBE_EVERY_S = 10.0
 _FIRST_PROBE_S = 0.1  # Even a fetch that must not wait gives the leaders this long to answer.
 _JOINS = 100  # pools in one iteration of the event loop
@@ -289,7 +291,7 @@ class QueueFetcher:
             waiter = waiters[source.subscription_id]
             reason = _pull_reason(source, waiter)
             request = self._pull_request(source, reason, claims, limits)
-            deadline = Deadline(_PULL_S)
+            deadline = Deadline(_PULL_TIMEOUT_S)
             # A refill spends one of a series. Any other pull may begin a new series.
             refills_left = source.refills_left - 1 if reason is _PullReason.REFILL else _REFILLS_MAX
             source.refills_left = 0
@@ -298,7 +300,8 @@ class QueueFetcher:
             except RequestRefused as refused:
                 source.fail(refused)
                 return
-            if not (records := self._hold(source, answer.deliveries)):
+            records = self._hold(source, answer.deliveries)
+            if not records:
                 return
             leased[source] = list(answer.deliveries)
             unused = claims.records[source] + source.excess - records
@@ -390,7 +393,9 @@ class QueueFetcher:
             caller="" if source.is_taken_over else sessions_of(self.caller),
         )
         try:
-            answer = await self.pulls.take_over(source.group_id, request, Deadline(_PROBE_S))
+            answer = await self.pulls.take_over(
+                source.group_id, request, Deadline(_PROBE_TIMEOUT_S)
+            )
         except RequestRefused as refused:
             source.fail(refused)
             return
@@ -431,7 +436,7 @@ class QueueFetcher:
         request = await in_turns(settle_request(source.subscription_id, source.lease_ms, taken))
         request.is_interrupted = is_interrupted
         plan = SettlementPlan.of_request(source.partition, request, lambda _plan: None)
-        await self.settling.forward(source.topic, plan, Deadline(_SETTLE_S))
+        await self.settling.forward(source.topic, plan, Deadline(_SETTLE_TIMEOUT_S))
         if plan.error is not None or request.extended:
             renewed_until = asyncio.get_running_loop().time() + source.lease_ms / 1000
             for run, disposal in taken:
@@ -465,7 +470,8 @@ class QueueFetcher:
 
 def fetching_node(session_id: str) -> int:
     """Returns the node whose fetcher has opened a session, or 0 for any other session."""
-    return int(found[1]) if (found := _NODE_IN_SESSION.match(session_id)) else 0
+    match = _NODE_IN_SESSION.match(session_id)
+    return int(match[1]) if match else 0
 
 
 def _is_fetched(source: FetchSource, waiters: _Waiters) -> bool:
