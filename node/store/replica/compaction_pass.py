@@ -22,7 +22,8 @@ from node.base.work.runners import BACKGROUND_PAUSE_S, WorkPace
 from node.partition.cleanup.compacted import CHUNK_OFFSETS
 from node.partition.commands import ADDRESSED, UNSTAMPED, Compact, EndCompaction, RecordsCompacted
 from node.partition.offset_bits import bits_at, run_bits
-from node.store.replica.store import PartitionStore, row_bytes, row_features
+from node.store.replica.rows import row_bytes, row_features
+from node.store.replica.store import PartitionStore
 from node.store.storage.record_index import RecordRow
 
 KEYS_MAX = 200_000  # in the map of one round

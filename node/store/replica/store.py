@@ -65,10 +65,6 @@ from node.store.replica.clock import NodeTime, PartitionClock
 from node.store.replica.records import PartitionRecords
 from node.store.replica.remote_part import RemotePart
 from node.store.replica.rows import index_row
-from node.store.replica.rows import row_bytes as row_bytes
-from node.store.replica.rows import row_columns as row_columns
-from node.store.replica.rows import row_features as row_features
-from node.store.replica.rows import stored_batch as stored_batch
 from node.store.replica.tiered import Tiered, Tiering
 from node.store.storage import keys
 from node.store.storage.finished_entries import FinishedEntries

@@ -31,8 +31,9 @@ from node.partition.commands import Append
 from node.store.replica import codec
 from node.store.replica.instance import UNSWEPT, InstanceStore, unswept_name
 from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.rows import row_bytes, stored_batch
 from node.store.replica.shared_store import SharedStore
-from node.store.replica.store import PartitionStore, row_bytes, stored_batch
+from node.store.replica.store import PartitionStore
 from node.store.storage.keys import prefix_end
 from node.store.storage.log_sizes import STORED_OVERHEAD_BYTES
 from node.store.storage.record_index import OFFSET_MAX, RecordRow

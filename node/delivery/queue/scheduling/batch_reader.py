@@ -25,7 +25,8 @@ from node.base.work.budget import (
     WorkBudget,
 )
 from node.partition.offset_bits import first_bit, offsets_of, run_bits
-from node.store.replica.store import PartitionStore, row_columns, row_features
+from node.store.replica.rows import row_columns, row_features
+from node.store.replica.store import PartitionStore
 from node.store.storage.record_index import RecordRow
 from node.v1.command_pb2 import Columns
 from quorumq.v1.records_pb2 import Record, RecordBatch

@@ -15,7 +15,7 @@ from node.base.work.budget import BYTES_PER_US, LARGE_BYTES
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.log.read.request import ReceiveLimits
 from node.partition.queues.rows import Lease
-from node.store.replica.store import row_bytes, row_features
+from node.store.replica.rows import row_bytes, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1 import wire_pb2 as wire
 

@@ -37,7 +37,7 @@ from node.partition.queues.rows import Waiting
 from node.partition.queues.turn import RecordGroup, Sorting
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.fetching import remote_blocks, until_miss
-from node.store.replica.store import row_columns, row_features
+from node.store.replica.rows import row_columns, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1.command_pb2 import Columns
 

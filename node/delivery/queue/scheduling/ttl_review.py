@@ -25,7 +25,7 @@ from node.partition.queues.rows import Waiting
 from node.partition.queues.turn import RecordGroup, Sorting
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.fetching import until_miss
-from node.store.replica.store import row_features
+from node.store.replica.rows import row_features
 from node.store.storage.record_index import RecordRow
 from node.store.tiering.errors import NotCached
 from node.v1.command_pb2 import Columns

@@ -15,7 +15,7 @@ from node.delivery.queue.scheduling.batch_reader import HEADERS_US, BatchReader
 from node.log.produce.overflow import records_in
 from node.partition.commands import Append
 from node.store.metadata.topics.subscription_settings import QueueSettings
-from node.store.replica.store import row_features
+from node.store.replica.rows import row_features
 from node.store.storage.record_index import RecordRow
 
 
