@@ -1,8 +1,8 @@
-"""Makes the catalog's pages agree with each other (node/store/metadata/shared/rows.py).
+"""Repairs the *pages*, the on-disk values in which the catalog stores shared topics.
 
-The page of a shared topic has all its rows. The other pages and the counters follow from those. A
-topic whose page is lost keeps its name and its number, so that its records can still be read, and
-later commands allocate the same numbers as before.
+A topic's own page has all its rows. The other pages are indexes, which are derived from it again,
+as are the counters. A topic whose own page is lost keeps its name and its number, so that its
+records can still be read, and later commands allocate the same numbers as before.
 """
 
 from __future__ import annotations
@@ -20,6 +20,14 @@ from node.store.metadata.topics.model import Topic, TopicCounters, namespace_of
 from node.store.salvage.mirrors import drop_stale_pages, listing_page, without_lost_mirror
 from node.store.salvage.pages import StoredPages
 from quorumq.v1 import admin_pb2
+
+# The first byte of each kind of page; see node/store/metadata/shared/rows.py.
+_TOPIC = b"t"
+_NAME_BY_NUMBER = b"#"
+_SUBSCRIPTION = b"s"
+_QUEUE = b"q"
+_NAMESPACE = b"c"
+_NOTICE = b"n"
 
 
 def plain_settings(catalog: TopicCatalog) -> bytes:
@@ -45,14 +53,18 @@ def bare_topic(catalog: TopicCatalog, number: int, name: str, slot: int) -> Topi
 
 def raise_counter(catalog: TopicCatalog, counter: str, least: int, *, of: type) -> None:
     """Raises a counter of the row type `of` to at least `least`."""
-    if (missing := least - catalog.take_number(counter, 0, of=of)) > 0:
+    missing = least - catalog.take_number(counter, 0, of=of)
+    if missing > 0:
         catalog.take_number(counter, missing, of=of)
 
 
 @dataclass(eq=False, repr=False)
 class CatalogPages:
-    """Mends the pages for the rows that `catalog` has in memory. Unless both belong to the
-    `same_checkpoint`, the pages may be newer. `report` receives a topic's name and its loss."""
+    """Makes the pages agree with each other, and with the rows that `catalog` has in memory.
+
+    Unless both come from the `same_checkpoint`, the pages may be newer. `report` receives a topic's
+    name and a description of its loss.
+    """
 
     _catalog: TopicCatalog
     _pages: StoredPages
@@ -60,8 +72,10 @@ class CatalogPages:
     same_checkpoint: bool
 
     def __post_init__(self) -> None:
+        # No topic can have this number or a higher one.
         self._end = self._catalog.numbers.next_topic if self.same_checkpoint else inf
         self._dedicated = {topic.number for topic in self._catalog.owners()}
+        # These count or list what the surviving topics have.
         self._namespaces = Counter[bytes]()
         self._subscriptions = 0
         self._queue_keys = 0
@@ -69,30 +83,44 @@ class CatalogPages:
 
     def mend(self) -> bool:
         """Repairs all pages and the counters. Returns whether the counters were right."""
-        for key, name in self._pages.starting_with(b"#"):
+        for key, name in self._pages.starting_with(_NAME_BY_NUMBER):
             self._mend_name(int.from_bytes(key), name)
-        for name, _ in self._pages.starting_with(b"t"):
+        for name, _ in self._pages.starting_with(_TOPIC):
             self._mend_topic(name)
         drop_stale_pages(self._catalog, self._pages, self._listed_copies)
-        self._drop_references(b"s", self._subscriptions)
-        self._drop_references(b"q", self._queue_keys)
-        for namespace in {*self._namespaces, *dict(self._pages.starting_with(b"c"))}:
+        self._drop_references(_SUBSCRIPTION, self._subscriptions)
+        self._drop_references(_QUEUE, self._queue_keys)
+        self._mend_namespaces()
+        self._mend_notices()
+        return self._mend_counters()
+
+    def _mend_namespaces(self) -> None:
+        for namespace in {*self._namespaces, *dict(self._pages.starting_with(_NAMESPACE))}:
             count = self._namespaces[namespace]
-            self._pages.ensure(b"c" + namespace, count.to_bytes(8) if count else None)
-        known = self._catalog.shared.counters
-        for slot, first in enumerate(known.first_notices):
-            for number in range(first, known.next_notices[slot]):
-                if self._pages.page(name := b"n" + slot.to_bytes() + number.to_bytes(8)) is None:
-                    self._pages.put(name, bytes(8))  # No topic has this number.
-        found = replace(known, topics=self._namespaces.total(), subscriptions=self._subscriptions)
-        if found.topics < known.topics:
-            self._report("", f"the names of {known.topics - found.topics:,} shared topics are lost")
-        if found != known:
-            self._catalog.put(found)
-        return found == known
+            self._pages.ensure(_NAMESPACE + namespace, count.to_bytes(8) if count else None)
+
+    def _mend_notices(self) -> None:
+        """Fills the gaps among the notices of changed topics, which leaders read in sequence."""
+        counters = self._catalog.shared.counters
+        for slot, first in enumerate(counters.first_notices):
+            for number in range(first, counters.next_notices[slot]):
+                name = _NOTICE + slot.to_bytes() + number.to_bytes(8)
+                if self._pages.page(name) is None:
+                    self._pages.put(name, bytes(8))  # No topic has the number 0.
+
+    def _mend_counters(self) -> bool:
+        stored = self._catalog.shared.counters
+        actual = replace(stored, topics=self._namespaces.total(), subscriptions=self._subscriptions)
+        if actual.topics < stored.topics:
+            self._report(
+                "", f"the names of {stored.topics - actual.topics:,} shared topics are lost"
+            )
+        if actual != stored:
+            self._catalog.put(actual)
+        return actual == stored
 
     def _rows(self, name: bytes) -> SharedRows | None:
-        data = self._pages.page(b"t" + name)
+        data = self._pages.page(_TOPIC + name)
         return None if data is None else self._catalog.decode_page(data)
 
     def _is_outdated(self, number: int, name: str) -> bool:
@@ -107,14 +135,14 @@ class CatalogPages:
         wins. If the topic's own page is lost, it gets one with the default settings."""
         rows = self._rows(name)
         if self._is_outdated(number, name.decode()) or (rows and rows.topic.number > number):
-            self._pages.put(b"#" + number.to_bytes(8), None)
+            self._pages.put(_NAME_BY_NUMBER + number.to_bytes(8), None)
         elif rows is None or rows.topic.number < number:
             if rows is not None:
-                self._pages.put(b"#" + rows.topic.number.to_bytes(8), None)
+                self._pages.put(_NAME_BY_NUMBER + rows.topic.number.to_bytes(8), None)
             # The slot is corrected when the instance is found.
             topic = bare_topic(self._catalog, number, name.decode(), 0)
             bare = SharedRows(topic=topic, subscriptions=(), objects=(), idle_marks=())
-            self._pages.put(b"t" + name, self._catalog.pages.encode(bare))
+            self._pages.put(_TOPIC + name, self._catalog.pages.encode(bare))
             self._report(topic.name, "its settings, subscriptions and queue declarations are lost")
 
     def _mend_topic(self, name: bytes) -> None:
@@ -124,19 +152,22 @@ class CatalogPages:
         assert rows is not None
         topic = rows.topic
         number = rows.topic.number.to_bytes(8)
-        is_renamed = pages.page(b"#" + number) not in (None, name)
+        is_renamed = pages.page(_NAME_BY_NUMBER + number) not in (None, name)
         if is_renamed or self._is_outdated(topic.number, topic.name):
-            pages.put(b"t" + name, None)
+            pages.put(_TOPIC + name, None)
             return
-        pages.ensure(b"#" + number, name)
-        if (ordinary := without_lost_mirror(self._catalog, topic)) is not topic:
-            pages.put(b"t" + name, self._catalog.pages.encode(replace(rows, topic=ordinary)))
+        pages.ensure(_NAME_BY_NUMBER + number, name)
+        ordinary = without_lost_mirror(self._catalog, topic)
+        if ordinary is not topic:
+            pages.put(_TOPIC + name, self._catalog.pages.encode(replace(rows, topic=ordinary)))
             self._report(topic.name, "its mirror is lost, so it is an ordinary topic now")
         elif topic.mirror:
-            self._listed_copies.add(listing := listing_page(topic))
+            listing = listing_page(topic)
+            self._listed_copies.add(listing)
             pages.ensure(listing, b"")
         self._namespaces[namespace_of(topic.name).encode()] += 1
-        for reference in (references := _references(rows)):
+        references = _references(rows)
+        for reference in references:
             pages.ensure(reference, number)
         self._subscriptions += len(rows.subscriptions)
         self._queue_keys += len(references) - len(rows.subscriptions)
@@ -144,6 +175,7 @@ class CatalogPages:
             self._skip_numbers(rows)
 
     def _skip_numbers(self, rows: SharedRows) -> None:
+        """Raises the catalog's counters above all numbers that these rows use."""
         catalog = self._catalog
         raise_counter(catalog, "next_topic", rows.topic.number + 1, of=TopicCounters)
         for subscription in rows.subscriptions:
@@ -157,7 +189,7 @@ class CatalogPages:
         if sum(1 for _ in self._pages.starting_with(kind)) == expected:
             return
         for key, number in self._pages.starting_with(kind):
-            name = self._pages.page(b"#" + number)
+            name = self._pages.page(_NAME_BY_NUMBER + number)
             rows = None if name is None else self._rows(name)
             if rows is None or kind + key not in _references(rows):
                 self._pages.put(kind + key, None)
@@ -165,5 +197,7 @@ class CatalogPages:
 
 def _references(rows: SharedRows) -> list[bytes]:
     """Returns the names of the index pages of a topic's subscriptions and queues."""
-    names = [b"s" + row.number.to_bytes(8) for row in rows.subscriptions]
-    return names + [b"q" + row.name.encode() for row in rows.objects if row.name != rows.topic.name]
+    names = [_SUBSCRIPTION + row.number.to_bytes(8) for row in rows.subscriptions]
+    return names + [
+        _QUEUE + row.name.encode() for row in rows.objects if row.name != rows.topic.name
+    ]

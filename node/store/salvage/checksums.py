@@ -12,9 +12,9 @@ import xxhash
 from node.store.storage.wal_format import CRC_MASK_DELTA, crc
 
 _MASK_32 = 0xFFFFFFFF
-_CRC_POLYNOMIAL = 0x82F63B78
-_LAST_BYTE_PRIME = 0x6B9083D9
-# A search takes up to a second. After this many in vain, the damage is not of that kind.
+_CRC_POLYNOMIAL = 0x82F63B78  # of CRC-32C, bit-reversed
+_LAST_BYTE_PRIME = 0x6B9083D9  # RocksDB mixes a block's last byte into its checksum with this.
+# A search for a flipped bit takes up to a second. After this many failures, none is tried again.
 _FAILED_SEARCHES_MAX = 16
 _SEARCHED_BLOCK_BYTES_MAX = 64 << 10
 
@@ -39,13 +39,18 @@ class Damage:
         """Returns the data of a WAL record or a blob, or None if it cannot be corrected."""
         if (actual := crc(data)) == masked_crc:
             return data
-        if (actual ^ masked_crc).bit_count() == 1:
+        if (actual ^ masked_crc).bit_count() == 1:  # The flipped bit is in the checksum itself.
             return self._corrected(file, lambda: data)
         return self._corrected(file, lambda: _search_crc(data, masked_crc))
 
     def checked_block(self, file: Path, block: bytes, stored: int, modifier: int) -> bytes | None:
-        """Returns a table block with its type byte, or None if it cannot be corrected."""
-        if (actual := (block_checksum(block) + modifier) & _MASK_32) == stored:
+        """Returns a table block with its type byte, or None if it cannot be corrected.
+
+        The `stored` checksum includes a `modifier`, which RocksDB derives from the block's
+        position.
+        """
+        actual = (block_checksum(block) + modifier) & _MASK_32
+        if actual == stored:
             return block
         if (actual ^ stored).bit_count() == 1:
             return self._corrected(file, lambda: block)
@@ -54,21 +59,22 @@ class Damage:
         return self._corrected(file, lambda: _search_block(block, (stored - modifier) & _MASK_32))
 
     def _corrected(self, file: Path, search: Callable[[], bytes | None]) -> bytes | None:
-        found = search() if self._searches_left > 0 else None
-        if found is None:
+        corrected = search() if self._searches_left > 0 else None
+        if corrected is None:
             self._searches_left -= 1
         else:
             self.note(file, "a flipped bit was corrected")
-        return found
+        return corrected
 
 
 def block_checksum(block: bytes | bytearray) -> int:
     """Returns the XXH3 checksum of a table block, whose last byte is its compression type."""
     hashed = xxhash.xxh3_64_intdigest(memoryview(block)[:-1])
-    return (hashed ^ block[-1] * _LAST_BYTE_PRIME) & _MASK_32
+    return (hashed ^ (block[-1] * _LAST_BYTE_PRIME)) & _MASK_32
 
 
 def _search_block(block: bytes, checksum: int) -> bytes | None:
+    """Flips each bit in turn, and returns the block that has the checksum, if any."""
     candidate = bytearray(block)
     for bit in range(8 * len(block)):
         candidate[bit >> 3] ^= 1 << (bit & 7)
@@ -79,10 +85,14 @@ def _search_block(block: bytes, checksum: int) -> bytes | None:
 
 
 def _search_crc(data: bytes, masked_crc: int) -> bytes | None:
-    """Runs the CRC register backwards. A CRC is linear, so the difference between the two values
-    shrinks to a single bit at the position of the error."""
+    """Returns the data with one bit corrected, or None if no single bit explains the wrong CRC.
+
+    A CRC is linear, so running its register backwards on the difference between the actual and the
+    expected value leaves a single bit at the position of the error.
+    """
     rotated = (masked_crc - CRC_MASK_DELTA) & _MASK_32
-    difference = google_crc32c.value(data) ^ (rotated >> 17 | rotated << 15) & _MASK_32
+    expected = (rotated >> 17 | rotated << 15) & _MASK_32  # undoes RocksDB's masking
+    difference = google_crc32c.value(data) ^ expected
     for bit in reversed(range(8 * len(data))):
         if difference >> 31:
             difference = (difference ^ _CRC_POLYNOMIAL) << 1 | 1

@@ -1,4 +1,10 @@
-"""Salvages one data directory into another, and replaces a node's data with the result."""
+"""Salvages one data directory into another, and replaces a node's data with the result.
+
+`build` copies the readable rows into a new database, and repairs its replicas. It returns
+*findings*, which describe the damage and the losses for the operator. A running node calls it
+through `prepare`, and `quorumq salvage` through `salvage_in_place` or `salvage_into`. The damaged
+data is kept.
+"""
 
 from __future__ import annotations
 
@@ -44,14 +50,15 @@ class Salvage:
 
 
 class Prepared(Exception):
-    """Stops a node that waits empty, so that it restarts with its salvaged data."""
+    """Raised to stop a node that waits with an empty database, so that it restarts with its
+    salvaged data."""
 
     def __init__(self, salvage: Salvage) -> None:
         super().__init__(f"the data in {salvage.source} has been salvaged")
         self._salvage = salvage
 
     def install(self, empty: folder.DataFolder) -> None:
-        """Raises StartupError."""
+        """Replaces the empty database by the salvaged one. Raises StartupError."""
         if empty.cluster_id is not None:
             return  # The node has joined its cluster after all.
         empty.engine.close()
@@ -103,7 +110,7 @@ def build(
         _require_space(source, target)
         data_key.copy_key(source, target)
         if key and keyring and not known.hides_filters:
-            # The rows are copied under their keys, so the node must convert the result.
+            # The copied keys may hold MQTT filters in clear text, which the node must convert.
             replace(key, has_clear_text=True).save(target, keyring)
         return asyncio.run(_build(source, target, known, key, cancelled or threading.Event()))
     except BaseException as error:
@@ -132,7 +139,8 @@ def salvage_in_place(
 ) -> list[Salvage]:
     """Salvages the directory of a stopped node, and those of its workers. Intact data is not
     changed, and damaged data is set aside. Raises StartupError."""
-    if is_set_aside := path.name.startswith(folder.SET_ASIDE):
+    is_set_aside = path.name.startswith(folder.SET_ASIDE)
+    if is_set_aside:
         if not dry_run and set_aside.unreplaced(path.parent) != path:
             raise DataFolderUnusable(
                 f"the node has newer data than {path}; use --into to salvage that elsewhere"
@@ -146,7 +154,7 @@ def salvage_in_place(
         lock = folder.take_lock(path)
         try:
             paths = [path] if is_set_aside else [path, *_workers_of(path)]
-            return [_in_place(one, node_id, dry_run, keyring) for one in paths]
+            return [_in_place(directory, node_id, dry_run, keyring) for directory in paths]
         finally:
             os.close(lock)
     except OSError as error:
@@ -157,15 +165,19 @@ def salvage_into(
     source: Path, target: Path, *, node_id: int, keyring: Keyring | None = None
 ) -> list[Salvage]:
     """Builds a new directory for the node, with those of its workers. Raises StartupError."""
-    done = []
-    for one in (source, *_workers_of(source)):
-        data = set_aside.unreplaced(one) or one
-        done.append(build(data, target / one.relative_to(source), node_id=node_id, keyring=keyring))
-    folder.write_identity(target, done[0].identity)
-    return done
+    salvages = []
+    for directory in (source, *_workers_of(source)):
+        data = set_aside.unreplaced(directory) or directory
+        salvages.append(
+            build(data, target / directory.relative_to(source), node_id=node_id, keyring=keyring)
+        )
+    folder.write_identity(target, salvages[0].identity)
+    return salvages
 
 
 def _in_place(path: Path, node_id: int, dry_run: bool, keyring: Keyring | None) -> Salvage:
+    """Salvages one directory, or the data that was set aside in it. Unless it was intact or this
+    is a dry run, the result replaces its database."""
     aside = set_aside.unreplaced(path)
     shutil.rmtree(path / SALVAGED, ignore_errors=True)
     has_reason = aside or (path / REASON).exists()
@@ -206,6 +218,11 @@ async def _build(
         identity = replace(replicas.repair(), format_version=version)
         await engine.sync()
     folder.write_identity(target, identity)
+    return Salvage(source, identity, _findings(replicas, rows, damage))
+
+
+def _findings(replicas: Replicas, rows: SurvivingRows, damage: Damage) -> list[str]:
+    """Lists the losses first, and then the faults in the files."""
     findings = replicas.findings
     in_files = damage.findings()
     if count := rows.lost_batches:
@@ -217,7 +234,7 @@ async def _build(
         findings.append(f"and {len(in_files) - _FILE_FINDINGS_MAX:,} more faults in files")
     if rows.lost_batches:
         findings += replicas.ends()
-    return Salvage(source, identity, findings)
+    return findings
 
 
 def _copy(rows: SurvivingRows, engine: Engine, cancelled: threading.Event) -> None:

@@ -1,11 +1,14 @@
 """Presents an instance of a shared group as the replica of a partition, which partition.py repairs.
 
-Its log consists of the commands that it keeps beside its rows, and of those in the group's log that
-its head does not include. The latter carry no index of the instance. After a gap in the group's
-log, the rows show how many of its commands are lost.
+An *instance* is the partition of a shared topic, and its *head* is the page with its saved state.
+It has no log of its own, so this module reconstructs one from two sources:
 
-The *head* is the page with the instance's saved state. Commands after it are *unsaved*, and a *run*
-is a series of them without a gap in the group's log.
+- the appends that it stores beside its index rows;
+- its *unsaved* commands, those in the group's log that the head does not include.
+
+An unsaved command does not carry its index in the instance, which follows from counting. A gap in
+the group's log breaks the count, so each *run* of commands between two gaps is positioned by
+matching its batches with the surviving index rows.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ from node.store.storage.record_index import RecordIndex, RecordRow
 from node.v1.shared_pb2 import InstanceHead
 
 FIRST_VERSION = features.SHARED_GROUPS  # of the machine of a new instance
-Batch = tuple[int, int]  # The append time and the size tell a batch from nearly all others.
+Batch = tuple[int, int]  # (append time, size), which tell a batch from nearly all others
 
 
 class Logged(NamedTuple):
@@ -64,12 +67,13 @@ class GroupLog(NamedTuple):
     checkpoint_index: int
     last_index: int
     gaps: Sequence[int]
-    lacks_heads: bool
+    lacks_heads: bool  # Some instance may have lost its head.
 
     def read_entry(self, index: int, _snapshot: object) -> Entry | None:
         return self.stored.entry(index)
 
     def has_gap(self, above: int, below: int) -> bool:
+        """Returns whether entries are lost between the two indexes."""
         return bisect_left(self.gaps, above + 1) < bisect_left(self.gaps, below)
 
 
@@ -95,15 +99,19 @@ class StoredInstance:
         self._has_lost_segments = False
         if (data := pages.page(head_name(number))) is not None:
             self._read_head(InstanceHead.FromString(data))
-        self.unsaved = [one for one in logged if one.group_index > self.head.group_index]
+        self.unsaved = [
+            command for command in logged if command.group_index > self.head.group_index
+        ]
+        # The unsaved commands by their index in the instance. `mend` corrects this for gaps.
         self._numbered = dict(enumerate(self.unsaved, self.head.applied_index + 1))
         self._recoveries = self.head.recoveries
 
     def _read_head(self, head: InstanceHead) -> None:
-        (pages := Pages()).attach(self._pages)
+        pages = Pages()
+        pages.attach(self._pages)
         try:
             self.segments = stored_segments(self.number, head, pages)
-            PartitionMachine.restored(head.applied_index, self.segments)
+            PartitionMachine.restored(head.applied_index, self.segments)  # only to validate them
         except UnknownFormat:
             self.segments = []
             self._has_lost_segments = True
@@ -114,14 +122,15 @@ class StoredInstance:
     @property
     def has_records(self) -> bool:
         name = head_name(self.number)
-        return bool(self._pages.first_name(name + b"e", name + b"s") or self._logged_batches)
+        batch_page = self._pages.first_name(name + b"e", name + b"s")  # a command, reference or row
+        return bool(batch_page or self._logged_batches)
 
     def is_whole(self) -> bool:
         """Returns whether an ordinary replay would lead to a state whose records are readable."""
         if self._has_lost_segments or len(self._runs()) > 1 or self._follows_gap():
             return False
         if self.unsaved and self.unsaved[0].group_index <= self._log.checkpoint_index:
-            return False
+            return False  # The head is older than the group's checkpoint.
         machine = restored(self, FIRST_VERSION)
         saved_offset = machine.next_offset
         recoveries = self.head.recoveries
@@ -130,8 +139,10 @@ class StoredInstance:
                 machine.lost_majority()
             recoveries = max(recoveries, logged.recoveries)
             machine.apply(index, recoveries, codec.decode(self._data(logged)))
-        if (last := self.index.last()) is not None and last.next_offset > machine.next_offset:
+        last_row = self.index.last()
+        if last_row is not None and last_row.next_offset > machine.next_offset:
             return False
+        # A replay writes the rows from `saved_offset` on again, so only earlier ones must exist.
         missing = missing_records(self, machine, self.index)
         return all(machine.live_offset(first) >= saved_offset for first, _ in missing)
 
@@ -156,14 +167,15 @@ class StoredInstance:
         head = InstanceHead.FromString(self._pages.page(head_name(self.number)) or b"")
         paged = self._pages.starting_with(segment_name(self.number, b""))
         segments = chain(zip(head.names, head.segments, strict=True), paged)
-        return (one for one in segments if one[0].startswith(name_prefix))
+        return ((name, data) for name, data in segments if name.startswith(name_prefix))
 
     def entry_of(self, row: RecordRow) -> Entry | None:
-        """Also restores the instance's copy of the command, if only the log has it."""
+        """Returns a row's append. If only the group's log still has it, it is stored again."""
         if (data := self.index.command_of(row)) is None:
-            found = self._logged_batches.get(_batch_of(row), [])
-            if (logged := self._numbered.get(row.entry_index)) not in found:
-                logged = found[0] if len(found) == 1 else None
+            candidates = self._logged_batches.get(_batch_of(row), [])
+            logged = self._numbered.get(row.entry_index)
+            if logged not in candidates:
+                logged = candidates[0] if len(candidates) == 1 else None
             if logged is None:
                 return None
             data = bytes(self._data(logged))
@@ -171,6 +183,7 @@ class StoredInstance:
         return _entry(row.entry_index, self._recoveries, data)
 
     def entries(self, first: int = 1) -> Iterator[Entry]:
+        """Yields the reconstructed log, merged from the stored appends and the unsaved commands."""
         rows = InstanceIndex(self.engine, self._prefix, self._log.read_entry).rows(0)
         copies = filter(None, (self.entry_of(row) for row in rows if row.entry_index >= first))
         commands = (
@@ -181,9 +194,11 @@ class StoredInstance:
         term = self.head.recoveries
         by_index = attrgetter("index")
         for index, same in groupby(merge(copies, commands, key=by_index), by_index):
-            found = list(same)
-            self._recoveries = term = max(term, found[-1].term)
-            self.index.command = data = found[0].data  # for the row that applying it may write
+            versions = list(same)  # If both sources have the index, the stored append comes first.
+            term = max(term, versions[-1].term)
+            data = versions[0].data
+            self._recoveries = term
+            self.index.command = data  # for the row that applying it may write
             yield _entry(index, term, data)
 
     def rewrite(self, state: FrozenState, live_index: int, replica_id: int) -> None:
@@ -211,7 +226,8 @@ class StoredInstance:
     def _logged_batches(self) -> dict[Batch, list[Logged]]:
         batches: dict[Batch, list[Logged]] = {}
         for logged in self._logged:
-            if isinstance(command := codec.decode(self._data(logged)), c.Append):
+            command = codec.decode(self._data(logged))
+            if isinstance(command, c.Append):
                 batches.setdefault(_batch_of(command), []).append(logged)
         return batches
 
@@ -238,53 +254,69 @@ class StoredInstance:
         """Gives each unsaved command its index in the instance. A surviving index row fixes the
         start of a run. Without one, a run after a gap skips an index, so that the replay notices
         the gap."""
-        self._numbered, last = {}, self.head.applied_index
-        for at, run in enumerate(self._runs()):
-            starts, before = self._place(run, last)
-            if last + 1 in starts or not (starts or at or before or self._follows_gap()):
-                start = last + 1
+        self._numbered = {}
+        last = self.head.applied_index
+        for run_number, run in enumerate(self._runs()):
+            starts, preceding = self._possible_starts(run, last)
+            if starts:
+                start = last + 1 if last + 1 in starts else starts[0]
+            elif run_number > 0 or preceding or self._follows_gap():
+                start = max(last, preceding) + 2
             else:
-                start = starts[0] if starts else max(last, before) + 2
+                start = last + 1
             start = max(start, self.head.applied_index + 1)
-            self._numbered = {i: one for i, one in self._numbered.items() if i < start}
+            self._numbered = {
+                index: logged for index, logged in self._numbered.items() if index < start
+            }
             self._numbered.update(enumerate(run, start))
             last = start + len(run) - 1
 
-    def _place(self, run: list[Logged], last: int) -> tuple[list[int], int]:
-        """Returns the indexes at which a run can begin according to the first row of one of its
-        batches. Without such a row, it returns the index of the last row between `last` and it."""
-        places = {logged: at for at, logged in enumerate(run)}
+    def _possible_starts(self, run: list[Logged], last: int) -> tuple[list[int], int]:
+        """Returns the indexes at which a run can begin, by the first row that matches a batch in
+        it.
+
+        If no row matches, the list is empty, and the second value is the entry index of the last
+        row between the index `last` and the run. Otherwise that value is 0.
+        """
+        positions = {logged: at for at, logged in enumerate(run)}
         time_ms = codec.decode(self._data(run[0])).stamp.wall_time_ms
-        before = 0
+        preceding = 0
         for row in self.index.rows(0):
             if row.entry_index > self.head.applied_index:
-                found = self._logged_batches.get(_batch_of(row), ())
-                if starts := [row.entry_index - places[one] for one in found if one in places]:
+                candidates = self._logged_batches.get(_batch_of(row), ())
+                starts = [
+                    row.entry_index - positions[logged]
+                    for logged in candidates
+                    if logged in positions
+                ]
+                if starts:
                     return starts, 0
                 if row.entry_index > last and row.append_time_ms <= time_ms:
-                    before = row.entry_index
-        return [], before
+                    preceding = row.entry_index
+        return [], preceding
 
     # --- lost rows -------------------------------------------------------------------------------
 
     def _restore_rows(self) -> None:
-        """Derives rows from the commands that have none. The key of a command has its offset."""
+        """Recreates lost index rows from the stored appends, whose keys have their offsets."""
         saved = restored(self, FIRST_VERSION)
         previous: RecordRow | None = None
-        lone: list[tuple[int, int]] = []  # the offsets and sizes of the batches since that row
+        unindexed: list[tuple[int, int]] = []  # (offset, size) of each batch since that row
         for offset in self._command_offsets():
-            if (row := self.index.find(offset)) is not None and row.base_offset <= offset:
-                self._put_rows(lone, previous, saved)
+            row = self.index.find(offset)
+            if row is not None and row.base_offset <= offset:
+                self._put_rows(unindexed, previous, saved)
                 previous = row
-                lone = []
-            elif (data := self._command(offset)) and isinstance(
-                append := codec.decode(data), c.Append
-            ):
+                unindexed = []
+                continue
+            data = self._command(offset)
+            append = codec.decode(data) if data else None
+            if isinstance(append, c.Append):
                 logged = self._logged_batches.get(_batch_of(append), ())
-                is_unsaved = any(one.group_index > self.head.group_index for one in logged)
-                if offset < saved.next_offset or not is_unsaved:
-                    lone.append((offset, len(append.batch)))
-        self._put_rows(lone, previous, saved)
+                is_unsaved = any(command.group_index > self.head.group_index for command in logged)
+                if offset < saved.next_offset or not is_unsaved:  # The replay indexes the others.
+                    unindexed.append((offset, len(append.batch)))
+        self._put_rows(unindexed, previous, saved)
 
     def _command_offsets(self) -> Iterator[int]:
         prefix = head_name(self.number)
@@ -298,28 +330,32 @@ class StoredInstance:
         return referenced or self._pages.page(prefix + keys.ENTRY + offset.to_bytes(8))
 
     def _put_rows(
-        self, lone: list[tuple[int, int]], previous: RecordRow | None, saved: PartitionMachine
+        self, unindexed: list[tuple[int, int]], previous: RecordRow | None, saved: PartitionMachine
     ) -> None:
-        """Writes rows for the consecutive batches in `lone`, which follow the row `previous`. Their
-        entry indexes and byte positions are estimated from the neighbouring rows."""
-        if not lone:
+        """Writes rows for the consecutive `unindexed` batches, which follow the row `previous`.
+        Their entry indexes and byte positions are estimated from the neighbouring rows."""
+        if not unindexed:
             return
         scratch = PartitionMachine(FIRST_VERSION)
-        following = self.index.find(lone[-1][0])
-        index = previous.entry_index if previous else min(1, lone[0][0])
+        offsets = [offset for offset, _ in unindexed]
+        following = self.index.find(offsets[-1])
+        index = previous.entry_index if previous else min(1, offsets[0])
         end_bytes = saved.stored_bytes_ever if following is None else row_start_bytes(following)
-        least = row_start_bytes(previous) + row_bytes(previous) if previous else 0
-        start_bytes = max(least, end_bytes - sum(size for _, size in lone))
+        previous_end_bytes = row_start_bytes(previous) + row_bytes(previous) if previous else 0
+        start_bytes = max(previous_end_bytes, end_bytes - sum(size for _, size in unindexed))
         if previous is not None and (entry := self.entry_of(previous)) is not None:
             row_of(scratch, entry.data, previous.base_offset)  # Redis ids continue from its own.
         scratch.stored_bytes_ever = start_bytes
-        ends = [*(offset for offset, _ in lone[1:]), following.base_offset if following else 2**64]
-        for (offset, _), end in zip(lone, ends, strict=True):
-            index = max(index, saved.applied_index if offset >= saved.next_offset else 0) + 1
+        ends = [*offsets[1:], following.base_offset if following else 2**64]
+        for offset, end in zip(offsets, ends, strict=True):
+            if offset >= saved.next_offset:
+                index = max(index, saved.applied_index)
+            index += 1
             data = self._command(offset) or b""
-            # A batch that overlaps the next one had repeats, and it is unknown which.
-            if (row := row_of(scratch, data, offset)) and row.next_offset <= end:
-                # The command keeps its page.
+            row = row_of(scratch, data, offset)
+            # A batch that overlaps the next one had duplicates, and it is unknown which.
+            if row and row.next_offset <= end:
+                # The base class writes only the row, and leaves the stored command alone.
                 RecordIndex.put(
                     self.index, self.engine.open_batch(), row._replace(entry_index=index)
                 )

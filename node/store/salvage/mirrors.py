@@ -19,28 +19,31 @@ from node.store.salvage.pages import StoredPages
 
 # No source has this lineage, so the mirror reports the copy instead of continuing it.
 SALVAGED_LINEAGE = "salvaged"
-# These need all the entries of their copy. Its batches are stored without them.
+# The steps of a mirror's initial copy work only if none is lost. Its batches do not need them.
 _STEPS_OF_A_COPY = c.BeginCopy, c.SkipOffsets, c.StageState, c.FinishCopy, c.FinishImport
 
 
 def apply_after_gap(
     machine: PartitionMachine, index: int, term: int, command: c.Command
 ) -> c.Outcome:
-    """Applies a copy's command as an ordinary one, because the machine would refuse all that follow
-    a lost entry. If that was the promotion, the partition's leader repeats it."""
+    """Applies a command that follows a lost log entry.
+
+    A copy would refuse every such command, so it is treated as an ordinary partition for the
+    duration. If the lost entry was its promotion, the partition's leader repeats that.
+    """
     table = machine.mirror
     stamp = command.stamp
     is_mirrored = type(stamp) is c.MirroredStamp
     is_copy = table.role == Role.COPY or (is_mirrored and table.role == Role.ORIGINAL)
     if not is_copy or isinstance(command, c.Promote):
         return machine.apply(index, term, command)
-    if table.copy_index:
+    if table.copy_index:  # Abandon the unfinished initial copy.
         table.copy_index = 0
         table.copy_offset = 0
         machine.stable_offset = machine.transactions.stable_offset(machine.next_offset)
     table.role = Role.ORIGINAL
     if isinstance(command, _STEPS_OF_A_COPY):
-        command = c.AwaitPlaces(stamp)  # It changes nothing.
+        command = c.AwaitPlaces(stamp)  # a no-op
     plain = replace(command, stamp=c.Stamp(stamp.log_time_ms, stamp.wall_time_ms))
     outcome = machine.apply(index, term, plain)
     table.role = Role.COPY
@@ -65,8 +68,10 @@ def listing_page(topic: Topic) -> bytes:
 def drop_stale_pages(catalog: TopicCatalog, pages: StoredPages, listed: set[bytes]) -> None:
     """Deletes the pages of lost mirrors, and the listings of topics that are no copies any more.
     `listed` has the pages of the shared copies."""
-    kept = listed | {listing_page(one) for one in catalog.topics() if one.kept_until_ms}
-    for key, _ in pages.starting_with(b"m"):
-        is_stale = key[8:9] in (SLOT, SET_ASIDE) and b"m" + key not in kept
-        if is_stale or int.from_bytes(key[:8]) not in (FORMER_MIRRORS, *catalog.mirrors):
+    valid = listed | {listing_page(topic) for topic in catalog.topics() if topic.kept_until_ms}
+    for key, _ in pages.starting_with(b"m"):  # metadata/mirrors/tables.py has the layout.
+        mirror = int.from_bytes(key[:8])
+        kind = key[8:9]
+        is_stale = kind in (SLOT, SET_ASIDE) and b"m" + key not in valid
+        if is_stale or mirror not in (FORMER_MIRRORS, *catalog.mirrors):
             pages.put(b"m" + key, None)

@@ -1,4 +1,9 @@
-"""Reads and changes what is left of one group's pages (cluster/pages.py)."""
+"""Reads and changes what is left of one group's *pages*, the on-disk part of its checkpoint.
+
+The key of a page contains an *epoch*, which each catch-up raises. Only one epoch is valid, but a
+damaged database may hold pages of several. If it is encrypted, the pages with users' text in their
+names lie in a tree (storage/page_tree.py).
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,7 @@ class StoredPages:
         self.changes = 0
         self._engine = engine
         self._group_id = group_id
-        self._all = keys.group_key(group_id, keys.CHECKPOINT_PAGE)
+        self._all = keys.group_key(group_id, keys.CHECKPOINT_PAGE)  # the prefix of all epochs
         self.prefix = self._all + self._mend_epoch().to_bytes(_EPOCH_BYTES)
         self._delete_range(self._all, self.prefix)
         self._delete_range(keys.prefix_end(self.prefix), keys.prefix_end(self._all))
@@ -38,11 +43,14 @@ class StoredPages:
                 engine.open_batch().delete(key)
         self._tree = PageTree(engine, self.prefix) if engine.is_encrypted else None
         if self._tree:
-            self.changes += not self._tree.mend(engine)
+            was_intact = self._tree.mend(engine)
+            if not was_intact:
+                self.changes += 1
             self._tree.take_clear_pages(engine)
 
     def _mend_epoch(self) -> int:
-        """Returns the recorded epoch, unless only a later one has pages."""
+        """Stores and returns the valid epoch: the recorded one, unless only a later one has
+        pages."""
         key = keys.group_key(self._group_id, keys.PAGE_EPOCH)
         epoch = 0
         with contextlib.suppress(ValueError):
@@ -50,7 +58,8 @@ class StoredPages:
         begin = self._all + epoch.to_bytes(_EPOCH_BYTES)
         first = next(self._engine.scan(begin, keys.prefix_end(self._all)), None)
         if first is not None and self._had_checkpoint():
-            epoch = int.from_bytes(first[0][len(self._all) : len(begin)])
+            first_key, _ = first
+            epoch = int.from_bytes(first_key[len(self._all) : len(begin)])
         if epoch:
             self._engine.open_batch().put(key, seal(epoch.to_bytes(_EPOCH_BYTES)))
         else:
@@ -58,7 +67,8 @@ class StoredPages:
         return epoch
 
     def _had_checkpoint(self) -> bool:
-        """Otherwise a later epoch belongs to an unfinished catch-up."""
+        """Returns whether the replica seems to have had a checkpoint. If not, the pages of a later
+        epoch belong to an unfinished catch-up."""
         engine = self._engine
         group_id = self._group_id
         if engine.get(keys.group_key(group_id, keys.CHECKPOINT_META)) is not None:
@@ -84,12 +94,13 @@ class StoredPages:
         pass
 
     def starting_with(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the rest of each name, and the page."""
+        """Yields the (name, data) of the pages with a prefix, which is removed from the names."""
         for name, data in self.scan_pages(prefix, keys.prefix_end(prefix)):
             yield name[len(prefix) :], data
 
     def first_name(self, begin: bytes, end: bytes, *, reverse: bool = False) -> bytes | None:
-        """Finds only pages whose names hold no text of users."""
+        """Returns the first name in a range, or with `reverse` the last. It ignores the page
+        tree."""
         rows = self._engine.scan(self.prefix + begin, self.prefix + end, reverse=reverse)
         return next((key[len(self.prefix) :] for key, _ in rows), None)
 
@@ -105,11 +116,12 @@ class StoredPages:
             self._engine.open_batch().put(self.prefix + name, seal(data))
 
     def ensure(self, name: bytes, data: bytes | None) -> None:
+        """Works like `put`, but counts no change if the page is already right."""
         if self.page(name) != data:
             self.put(name, data)
 
     def delete_starting_with(self, prefix: bytes) -> None:
-        """The prefix must be empty, or that of pages whose names hold no text of users."""
+        """Deletes the pages with a prefix. Only the empty prefix covers those in the page tree."""
         self._delete_range(self.prefix + prefix, keys.prefix_end(self.prefix + prefix))
         if self._tree and not prefix:
             self._tree = PageTree(self._engine, self.prefix)

@@ -46,7 +46,8 @@ _NEED_OFFSETS = (
 
 
 class StoredPartition(Protocol):
-    """Is a StoredReplica, which describes most of this, or an instance of a shared group."""
+    """The remains of a partition: a StoredReplica, which documents the members, or a
+    StoredInstance."""
 
     engine: Engine
     checkpoint: CheckpointMeta | None
@@ -66,14 +67,14 @@ class StoredPartition(Protocol):
 
 @dataclass(slots=True)
 class PartitionLoss:
-    """Describes a replica that was rebuilt. `lost_entries` compares it with other copies."""
+    """What a rebuilt replica has lost. `lost_entries` ranks it against other salvaged replicas."""
 
     is_empty: bool = False
     lost_entries: int = 0
     lost_offsets: list[Range] = field(default_factory=list)
-    repeats_deliveries: bool = False
+    repeats_deliveries: bool = False  # Its log had a gap, so acknowledgements may be lost.
     guessed_offsets: list[Range] = field(default_factory=list)
-    has_guessed_outcomes: bool = False
+    has_guessed_outcomes: bool = False  # Records of aborted transactions may have reappeared.
     open_transactions: int = 0
 
 
@@ -91,7 +92,9 @@ def is_whole(stored: StoredReplica, machine_version: int) -> bool:
 def missing_records(
     stored: StoredPartition, machine: PartitionMachine, index: RecordIndex
 ) -> Iterator[Range]:
-    undescribed = remote.missing(machine) if (remote := _remote(stored)) else ()
+    """Yields the offsets that lack their remote descriptor, their index row or their log entry."""
+    remote = _remote(stored)
+    undescribed = remote.missing(machine) if remote else ()
     return chain(undescribed, _unindexed(machine, index), _unreadable(stored, machine, index))
 
 
@@ -133,8 +136,10 @@ def salvage_partition(
         history.follow(machine, checkpoint.live_index)
         history.run(until=checkpoint.index, next_offset=machine.next_offset)
         if loss.guessed_offsets:  # The checkpoint's acknowledgements would not match them.
-            history.machine.entries.expiry = expiry = Expiry()  # Its renewals have left the log.
+            # Start a new expiry with the checkpoint's deadline, whose renewals have left the log.
+            expiry = Expiry()
             expiry.change(machine.entries.expiry.committed_ms, 0)
+            history.machine.entries.expiry = expiry
             replay = history
             machine = history.machine
         else:
@@ -171,8 +176,10 @@ def surviving_end(stored: StoredReplica) -> tuple[int, int] | None:
     end = None if row is None else (row.append_time_ms, row.next_offset)
     applied_index = stored.checkpoint.index if stored.checkpoint else 0
     for entry in stored.entries(max(applied_index, row.entry_index if row else 0) + 1):
-        if isinstance(append := _command(entry), c.Append) and (end or not applied_index):
-            end = append.stamp.wall_time_ms, (end[1] if end else 0) + append.record_count
+        append = _command(entry)
+        if isinstance(append, c.Append) and (end or not applied_index):
+            _, next_offset = end or (0, 0)
+            end = append.stamp.wall_time_ms, next_offset + append.record_count
     return end
 
 
@@ -205,7 +212,8 @@ def _unreadable(
         if not (missing := machine.stored_bits(row.base_offset, row.record_count)):
             continue
         entry = stored.entry_of(row)
-        if entry is not None and isinstance(append := _command(entry), c.Append):
+        append = None if entry is None else _command(entry)
+        if isinstance(append, c.Append):
             batch = bytes(append.batch)
             if is_dense(batch, append.record_count):
                 continue
@@ -229,7 +237,8 @@ def _repeat_removals(
             for base in range(first, min(end, machine.stable_offset), CHUNK_OFFSETS):
                 bits = removed.bits(base, min(CHUNK_OFFSETS, machine.stable_offset - base))
                 for low, high in spared:
-                    if (low := max(low, base)) < min(high, base + CHUNK_OFFSETS):
+                    low = max(low, base)
+                    if low < min(high, base + CHUNK_OFFSETS):
                         bits &= ~run_bits(low - base, high - low)
                 remove_ranges(machine, list(ranges_of(base, bits)), Cause.COMPACTION)
 
@@ -273,20 +282,25 @@ class _Replay:
     _loss: PartitionLoss
 
     def __post_init__(self) -> None:
+        # Returns the next offset that has not been removed, as far as `follow` has shown that.
         self._live_offset: Callable[[int], int] = lambda offset: offset
         checkpoint = self._stored.checkpoint
         self._term = checkpoint.term if checkpoint and self.machine.applied_index else 0
         self._has_gap = False
         self._knows_offset = True  # No lost entry lies between the last row and this point.
-        self._restored_rows = self._rejected_batches = 0  # since the last surviving row
-        self._restored_from = 0  # the offset of the first of these rows
+        # Since the last surviving row: the batches that got new rows, and those that did not fit.
+        self._restored_rows = 0
+        self._rejected_batches = 0
+        self._restored_from = 0  # the offset of the first new row
         self._remote = _remote(self._stored)
-        self._last_remote = last = self._remote.last_block() if self._remote else None
+        last = self._remote.last_block() if self._remote else None
+        self._last_remote = last
         if last is not None and last.next_offset > self.machine.remote.end_offset:
             self.machine.remote.move(last.next_offset, last.last_index)  # Its checkpoint is lost.
 
     def follow(self, checkpoint: PartitionMachine, live_index: int) -> None:
-        """Begins at the first local record of a later state, and skips what that has removed."""
+        """Prepares to replay the history of a checkpoint: begins at its first local record, and
+        skips the offsets that it has removed."""
         self.machine.first_offset = checkpoint.first_offset
         self._live_offset = checkpoint.live_offset
         self.machine.remote.move(checkpoint.remote.end_offset, checkpoint.remote.last_index)
@@ -299,7 +313,9 @@ class _Replay:
         rows = (row for row in self._index.rows(machine.next_offset) if row.entry_index <= until)
         row = next(rows, None)
         entries = self._stored.entries(machine.applied_index + 1)
-        for entry in (one for one in entries if one.index <= until):
+        for entry in entries:
+            if entry.index > until:
+                continue
             while row is not None and row.entry_index < entry.index:
                 self._skip_row(row)
                 row = next(rows, None)
@@ -362,6 +378,7 @@ class _Replay:
             machine.stable_offset = machine.transactions.stable_offset(offset)
 
     def _skip_row(self, row: RecordRow) -> None:
+        """Moves past a surviving index row whose entry is lost."""
         self._align(row.base_offset)
         self._skip_lost(row.entry_index, row.next_offset)
         self._knows_offset = True
@@ -395,7 +412,8 @@ class _Replay:
             self._remote.keep(effects)
 
     def _append(self, entry: Entry, append: c.Append, row: RecordRow | None, end: int) -> None:
-        """Stores a batch after a gap. `row` is its own or the next; no row begins below `end`."""
+        """Stores a batch after a gap, unless it is a duplicate or does not fit below the offset
+        `end`. `row` is its own index row if that has survived, and otherwise the next one."""
         machine = self.machine
         append = replace(append, grants=())
         if row is not None and row.entry_index == entry.index:

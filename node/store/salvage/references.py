@@ -1,4 +1,8 @@
-"""Derives the two kinds of page in replica/retained_entries.py from each other."""
+"""Repairs the links between a shared group's log entries and the batches that are stored in them.
+
+Each link is recorded twice (replica/retained_entries.py). The topic has a *reference* to the entry,
+and the entry is *retained* by a page that lists its *referrers*. Either can restore the other.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,7 @@ from node.store.storage import keys
 def references_of(
     pages: StoredPages, numbers: Iterable[int]
 ) -> Iterator[tuple[Referrer, Reference]]:
+    """Yields the surviving references of the topics with these numbers."""
     for number in numbers:
         for offset, page in pages.starting_with(head_name(number) + keys.REFERENCE):
             reference = Reference.decode(page)
@@ -27,7 +32,8 @@ def references_of(
 
 
 def mend_references(pages: StoredPages, stored: StoredReplica, numbers: Iterable[int]) -> None:
-    """Afterwards, a referenced entry is retained exactly if it has survived."""
+    """Restores lost references, and then retains exactly the referenced entries that have
+    survived."""
     for name, page in pages.starting_with(RETAINED):
         retained = RetainedEntry.decode(name, page)
         for referrer in retained.referrers:
@@ -40,6 +46,9 @@ def mend_references(pages: StoredPages, stored: StoredReplica, numbers: Iterable
 
 
 def _lacks_command(pages: StoredPages, referrer: Referrer) -> bool:
+    """Returns whether a batch has its index row, but neither a reference nor a copy of its
+    append."""
+
     def has(kind: bytes) -> bool:
         name = head_name(referrer.number) + kind + referrer.base_offset.to_bytes(8)
         return pages.first_name(name, name + b"\0") is not None

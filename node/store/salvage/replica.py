@@ -30,6 +30,7 @@ from node.store.storage.log_sizes import STORED_OVERHEAD_BYTES, LogSizes
 from node.store.storage.raft_log import RaftLog
 from node.store.storage.record_index import RecordIndex, RecordRow
 
+# `rewrite` deletes a group's rows of these kinds.
 _REWRITTEN_KINDS = (
     keys.CONFIGURATION,
     keys.CHECKPOINT_META,
@@ -82,7 +83,8 @@ class StoredReplica:
         first = 0
         last = 0
         for entry in self.entries():
-            first = first if entry.index == last + 1 else entry.index
+            if entry.index != last + 1:
+                first = entry.index
             last = entry.index
         return first
 
@@ -91,6 +93,7 @@ class StoredReplica:
         return StoredSegments(self.engine, self.group_id)
 
     def _is_continuous(self, log: RaftLog) -> bool:
+        """Returns whether the log connects to the checkpoint, and its terms never decrease."""
         applied_index = self.checkpoint.index if self.checkpoint else 0
         if not log.first_index - 1 <= applied_index <= log.last_index:
             return False
@@ -98,23 +101,27 @@ class StoredReplica:
         return all(low <= high for low, high in pairwise((*terms, log.hard_state.term)))
 
     def _generations(self) -> tuple[Segment, ...]:
-        """Derives from the keys which generation holds which entries. The later one wins."""
+        """Derives from the keys which generation of the log holds which entries
+        (storage/raft_log.py). Where two overlap, the later one wins."""
         begin = keys.group_key(self.group_id, keys.ENTRY)
         end = keys.prefix_end(begin)
-        found = list[Segment]()
+        segments = list[Segment]()
         while row := next(self.engine.scan(begin, end), None):
-            generation = int.from_bytes(row[0][-12:-8])
-            index = int.from_bytes(row[0][-8:])
-            found = [one for one in found if one.first_index < index]
-            found.append(Segment(generation, index if found else 1))
+            key, _ = row  # It ends with the generation u32 and the index u64.
+            generation = int.from_bytes(key[-12:-8])
+            index = int.from_bytes(key[-8:])
+            segments = [segment for segment in segments if segment.first_index < index]
+            segments.append(Segment(generation, index if segments else 1))
             begin = keys.entry_prefix(self.group_id, generation + 1)
-        return tuple(found) or LogMeta().segments
+        return tuple(segments) or LogMeta().segments
 
     def surviving_segments(self, name_prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yields segments of any generation, even if their checkpoint is incomplete."""
+        """Yields checkpoint segments of any generation, even if their checkpoint is incomplete."""
         begin = keys.group_key(self.group_id, keys.CHECKPOINT_SEGMENT)
+        name_start = len(keys.segment_key(begin, 0, b""))
         for key, row in self.engine.scan(begin, keys.prefix_end(begin)):
-            if (name := key[len(keys.segment_key(begin, 0, b"")) :]).startswith(name_prefix):
+            name = key[name_start:]
+            if name.startswith(name_prefix):
                 with contextlib.suppress(ValueError):
                     yield name, log_meta.unseal(row)
 
@@ -140,7 +147,7 @@ class StoredReplica:
     def entries(self, first: int = 1) -> Iterator[Entry]:
         """Yields the intact entries from the index `first` on, in order."""
         segments = self._layout.segments
-        ends = [*(one.first_index for one in segments[1:]), 2**64 - 1]
+        ends = [*(segment.first_index for segment in segments[1:]), 2**64 - 1]
         for segment, end in zip(segments, ends, strict=True):
             begin = self._key(segment.generation, min(end, max(first, segment.first_index)))
             for key, row in self.engine.scan(begin, self._key(segment.generation, end)):
@@ -203,9 +210,9 @@ def discard_staged_entries(engine: Engine, group_id: int) -> None:
 class StoredSegments:
     """Inspects and completes what is left of the descriptors of a partition's remote segments.
 
-    Every stored descriptor was committed, so it is valid even without its checkpoint. The key of an
-    object is only in its descriptor, so the records of a lost one are lost with it. Damaged
-    descriptors are deleted first.
+    A descriptor locates one object in the remote store. Every stored one was committed, so it is
+    valid even without its checkpoint. It holds the only copy of the object's encryption key, so the
+    records are lost with it. The constructor deletes the damaged descriptors.
     """
 
     def __init__(self, engine: Engine, group_id: int) -> None:

@@ -61,7 +61,7 @@ class Replicas:
         self._rebuilt: dict[int, int] = {}  # lost entries by replica id
         self.findings: list[str] = []
         self._ends: list[tuple[int, int, str]] = []  # the time, the next offset, the partition
-        self._shared_ends: list[tuple[int, int, str]] = []  # a heap of the same
+        self._shared_ends: list[tuple[int, int, str]] = []  # likewise for shared topics, as a heap
         self._shared_findings = 0
         self._known_topics_end = 0  # The catalog is right about the topics below this number.
 
@@ -78,19 +78,10 @@ class Replicas:
                 " rights are lost"
             )
         self._adopt_groups(salvaged, me)
-        pool = catalog.shared_groups()
-        incomplete = dict[int, StoredSharedGroup]()
-        for group, replica in list(catalog.replicas_on(me.node_id, me.incarnation)):
-            if group.group_id == CONTROLLER_GROUP_ID or not self._claim(group, replica.replica_id):
-                continue
-            if pool is None or group.owner != pool.number:
-                self._repair_partition(catalog, group, replica.replica_id)
-            elif (shared := self._repair_shared(salvaged, group, replica.replica_id)).lacks_heads:
-                incomplete[group.partition] = shared
-        if pool is not None and (incomplete or salvaged.is_rebuilt):
-            self._find_missing_instances(salvaged, incomplete, pool.partitions)
-        if (count := self._shared_findings - _SHARED_FINDINGS_MAX) > 0:
-            self.findings.append(f"and {count:,} more findings about shared topics")
+        self._repair_groups(salvaged, me)
+        omitted = self._shared_findings - _SHARED_FINDINGS_MAX
+        if omitted > 0:
+            self.findings.append(f"and {omitted:,} more findings about shared topics")
         salvaged.save(me.controller_replica_id)
         if salvaged.is_rebuilt:
             self._rebuilt[me.controller_replica_id] = salvaged.lost_entries
@@ -99,6 +90,23 @@ class Replicas:
         mark_salvaged(batch, self._rebuilt)
         self._engine.write(batch)
         return FolderIdentity(me.node_id, me.incarnation, catalog.cluster_id, ready=True)
+
+    def _repair_groups(self, salvaged: SalvagedCatalog, me: Member) -> None:
+        """Repairs the partitions and shared groups that the catalog places on this node."""
+        catalog = salvaged.catalog
+        pool = catalog.shared_groups()
+        incomplete = dict[int, StoredSharedGroup]()  # They may have lost whole topics.
+        for group, replica in list(catalog.replicas_on(me.node_id, me.incarnation)):
+            if group.group_id == CONTROLLER_GROUP_ID or not self._claim(group, replica.replica_id):
+                continue
+            if pool is None or group.owner != pool.number:
+                self._repair_partition(catalog, group, replica.replica_id)
+                continue
+            shared = self._repair_shared(salvaged, group, replica.replica_id)
+            if shared.lacks_heads:
+                incomplete[group.partition] = shared
+        if pool is not None and (incomplete or salvaged.is_rebuilt):
+            self._find_missing_instances(salvaged, incomplete, pool.partitions)
 
     def _identify(self, salvaged: SalvagedCatalog) -> Member:
         """Returns the member that this node is, and starts an empty catalog if it is not listed. It
@@ -128,8 +136,10 @@ class Replicas:
     def _group_ids(self, first: int) -> Iterator[int]:
         """Yields the ids of the stored groups from `first` on."""
         while row := next(self._engine.scan(first.to_bytes(8), b"\xff" * 8), None):
-            yield int.from_bytes(row[0][:8])
-            first = int.from_bytes(row[0][:8]) + 1
+            key, _ = row
+            group_id = int.from_bytes(key[:8])
+            yield group_id
+            first = group_id + 1
 
     def _report(self, name: str, finding: str) -> None:
         """Adds a finding about shared topics, of which there may be a million."""
@@ -142,9 +152,13 @@ class Replicas:
         engine = self._engine
         stored = list(self._group_ids(catalog.counters.next_group_id))
         unknown = [group_id for group_id in stored if catalog.group(group_id) is None]
+        if not unknown:
+            return
         shared = [group_id for group_id in unknown if is_shared_group(engine, group_id)]
         pool = catalog.shared_groups()
-        for group_id in (*(pool.group_ids if pool else ()), *shared) if unknown else ():
+        listed = pool.group_ids if pool else ()
+        # The new topics must not get the number of any stored shared topic.
+        for group_id in (*listed, *shared):
             group = StoredSharedGroup(engine, group_id, catalog.counters.machine_version)
             salvaged.skip_topic_numbers(max(group.numbers(), default=0))
         for group_id in unknown:
@@ -172,8 +186,8 @@ class Replicas:
         self._engine.write(batch)
 
     def _adopt_moved(self, salvaged: SalvagedCatalog, group_id: int, me: Member) -> None:
-        """Does the same for the group of a topic that has left a shared group. Its id names that
-        topic, so it gets the next ordinary one."""
+        """Adopts the group of a topic that has left a shared group. Its id contains that topic's
+        number, so its rows are first moved to the next ordinary group id."""
         engine = self._engine
         new_id = salvaged.catalog.counters.next_group_id
         if self._is_deleted(salvaged, topic_of_instance(group_id)):
@@ -190,10 +204,12 @@ class Replicas:
         return is_known and salvaged.catalog.topic(number) is None
 
     def _claim(self, group: CatalogGroup, replica_id: int) -> bool:
-        """Returns False if the data belongs to a former replica, which the node will delete."""
+        """Marks a group's data as this replica's. Returns False if it belongs to a former replica,
+        which the node will delete."""
         key = keys.group_key(group.group_id, keys.IDENTITY)
         identity = ReplicaIdentity(replica_id).encode()
-        if is_current := self._engine.get(key) in (None, identity):
+        is_current = self._engine.get(key) in (None, identity)
+        if is_current:
             self._engine.open_batch().put(key, identity)
         return is_current
 
@@ -204,7 +220,8 @@ class Replicas:
         catalog = salvaged.catalog
         engine = self._engine
         shared = StoredSharedGroup(engine, group.group_id, group.machine_version)
-        if (is_damaged := not shared.is_whole()) and self._spare:
+        is_damaged = not shared.is_whole()
+        if is_damaged and self._spare:
             self._spare.restore(shared.stored, is_only_replica=len(group.replicas) == 1)
             self._spare.restore_referenced(shared.stored, shared.referenced_terms())
             self._spare.restore_pages(engine, group.group_id)
@@ -223,25 +240,34 @@ class Replicas:
                 deleted=lambda number: self._is_deleted(salvaged, number),
                 queues=catalog.queues_of,
             ):
-                lost += len(loss.lost_offsets) + lacks_state
+                lost += len(loss.lost_offsets) + (1 if lacks_state else 0)
                 if (topic := catalog.topic(instance.number)) is not None:
                     for finding in _describe_instance(loss, lacks_state=lacks_state):
                         self._report(topic.name, finding)
             self._rebuilt[replica_id] = lost
+        self._note_latest_ends(catalog, shared)
+        return shared
+
+    def _note_latest_ends(self, catalog: TopicCatalog, shared: StoredSharedGroup) -> None:
+        ends = self._shared_ends
         for number in shared.numbers():
             if (row := shared.last_row(number)) is None:
                 continue
-            if len(ends := self._shared_ends) < _SHARED_ENDS_MAX or row.append_time_ms > ends[0][0]:
-                add = heapq.heappush if len(ends) < _SHARED_ENDS_MAX else heapq.heappushpop
-                if (topic := catalog.topic(number)) is not None:
-                    add(ends, (row.append_time_ms, row.next_offset, topic.name))
-        return shared
+            is_full = len(ends) >= _SHARED_ENDS_MAX
+            if is_full:
+                oldest_ms, _, _ = ends[0]
+                if row.append_time_ms <= oldest_ms:
+                    continue
+            if (topic := catalog.topic(number)) is not None:
+                add = heapq.heappushpop if is_full else heapq.heappush
+                add(ends, (row.append_time_ms, row.next_offset, topic.name))
 
     def _list_instances(
         self, salvaged: SalvagedCatalog, shared: StoredSharedGroup, slot: int
     ) -> bool:
-        """Gives a topic to each instance with records. Returns whether it has unsealed one, whose
-        move the catalog has lost."""
+        """Makes the catalog list each of the group's partitions that has records. Returns whether
+        it has cancelled a topic's move to a group of its own, because the catalog has lost that
+        move."""
         sealed_count = len(shared.sealed)
         for number in shared.numbers():
             if (topic := salvaged.catalog.topic(number)) is None:
@@ -261,9 +287,11 @@ class Replicas:
     def _find_missing_instances(
         self, salvaged: SalvagedCatalog, incomplete: dict[int, StoredSharedGroup], slots: int
     ) -> None:
-        """Reports the topics of which nothing is left in a group that has lost heads."""
+        """Reports the shared topics of which nothing is left. `slots` counts the shared groups."""
         after = ""
-        while topics := [one.topic for one in islice(salvaged.catalog.shared.rows("", after), 256)]:
+        while topics := [
+            rows.topic for rows in islice(salvaged.catalog.shared.rows("", after), 256)
+        ]:
             for topic in topics:
                 slot = slot_of_instance(topic.group_ids[0])
                 if slot >= slots:
@@ -294,7 +322,7 @@ class Replicas:
             )
             stored = StoredReplica(engine, group_id)  # It has been rewritten.
             self._rebuilt[replica_id] = loss.lost_entries
-            self.findings += (f"{name}: {one}" for one in _describe(loss))
+            self.findings += (f"{name}: {finding}" for finding in _describe(loss))
         if (end := surviving_end(stored)) is not None:
             self._ends.append((*end, name))
 
@@ -331,4 +359,6 @@ def _describe(loss: PartitionLoss) -> Iterator[str]:
 
 def _shown(ranges: list[tuple[int, int]]) -> str:
     shown = [f"{first} to {end - 1}" for first, end in ranges[:_RANGES_SHOWN_MAX]]
-    return ", ".join(shown) + ", and more" * (len(ranges) > len(shown))
+    if len(ranges) > len(shown):
+        shown.append("and more")
+    return ", ".join(shown)

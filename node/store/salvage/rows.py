@@ -40,22 +40,30 @@ class SurvivingRows:
             self.cipher = ValueCipher(data_key.key, has_clear_text=data_key.has_clear_text)
         self._damage = damage
         self._tables = [Table(path, damage) for path in (directory / ENGINE).glob("*.sst")]
-        last_versions = (one for table in self._tables for one in table.last_versions())
+        # The row with the batch number sorts almost last in each table.
+        last_versions = (version for table in self._tables for version in table.last_versions())
         flushed = max(map(_batch_number, last_versions), default=0)
-        self._logged: list[Version] = []
+        self._logged: list[Version] = []  # the writes that only the write-ahead logs have
         self.superseded: list[Version] = []
+        numbers = self._read_logs(flushed)
+        last_number = max(flushed, self._marked_number(), *numbers)
+        self.lost_batches = last_number - flushed - len(numbers)
+
+    def _read_logs(self, flushed: int) -> set[int]:
+        """Reads the write-ahead logs, and returns the numbers of the batches above `flushed`."""
         numbers = set[int]()
         # A failed open has deleted the logs, but they were linked into another directory before.
         for name in (ENGINE, PRESERVED_LOGS):
-            for path in (directory / name).glob("*.log"):
-                for batch in filter(None, read_batches(path, damage)):
-                    # Older batches are in the tables, which may have dropped their later deletions.
-                    if (number := _batch_number(batch[-1])) > flushed and number not in numbers:
+            for path in (self._directory / name).glob("*.log"):
+                for batch in filter(None, read_batches(path, self._damage)):
+                    number = _batch_number(batch[-1])
+                    if number <= flushed:
+                        # Merging it could revive a row whose deletion the tables have dropped.
+                        self.superseded += batch
+                    elif number not in numbers:
                         numbers.add(number)
                         self._logged += batch
-                    elif number <= flushed:
-                        self.superseded += batch
-        self.lost_batches = max(flushed, self._marked_number(), *numbers) - flushed - len(numbers)
+        return numbers
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields the keys and values in order. Raises StartupError near the end if the database
@@ -71,10 +79,10 @@ class SurvivingRows:
 
     def _stored(self) -> Iterator[tuple[bytes, bytes]]:
         deletions = _RangeDeletions(
-            [one for table in self._tables for one in table.range_deletions]
-            + [one for one in self._logged if one.kind == RANGE_DELETION]
+            [version for table in self._tables for version in table.range_deletions]
+            + [version for version in self._logged if version.kind == RANGE_DELETION]
         )
-        logged = sorted(one for one in self._logged if one.kind != RANGE_DELETION)
+        logged = sorted(version for version in self._logged if version.kind != RANGE_DELETION)
         merged = heapq.merge(logged, *(table.versions() for table in self._tables))
         for key, versions in groupby(merged, attrgetter("key")):
             newest = next(versions)
@@ -88,6 +96,7 @@ class SurvivingRows:
                     yield key, value
 
     def _marked_number(self) -> int:
+        """Returns the number of the last batch that was known to be durable, or else 0."""
         with contextlib.suppress(FileNotFoundError, ValueError):
             return DurableMark.read(self._directory / MARK)
         self._damage.note(self._directory / MARK, "it is unknown whether the last writes are lost")
@@ -98,18 +107,23 @@ class _RangeDeletions:
     """Tests versions, in the order of their keys, against the ranges that were deleted."""
 
     def __init__(self, deletions: Iterable[Version]) -> None:
-        self._ahead = sorted(deletions, reverse=True)
-        self._begun: list[tuple[int, bytes]] = []  # a heap of negated sequences and ends
+        self._ahead = sorted(deletions, reverse=True)  # the ranges that begin after the last key
+        # The other ranges as (negated sequence, end), in a heap with the newest on top.
+        self._begun: list[tuple[int, bytes]] = []
 
     def cover(self, version: Version) -> bool:
+        """Returns whether a later range deletion has deleted the version."""
         while self._ahead and self._ahead[-1].key <= version.key:
             deletion = self._ahead.pop()
             heapq.heappush(self._begun, (deletion.negated_sequence, deletion.value))
-        while self._begun and self._begun[0][1] <= version.key:
+        while self._begun:
+            negated_sequence, end = self._begun[0]
+            if version.key < end:
+                return negated_sequence < version.negated_sequence
             heapq.heappop(self._begun)
-        return bool(self._begun) and self._begun[0][0] < version.negated_sequence
+        return False
 
 
 def _batch_number(version: Version) -> int:
-    """Returns 0 for any other row than the one with which every batch ends."""
+    """Returns the batch number in the row with which every batch ends, and 0 for other rows."""
     return int.from_bytes(version.value) if version.key == COMMIT_NUMBER else 0

@@ -42,20 +42,24 @@ def is_shared_group(engine: Engine, group_id: int) -> bool:
     name_at = len(keys.page_prefix(0, 0))
     if any(not key.startswith(keys.DESCRIPTOR_PAGE, name_at) for key, _ in rows):
         return True
-    return any(decode_entry(one) is not None for one in StoredReplica(engine, group_id).entries())
+    return any(
+        decode_entry(entry) is not None for entry in StoredReplica(engine, group_id).entries()
+    )
 
 
 class StoredSharedGroup:
-    """Reads what is left of the replica.
+    """What is left of a shared group's replica.
 
     `lacks_heads` means that an instance may have lost its state without leaving a trace.
-    `lost_entries` counts those after the checkpoint.
+    `lost_entries` counts the missing log entries after the checkpoint.
     """
 
     def __init__(self, engine: Engine, group_id: int, machine_version: int) -> None:
-        self._pages = pages = StoredPages(engine, group_id)
+        pages = StoredPages(engine, group_id)
         discard_staged_entries(engine, group_id)
-        self.stored = stored = StoredReplica(engine, group_id)
+        stored = StoredReplica(engine, group_id)
+        self._pages = pages
+        self.stored = stored
         mend_references(pages, stored, self._stored_numbers())
         self._machine = restored(stored, machine_version)
         data = pages.page(STATE)
@@ -68,10 +72,11 @@ class StoredSharedGroup:
             self._state.recoveries = max(self._state.recoveries, head.recoveries)
             saved_bytes += head.saved_bytes
         self._has_lost_state = data is None and self._checkpoint_index > 0
+        # The group's state has the sum of all heads' sizes, so a difference reveals a lost head.
         self.lacks_heads = self._has_lost_state or saved_bytes != self._state.saved_bytes
         self.sealed = dict(zip(self._state.sealed, self._state.seal_terms, strict=True))
         self._awake = dict.fromkeys(self._state.awake)
-        self._logged: dict[int, list[Logged]] = {}
+        self._logged: dict[int, list[Logged]] = {}  # each instance's commands in the log
         self._deleted = set[int]()
         self.lost_entries = 0
         self._log = self._read_log()
@@ -96,11 +101,14 @@ class StoredSharedGroup:
                 self.lost_entries += max(0, entry.index - 1 - max(last, saved))
                 is_next = stored.checkpoint and stored.checkpoint.index == entry.index - 1
                 term = stored.checkpoint.term if stored.checkpoint and is_next else entry.term
-            recoveries += is_recovery(entry, term)
-            saved_recoveries = recoveries if entry.index <= saved else saved_recoveries
+            if is_recovery(entry, term):
+                recoveries += 1
+            if entry.index <= saved:
+                saved_recoveries = recoveries
             last = entry.index
             term = entry.term
-            if isinstance(command := decode_entry(entry), InstanceCommands):
+            command = decode_entry(entry)
+            if isinstance(command, InstanceCommands):
                 for place, addressed in enumerate(command.commands):
                     located = Logged(last, recoveries, place)
                     self._logged.setdefault(addressed.number, []).append(located)
@@ -113,12 +121,14 @@ class StoredSharedGroup:
         self._state.recoveries = earlier + recoveries
         for logged in self._logged.values():
             logged[:] = [
-                one._replace(recoveries=max(0, one.recoveries + earlier)) for one in logged
+                location._replace(recoveries=max(0, location.recoveries + earlier))
+                for location in logged
             ]
         return GroupLog(stored, saved, max(1, last, saved, first_index - 1), gaps, self.lacks_heads)
 
     def _note_changes(self, changes: InstanceChanges, term: int, *, is_saved: bool) -> None:
-        """An instance that was parked since the checkpoint stays awake, and is parked again."""
+        """Notes the deleted and sealed instances. One that was parked or woken since the checkpoint
+        counts as awake, so that the leader parks it again."""
         self._deleted.update(changes.deleted)
         for number in changes.sealed:
             self.sealed.setdefault(number, term)
@@ -126,9 +136,11 @@ class StoredSharedGroup:
             self._awake.update(dict.fromkeys((*changes.parked, *changes.woken)))
 
     def _stored_numbers(self) -> Iterator[int]:
+        """Yields the number of each instance that has any page."""
         number = 0
         while (name := self._pages.first_name(head_name(number), b"j")) is not None:
-            yield (number := int.from_bytes(name[1:9]))
+            number = int.from_bytes(name[1:9])
+            yield number
             number += 1
 
     def numbers(self) -> Iterator[int]:
@@ -149,8 +161,8 @@ class StoredSharedGroup:
 
     def referenced_terms(self) -> dict[int, int]:
         """Returns the term of each entry to which an instance refers, by its index."""
-        found = references_of(self._pages, self._stored_numbers())
-        return {reference.entry_index: reference.term for _, reference in found}
+        references = references_of(self._pages, self._stored_numbers())
+        return {reference.entry_index: reference.term for _, reference in references}
 
     def is_whole(self) -> bool:
         self._mend_indexes()
@@ -184,7 +196,8 @@ class StoredSharedGroup:
                 self._delete(number)
                 continue
             instance = self.instance(number)
-            if is_damaged := not instance.is_whole():
+            is_damaged = not instance.is_whole()
+            if is_damaged:
                 instance.mend()
             first_offset = next((row.base_offset for row in instance.index.rows(0)), 0)
             if is_damaged or instance.unsaved or instance.checkpoint is None:
@@ -195,15 +208,21 @@ class StoredSharedGroup:
                     queues=queues(number) if is_damaged else (),
                 )
                 self._awake[number] = None
-                if lacks_state := instance.checkpoint is None and instance.first_index != 1:
+                lacks_state = instance.checkpoint is None and instance.first_index != 1
+                if lacks_state:
                     # The records before the first surviving batch were probably trimmed.
-                    loss.lost_offsets = [one for one in loss.lost_offsets if one[1] > first_offset]
+                    loss.lost_offsets = [
+                        (first, end) for first, end in loss.lost_offsets if end > first_offset
+                    ]
                 if is_damaged:
                     yield instance, loss, lacks_state
             if self._has_lost_state:
-                self._set_due(number, 1)  # It may have been awake.
+                self._set_due(number, 1)  # It may have been awake, so it is due at once.
             state.saved_bytes += instance.head.saved_bytes
         self._mend_indexes()
+        self._write_checkpoint(state, replica_id)
+
+    def _write_checkpoint(self, state: SharedGroupState, replica_id: int) -> None:
         state.awake.extend(number for number in self._awake if number not in self.sealed)
         state.sealed.extend(self.sealed)
         state.seal_terms.extend(self.sealed.values())
@@ -233,15 +252,25 @@ class StoredSharedGroup:
             self._pages.put(due_name(due_at_ms, number), b"")
 
     def _mend_indexes(self) -> None:
-        """Derives the two pages of a due time from each other, and the sums from the sizes."""
+        self._mend_due_times()
+        self._mend_namespace_sums()
+
+    def _mend_due_times(self) -> None:
+        """Makes the due times by instance (`w`) and the instances by due time (`d`) agree."""
         pages = self._pages
         for number, time_ms in pages.starting_with(b"w"):
             pages.ensure(b"d" + time_ms + number, b"")
         for name, _ in pages.starting_with(b"d"):
-            if (known := pages.page(b"w" + name[8:])) is None:
-                pages.put(b"w" + name[8:], name[:8])
-            elif known != name[:8]:
+            time_ms = name[:8]
+            number = name[8:]
+            if (stored_ms := pages.page(b"w" + number)) is None:
+                pages.put(b"w" + number, time_ms)
+            elif stored_ms != time_ms:
                 pages.put(b"d" + name, None)
+
+    def _mend_namespace_sums(self) -> None:
+        """Recomputes the size of each namespace (`u`) from those of the instances (`b`)."""
+        pages = self._pages
         sums = Counter[bytes]()
         for _, page in pages.starting_with(b"b"):
             sums[page[8:]] += int.from_bytes(page[:8])

@@ -3,6 +3,11 @@
 RocksDB itself stops at the first bad block, and its repair discards whole tables and all blobs.
 This module knows only the format that storage/engine_options.py selects: block-based tables of
 version 6 with XXH3 checksums and LZ4, and uncompressed blobs.
+
+    data blocks | other blocks, such as the index and the range deletions | metaindex | footer
+
+The footer locates the metaindex, which locates the index, which locates the data blocks. A *handle*
+is the offset and the size of a block.
 """
 
 from __future__ import annotations
@@ -20,6 +25,7 @@ import cramjam
 
 from node.store.salvage.checksums import Damage, block_checksum
 
+# RocksDB's numbers for the kinds of write.
 DELETION = 0x0
 VALUE = 0x1
 RANGE_DELETION = 0xF
@@ -30,7 +36,7 @@ _U32 = struct.Struct("<I")
 _TRAILER_BYTES = 5  # the compression type and the checksum
 _PLAIN = 0
 _LZ4 = 4
-_TYPE_BYTE = re.compile(b"[\x00\x04]")
+_TYPE_BYTE = re.compile(b"[\x00\x04]")  # either compression type, which may end a block
 _DATA_BLOCK_BYTES_MAX = 32 << 10  # The nominal 16 KiB are exceeded by at most one row.
 # EINVAL results from a negative offset, and EBADMSG from a file system's own checksums.
 _DAMAGE_ERRNOS = (errno.ENOENT, errno.EIO, errno.EINVAL, errno.EBADMSG)
@@ -101,7 +107,7 @@ class Table:
             end = next((end for end in ends if _is_data_block(window, end)), None)
             if end is None:
                 return
-            if not offset:
+            if not offset:  # The footer is lost, so the first block must supply the base.
                 stored = _U32.unpack_from(window, end)[0]
                 self._checksum_base = (stored - block_checksum(window[:end])) & 0xFFFFFFFF
             yield offset, end - 1
@@ -111,7 +117,7 @@ class Table:
         """Returns the uncompressed content of a block. Raises one of _MALFORMED."""
         data = read_at(self._path, offset, size + _TRAILER_BYTES)
         stored = _U32.unpack_from(data, size + 1)[0]
-        modifier = self._checksum_base ^ (offset + (offset >> 32)) & 0xFFFFFFFF
+        modifier = self._checksum_base ^ ((offset + (offset >> 32)) & 0xFFFFFFFF)
         block = damage.checked_block(self._path, data[: size + 1], stored, modifier)
         if block is None:
             raise ValueError("the checksum is wrong")
@@ -153,10 +159,10 @@ def varint(data: bytes, at: int) -> tuple[int, int]:
     number = 0
     shift = 0
     while (byte := data[at]) & 0x80:
-        number = number | (byte & 0x7F) << shift
-        shift = shift + 7
-        at = at + 1
-    return number | byte << shift, at + 1
+        number |= (byte & 0x7F) << shift
+        shift += 7
+        at += 1
+    return number | (byte << shift), at + 1
 
 
 def _handle(data: bytes, at: int) -> tuple[tuple[int, int], int]:
@@ -178,7 +184,8 @@ def _uncompressed(block: bytes) -> bytes:
 
 
 def _entries_end(content: bytes) -> int:
-    """Returns where the list of restart points begins, the first of which is always 0."""
+    """Returns where a block's entries end. They are followed by the offsets of its restart points,
+    the first of which is always 0, and by their count."""
     count: int = _U32.unpack_from(content, len(content) - _U32.size)[0]
     end = len(content) - (count + 1) * _U32.size
     if not count or end < 0 or _U32.unpack_from(content, end)[0]:
@@ -187,14 +194,16 @@ def _entries_end(content: bytes) -> int:
 
 
 def _pairs(content: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yields a block's keys and values. Each key omits the prefix that it shares with the last."""
     at = 0
     end = _entries_end(content)
     key = b""
     while at < end:
-        shared, at = varint(content, at)
-        (own, value_bytes), at = _handle(content, at)
-        key = key[:shared] + content[at : at + own]
-        at = at + own + value_bytes
+        shared_bytes, at = varint(content, at)
+        suffix_bytes, at = varint(content, at)
+        value_bytes, at = varint(content, at)
+        key = key[:shared_bytes] + content[at : at + suffix_bytes]
+        at += suffix_bytes + value_bytes
         yield key, content[at - value_bytes : at]
     if at != end:
         raise ValueError("the last entry is cut short")
@@ -210,7 +219,7 @@ def _versions(content: bytes) -> list[Version]:
 
 def _is_data_block(window: bytes, end: int) -> bool:
     if window[end - 1] == _PLAIN and window[end - 3 : end - 1] != b"\0\0":
-        return False  # The number of restart points is small.
+        return False  # A plain block ends with its count of restart points, whose high bytes are 0.
     try:
         return bool(_versions(_uncompressed(window[:end])))
     except _MALFORMED:

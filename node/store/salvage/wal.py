@@ -1,4 +1,9 @@
-"""Reads the batches in a write-ahead log of RocksDB, including those after a damaged one."""
+"""Reads the batches in a write-ahead log of RocksDB, including those after a damaged one.
+
+A batch is stored as one or more *fragments* (storage/wal_format.py), each with this layout:
+
+    CRC u32 | size u16 | type u8 | the log's number u32 | data
+"""
 
 from __future__ import annotations
 
@@ -39,33 +44,43 @@ def read_batches(path: Path, damage: Damage) -> Iterator[list[Version]]:
 
 
 def _recover(
-    path: Path, damage: Damage, block: bytes, at: int, number: bytes
+    path: Path, damage: Damage, block: bytes, at: int, log_number: bytes
 ) -> tuple[int, bytes] | None:
-    """Implements Recovery. Corrects the fragment, or finds the next one by the log's number."""
-    fragment = _corrected(path, damage, block, at, number)
+    """Corrects the invalid fragment at `at`, or else finds the next intact one by searching for the
+    log's number. Returns its position and its bytes, or None if the block has no more."""
+    fragment = _corrected(path, damage, block, at, log_number)
     while fragment is None:
-        if (found := block.find(number, at + HEAD.size + 2)) < 0:
+        number_offset = HEAD.size + 1  # within a fragment
+        number_at = block.find(log_number, at + number_offset + 1)
+        if number_at < 0:
             return None
-        at = found - HEAD.size - 1
-        fragment = intact_fragment(block, at, number)
+        at = number_at - number_offset
+        fragment = intact_fragment(block, at, log_number)
     return at, fragment
 
 
-def _corrected(path: Path, damage: Damage, block: bytes, at: int, number: bytes) -> bytes | None:
-    stored, size = HEAD.unpack_from(block, at)
+def _corrected(
+    path: Path, damage: Damage, block: bytes, at: int, log_number: bytes
+) -> bytes | None:
+    """Returns the corrected fragment if a single flipped bit explains its wrong CRC."""
+    stored_crc, size = HEAD.unpack_from(block, at)
     at += HEAD.size
     fragment = block[at : at + TAG_BYTES + size]
-    if crc(fragment) == stored:
+    if crc(fragment) == stored_crc:
         return None  # A recycled file continues with the fragments of an older log.
-    distance = int.from_bytes(fragment[1:TAG_BYTES]) ^ int.from_bytes(number)
-    if distance.bit_count() + (not FULL <= fragment[0] <= LAST) > 1:
+    difference = int.from_bytes(fragment[1:TAG_BYTES]) ^ int.from_bytes(log_number)
+    wrong_bits = difference.bit_count()
+    if not FULL <= fragment[0] <= LAST:
+        wrong_bits += 1
+    if wrong_bits > 1:
         return None
-    for bit in range(16):
-        if crc(resized := block[at : at + TAG_BYTES + (size ^ 1 << bit)]) == stored:
+    for bit in range(16):  # The CRC does not cover the size, so each of its bits is tried.
+        resized = block[at : at + TAG_BYTES + (size ^ (1 << bit))]
+        if crc(resized) == stored_crc:
             damage.note(path, "a flipped bit was corrected")
             return resized
-    corrected = damage.checked_record(path, fragment, stored)
-    return corrected if corrected and corrected[1:TAG_BYTES] == number else None
+    corrected = damage.checked_record(path, fragment, stored_crc)
+    return corrected if corrected and corrected[1:TAG_BYTES] == log_number else None
 
 
 def _operations(batch: bytes) -> Iterator[Version]:
@@ -83,5 +98,6 @@ def _operations(batch: bytes) -> Iterator[Version]:
 
 
 def _sized(batch: bytes, at: int) -> tuple[bytes, int]:
+    """Returns a length-prefixed string, and the position after it."""
     size, at = varint(batch, at)
     return batch[at : at + size], at + size
