@@ -1,13 +1,15 @@
 """Stores one partition of a shared group, as a range of the group's pages.
 
-An *instance* is the partition of a shared topic. Its *head* is the page with its saved state.
+An *instance* is the partition of a shared topic, and a *page* is a named value in the on-disk part
+of the group's checkpoint. The instance's state machine is saved as named *segments*, of which the
+small ones share one page, the *head*.
 
     i  topic number u64                      InstanceHead
     i  topic number u64, s, segment name     a large segment of the machine's checkpoint
     i  topic number u64, r, base offset u64  a row of the record index
     i  topic number u64, e, base offset u64  the command that appended the row's batch
     i  topic number u64, k, base offset u64  or a reference to that command in the group's log
-    x  topic number u64                      the serial above which removals await sweeper.py
+    x  topic number u64                      the compaction serial up to which sweeper.py is done
 
 Applying a small append copies it out of the log, and a large one stays there (retained_entries.py).
 Like the rows of a dedicated partition, the pages of a batch are written at once, and replay writes
@@ -52,18 +54,20 @@ from node.store.storage.finished_entries import FinishedEntries
 from node.store.storage.record_index import RecordRow
 from node.v1.shared_pb2 import InstanceHead
 
+# Beyond either limit, a segment gets a page of its own instead of a place in the head.
 _INLINE_BYTES_MAX = 512
 _INLINE_SEGMENTS_MAX = 24
 _RECENT_APPENDS_MAX = 256
 BATCH_OVERHEAD_BYTES = 100  # the keys, the row and the header of the command, once compressed
 _PAGES_OVERHEAD_BYTES = 100  # the key of the head, and the group's small pages about the instance
-_SEGMENT_PAGE_BYTES = 1 << 10
-# These add up to the memory of an instance. The services of its leader are mostly those of queues.
+_SEGMENT_PAGE_BYTES = 1 << 10  # the assumed size of a segment that has its own page
+# Estimates for `memory_bytes`. On a leader, most of the services' memory belongs to queues.
 _PARTIAL_BYTES = 8 << 10
 _COMPLETE_BYTES = 12 << 10
 _DECODED_SEGMENT_BYTES = 1 << 10
 _SERVED_QUEUE_BYTES = 30 << 10
 
+# The commands that a PartialMachine can apply.
 _NEED_FEW_TABLES = frozenset((Append, ChangeMqttSession, Configure, MarkIdle, OpenQueue))
 
 UNSWEPT = b"x"
@@ -84,7 +88,7 @@ def unswept_name(number: int) -> bytes:
 
 
 class _NoEntries(FinishedEntries):
-    """An instance keeps no entries in the log."""
+    """Tracks nothing, because the shared group and not the instance deletes log entries."""
 
     def add(self, index: int, size: int) -> None:
         pass
@@ -97,11 +101,11 @@ _NO_ENTRIES = _NoEntries()
 
 
 class InstanceStore(PartitionStore):
-    """Is a PartitionStore whose entries are the commands of one instance, numbered from 1.
+    """A PartitionStore whose log entries are the commands of one instance, numbered from 1.
 
-    `saved` has the segments as the pages have them, with None for one that has a page of its own.
-    The machine is a PartialMachine until `complete` is called, which must precede any other use
-    than appending.
+    It starts with a PartialMachine, which restores only the tables that an append needs. Call
+    `complete` before any other use. `saved` maps the name of each stored segment to its data, or to
+    None if it has its own page.
     """
 
     index: InstanceIndex
@@ -113,15 +117,17 @@ class InstanceStore(PartitionStore):
         machine = PartialMachine(head.applied_index, self.saved, read)
         super().__init__(is_only_partition=True, finished=_NO_ENTRIES, machine=machine, **arguments)
         self.number = number
-        self.was_read = head.applied_index > 0  # from its pages
-        self.recoveries = head.recoveries
+        self.was_read = head.applied_index > 0  # It was loaded from disk, and is not new.
+        self.recoveries = head.recoveries  # the group's forced recoveries that it has applied
         self.saved_bytes = head.saved_bytes  # `disk_bytes` as the stored head has it
         # While the machine is partial, appends add to this, which saves reading the index.
         self._estimated_bytes = head.saved_bytes or _PAGES_OVERHEAD_BYTES
-        self._measured = 0, 0  # the applied index, and the size of the records then
-        # Where the log has the latest appends, whose cache then serves their deliveries.
-        self._recent: dict[int, int] = {}  # the group's index, by the instance's
-        self.applied_bytes = 0  # since it was loaded
+        self._measured_bytes = 0  # caches `_record_bytes`
+        self._measured_index = 0  # the applied index for which that is valid
+        # The group's log index of each recent append, by its index in the instance. Deliveries use
+        # it to read the batch from the log's cache.
+        self._recent: dict[int, int] = {}
+        self.applied_bytes = 0  # the size of the commands applied since it was loaded
         # While the instance is led here, these include the commands in flight.
         self.proposed_index = 0
         self.proposed_bytes = 0
@@ -159,9 +165,9 @@ class InstanceStore(PartitionStore):
     ) -> object:
         """Applies a command of the group's entry. `data` is what to store for its batch."""
         machine = self.machine
-        own = Entry(machine.applied_index + 1, entry.term, EntryKind.COMMAND, b"", 0, command)
+        own_entry = Entry(machine.applied_index + 1, entry.term, EntryKind.COMMAND, b"", 0, command)
         if type(command) is Append and entry.data[0] == FOR_INSTANCE:
-            self._recent[own.index] = entry.index
+            self._recent[own_entry.index] = entry.index
             if len(self._recent) > _RECENT_APPENDS_MAX:
                 del self._recent[next(iter(self._recent))]
         if machine.is_partial and type(command) not in _NEED_FEW_TABLES:
@@ -169,7 +175,7 @@ class InstanceStore(PartitionStore):
         first_offset = machine.first_offset
         stored_bytes = machine.stored_bytes_ever
         self.index.command = data
-        reply = self.apply((own,), batch)[0]
+        reply = self.apply((own_entry,), batch)[0]
         self.index.command = b""
         if machine.is_partial and machine.stored_bytes_ever > stored_bytes:
             self._estimated_bytes += BATCH_OVERHEAD_BYTES
@@ -202,15 +208,15 @@ class InstanceStore(PartitionStore):
             raise CorruptEntry(f"instance {self.number}: {error}", index=row.entry_index) from error
 
     def damaged_parts(self, error: StorageError) -> Iterator[CorruptEntry | tuple[bytes, bytes]]:
-        """Yields what to repair after a read has raised the error, until one repair succeeds: an
-        entry of the group, or a range of page names."""
+        """Yields the parts that may have caused a read error, for the caller to repair in turn.
+        Each is an entry of the group's log, or a range of page names."""
         prefix = head_name(self.number)
         row = None
         if isinstance(error, CorruptEntry):
             with suppress(CorruptRow):
                 row = self._first_row_above(self._reader, error.index - 1)
         if row is None:
-            yield prefix + b"r", prefix + b"s"
+            yield prefix + b"r", prefix + b"s"  # all index rows
             return
         kinds = [keys.ENTRY, keys.REFERENCE]
         try:
@@ -218,7 +224,7 @@ class InstanceStore(PartitionStore):
                 kinds.remove(keys.REFERENCE)
                 yield CorruptEntry(str(error), index=reference.entry_index)
         except (CorruptRow, ValueError):
-            kinds.reverse()
+            kinds.reverse()  # The reference itself is damaged, so it goes first.
         for kind in kinds:
             name = prefix + kind + row.base_offset.to_bytes(8)
             yield name, name + b"\0"
@@ -227,10 +233,11 @@ class InstanceStore(PartitionStore):
         """Estimates the space that the instance's pages take once it is saved."""
         if self.machine.is_partial:
             return self._estimated_bytes
-        if self._measured[0] != self.machine.applied_index:
+        if self._measured_index != self.machine.applied_index:
             with suppress(CorruptRow):
-                self._measured = self.machine.applied_index, self._record_bytes()
-        return self._measured[1] + state_bytes(self.saved)
+                self._measured_bytes = self._record_bytes()
+                self._measured_index = self.machine.applied_index
+        return self._measured_bytes + state_bytes(self.saved)
 
     def _record_bytes(self) -> int:
         machine = self.machine
@@ -249,10 +256,10 @@ class InstanceStore(PartitionStore):
         self.proposed_bytes = self.applied_bytes
         super().set_leader_term(term)
         if not term:
-            self.scans.trims = None  # It refers to this store, which would outlive its unloading.
+            self.scans.trims = None  # This reference cycle would keep an unloaded store in memory.
 
     def _note_change(self) -> None:
-        if self.leader_term:  # After a move, a follower's id is that of another replica.
+        if self.leader_term:  # A follower's id may already belong to the moved topic's new replica.
             super()._note_change()
 
     def save_under(
@@ -295,7 +302,7 @@ def save_segments(
 
 
 def stored_segments(number: int, head: InstanceHead, pages: Pages) -> list[tuple[bytes, bytes]]:
-    """Raises CorruptRow or UnknownFormat."""
+    """Returns the name and data of all saved segments. Raises CorruptRow or UnknownFormat."""
     segments = list(zip(head.names, head.segments, strict=True))
     return segments + [(name, _paged_segment(number, pages, name)) for name in head.paged_names]
 

@@ -1,9 +1,10 @@
-"""Is the state machine of a shared group, which hosts the partitions of many topics.
+"""The state machine of a shared Raft group, which hosts the partitions of many topics.
 
-An entry has commands for instances, a change of several instances, or an ordinary command for the
-group's own partition, which has no records. Applying a command loads as much of its instance as it
-needs, and a checkpoint allows that to be unloaded again. What a replica has loaded never changes a
-result.
+Each such partition is an *instance*, identified by its topic's number and stored in *pages*, the
+on-disk part of the group's checkpoint. Applying a command loads as much of its instance as it
+needs, and after the next checkpoint that can be unloaded again. What a replica has loaded never
+changes a result. The group also has a partition of its own, without records. shared_entries.py
+lists the types of log entries.
 
 An instance is *awake* from a command or a wake-up until the leader *parks* it with the time of its
 next work. A command can also leave it parked, and only bring that time forward. A new leader
@@ -12,8 +13,8 @@ own, and can only be deleted. Besides the pages of instance.py, instance_sizes.p
 retained_entries.py, the group has these:
 
     g                                    SharedGroupState
-    d  wall time u64, topic number u64   the instance is due
-    w  topic number u64                  its time in the former
+    d  wall time u64, topic number u64   empty; orders the parked instances by due time
+    w  topic number u64                  the instance's due time
 """
 
 from __future__ import annotations
@@ -81,9 +82,11 @@ from node.v1.shared_pb2 import (
 STATE = b"g"
 # A checkpoint is requested after this many loads, which bounds memory and the work of a replay.
 LOADS_PER_CHECKPOINT = 128
-REUSE_MS = 60_000  # An instance that had to be read again stays this long, within the budget.
-SPARE_INSTANCES = 64  # So many of the others stay too.
-_LARGE_KEPT_MS = 60_000  # As many of the largest may exceed the budget, as they are slow to load.
+# The unused instances that `unload_unused` keeps, as far as the memory budget allows:
+REUSE_MS = 60_000  # those that were read from disk and were used within this time,
+SPARE_INSTANCES = 64  # and this many of the most recently used.
+# Up to SPARE_INSTANCES large ones stay this long even beyond the budget, as they are slow to load.
+_LARGE_KEPT_MS = 60_000
 # A small entry can have many commands, so Raft's limits on entries and bytes do not bound the work
 # of a turn or of a replay. A command counts once more for each _COMMAND_BYTES that it copies.
 COMMANDS_PER_TURN = 128
@@ -94,7 +97,7 @@ _batch_place = attrgetter("batch_place")
 
 
 class Proposed(NamedTuple):
-    """Has an instance's last proposed index, and upper bounds of what is not yet applied."""
+    """An instance's commands in flight: their last index, and upper bounds of their size."""
 
     last_index: int = 0
     records: int = 0
@@ -114,19 +117,13 @@ class ParkedChange(NamedTuple):
 
 
 class SharedStore(PartitionStore):
-    """Implements Machine for a shared group.
+    """Implements Machine for a shared group. `id_of` maps a topic's number to its instance's id.
 
-    - `id_of(number)` returns the id of a topic's instance.
-    - `held` has the instances that this node's services use, with the function that ends such a
-      use. Only they follow the group's leadership.
-    - `sealed` has the term in which each instance was sealed.
-    - `may_create` is set by a leader whose catalog is current. With an older catalog, it could take
-      a deleted instance for a new one.
-    - `proposed` has the commands in flight that the leader has proposed without holding their
-      instances, and `parking` the due times that it has yet to log. `log_parking` does so now.
-    - `openings` has the proposals of first commands that are in flight.
-    - `on_parked_change` tells the leader that a command has left an instance parked.
-    - `on_import` gives it the id of one that an image has filled.
+    On the leader, shared/reconciler.py sets these hooks:
+
+    - `log_parking` logs the pending due times in `parking` at once.
+    - `on_parked_change` is called after a command that has left its instance parked.
+    - `on_import` receives the id of an instance that was filled from an image (instance_images.py).
     """
 
     # Another replica's pages may refer to an entry that this one has replaced by compacted copies.
@@ -144,40 +141,50 @@ class SharedStore(PartitionStore):
         super().__init__(reader=reader, **arguments)
         self.id_of = id_of
         self.budget = budget
-        self.awake: dict[int, None] = {}
-        self.held: dict[int, tuple[InstanceStore, Callable[[], None]]] = {}
-        self.sealed: dict[int, int] = {}
-        self.may_create = False
-        self.proposed: dict[int, Proposed] = {}
-        self.openings: dict[int, asyncio.Future[object]] = {}
-        self.parking: dict[int, int] = {}
-        self.log_parking: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
-        self.on_parked_change: Callable[[ParkedChange], None] = lambda _change: None
-        self.on_import: Callable[[int], None] = lambda _group_id: None
-        self.pages = Pages()
-        self.pages.attach(checkpoints)
-        self.sizes = InstanceSizes(self.pages)
-        self.retained = RetainedEntries(reader, arguments["log"], checkpoints)
         self.read_entry = self._log.entry
-        self.transfers = RecentTransfers()
-        self.recent = RecentIndexes()
-        self._unsaved_commands = 0  # of entries for several instances
-        self._written: list[InstanceStore] = []  # in this turn
         self._engine = reader
         self._checkpoints = checkpoints
-        self._arguments = {
+        self._arguments = {  # for each InstanceStore
             name: value
             for name, value in arguments.items()
             if name not in ("group_id", "is_only_partition")
         }
-        self._recoveries = 0
-        self._loads = 0
-        self._saved_bytes = 0
-        self._imported_bytes = 0  # of the images since the last checkpoint
-        self._loaded: OrderedDict[int, InstanceStore] = OrderedDict()
-        self._changed: dict[int, InstanceStore] = {}
+
+        # The state that follows from the log.
+        self.awake: dict[int, None] = {}
+        self.sealed: dict[int, int] = {}  # the term in which each was sealed
+        self.pages = Pages()
+        self.pages.attach(checkpoints)
+        self.sizes = InstanceSizes(self.pages)
+        self.retained = RetainedEntries(reader, arguments["log"], checkpoints)
+        self.transfers = RecentTransfers()
+        self.recent = RecentIndexes()
+        self._recoveries = 0  # the number of forced recoveries of the group
+
+        # The leader's state. `may_create` is set once its catalog is current, because with an older
+        # one it could take a deleted instance for a new one.
+        self.may_create = False
+        self.proposed: dict[int, Proposed] = {}  # for instances that were not held
+        self.openings: dict[int, asyncio.Future[object]] = {}  # first commands in flight
+        self.parking: dict[int, int] = {}  # the due times that are yet to be logged
+        self.log_parking: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+        self.on_parked_change: Callable[[ParkedChange], None] = lambda _change: None
+        self.on_import: Callable[[int], None] = lambda _group_id: None
+
+        # The instances in memory. `held` has those that this node's services use, each with the
+        # function that ends that use. Only they follow the group's leadership.
+        self._loaded: OrderedDict[int, InstanceStore] = OrderedDict()  # in LRU order
+        self.held: dict[int, tuple[InstanceStore, Callable[[], None]]] = {}
+        self._written: list[InstanceStore] = []  # in this turn
         self._saving: dict[int, InstanceStore] = {}  # by the checkpoint that is being built
-        self._deleted: list[tuple[int, InstanceStore | InstanceHead]] = []  # Pages are left.
+
+        # The size of all saved instances, and what has happened since the last checkpoint.
+        self._saved_bytes = 0
+        self._imported_bytes = 0
+        self._loads = 0
+        self._unsaved_commands = 0  # of entries for several instances
+        self._changed: dict[int, InstanceStore] = {}
+        self._deleted: list[tuple[int, InstanceStore | InstanceHead]] = []
         checkpoints.usage.live_bytes = self.disk_bytes
 
     @property
@@ -191,10 +198,9 @@ class SharedStore(PartitionStore):
     def disk_bytes(self) -> int:
         """Estimates the space of all instances, as of the applied index."""
         unsaved = (self._saving | self._changed).values()
-        size = self._saved_bytes + sum(one.disk_bytes() - one.saved_bytes for one in unsaved)
-        return max(
-            0, size + self._imported_bytes - sum(gone.saved_bytes for _, gone in self._deleted)
-        )
+        growth = sum(store.disk_bytes() - store.saved_bytes for store in unsaved)
+        deleted_bytes = sum(gone.saved_bytes for _, gone in self._deleted)
+        return max(0, self._saved_bytes + growth + self._imported_bytes - deleted_bytes)
 
     # --- cluster.interfaces.Machine --------------------------------------------------------------
 
@@ -208,13 +214,16 @@ class SharedStore(PartitionStore):
             data = entry.data
             tag = data[0] if entry.kind == EntryKind.COMMAND else 0
             self.recent.counts.append(0)
-            previous, latest = latest, None
+            previous = latest
+            latest = None
             if tag == FOR_INSTANCE:
                 self.machine.skip(entry.index)
                 _, number = ADDRESS.unpack_from(data)
-                if previous is None or previous.number != number:
-                    previous = self.partial_instance(number)
-                store = latest = previous
+                if previous is not None and previous.number == number:
+                    store = previous
+                else:
+                    store = self.partial_instance(number)
+                latest = store
                 data = data[ADDRESS.size :]
                 self.awake[store.number] = None
                 store.applied_bytes += len(data)
@@ -249,7 +258,8 @@ class SharedStore(PartitionStore):
     def _reference(
         self, entry: Entry, command: Command, *, place: int, copies: int
     ) -> Reference | None:
-        """Returns None if the instance has to copy the command. `copies` share its batch."""
+        """Returns a reference to the command in the log, or None if the instance should copy it.
+        `copies` is the number of the entry's commands that share its batch."""
         if type(command) is not Append or self.machine.machine_version < features.BATCH_REFERENCES:
             return None
         if not is_worth_a_reference(len(command.batch), copies, entry.size):
@@ -282,7 +292,8 @@ class SharedStore(PartitionStore):
     def _apply_commands(self, entry: Entry, batch: WriteBatch) -> list[object]:
         """Applies an entry for several instances, and returns the reply to each command."""
         message = InstanceCommands.FromString(bytes(entry.data[1:]))
-        decoded, entry.command = entry.command, None
+        decoded = entry.command  # The proposer has the commands already.
+        entry.command = None
         if message.images:
             self._import(entry, message, batch)
             # This ends the turn, because later commands must find the rows in the engine.
@@ -322,8 +333,9 @@ class SharedStore(PartitionStore):
         return replies
 
     def _import(self, entry: Entry, message: InstanceCommands, batch: WriteBatch) -> None:
-        """Stores each image, or applies its commands if the instance is not simply absent."""
-        places = range(0)
+        """Stores each image. If its instance is loaded or the group has had a forced recovery, it
+        applies the image's commands instead."""
+        places = range(0)  # the positions of the image's commands in the entry
         for image in message.images:
             size = image.size
             number = size.number
@@ -347,7 +359,7 @@ class SharedStore(PartitionStore):
     def _store_image(
         self, entry: Entry, image: InstanceImage, commands: list[bytes], batch: WriteBatch
     ) -> None:
-        """Takes the command of each row."""
+        """Writes a precomputed instance. `commands` has the append of each of its index rows."""
         number = image.size.number
         index = self._new_index(number, is_new=True)
         for row, command in zip(image.rows, commands, strict=True):
@@ -372,7 +384,8 @@ class SharedStore(PartitionStore):
         next_offset: int,
         stored_bytes_ever: int,
     ) -> None:
-        """Updates what parking has logged, given the machine's figures before the command."""
+        """Updates a parked instance's size and due time, given its machine's values before the
+        command."""
         number = store.number
         machine = store.machine
         records = machine.next_offset - next_offset
@@ -385,7 +398,7 @@ class SharedStore(PartitionStore):
             self.awake[number] = None
             due_at_ms = machine.wall_time_ms
         if due_at_ms and 0 < self.due_at_ms(number) <= due_at_ms:
-            due_at_ms = 0
+            due_at_ms = 0  # It is already due by then.
         if due_at_ms:
             self._set_due(number, due_at_ms)
         if self.leader_term:
@@ -412,12 +425,13 @@ class SharedStore(PartitionStore):
         return ((index, b"", b"") for index in self.retained.indexes(reader, above))
 
     def finished_bytes(self, below: int) -> int:
-        """Counts the whole tail, since its entries are only checked once they have left it."""
+        """Counts all entries of the tail as deletable, since they are checked only after leaving
+        it."""
         first = max(self._log.first_index, self.live_index())
         return self._log.bytes_between(first, below - 1) if first < below else 0
 
     def take_finished(self, below: int, count_max: int) -> list[tuple[int, int, int]]:
-        """Leaves all entries from the live index on to `retained`."""
+        """Returns no entries to delete, because `retained` deletes those from the live index on."""
         self._finished = FinishedEntries()
         return []
 
@@ -516,7 +530,8 @@ class SharedStore(PartitionStore):
                     self.pages.request_checkpoint()
                 else:
                     self.unload_unused()
-            store = self._loaded[number] = self._read(number)
+            store = self._read(number)
+            self._loaded[number] = store
         store.used_at_ms = self.clock.node_clock.monotonic_ms()
         return store
 
@@ -598,18 +613,24 @@ class SharedStore(PartitionStore):
             if number not in needed and not _is_being_consumed(store, now_ms)
         ]
         room_bytes = self.budget.share_bytes
-        older = []
-        for place, store in enumerate(reversed(unused)):
+        evictable = []
+        for recency, store in enumerate(reversed(unused)):
             is_reused = store.was_read and now_ms - store.used_at_ms < REUSE_MS
-            is_wanted = is_reused or place < SPARE_INSTANCES
+            is_wanted = is_reused or recency < SPARE_INSTANCES
             if is_wanted and (size := store.memory_bytes()) <= room_bytes:
                 room_bytes -= size
             else:
-                older.append(store)
+                evictable.append(store)
         kept_since_ms = now_ms - _LARGE_KEPT_MS
-        large = (one for one in older if one.used_at_ms >= kept_since_ms and one.paged_names)
-        kept = set(nlargest(SPARE_INSTANCES, large, key=lambda one: len(one.paged_names)))
-        for store in older:
+        large = (
+            candidate
+            for candidate in evictable
+            if candidate.used_at_ms >= kept_since_ms and candidate.paged_names
+        )
+        kept = set(
+            nlargest(SPARE_INSTANCES, large, key=lambda candidate: len(candidate.paged_names))
+        )
+        for store in evictable:
             if store not in kept:
                 del self._loaded[store.number]
 
@@ -639,7 +660,7 @@ class SharedStore(PartitionStore):
             self._delete(number, batch)
 
     def _may_park(self, number: int) -> bool:
-        """A deletion or a seal may have overtaken the change."""
+        """Returns False if the instance was deleted or sealed after its parking was proposed."""
         if number in self.sealed:
             return False
         return number in self.awake or self.exists(number) or self.due_at_ms(number) > 0
@@ -647,7 +668,8 @@ class SharedStore(PartitionStore):
     def _retire(self, number: int) -> None:
         """Ends the use of a sealed or deleted instance, and removes it from the group's indexes."""
         if number in self.held:
-            self.held[number][1]()
+            _, end_use = self.held[number]
+            end_use()
         self.awake.pop(number, None)
         self._set_due(number, 0)
         self.sizes.set(number)
@@ -668,7 +690,8 @@ class SharedStore(PartitionStore):
         if len(self._deleted) >= LOADS_PER_CHECKPOINT:
             self.pages.request_checkpoint()
         self.pages.put(head_name(number), None)
-        (store.index if store else self._new_index(number)).delete(batch, 0, OFFSET_MAX)
+        index = store.index if store else self._new_index(number)
+        index.delete(batch, 0, OFFSET_MAX)
 
     # --- the index by due time -------------------------------------------------------------------
 
@@ -692,8 +715,12 @@ class SharedStore(PartitionStore):
 
 
 def _is_being_consumed(store: InstanceStore, now_ms: int) -> bool:
-    """Such an instance stays loaded on followers as on its leader. Otherwise each checkpoint would
-    unload those beyond the budget, and loading them again would request the next checkpoint."""
+    """Returns whether a recently used instance has a consumer, and so stays loaded on followers
+    too.
+
+    Otherwise each checkpoint would unload those beyond the budget, and loading them again would
+    request the next checkpoint.
+    """
     if store.is_partial or now_ms - store.used_at_ms >= REUSE_MS:
         return False
     sessions = (session for queue in store.machine.queues for session in queue.sessions.values())

@@ -1,4 +1,8 @@
-"""Corrects the wall time of the partitions led here after the cluster's time has jumped."""
+"""Corrects the wall time of the partitions led here after the cluster's time has jumped.
+
+A partition's time does not go back by itself, so one that is ahead of the clock would stall its
+delays and expiry. Its leader then proposes a CorrectTime command.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +38,10 @@ class TimeCorrector:
         self._has_requests.set()
 
     def check(self, group_id: int) -> None:
-        """Corrects an instance that has just been loaded, ahead of its first command."""
-        if (local := self._replicas.get(group_id)) is not None and local.group.is_leader:
+        """Corrects one partition at once, so that a newly loaded one is right for its first
+        command."""
+        local = self._replicas.get(group_id)
+        if local is not None and local.group.is_leader:
             self._correct(local)
 
     async def run(self) -> None:
@@ -44,7 +50,9 @@ class TimeCorrector:
             now_ms = self._time.now_ms()
             led = self._replicas.led()
             suspect = [
-                one for one in led if not one.store.clock.is_behind(one.store.machine, now_ms)
+                local
+                for local in led
+                if not local.store.clock.is_behind(local.store.machine, now_ms)
             ]
             await self._correct_all(suspect)
 
@@ -53,23 +61,27 @@ class TimeCorrector:
             await self._has_requests.wait()
             self._has_requests.clear()
             requested, self._requested = self._requested, {}
-            await self._correct_all([one for n in requested if (one := self._replicas.get(n))])
+            replicas = (self._replicas.get(group_id) for group_id in requested)
+            await self._correct_all([local for local in replicas if local])
             await asyncio.sleep(_PAUSE_S)
 
     async def _correct_all(self, replicas: list[LocalReplica]) -> None:
         corrected = 0
         for number, local in enumerate(replicas, 1):
-            corrected += local.group.is_leader and self._correct(local)
+            if local.group.is_leader and self._correct(local):
+                corrected += 1
             if number % _PARTITIONS_PER_YIELD == 0:
                 await asyncio.sleep(0)
         if corrected:
             logger.warning("correcting the time of %d partitions after a clock jump", corrected)
 
     def _correct(self, local: LocalReplica) -> bool:
+        """Proposes a correction if one is due, and returns whether it did."""
         store = local.store
         if store.machine.mirror.role == Role.COPY:  # It has the time of its source.
             return False
-        if not store.leader_term or (command := store.clock.due_correction(store.machine)) is None:
+        command = store.clock.due_correction(store.machine) if store.leader_term else None
+        if command is None:
             return False
         if store.machine.machine_version < features.TIME_CORRECTION:
             if not self._has_warned:
@@ -87,6 +99,6 @@ class TimeCorrector:
             logger.debug("group %d: time not corrected: %s", local.group_id, error)
             return False
         store.clock.correction_proposed(command)
-        # A lost command is due again at the next leader.
+        # Any failure is ignored, because the next leader finds the correction due again.
         future.add_done_callback(lambda done: done.cancelled() or done.exception())
         return True

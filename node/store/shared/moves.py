@@ -5,8 +5,9 @@
 A move only goes forward, and each step follows from replicated state. To the services, it looks
 like a change of leader.
 
-The leader of the shared group *seals* the topic's instance, which ends its writes. The *founders*
-are the first replicas of the new group, and each copies the instance from its own node.
+The leader of the shared group *seals* the topic's partition, or *instance*, which ends its writes.
+The *founders* are the first replicas of the new group, and each copies the instance from its own
+node.
 """
 
 from __future__ import annotations
@@ -53,8 +54,8 @@ _COPIES_MAX = 4  # at the same time
 _FIRST_PAUSE_S = 0.01
 _PAUSE_S_MAX = 0.2
 _DAMAGED_PAUSE_S = 10.0
-# Clients see terms as leader epochs, which must not fall. A node with an older catalog still
-# reports those of the shared group, which may hold further elections.
+# The new group's first term is this far above the seal's. Clients see terms as leader epochs, which
+# must not fall, and a node with an older catalog still reports the shared group's rising terms.
 _TERM_MARGIN = 1_000
 _BATCH_BYTES = 1 << 20
 _ROW_BYTES = 4 << 10  # the fixed cost of a row, expressed in bytes
@@ -88,7 +89,8 @@ class Moves:
 
     def _start_prefill(self, row: CatalogGroup, replica_id: int) -> bool:
         """Starts to fill a new replica if it is a founder, and returns whether it is one."""
-        if (topic := self._moving(row.owner)) is None or replica_id not in topic.founders:
+        topic = self._moving(row.owner)
+        if topic is None or replica_id not in topic.founders:
             return False
         self._reconciler.reserve(row.group_id, replica_id)
         self._founding.start(row.group_id, self._found, topic, replica_id)
@@ -162,7 +164,7 @@ class Moves:
     async def _finish(self, local: LocalReplica) -> None:
         """Tells the catalog that the move is complete.
 
-        A leader has committed an entry, so a majority has everything before it on disk.
+        A leader of the new group has committed an entry, so a majority has the copy on disk.
         """
         while local.raft.is_leader and (topic := self._moving(local.topic)):
             with suppress(ControllerUnavailable):
@@ -204,7 +206,8 @@ class Seed:
         log = RaftLog(engine, group_id)
         checkpoints = CheckpointStore(engine, group_id)
         head = InstanceHead.FromString(self._page(head_name(self._number)))
-        last_index = live_index = head.applied_index + 1  # An empty instance has the index 0.
+        last_index = head.applied_index + 1  # A checkpoint's index must be above 0.
+        live_index = last_index
         source = InstanceIndex(self._snapshot, self._prefix, self._read_entry)
         target = RecordIndex(engine, group_id)
         for row in source.rows(0, self._snapshot):
@@ -215,7 +218,8 @@ class Seed:
                 if (data := source.command_of(row, self._snapshot)) is not None:
                     log.stage(self.last_batch, [self._entry(row.entry_index, bytes(data))])
                     size += len(data)
-            if (size := size + _ROW_BYTES) >= _BATCH_BYTES:
+            size += _ROW_BYTES
+            if size >= _BATCH_BYTES:
                 size = 0
                 self._write()
                 yield
