@@ -256,8 +256,6 @@ def _continues(run: Sequence[PieceRef], ref: PieceRef, bytes_max: int) -> bool:
     """Returns whether `ref` directly follows `run`, and one request of `bytes_max` can read
     both."""
     segment_key, number = run[-1].key
-    is_adjacent = ref.key == (
-        segment_key,
-        number + 2,
-    )  # Commands and rows are numbered alternately.
+    # Commands and rows are numbered alternately.
+    is_adjacent = ref.key == (segment_key, number + 2)
     return is_adjacent and ref.size + sum(piece.size for piece in run) <= bytes_max

@@ -177,9 +177,8 @@ def exported_scope(tables: MirrorTables, row: StoredObject) -> bytes:
     mirrors = tables.mirrors_of(row) if is_policy else []
     if not mirrors or not has_own_topics(tables, mirrors[0], namespace_of(row.name)):
         return b""
-    numbers = [
-        str(mirror.number) for mirror in mirrors
-    ]  # A backup's topics know no names of mirrors.
+    # The topics in a backup know their mirrors only by number.
+    numbers = [str(mirror.number) for mirror in mirrors]
     return Policy(mirrors=numbers, promotions_ms=[tables.counters.wall_ms]).SerializeToString()
 
 
