@@ -97,7 +97,7 @@ def test_a_cycle_that_older_nodes_cannot_pause_fails_the_backup(monkeypatch):
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("step", ["capture", "copy"])
+@pytest.mark.parametrize("step", tiered(["capture", "copy"]))
 @with_backups(nodes=3)
 async def test_a_retry_cycle_is_restored_although_leaders_fail_in_the_last_round(scene, *, step):
     held = asyncio.Event()

@@ -42,10 +42,7 @@ def settled_count(cluster: SimCluster, partitions: int) -> int:
 @pytest.mark.longer
 @pytest.mark.parametrize(
     ("partitions", "workers", "window", "attempts", "ordered_by_key"),
-    tiered(
-        [(1, 1, 100, 2, False), (3, 3, 7, 2, True), (3, 1, 100, 1, False), (2, 2, 1, 1, False)],
-        quick=2,
-    ),
+    tiered([(1, 1, 100, 2, False), (3, 3, 7, 2, True), (3, 1, 100, 1, False), (2, 2, 1, 1, False)]),
 )
 def test_only_the_job_that_kills_its_worker_is_given_up(
     partitions: int, workers: int, window: int, attempts: int, ordered_by_key: bool

@@ -21,7 +21,7 @@ from tests.tiers import tiered
 _SEEDS = range(int(os.environ.get("QUEUE_MIXES", "36")))
 
 
-@pytest.mark.parametrize("number", tiered(_SEEDS, quick=0, longer=2))
+@pytest.mark.parametrize("number", tiered(_SEEDS, quick=0, longer=1))
 def test_a_random_mix_is_safe_and_live(number: int) -> None:
     run_mix(draw_mix(number), number)
 
