@@ -123,6 +123,9 @@ class ProtobufHook(BuildHookInterface[Any]):
         tree = Path(self._output.name)
         if self.target_name == "sdist":
             included.update({str(protos / name): f"proto/{name}" for name in packages})
+            # The client's LICENSE is a link out of its folder, which pip would refuse to unpack.
+            included.pop(str(root / "LICENSE"), None)
+            included[str((root / "LICENSE").resolve())] = "LICENSE"
         elif version == "editable":
             generate(protos, packages, dependencies, root)
         else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,12 @@ def test_a_built_distribution(
     check(project, environment)
 
 
+def test_the_sdist_of_the_client_has_its_license_and_no_links(dist: Path) -> None:
+    with tarfile.open(artifact(dist, CLIENT, ".tar.gz")) as archive:
+        assert any(member.name.endswith("/LICENSE") for member in archive)
+        assert [member.name for member in archive if not member.isfile()] == []
+
+
 @pytest.mark.exhaustive
 def test_the_client_from_a_git_url(environment: Environment, clone: Path) -> None:
     environment.install(f"git+{clone.as_uri()}#subdirectory={CLIENT.folder}")
@@ -82,7 +89,9 @@ def test_the_lowest_declared_versions(tmp_path: Path, clone: Path) -> None:
     """The server's requirements include all of the client's, so this covers both."""
     pins = [lowest(declared) for declared in SERVER.dependencies]
     build_pins = [lowest(declared) for declared in SERVER.build_requirements]
-    environment = Environment(tmp_path, download(pins + build_pins, tmp_path / "wheelhouse"))
+    wheelhouse = download(pins, tmp_path / "wheelhouse")
+    download(build_pins, wheelhouse)  # The isolated build needs a newer grpcio and protobuf.
+    environment = Environment(tmp_path, wheelhouse)
     environment.install(clone, *pins)
     check_server(environment)
 
