@@ -38,10 +38,11 @@ _CORRELATION_ID = "correlation-id"
 _SPECIAL_NAMES = frozenset((_CONTENT_TYPE, _REPLY_TO, _CORRELATION_ID, GROUP_HEADER, "JMSReplyTo"))
 _NOT_IN_TOPICS = re.compile("[+#\0]")
 _ORIGIN_LENGTH_MAX = 1_000  # No client id is as long.
+# The estimated costs of converting a message and a user property, in microseconds.
 _MESSAGE_US = 10
 _PROPERTY_US = 4
 _DOUBLE = struct.Struct(">d")
-_FOREIGN = MqttRecordDetails(qos=1)
+_NON_MQTT_DETAILS = MqttRecordDetails(qos=1)
 
 
 class MqttMessage(NamedTuple):
@@ -107,6 +108,8 @@ def copy_fields(message: MqttMessage) -> bytes:
 
 
 def _protocol_data(message: MqttMessage) -> bytes:
+    """Encodes the fields that a record lacks. If any user property cannot be a header, all of them
+    are included, which keeps their order."""
     data = _plain_data(message.qos, message.retain, message.payload_format, message.origin)
     if not (message.subscription_ids or message.user_properties):
         return data
@@ -155,22 +158,24 @@ def message_of(record: pb.Record) -> MqttMessage:
 
 def _details(data: bytes) -> MqttRecordDetails:
     if not data.startswith(MQTT_PROTOCOL):
-        return _FOREIGN
+        return _NON_MQTT_DETAILS
     try:
         return MqttRecordDetails.FromString(data[1:])
     except DecodeError:
-        return _FOREIGN
+        return _NON_MQTT_DETAILS
 
 
 def _with_properties(
     message: MqttMessage, headers: Iterable[pb.Header], details: MqttRecordDetails
 ) -> MqttMessage:
+    """Adds the MQTT 5 properties, from the headers unless `details` lists the user properties."""
     content_type = None
     response_topic = None
     correlation_data = None
     properties = []
     for header in headers:
-        if (name := header.name) == _CORRELATION_ID:
+        name = header.name
+        if name == _CORRELATION_ID:
             correlation_data = header.value if len(header.value) <= STRING_BYTES_MAX else None
         elif (value := _header_text(header)) is None or name.startswith(RESERVED_PREFIX):
             continue

@@ -1,8 +1,9 @@
 """Publishes MQTT messages: first their stored copies, and then to connected clients.
 
 In this order, a new subscriber either finds a retained message or receives it live, and no client
-sees a message that its publisher will be told to send again. A wide message at QoS 1 is the
-exception, if it is neither retained nor mapped: connected clients get it *ahead* of its copies.
+sees a message that its publisher will be told to send again. The exception is a *wide* message, one
+with many destinations. At QoS 1, and unless it is retained or mapped, connected clients get it
+*ahead* of its copies.
 
 A message has a stored *copy* for each persistent session, shared subscription and mapping that
 matches it, and one if it is retained. The copies for subscriptions with equal options share one
@@ -86,23 +87,23 @@ class MqttPublisher(OrderedPublisher):
         reaches_topics: bool = True,
         on_stored: Callable[[MqttMessage, int], None] | None = None,
     ) -> None:
-        """Unless it `reaches_topics`, it neither retains nor maps messages. Mapped ones name the
-        `author` as their user. `on_stored` gets the number of stored copies of each message."""
+        """Without `reaches_topics`, messages are neither retained nor mapped. Mapped messages name
+        `author` as their user. `on_stored` gets each message and its number of stored copies."""
         super().__init__(router.routing, user, is_withdrawable=True)
         self._router = router
         self._namespace = namespace
         self._author = author
         self._topics = router.topics if reaches_topics else None
         self._on_stored = on_stored
-        self._spaces = live_space(namespace, 0), live_space(namespace, 1)
+        self._spaces = live_space(namespace, 0), live_space(namespace, 1)  # indexed by `qos > 0`
         self._loop = asyncio.get_running_loop()
         self._failure: RequestRefused | None = None
-        self._waiting: deque[_Publication] = deque()  # The first of these is being routed.
-        # Each has the result of `store`, the message for connected clients, and its own result.
+        self._unrouted: deque[_Publication] = deque()  # The first of these is being routed.
+        # (result of `store`, message for connected clients, result of `publish`), in order
         self._storing: deque[tuple[asyncio.Future[int], LiveMessage, asyncio.Future[int]]] = deque()
-        # These are the results of `store` whose messages may be sent ahead, and for the first
-        # messages of `_storing` the results of having done so.
+        # The results of `store` for the messages that may be sent ahead.
         self._wide: dict[asyncio.Future[int], None] = {}
+        # The results of sending the first messages of `_storing` ahead.
         self._ahead: list[asyncio.Future[int]] = []
         self._awaits_live_room = False
 
@@ -135,17 +136,17 @@ class MqttPublisher(OrderedPublisher):
         The result is the number of copies. If it fails with RequestRefused, some may be stored.
         With a `dedup_id`, a repeat adds only the missing ones. Results may arrive in any order.
         """
-        one = _Publication(message, dedup_id, store, self._loop.create_future())
-        if not self._waiting and (copies := self._route_quickly(one)) is not None:
-            self._hand_over(one, copies)
-            return one.result
-        self._waiting.append(one)
-        if len(self._waiting) == 1:
+        publication = _Publication(message, dedup_id, store, self._loop.create_future())
+        if not self._unrouted and (copies := self._route_quickly(publication)) is not None:
+            self._hand_over(publication, copies)
+            return publication.result
+        self._unrouted.append(publication)
+        if len(self._unrouted) == 1:
             try:
                 self._router.tasks.start(self._route_waiting(), name="mqtt publisher")
             except TaskGroupClosing:
                 self._abandon()
-        return one.result
+        return publication.result
 
     def withdraw(self) -> None:
         """Gives up the unanswered messages. A node that was cut off would otherwise store them
@@ -163,10 +164,10 @@ class MqttPublisher(OrderedPublisher):
     def has_room_at(self, qos: int) -> bool:
         """Returns whether a message may follow now. If not, the sender awaits `room_at`."""
         space = self._spaces[qos > 0]
-        return not self._waiting and self.has_room and self._router.live.has_room(space)
+        return not self._unrouted and self.has_room and self._router.live.has_room(space)
 
     async def room_at(self, qos: int) -> None:
-        while self._waiting:
+        while self._unrouted:
             self._released.clear()
             await self._released.wait()
         await self.room()
@@ -174,13 +175,13 @@ class MqttPublisher(OrderedPublisher):
 
     # --- finding the copies
 
-    def _route_quickly(self, one: _Publication) -> list[RoutedMessage] | None:
+    def _route_quickly(self, publication: _Publication) -> list[RoutedMessage] | None:
         """Returns all copies, or None if the message has to wait for `_route`."""
         namespace = self._namespace
-        message = one.message
+        message = publication.message
         matcher = self._router.matcher
         topics = self._topics_of(message)
-        is_optional = not message.qos and topics is None
+        is_optional = not message.qos and topics is None  # It may be routed by a stale catalog.
         if not (self._core.barrier.is_current() or (is_optional and self._core.barrier.is_cut_off)):
             return None
         if topics is None and not matcher.may_match(namespace, message):
@@ -193,13 +194,15 @@ class MqttPublisher(OrderedPublisher):
             if first is None:
                 first, rest = self._core.work.quickly(matcher.match(namespace, message))
             copies = (
-                topics.quickly(namespace, message, self._author, one.dedup_id) if topics else []
+                topics.quickly(namespace, message, self._author, publication.dedup_id)
+                if topics
+                else []
             )
         except (NotQuick, RequestRefused):
             return None
         if rest is not None:
             return None
-        return copies if _fill(copies, first.copies(message, one.dedup_id)) else None
+        return copies if _fill(copies, first.copies(message, publication.dedup_id)) else None
 
     def _topics_of(self, message: MqttMessage) -> TopicCopies | None:
         topics = self._topics
@@ -207,26 +210,27 @@ class MqttPublisher(OrderedPublisher):
 
     async def _route_waiting(self) -> None:
         try:
-            while self._waiting:
-                one = self._waiting[0]
+            while self._unrouted:
+                publication = self._unrouted[0]
                 try:
-                    await self._route(one, Deadline(PATIENCE_S))
+                    await self._route(publication, Deadline(PATIENCE_S))
                 except RequestRefused as refused:
                     if refused.is_temporary:
                         self._refuse_later_messages(refused)
-                    _finish(one.result, refused)
-                self._waiting.popleft()
+                    _finish(publication.result, refused)
+                self._unrouted.popleft()
         finally:
             self._abandon()
 
     def _abandon(self) -> None:
-        while self._waiting:
-            _finish(self._waiting.popleft().result, draining())
+        while self._unrouted:
+            _finish(self._unrouted.popleft().result, draining())
         self._released.set()
 
-    async def _route(self, one: _Publication, deadline: Deadline) -> None:
+    async def _route(self, publication: _Publication, deadline: Deadline) -> None:
+        """Finds and stores the copies of a message that has to wait, or is costly to match."""
         namespace = self._namespace
-        message = one.message
+        message = publication.message
         work = self._core.work
         try:
             async with asyncio.timeout_at(deadline.at):
@@ -238,22 +242,24 @@ class MqttPublisher(OrderedPublisher):
             await self._core.barrier.catch_up(deadline)
         copies: list[RoutedMessage] = []
         if (topics := self._topics_of(message)) is not None:
-            copies = await topics.resolve(namespace, message, self._author, deadline, one.dedup_id)
+            copies = await topics.resolve(
+                namespace, message, self._author, deadline, publication.dedup_id
+            )
         first, rest = await work.run(self._router.matcher.match(namespace, message))
-        variants = first.copies(message, one.dedup_id)
+        variants = first.copies(message, publication.dedup_id)
         if _fill(copies, variants) and rest is None:
-            self._hand_over(one, copies)
+            self._hand_over(publication, copies)
             return
-        async with aclosing(self._parts(one, copies, variants, rest)) as parts:
-            if one.store is None:
-                self._note_wide(one)
-                _finish(one.result, await self._broadcast(parts))
+        async with aclosing(self._parts(publication, copies, variants, rest)) as parts:
+            if publication.store is None:
+                self._note_wide(publication)
+                _finish(publication.result, await self._broadcast(parts))
             else:
-                self._hand_over(one, await _joined(parts))
+                self._hand_over(publication, await _joined(parts))
 
     async def _parts(
         self,
-        one: _Publication,
+        publication: _Publication,
         first: list[RoutedMessage],
         variants: Iterator[RoutedMessage],
         rest: Audience | None,
@@ -270,7 +276,7 @@ class MqttPublisher(OrderedPublisher):
                 if rest is None:
                     return
                 following = await self._core.work.run(rest.next_slice())
-                variants = following.copies(one.message, one.dedup_id)
+                variants = following.copies(publication.message, publication.dedup_id)
                 rest = None if following.is_last else rest
 
     async def _broadcast(self, parts: AsyncIterator[list[RoutedMessage]]) -> int | RequestRefused:
@@ -292,24 +298,24 @@ class MqttPublisher(OrderedPublisher):
 
     # --- storing the copies
 
-    def _hand_over(self, one: _Publication, copies: Sequence[RoutedMessage]) -> None:
+    def _hand_over(self, publication: _Publication, copies: Sequence[RoutedMessage]) -> None:
         """Passes the copies to the message's own `Store`, or else adds them to the batch."""
         for copy in copies:
             if not copy.route.is_routed:
                 # A deny entry on the MQTT topic would hide the key only while the mapping exists.
                 self._core.copies.unroutable.at_exchange(copy.route.exchange, key=None)
                 copies = [other for other in copies if other is not copy]
-        if one.store is None or self._failure is not None:
-            if (
-                copies
-                and (copies[0].route.extra_copies or len(copies) > 1)
-                and is_wide(_count(copies), 0)
-            ):
-                self._note_wide(one)
-            self._send(copies, one.result)
+        if publication.store is None or self._failure is not None:
+            has_several = copies and (copies[0].route.extra_copies or len(copies) > 1)
+            if has_several and is_wide(_count(copies), 0):
+                self._note_wide(publication)
+            self._send(copies, publication.result)
             return
-        self._held_bytes += (size := _size(copies))
-        one.store(copies).add_done_callback(partial(self._stored, one.result, _count(copies), size))
+        size = _size(copies)
+        self._held_bytes += size
+        publication.store(copies).add_done_callback(
+            partial(self._stored, publication.result, _count(copies), size)
+        )
 
     def _stored(
         self, result: asyncio.Future[int], count: int, size: int, stored: asyncio.Future[Any]
@@ -354,13 +360,17 @@ class MqttPublisher(OrderedPublisher):
 
     # --- sending to connected clients
 
-    def _note_wide(self, one: _Publication) -> None:
+    def _note_wide(self, publication: _Publication) -> None:
         """Lets a message go ahead if its subscribers must expect repeats anyway. Those with dedup
         ids come from the broker itself, which may only be storing them."""
-        if one.message.qos != 1 or one.dedup_id or self._topics_of(one.message):
+        if (
+            publication.message.qos != 1
+            or publication.dedup_id
+            or self._topics_of(publication.message)
+        ):
             return
         if not self._router.live.is_empty(self._spaces[1]):
-            self._wide[one.result] = None
+            self._wide[publication.result] = None
             self._send_ahead()
 
     def _send_ahead(self) -> None:
@@ -379,34 +389,34 @@ class MqttPublisher(OrderedPublisher):
         fan_out = self._router.live
         while self._storing and self._storing[0][0].done():
             stored, live, result = self._storing[0]
-            is_acknowledged = live.space.kind is SpaceKind.MQTT_QOS_1_2
-            is_heard = not fan_out.is_empty(live.space)
+            is_above_qos_0 = live.space.kind is SpaceKind.MQTT_QOS_1_2
+            has_subscribers = not fan_out.is_empty(live.space)
             # Many admitted messages can be stored at once, and a full link would drop them.
-            if is_heard and is_acknowledged and not fan_out.has_room(live.space):
+            if has_subscribers and is_above_qos_0 and not fan_out.has_room(live.space):
                 if not self._awaits_live_room:
                     self._awaits_live_room = True
                     self._loop.call_later(_ROOM_POLL_S, self._retry_fan_out)
                 return
             self._storing.popleft()
             self._wide.pop(stored, None)
-            sent = self._ahead.pop(0) if self._ahead else None
+            sent_ahead = self._ahead.pop(0) if self._ahead else None
             if (failure := stored.exception()) is not None:
                 _finish(result, failure)
                 continue
             copies = stored.result()
             if self._on_stored is not None:
                 self._on_stored(live.derived, copies)
-            if sent is not None:
-                sent.add_done_callback(partial(_finish_like, result))
+            if sent_ahead is not None:
+                sent_ahead.add_done_callback(partial(_finish_like, result))
                 continue
-            if copies and not is_heard:
+            if copies and not has_subscribers:
                 fan_out.counters.live_published_messages += 1
                 _finish(result, 0)
                 continue
             live.data = live.data or record_of(live.derived).SerializeToString()
             if not copies:
                 live.on_unmatched = self._core.copies.unroutable.in_mqtt
-            if is_acknowledged:
+            if is_above_qos_0:
                 fan_out.publish(live, partial(_finish, result))
             else:
                 fan_out.publish(live)
@@ -435,7 +445,8 @@ async def _joined(parts: AsyncIterator[list[RoutedMessage]]) -> list[RoutedMessa
     size = 0
     async for part in parts:
         copies += part
-        if (size := size + sum(len(copy.data) for copy in part)) > VARIANT_BYTES_MAX:
+        size += sum(len(copy.data) for copy in part)
+        if size > VARIANT_BYTES_MAX:
             text = "the message is too large for so many subscriptions with different options"
             raise RequestRefused("BATCH_TOO_LARGE", text)
     return copies

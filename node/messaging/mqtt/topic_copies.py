@@ -26,7 +26,7 @@ _ROUTES_MAX = 2_000
 
 
 class TopicCopies:
-    """Serves the publish path, which holds the routing lease and stores the copies in order.
+    """Builds these copies for `MqttPublisher`, which keeps the catalog current and stores them.
 
     A `dedup_id` makes a repeat harmless. Messages that leave through a mapping get no such copies.
     The `author` is the publisher's user, and empty without authentication.
@@ -40,21 +40,23 @@ class TopicCopies:
         self._routes: dict[tuple[str, int | None], Route] = {}  # by topic id and partition
 
     def are_needed(self, namespace: str, message: MqttMessage) -> bool:
-        """Returns whether the message has any, as it may at every QoS."""
+        """Returns whether the message is retained or mapped, which is possible at any QoS."""
         trie = self._directory.inbound(namespace)
         return message.retain or (trie is not None and bool(trie.match(message.topic)))
 
     def quickly(
         self, namespace: str, message: MqttMessage, author: str, dedup_id: str = ""
     ) -> list[RoutedMessage]:
-        """Raises NotQuick if the caller has to use `resolve`."""
+        """Returns the copies without waiting. Raises NotQuick if the caller must use `resolve`."""
         copies: list[RoutedMessage] = []
         for target, mapped, record in self._mapped(namespace, message, author, dedup_id):
             if target.exchange:
                 keys = (record.subject,)
                 route_to = self._routing.mqtt_router.route
-                route = route_to(namespace, target.exchange, keys, *_parts(record))
-                copies += _through(route, record)
+                route = route_to(
+                    namespace, target.exchange, keys, *_lazy_headers_and_record(record)
+                )
+                copies += _to_exchange(route, record)
             else:
                 copies += self._to_topic(target, mapped, record)
         if message.retain:
@@ -71,17 +73,17 @@ class TopicCopies:
         deadline: Deadline,
         dedup_id: str = "",
     ) -> list[RoutedMessage]:
-        """Raises RequestRefused."""
+        """Returns the copies, waiting where necessary. Raises RequestRefused."""
         copies: list[RoutedMessage] = []
         if message.retain:
             copies.append(await self._retained.copy(namespace, message, deadline, dedup_id))
         for target, mapped, record in self._mapped(namespace, message, author, dedup_id):
             if target.exchange:
-                headers, lazy = _parts(record)
+                headers, lazy = _lazy_headers_and_record(record)
                 route = await self._routing.mqtt_router.resolve(
                     namespace, target.exchange, (record.subject,), headers, record=lazy
                 )
-                copies += _through(route, record)
+                copies += _to_exchange(route, record)
             else:
                 copies += self._to_topic(target, mapped, record)
         return copies
@@ -89,18 +91,18 @@ class TopicCopies:
     def _mapped(
         self, namespace: str, message: MqttMessage, author: str, dedup_id: str
     ) -> list[tuple[TargetMappings, MappedFilter, Record]]:
-        """Returns one record for each target, as the oldest of its matching filters makes it."""
+        """Returns one record for each target, built by the oldest of its matching filters."""
         if (trie := self._directory.inbound(namespace)) is None:
             return []
-        places: dict[TargetMappings, int] = {}
-        for target, place in trie.match(message.topic):
-            places[target] = min(place, places.get(target, place))
+        first_matches: dict[TargetMappings, int] = {}
+        for target, index in trie.match(message.topic):
+            first_matches[target] = min(index, first_matches.get(target, index))
         mapped = []
-        for target, place in places.items():
+        for target, index in first_matches.items():
             record = record_of(_with_publisher(message, author))
-            record.subject = translated(message.topic, target.filters[place])
+            record.subject = translated(message.topic, target.filters[index])
             record.dedup_id = dedup_id
-            mapped.append((target, target.filters[place], record))
+            mapped.append((target, target.filters[index], record))
         return mapped
 
     def _to_topic(
@@ -121,19 +123,21 @@ class TopicCopies:
 
 
 def _with_publisher(message: MqttMessage, author: str) -> MqttMessage:
-    """Drops the client's own properties of these names, in upper or lower case."""
+    """Adds the client id and the user as properties. The client's own properties of these names
+    are dropped, in any letter case, so that it cannot forge them."""
     stated = {_CLIENT_ID_HEADER: message.origin, _USER_HEADER: author}
     properties = [pair for pair in message.user_properties if pair[0].casefold() not in stated]
     properties += [(name, value) for name, value in stated.items() if value]
     return message._replace(user_properties=tuple(properties))
 
 
-def _through(route: Route | None, record: Record) -> Sequence[RoutedMessage]:
-    """Keeps an unroutable copy for the publisher to count, since routing may be repeated."""
+def _to_exchange(route: Route | None, record: Record) -> Sequence[RoutedMessage]:
+    """Returns the copy even if it is unroutable. The publisher counts that once, whereas routing
+    may be repeated."""
     if route is None:
         return ()
     return (RoutedMessage(route, record.SerializeToString(), bool(record.dedup_id)),)
 
 
-def _parts(record: Record) -> tuple[Headers, LazyRecord]:
+def _lazy_headers_and_record(record: Record) -> tuple[Headers, LazyRecord]:
     return lambda: record.headers, lambda: record

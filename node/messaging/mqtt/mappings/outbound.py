@@ -54,7 +54,7 @@ _FAILURES = RequestRefused, RaftRefused, ProposalLost, ProposalOutcomeUnknown
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutboundContext:
-    """Holds what the forwarders of all partitions use."""
+    """The services that the forwarders of all partitions share."""
 
     router: PartitionRouter
     subscriptions: AdminSubscriptions
@@ -66,7 +66,7 @@ class OutboundContext:
 
 
 class _Forwarder:
-    """Serves one subscription in one partition, for one term."""
+    """Publishes one partition's records to MQTT, for one term of its leader."""
 
     def __init__(
         self,
@@ -84,13 +84,13 @@ class _Forwarder:
         self._changed = asyncio.Event()
         self._pace = WorkPace()
         self._fetcher = Fetcher()
-        self._committed: Position | None = None
+        self._committed: Position | None = None  # The stored position differs after a seek.
         self._commit_due = Deadline(0)
         self._offset = 0  # Everything below it is published or skipped, apart from `_outgoing`.
         self._outgoing: list[tuple[MqttMessage, str]] = []  # with dedup ids
-        self._needs_commit = False
-        self._unread: Iterator[LogRecord] = iter(())
-        self._unread_end = 0
+        self._needs_commit = False  # Messages were published since the last commit.
+        self._unread: Iterator[LogRecord] = iter(())  # fetched from the log, but not yet examined
+        self._unread_end = 0  # the offset after those records
 
     async def run(self) -> NoReturn:
         local = self._local
@@ -115,6 +115,7 @@ class _Forwarder:
             local.store.apply_listeners.remove(self._changed.set)
 
     async def _step(self) -> None:
+        """Takes the next step of the cycle of reading, publishing and committing, or waits."""
         self._changed.clear()
         machine = self._local.store.machine
         position = machine.positions.get(self._subscription_id)
@@ -153,7 +154,8 @@ class _Forwarder:
         self._offset = self._unread_end = position.position
 
     async def _read(self, position: Position) -> None:
-        """Collects the next batch, by filters that are no older than its records."""
+        """Fills `_outgoing` with the next batch. The catalog catches up after the read, so that
+        the filters are no older than the records."""
         if self._offset == self._unread_end:
             reading = self._fetcher.read(read_records, self._local, self._offset)
             self._unread, self._unread_end = await reading
@@ -161,35 +163,37 @@ class _Forwarder:
         target = self._directory.outbound().get(self._topic_id)
         if target is None or self._offset == self._unread_end:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the mapping is being deleted")
-        name = zlib.crc32(target.row.name.encode())  # Unlike ids, a restore or a mirror keeps it.
-        prefix = f"m{name:x}:{self._local.partition}:{_era(position)}:"
-        for found in self._unread:
-            self._offset = found.offset + 1
+        # The dedup ids use the mapping's name, because a restore or a mirror changes its ids.
+        name_hash = zlib.crc32(target.row.name.encode())
+        prefix = f"m{name_hash:x}:{self._local.partition}:{_seek_id(position)}:"
+        for logged in self._unread:
+            self._offset = logged.offset + 1
             cost_us = _SKIP_US
-            if not found.record.protocol_data.startswith(MQTT_PROTOCOL):
+            if not logged.record.protocol_data.startswith(MQTT_PROTOCOL):
                 cost_us += _MATCH_US * len(target.filters)
-                if (message := self._message(target, found)) is not None:
-                    self._outgoing.append((message, f"{prefix}{found.offset}"))
+                if (message := self._message(target, logged)) is not None:
+                    self._outgoing.append((message, f"{prefix}{logged.offset}"))
                     cost_us += _MESSAGE_US + len(message.payload) // BYTES_PER_US
             await self._pace.spend(cost_us)
             if len(self._outgoing) == BATCH_MESSAGES_MAX:
                 return
         self._offset = self._unread_end
 
-    def _message(self, target: TargetMappings, found: LogRecord) -> MqttMessage | None:
-        record = found.record
+    def _message(self, target: TargetMappings, logged: LogRecord) -> MqttMessage | None:
+        record = logged.record
         match = target.outgoing(record.subject) or target.outgoing_key(record.key)
-        if match is None or 0 < found.expires_at_ms <= self._context.now_ms():
+        if match is None or 0 < logged.expires_at_ms <= self._context.now_ms():
             self._context.counters.mqtt_mapping_skipped_records += 1
             return None
         remove_route(record)
         topic, mapped = match
         return message_of(record)._replace(
-            topic=topic, qos=min(mapped.qos, 2), expires_at_ms=found.expires_at_ms
+            topic=topic, qos=min(mapped.qos, 2), expires_at_ms=logged.expires_at_ms
         )
 
     async def _publish(self) -> None:
-        """Keeps the messages that have to be tried again, and raises the first reason."""
+        """Publishes `_outgoing`. Messages that need a retry stay in it, and the first of their
+        errors is raised."""
         counters = self._context.counters
         batch = self._outgoing
         results = []
@@ -218,7 +222,7 @@ class _Forwarder:
             raise first_refusal
 
     async def _commit(self, position: Position) -> None:
-        commit = PositionCommit(self._subscription_id, self._offset, None, _era(position))
+        commit = PositionCommit(self._subscription_id, self._offset, None, _seek_id(position))
         store = self._local.store
         await propose(self._local, CommitPositions(store.stamp(), (commit,)))
         stored = store.machine.positions.get(self._subscription_id)
@@ -226,11 +230,13 @@ class _Forwarder:
             self._committed = stored
         else:
             raise RequestRefused("OPERATION_CONFLICT", "the position has been moved")
-        self._needs_commit, self._commit_due = False, Deadline(_LAZY_COMMIT_S)
+        self._needs_commit = False
+        self._commit_due = Deadline(_LAZY_COMMIT_S)
 
 
-def _era(position: Position) -> str:
-    """Changes with a seek, which clears the metadata, so that a replay gets new dedup ids."""
+def _seek_id(position: Position) -> str:
+    """Returns the part of the dedup ids that changes with each seek, so that a replay is not taken
+    for duplicates. Commits keep it in the position's metadata, which a seek clears."""
     return position.metadata[:16] or f"{position.log_time_ms:x}"
 
 
@@ -250,6 +256,7 @@ class OutboundMappings:
         self._tasks = tasks
         self._changed = asyncio.Event()
         self._watched: set[int] = set()  # the partitions, and the groups that hold them
+        # The forwarders, by group id, leader term and subscription id.
         self._running: dict[tuple[int, int, str], tuple[LocalReplica, asyncio.Task[NoReturn]]] = {}
         router.watch_edits(self._changed.set)
         router.watch_read_only(self._changed.set)
@@ -257,7 +264,7 @@ class OutboundMappings:
         self._supervisor = tasks.start(self._supervise(), name="mqtt mappings")
 
     def stop(self) -> None:
-        """The next leaders repeat the batches that are interrupted."""
+        """Cancels the forwarders. The next leaders repeat the interrupted batches."""
         self._supervisor.cancel()
         for _, task in self._running.values():
             task.cancel()
@@ -269,14 +276,14 @@ class OutboundMappings:
     async def _supervise(self) -> NoReturn:
         while True:
             self._changed.clear()
-            self._review()
-            if self._watched:  # A review passes all mapped partitions, so they are spaced.
+            self._update_forwarders()
+            if self._watched:  # An update visits all mapped partitions, so its rate is limited.
                 await asyncio.sleep(len(self._watched) / 10_000)
             await self._changed.wait()
 
-    def _review(self) -> None:
+    def _update_forwarders(self) -> None:
         earlier, self._running = self._running, {}
-        for local, target in self._led():
+        for local, target in self._led_partitions():
             key = local.group_id, local.store.leader_term, target.row.subscription_id
             if key in earlier and earlier[key][0] is local:
                 self._running[key] = earlier.pop(key)
@@ -286,7 +293,8 @@ class OutboundMappings:
         for _, task in earlier.values():
             task.cancel()
 
-    def _led(self) -> Iterator[tuple[LocalReplica, TargetMappings]]:
+    def _led_partitions(self) -> Iterator[tuple[LocalReplica, TargetMappings]]:
+        """Yields the partitions that need a forwarder here, and rebuilds `_watched`."""
         catalog = self._router.catalog
         self._watched = set()
         for topic_id, target in self._directory.outbound().items():

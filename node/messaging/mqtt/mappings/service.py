@@ -1,8 +1,13 @@
 """Stores, lists and deletes MQTT mappings. It checks no rights.
 
+A mapping connects an MQTT topic filter to a *target*, which is a topic or an exchange. Inbound
+messages go from MQTT to the target, and outbound ones the other way. The catalog has one object for
+each target and direction, which lists the filters.
+
 The first outbound filter of a target creates a stream subscription in the same catalog command, on
-the topic itself or on an outbox topic for an exchange. The last one deletes it in two steps: an
-object without filters is never reused, and whoever finds one completes its deletion.
+the topic itself or on an *outbox* topic for an exchange. Removing the last filter takes two steps:
+the object is emptied, and then deleted. A request that finds an empty object completes the deletion
+instead of reusing it.
 """
 
 from __future__ import annotations
@@ -55,7 +60,7 @@ def identity(mapping: pb.MqttMapping) -> str:
 
 @dataclass(eq=False, repr=False)
 class MappingService:
-    """Takes mappings with their namespace and a full topic name. Raises RequestRefused."""
+    """The arguments must have a namespace and a full topic name. Methods raise RequestRefused."""
 
     router: PartitionRouter
     objects: CatalogObjects
@@ -68,9 +73,9 @@ class MappingService:
         self._directory = MappingDirectory(self.router.catalog)
 
     async def current(self, deadline: Deadline) -> Iterable[pb.MqttMapping]:
-        """Uses this node's catalog as it is if the controller does not answer."""
+        """Returns all mappings, from this node's catalog if the controller does not answer."""
         await self.objects.refresh(deadline)
-        return self._all().values()
+        return self._by_identity().values()
 
     async def set(self, mapping: pb.MqttMapping, call: Call) -> pb.MqttMapping:
         deadline = Deadline.of(call)
@@ -80,7 +85,8 @@ class MappingService:
         )
         await self.objects.refresh(deadline)
         self._check_target(mapping)
-        if identity(mapping) not in (known := self._all()) and len(known) >= MAPPINGS_MAX:
+        existing = self._by_identity()
+        if identity(mapping) not in existing and len(existing) >= MAPPINGS_MAX:
             text = f"the cluster can have {MAPPINGS_MAX} MQTT mappings at most"
             raise RequestRefused("QUOTA", text, limit=("mqtt_mappings", MAPPINGS_MAX))
         inbound = MappedFilter(topic_filter=mapping.topic_filter, swaps_dots=mapping.swap_dots)
@@ -93,39 +99,43 @@ class MappingService:
             outbound=None if mapping.direction == pb.MQTT_DIRECTION_IN else outbound,
             call=call,
         )
-        if (stored := self._all().get(identity(mapping))) is None:
+        if (stored := self._by_identity().get(identity(mapping))) is None:
             raise RequestRefused("OPERATION_CONFLICT", "the mapping was deleted", retriable=True)
         return stored
 
     async def delete(self, mapping: pb.MqttMapping, call: Call) -> bool:
         check_mapping(mapping)
         await self.objects.refresh(Deadline.of(call))
-        existed = identity(mapping) in self._all()
+        existed = identity(mapping) in self._by_identity()
         await self._store(mapping, inbound=None, outbound=None, call=call)
         return existed
 
-    def _all(self) -> dict[str, pb.MqttMapping]:
-        """Joins the two directions of each mapping."""
-        found: dict[str, pb.MqttMapping] = {}
+    def _by_identity(self) -> dict[str, pb.MqttMapping]:
+        """Returns all mappings, with the inbound and outbound filter of each joined."""
+        mappings: dict[str, pb.MqttMapping] = {}
         for target in self._directory.all():
             topic = self._catalog.topic_by_id(target.row.topic_id)
             for mapped in target.filters:
-                one = pb.MqttMapping(namespace=target.namespace, topic_filter=mapped.topic_filter)
+                mapping = pb.MqttMapping(
+                    namespace=target.namespace, topic_filter=mapped.topic_filter
+                )
                 if target.exchange:
-                    one.exchange = target.exchange
-                    one.is_target_missing = not self._catalog.exchange(one.namespace, one.exchange)
+                    mapping.exchange = target.exchange
+                    mapping.is_target_missing = not self._catalog.exchange(
+                        mapping.namespace, mapping.exchange
+                    )
                 elif topic is not None:
-                    one.topic = topic.name
-                one = found.setdefault(identity(one), one)
-                one.kafka_key_hash |= mapped.has_kafka_hash
-                one.swap_dots = mapped.swaps_dots
+                    mapping.topic = topic.name
+                mapping = mappings.setdefault(identity(mapping), mapping)
+                mapping.kafka_key_hash |= mapped.has_kafka_hash
+                mapping.swap_dots = mapped.swaps_dots
                 direction = pb.MQTT_DIRECTION_IN
                 if target.row.kind == MQTT_OUTBOUND_KIND and topic is not None:
-                    one.qos = mapped.qos
-                    one.outbound_topic = topic.name
+                    mapping.qos = mapped.qos
+                    mapping.outbound_topic = topic.name
                     direction = pb.MQTT_DIRECTION_OUT
-                one.direction = pb.MQTT_DIRECTION_BOTH if one.direction else direction
-        return found
+                mapping.direction = pb.MQTT_DIRECTION_BOTH if mapping.direction else direction
+        return mappings
 
     def _check_target(self, mapping: pb.MqttMapping) -> None:
         if not mapping.exchange:
@@ -143,7 +153,8 @@ class MappingService:
         outbound: MappedFilter | None,
         call: Call,
     ) -> None:
-        """The outbound direction comes first, because more can go wrong with it."""
+        """Sets the mapping's filter in each direction, or removes it for None. The outbound
+        direction comes first, because it is more likely to fail."""
         deadline = Deadline.of(call)
         for kind, wanted in ((MQTT_OUTBOUND_KIND, outbound), (MQTT_INBOUND_KIND, inbound)):
             while True:
@@ -163,15 +174,16 @@ class MappingService:
     def _target(self, kind: str, mapping: pb.MqttMapping) -> TargetMappings | None:
         topic = self._catalog.topic_by_name(mapping.topic) if mapping.topic else None
         for target in self._directory.all():
-            is_alike = (target.row.kind, target.namespace) == (kind, mapping.namespace)
-            is_same = target.exchange or (topic and topic.topic_id == target.row.topic_id)
-            if is_alike and is_same and target.exchange == mapping.exchange:
+            is_in_scope = (target.row.kind, target.namespace) == (kind, mapping.namespace)
+            topic_matches = target.exchange or (topic and topic.topic_id == target.row.topic_id)
+            if is_in_scope and topic_matches and target.exchange == mapping.exchange:
                 return target
         return None
 
     def _change(
         self, kind: str, mapping: pb.MqttMapping, wanted: MappedFilter | None, request_id: int
     ) -> CatalogCommand | None:
+        """Returns the command that sets or removes the filter, or None if none is needed."""
         if (target := self._target(kind, mapping)) is None:
             return None if wanted is None else self._creation(kind, mapping, wanted, request_id)
         filters = _with_filter(target.filters, mapping.topic_filter, wanted)
@@ -184,6 +196,7 @@ class MappingService:
     def _creation(
         self, kind: str, mapping: pb.MqttMapping, first: MappedFilter, request_id: int
     ) -> CatalogCommand:
+        """Returns the command that creates a target's object with its first filter."""
         namespace = mapping.namespace
         exchange = mapping.exchange
         if exchange:
@@ -192,7 +205,8 @@ class MappingService:
             topic = self._catalog.topic_by_name(outbox) if kind == MQTT_OUTBOUND_KIND else None
         else:
             topic = require_topic(self._catalog, mapping.topic, None)
-            name, outbox = topic.topic_id, ""  # A topic can be renamed.
+            name = topic.topic_id  # A topic can be renamed.
+            outbox = ""
         put = o.PutObject(
             kind=kind,
             name=f"{namespace}/{name}",
@@ -221,7 +235,7 @@ class MappingService:
         )
 
     async def _remove(self, target: TargetMappings, call: Call) -> None:
-        """Deletes an object without filters, by deleting what it belongs to if it is outbound."""
+        """Deletes an empty object. An outbound one goes with its subscription or outbox topic."""
         row = target.row
         catalog = self._catalog
         if not row.subscription_id or (topic := catalog.topic_by_id(row.topic_id)) is None:
@@ -275,7 +289,8 @@ def _with_filter(
 
 
 def _outbox_name(exchange: str) -> str:
-    """No other protocol escapes a name to one that begins with an underscore."""
+    """Returns the name of an exchange's outbox topic. It cannot clash, because no other protocol
+    escapes a name to one that begins with an underscore."""
     if is_short_name(name := OUTBOX_PREFIX + escape(exchange)):
         return name
     return OUTBOX_PREFIX + hashlib.sha256(exchange.encode()).hexdigest()

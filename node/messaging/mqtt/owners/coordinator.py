@@ -45,7 +45,7 @@ WILL_WAIT_S = 3.0
 SUCCESSOR_WAIT_S = 30.0
 
 # The leader counts a lease as longer than its holder does, because clocks run at different rates.
-_OUTSTANDING_S = LEASE_S + 0.25
+_LEADER_LEASE_S = LEASE_S + 0.25
 _SLEEP_S_MAX = 60.0  # The wall clock may be stepped.
 _NOTICES_MAX = 2048
 _CLAIMS_PER_TURN = 100
@@ -53,21 +53,20 @@ _CLAIMS_PER_TURN = 100
 
 @dataclass(slots=True, eq=False)
 class _Claim:
-    """Has the fields of a MqttClaimRow, and what the leader has done about it in this term. After
-    its connection has ended, `lease_id` is 0, and the row stays until the will is published or
-    cancelled."""
+    """A MqttClaimRow, and the leader's progress with it in this term. After its connection has
+    ended, `lease_id` is 0, and the row stays until the will is published or cancelled."""
 
-    key: str
-    epoch: int
+    key: str  # NAMESPACE/CLIENT_ID
+    epoch: int  # higher than that of any earlier claim
     lease_id: int
-    serial: int
+    serial: int  # the node's number for the claim, within its lease
     clean_start: bool
     will: bytes
     will_delay_ms: int
-    owner: str = ""
-    due_at_ms: int = 0
+    owner: str = ""  # the user
+    due_at_ms: int = 0  # when a delayed will is published
     told: int | None = None  # the epoch in its latest notice
-    blocks: bool = False  # whether the next claim waits for this will
+    blocks_next: bool = False  # whether the next claim waits for this will
 
     @property
     def large_bytes(self) -> int:
@@ -77,11 +76,13 @@ class _Claim:
 
 @dataclass(slots=True, eq=False)
 class _Lease:
+    """A node's lease. Its *notices* grant or end claims, and travel in the answers to renewals."""
+
     row: pb.MqttTenureRow
     heard_at: float
     claims: dict[int, _Claim] = field(default_factory=dict)  # by serial
     notices: deque[pb.MqttClaimNotice] = field(default_factory=deque)
-    acknowledged: int = 0  # the number of notices before those
+    acknowledged: int = 0  # the number of notices that the node has confirmed
     has_news: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -95,9 +96,11 @@ class CoordinatorTerm:
         self._now = asyncio.get_running_loop().time
         self._tasks = TaskGroup("duties")
         self._leases: dict[int, _Lease] = {}
-        self._entries: dict[str, list[_Claim]] = {}  # by key, in the order of their epochs
-        self._delayed: dict[int, _Claim] = {}  # by epoch
-        self._due: list[tuple[int, int]] = []  # a heap of times and epochs, some of them cancelled
+        self._claims_by_key: dict[str, list[_Claim]] = {}  # by key, in the order of their epochs
+        self._delayed_wills: dict[int, _Claim] = {}  # by epoch
+        self._will_heap: list[
+            tuple[int, int]
+        ] = []  # a heap of times and epochs, some of them cancelled
         self._orphans: list[_Claim] = []  # claims whose lease has ended
         self._large_bytes = 0
         self._has_leases = asyncio.Event()
@@ -166,17 +169,17 @@ class CoordinatorTerm:
             lease.row.sequence = request.sequence
             self.rows.put(LEASES, request.tenure, lease.row.SerializeToString())
             for change in request.changes:
-                entry = lease.claims.get(change.serial)
-                if entry is None and self._is_foreign(change):
+                claim = lease.claims.get(change.serial)
+                if claim is None and self._belongs_to_other_user(change):
                     response.denied.append(change.serial)
-                elif entry is None and change.key and not self._add(request.tenure, change):
+                elif claim is None and change.key and not self._add(request.tenure, change):
                     response.refused.append(change.serial)
-                elif entry is not None and not change.key:
+                elif claim is not None and not change.key:
                     del lease.claims[change.serial]
-                    entry.will_delay_ms = change.will_delay_ms
+                    claim.will_delay_ms = change.will_delay_ms
                     if change.is_abandoned:
-                        self._abandon(entry)
-                    self._disconnect(entry, with_will=change.with_will)
+                        self._abandon(claim)
+                    self._disconnect(claim, with_will=change.with_will)
         await self.rows.committed()
         return response
 
@@ -185,8 +188,8 @@ class CoordinatorTerm:
         await self.rows.local.group.read_index()
         response = pb.MqttOwners()
         async for key in PacedItems(request.keys, _CLAIMS_PER_TURN):
-            for entry in self._entries.get(key, ()):
-                if (lease := self._leases.get(entry.lease_id)) is not None:
+            for claim in self._claims_by_key.get(key, ()):
+                if (lease := self._leases.get(claim.lease_id)) is not None:
                     response.node_ids[key] = lease.row.node_id
                     break
         return response
@@ -196,7 +199,7 @@ class CoordinatorTerm:
         if not self.rows.is_current:
             raise NotLeader("the term has ended")
 
-    # Tenures
+    # Leases
 
     async def _load(self) -> None:
         stored = await self.rows.begin()
@@ -214,38 +217,41 @@ class CoordinatorTerm:
         if row.abandoned_epoch:
             self._start(self._close_session, key, epoch, row.abandoned_epoch)
             return
-        entry = _Claim(
+        claim = _Claim(
             key, epoch, row.tenure, row.serial, row.clean_start, row.will, row.will_delay_ms
         )
-        entry.owner = row.owner
-        self._index(entry)
+        claim.owner = row.owner
+        self._index(claim)
         if row.due_at_ms:
-            self._delay(entry, row.due_at_ms)
+            self._delay_will(claim, row.due_at_ms)
         elif not row.tenure:
-            entry.blocks = True
-            self._start(self._publish_will, entry, True)
+            claim.blocks_next = True
+            self._start(self._publish_will, claim, True)
 
     async def _begin_lease(self, request: pb.MqttLeaseRequest) -> pb.MqttLeaseResponse:
         await self._ready(self._is_loaded)
-        number = self.rows.next_epoch()
+        lease_id = self.rows.next_epoch()
         row = pb.MqttTenureRow(node_id=request.node_id, incarnation=request.incarnation)
-        self._leases[number] = _Lease(row, self._now())
+        self._leases[lease_id] = _Lease(row, self._now())
         self._has_work.set()
-        self.rows.put(LEASES, number, row.SerializeToString())
+        self.rows.put(LEASES, lease_id, row.SerializeToString())
         await self.rows.committed()
-        return pb.MqttLeaseResponse(tenure=number, term=self.rows.term)
+        return pb.MqttLeaseResponse(tenure=lease_id, term=self.rows.term)
 
-    def _end_predecessors(self, number: int, row: pb.MqttTenureRow) -> None:
-        """A node that uses a lease has given up its earlier ones, or has been restarted. The
-        request that begins one does not prove that, because it may have been delayed."""
+    def _end_predecessors(self, lease_id: int, row: pb.MqttTenureRow) -> None:
+        """Ends a node's earlier leases once it uses a new one. The request that begins a lease
+        does not prove that they are given up, because it may have been delayed."""
         for other, lease in list(self._leases.items()):
-            is_same = (lease.row.node_id, lease.row.incarnation) == (row.node_id, row.incarnation)
-            if is_same and other < number:
+            is_same_node = (lease.row.node_id, lease.row.incarnation) == (
+                row.node_id,
+                row.incarnation,
+            )
+            if is_same_node and other < lease_id:
                 self._end_lease(other)
 
-    def _end_lease(self, number: int) -> None:
-        lease = self._leases.pop(number)
-        self.rows.put(LEASES, number, b"")
+    def _end_lease(self, lease_id: int) -> None:
+        lease = self._leases.pop(lease_id)
+        self.rows.put(LEASES, lease_id, b"")
         if lease.claims:
             text = "node %d has lost %d MQTT clients of partition %d"
             logger.info(text, lease.row.node_id, len(lease.claims), self.rows.local.partition)
@@ -254,123 +260,126 @@ class CoordinatorTerm:
         self._has_work.set()
 
     async def _expire(self) -> None:
-        for number, lease in list(self._leases.items()):
-            if self._now() >= lease.heard_at + _OUTSTANDING_S:
-                self._end_lease(number)
+        """Ends the overdue leases and their claims, and the delays of wills that are due."""
+        for lease_id, lease in list(self._leases.items()):
+            if self._now() >= lease.heard_at + _LEADER_LEASE_S:
+                self._end_lease(lease_id)
         orphans, self._orphans = self._orphans, []
         # A claim behind another one was never granted, so it has no will. It must go first.
-        orphans.sort(key=lambda entry: -entry.epoch)
-        async for entry in PacedItems(orphans, _CLAIMS_PER_TURN):
-            if is_first := self._claims(entry.key)[0] is entry:
-                self._abandon(entry)
-            self._disconnect(entry, with_will=is_first)
+        orphans.sort(key=lambda claim: -claim.epoch)
+        async for claim in PacedItems(orphans, _CLAIMS_PER_TURN):
+            if is_first := self._connected_claims(claim.key)[0] is claim:
+                self._abandon(claim)
+            self._disconnect(claim, with_will=is_first)
         for _at in range(_CLAIMS_PER_TURN):
-            if not self._due or self._due[0][0] > self._wall_ms():
+            if not self._will_heap or self._will_heap[0][0] > self._wall_ms():
                 break
-            if (delayed := self._delayed.get(heapq.heappop(self._due)[1])) is not None:
+            _, epoch = heapq.heappop(self._will_heap)
+            if (delayed := self._delayed_wills.get(epoch)) is not None:
                 self._make_will_due(delayed)
 
     def _sleep_s(self) -> float | None:
         now = self._now()
-        waits = [lease.heard_at + _OUTSTANDING_S - now for lease in self._leases.values()]
-        if self._due:
-            waits.append(min(_SLEEP_S_MAX, (self._due[0][0] - self._wall_ms()) / 1000))
+        waits = [lease.heard_at + _LEADER_LEASE_S - now for lease in self._leases.values()]
+        if self._will_heap:
+            waits.append(min(_SLEEP_S_MAX, (self._will_heap[0][0] - self._wall_ms()) / 1000))
         return max(0.001, min(waits)) if waits else None
 
     # Claims
 
-    def _claims(self, key: str) -> list[_Claim]:
-        return [entry for entry in self._entries.get(key, ()) if entry.lease_id]
+    def _connected_claims(self, key: str) -> list[_Claim]:
+        return [claim for claim in self._claims_by_key.get(key, ()) if claim.lease_id]
 
-    def _is_foreign(self, change: pb.MqttClaimChange) -> bool:
-        others = self._entries.get(change.key, ())
-        return not all(may_take(change.owner, entry.owner) for entry in others)
+    def _belongs_to_other_user(self, change: pb.MqttClaimChange) -> bool:
+        others = self._claims_by_key.get(change.key, ())
+        return not all(may_take(change.owner, claim.owner) for claim in others)
 
     def _add(self, lease_id: int, change: pb.MqttClaimChange) -> bool:
+        """Adds a claim. Returns False if the budget for large claims has no room for it."""
         key = change.key
         epoch = self.rows.next_epoch()
         delay_ms = change.will_delay_ms
-        entry = _Claim(
+        claim = _Claim(
             key, epoch, lease_id, change.serial, change.clean_start, change.will, delay_ms
         )
-        entry.owner = change.owner
-        if size := entry.large_bytes:
+        claim.owner = change.owner
+        if size := claim.large_bytes:
             # A client that reconnects to a full coordinator must be able to replace its own will.
-            replaced = sum(old.large_bytes for old in self._entries.get(key, ())[:1])
+            replaced = sum(old.large_bytes for old in self._claims_by_key.get(key, ())[:1])
             if self._large_bytes + size - replaced > LARGE_CLAIMS_BYTES_MAX:
                 return False
-        self._index(entry)
-        self._save(entry)
+        self._index(claim)
+        self._save(claim)
         self._notify_claims(key)
         return True
 
-    def _index(self, entry: _Claim) -> None:
-        self._entries.setdefault(entry.key, []).append(entry)
-        self._large_bytes += entry.large_bytes
-        if (lease := self._leases.get(entry.lease_id)) is not None:
-            lease.claims[entry.serial] = entry
-        elif entry.lease_id:
-            self._orphans.append(entry)
+    def _index(self, claim: _Claim) -> None:
+        self._claims_by_key.setdefault(claim.key, []).append(claim)
+        self._large_bytes += claim.large_bytes
+        if (lease := self._leases.get(claim.lease_id)) is not None:
+            lease.claims[claim.serial] = claim
+        elif claim.lease_id:
+            self._orphans.append(claim)
 
-    def _save(self, entry: _Claim) -> None:
+    def _save(self, claim: _Claim) -> None:
         row = pb.MqttClaimRow(
-            tenure=entry.lease_id,
-            serial=entry.serial,
-            clean_start=entry.clean_start,
-            will=entry.will,
-            will_delay_ms=entry.will_delay_ms,
-            due_at_ms=entry.due_at_ms,
-            owner=entry.owner,
+            tenure=claim.lease_id,
+            serial=claim.serial,
+            clean_start=claim.clean_start,
+            will=claim.will,
+            will_delay_ms=claim.will_delay_ms,
+            due_at_ms=claim.due_at_ms,
+            owner=claim.owner,
         )
-        self.rows.put(entry.key, entry.epoch, row.SerializeToString())
+        self.rows.put(claim.key, claim.epoch, row.SerializeToString())
 
-    def _delete(self, entry: _Claim) -> None:
-        self._entries[entry.key].remove(entry)
-        if not self._entries[entry.key]:
-            del self._entries[entry.key]
-        self._delayed.pop(entry.epoch, None)
-        self._large_bytes -= entry.large_bytes
-        self.rows.put(entry.key, entry.epoch, b"")
+    def _delete(self, claim: _Claim) -> None:
+        self._claims_by_key[claim.key].remove(claim)
+        if not self._claims_by_key[claim.key]:
+            del self._claims_by_key[claim.key]
+        self._delayed_wills.pop(claim.epoch, None)
+        self._large_bytes -= claim.large_bytes
+        self.rows.put(claim.key, claim.epoch, b"")
 
-    def _disconnect(self, entry: _Claim, *, with_will: bool) -> None:
-        entry.lease_id = 0
-        if not (with_will and entry.will):
-            self._delete(entry)
-        elif entry.will_delay_ms:
-            self._delay(entry, self._wall_ms() + entry.will_delay_ms)
-            self._save(entry)
+    def _disconnect(self, claim: _Claim, *, with_will: bool) -> None:
+        claim.lease_id = 0
+        if not (with_will and claim.will):
+            self._delete(claim)
+        elif claim.will_delay_ms:
+            self._delay_will(claim, self._wall_ms() + claim.will_delay_ms)
+            self._save(claim)
         else:
-            self._make_will_due(entry)
-        self._notify_claims(entry.key)
+            self._make_will_due(claim)
+        self._notify_claims(claim.key)
 
     def _notify_claims(self, key: str) -> None:
         """Sends the notices that the rows of a client id call for."""
-        claims = self._claims(key)
-        for entry in claims[:-1]:
-            self._notify(entry, 0)
+        claims = self._connected_claims(key)
+        for claim in claims[:-1]:
+            self._notify(claim, 0)
         if len(claims) != 1:
             return
         last = claims[0]
-        for entry in list(self._entries[key]):
+        for claim in list(self._claims_by_key[key]):
             # The end of a session makes its will due, and its resumption cancels the will.
-            if entry.due_at_ms and (last.clean_start or entry.due_at_ms <= self._wall_ms()):
-                self._make_will_due(entry)
-            elif entry.due_at_ms:
-                self._delete(entry)
-        if not any(entry.blocks for entry in self._entries[key]):
+            if claim.due_at_ms and (last.clean_start or claim.due_at_ms <= self._wall_ms()):
+                self._make_will_due(claim)
+            elif claim.due_at_ms:
+                self._delete(claim)
+        if not any(claim.blocks_next for claim in self._claims_by_key[key]):
             self._notify(last, last.epoch)
 
-    def _notify(self, entry: _Claim, epoch: int) -> None:
+    def _notify(self, claim: _Claim, epoch: int) -> None:
         """Grants the claim with this epoch, or tells its connection to end if the epoch is 0."""
 
         def send(lease: _Lease) -> None:
-            lease.notices.append(pb.MqttClaimNotice(serial=entry.serial, epoch=epoch))
+            lease.notices.append(pb.MqttClaimNotice(serial=claim.serial, epoch=epoch))
             lease.has_news.set()
 
         # A claim that was told to end is not granted, even if its successor has given up.
-        if entry.told not in (0, epoch) and entry.lease_id in self._leases:
-            entry.told = epoch
-            self.rows.then(partial(send, self._leases[entry.lease_id]))
+        if claim.told not in (0, epoch) and claim.lease_id in self._leases:
+            claim.told = epoch
+            self.rows.then(partial(send, self._leases[claim.lease_id]))
 
     # Duties
 
@@ -378,48 +387,51 @@ class CoordinatorTerm:
         with suppress(TaskGroupClosing):
             self._tasks.start(duty(*args), name="duty")
 
-    def _abandon(self, entry: _Claim) -> None:
+    def _abandon(self, claim: _Claim) -> None:
         """Arranges to close the session of a lost connection. This has a row of its own, so that it
         delays neither the will nor the next claim."""
         number = self.rows.next_epoch()
-        row = pb.MqttClaimRow(abandoned_epoch=entry.epoch)
-        self.rows.put(entry.key, number, row.SerializeToString())
-        self.rows.then(partial(self._start, self._close_session, entry.key, number, entry.epoch))
+        row = pb.MqttClaimRow(abandoned_epoch=claim.epoch)
+        self.rows.put(claim.key, number, row.SerializeToString())
+        self.rows.then(partial(self._start, self._close_session, claim.key, number, claim.epoch))
 
     async def _close_session(self, key: str, number: int, epoch: int) -> None:
-        if self._claims(key):
+        if self._connected_claims(key):
             await asyncio.sleep(SUCCESSOR_WAIT_S)
         await self._duties.close_session(key, epoch)
         self.rows.put(key, number, b"")
 
-    def _delay(self, entry: _Claim, due_at_ms: int) -> None:
-        entry.due_at_ms = due_at_ms
-        self._delayed[entry.epoch] = entry
-        if len(self._due) > 2 * len(self._delayed):
-            self._due = sorted((one.due_at_ms, epoch) for epoch, one in self._delayed.items())
+    def _delay_will(self, claim: _Claim, due_at_ms: int) -> None:
+        claim.due_at_ms = due_at_ms
+        self._delayed_wills[claim.epoch] = claim
+        if len(self._will_heap) > 2 * len(self._delayed_wills):
+            # Most items of the heap are cancelled, so it is rebuilt.
+            self._will_heap = sorted(
+                (one.due_at_ms, epoch) for epoch, one in self._delayed_wills.items()
+            )
         else:
-            heapq.heappush(self._due, (due_at_ms, entry.epoch))
+            heapq.heappush(self._will_heap, (due_at_ms, claim.epoch))
         self._has_work.set()
 
-    def _make_will_due(self, entry: _Claim) -> None:
-        """The decision is logged first, so that no later leader can cancel a published will."""
-        self._delayed.pop(entry.epoch, None)
-        entry.due_at_ms = 0
-        entry.blocks = True
-        self._save(entry)
-        self.rows.then(partial(self._start, self._publish_will, entry, False))
+    def _make_will_due(self, claim: _Claim) -> None:
+        """Logs that the will is due and then publishes it, so that no later leader cancels it."""
+        self._delayed_wills.pop(claim.epoch, None)
+        claim.due_at_ms = 0
+        claim.blocks_next = True
+        self._save(claim)
+        self.rows.then(partial(self._start, self._publish_will, claim, False))
 
-    async def _publish_will(self, entry: _Claim, is_repeat: bool) -> None:
+    async def _publish_will(self, claim: _Claim, is_repeat: bool) -> None:
         def unblock() -> None:
-            entry.blocks = False
-            self._notify_claims(entry.key)
+            claim.blocks_next = False
+            self._notify_claims(claim.key)
 
         timer = asyncio.get_running_loop().call_later(WILL_WAIT_S, unblock)
         try:
             await self._duties.publish_will(
-                entry.key, entry.will, entry.epoch, entry.owner, is_repeat=is_repeat
+                claim.key, claim.will, claim.epoch, claim.owner, is_repeat=is_repeat
             )
         finally:
             timer.cancel()
-        self._delete(entry)
-        self._notify_claims(entry.key)
+        self._delete(claim)
+        self._notify_claims(claim.key)

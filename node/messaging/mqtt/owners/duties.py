@@ -18,8 +18,8 @@ _PAUSE_S_MAX = 10.0
 
 
 class DueWill(NamedTuple):
-    """`epoch` identifies the will among those of its client. With `is_repeat`, an earlier attempt
-    may have published it."""
+    """A will to publish. `epoch` identifies it among the wills of its client. With `is_repeat`,
+    an earlier attempt may have published it."""
 
     namespace: str
     client_id: str
@@ -36,8 +36,8 @@ CloseSession = Callable[[str, str, int], Awaitable[object]]
 
 
 class Duties:
-    """Serves all coordinators that one node leads. Its methods return when the work is done, or has
-    been refused for good."""
+    """Does this work for all client id coordinators that one node leads. A `key` is
+    NAMESPACE/CLIENT_ID. The methods return when the work is done or permanently refused."""
 
     def __init__(self, publish_will: PublishWill, close_session: CloseSession) -> None:
         self._publish_will = publish_will
@@ -55,7 +55,7 @@ class Duties:
             async with self._will_turns:
                 await self._publish_will(will)
 
-        await _persist(publish, "publish the will", key)
+        await _retry_until_final(publish, "publish the will", key)
 
     async def close_session(self, key: str, epoch: int) -> None:
         namespace, _, client_id = key.partition("/")
@@ -64,10 +64,12 @@ class Duties:
             async with self._session_turns:
                 await self._close_session(namespace, client_id, epoch)
 
-        await _persist(close, "close the session", key)
+        await _retry_until_final(close, "close the session", key)
 
 
-async def _persist(attempt: Callable[[int], Awaitable[None]], what: str, key: str) -> None:
+async def _retry_until_final(
+    attempt: Callable[[int], Awaitable[None]], what: str, key: str
+) -> None:
     for failures in count():
         try:
             return await attempt(failures)

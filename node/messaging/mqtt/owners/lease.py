@@ -1,5 +1,8 @@
 """Holds this node's claims to the client ids of one coordinator partition, under one lease.
 
+A *claim* is one connection's exclusive right to an MQTT client id, which coordinator.py grants. The
+protos call the lease's id `tenure`.
+
 A node that cannot renew the lease in time closes those connections by itself. The coordinator waits
 a little longer before it gives their client ids to others.
 """
@@ -32,8 +35,8 @@ RENEW_EVERY_S = 1.0  # The leader holds a renewal for so long, unless it has not
 HANDOVER_S = 2.0  # A connection that was taken over has so long to finish its work.
 IDLE_S = 30.0  # A lease without claims is then left to end.
 
-_RENEWAL_S = RENEW_EVERY_S + 1.0
-_CHANGE_S = 3.0
+_RENEWAL_TIMEOUT_S = RENEW_EVERY_S + 1.0
+_CHANGE_TIMEOUT_S = 3.0
 _CHANGES_MAX = 256
 _CHANGE_BYTES_MAX = 512 << 10
 
@@ -45,7 +48,7 @@ class Loss(enum.Enum):
 
 class _State(enum.Enum):
     UNSENT = enum.auto()
-    WAITING = enum.auto()
+    WAITING = enum.auto()  # for the coordinator's grant
     HELD = enum.auto()
     LOST = enum.auto()  # The coordinator still has the claim.
     RELEASED = enum.auto()
@@ -63,7 +66,7 @@ class CoordinatorOperations:
 
 @dataclass(slots=True, eq=False, repr=False)
 class Claim:
-    """Is one connection's right to a client id. Each later claim has a higher `epoch`."""
+    """One connection's right to a client id. Each later claim has a higher `epoch`."""
 
     lease: NodeLease
     serial: int
@@ -76,8 +79,8 @@ class Claim:
 
     @property
     def is_held(self) -> bool:
-        """This also reads the clock, because a process that was paused may handle input before
-        the timer that ends its lease."""
+        """Whether the connection may use the client id. It also checks the clock, because a paused
+        process may handle input before the timer that ends its lease."""
         return self._state is _State.HELD and self.lease.is_valid
 
     def release(
@@ -122,14 +125,14 @@ class NodeLease:
         self._renewal = pb.MqttLeaseRequest(node_id=router.node_id, incarnation=incarnation)
         self._valid_until = -math.inf
         self._used_at = self._loop.time()
-        self._lapse: asyncio.TimerHandle | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
         self._has_begun = asyncio.Event()
-        self._serial = 0
-        self._sequence = 0
+        self._serial = 0  # of the latest claim
+        self._sequence = 0  # of the latest request with changes
         self._claims: dict[int, Claim] = {}  # by serial
         self._grants: dict[int, asyncio.Future[Exception | None]] = {}  # by serial
         self._changes = Coalescer[None, pb.MqttClaimChange](tasks, "send claims", self._send)
-        tasks.start(self._keep(), name="mqtt lease")
+        tasks.start(self._keep_renewing(), name="mqtt lease")
 
     @property
     def is_valid(self) -> bool:
@@ -141,8 +144,11 @@ class NodeLease:
 
     async def claim(self, change: pb.MqttClaimChange, on_lost: Callable[[Loss], None]) -> Claim:
         """Waits for the grant. Raises LeaseEnded or RequestRefused."""
-        change.serial = serial = self._serial = self._serial + 1
-        claim = self._claims[serial] = Claim(self, serial, on_lost, change.will_delay_ms)
+        self._serial += 1
+        serial = self._serial
+        change.serial = serial
+        claim = Claim(self, serial, on_lost, change.will_delay_ms)
+        self._claims[serial] = claim
         grant = self._grants[serial] = self._loop.create_future()
         try:
             await self._has_begun.wait()  # Nothing piles up while the coordinator is out of reach.
@@ -182,8 +188,8 @@ class NodeLease:
         self.has_ended = True
         self._valid_until = -math.inf
         self._has_begun.set()
-        if self._lapse is not None:
-            self._lapse.cancel()
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
         for serial in self._grants:
             self._answer(serial, LeaseEnded())
         for claim in list(self._claims.values()):
@@ -196,15 +202,16 @@ class NodeLease:
             logger.warning(text, len(self._claims), self._group_id)
         self.end()
 
-    async def _keep(self) -> None:
+    def _is_needed(self) -> bool:
+        return bool(self._claims or self._changes) or self._loop.time() < self._used_at + IDLE_S
+
+    async def _keep_renewing(self) -> None:
         try:
-            while not self.has_ended and (
-                self._claims or self._changes or self._loop.time() < self._used_at + IDLE_S
-            ):
+            while not self.has_ended and self._is_needed():
                 try:
                     await self._renew()
                 except RequestRefused:
-                    # The leader does not hold the next request, which a slow cluster may need.
+                    # Without a term, the leader answers at once, which a slow cluster may need.
                     self._renewal.term = 0
                     if self._router.is_deleted(self._group_id):
                         self._cut_off()
@@ -216,25 +223,27 @@ class NodeLease:
         asked_at = self._loop.time()
         request = self._renewal
         response = await self._router.ask(
-            self._group_id, self._operations.renew, request, Deadline(_RENEWAL_S)
+            self._group_id, self._operations.renew, request, Deadline(_RENEWAL_TIMEOUT_S)
         )
         # After a gap, the leader may have given the client ids away.
-        if self.has_ended or not response.tenure or (request.tenure and not self.is_valid):
+        had_gap = request.tenure and not self.is_valid
+        if self.has_ended or not response.tenure or had_gap:
             self._cut_off()
             return
         request.tenure = response.tenure
         request.term = response.term
         request.position = response.position
         self._valid_until = asked_at + LEASE_S
-        if self._lapse is not None:
-            self._lapse.cancel()
-        self._lapse = self._loop.call_at(self._valid_until, self._cut_off)
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+        self._expiry_timer = self._loop.call_at(self._valid_until, self._cut_off)
         self._has_begun.set()
         for notice in response.notices:
             if (claim := self._claims.get(notice.serial)) is not None:
-                self._note(claim, notice.epoch)
+                self._apply_notice(claim, notice.epoch)
 
-    def _note(self, claim: Claim, epoch: int) -> None:
+    def _apply_notice(self, claim: Claim, epoch: int) -> None:
+        """Grants the claim with this epoch. An epoch of 0 means that a later claim has won."""
         if claim._state is _State.WAITING:
             if epoch:
                 claim.epoch = epoch
@@ -252,12 +261,13 @@ class NodeLease:
             grant.set_result(error)
 
     async def _send(self, _: None, waiting: deque[pb.MqttClaimChange]) -> None:
+        """Sends one batch of claims and releases, and retries while the lease lasts."""
         self._sequence += 1
         request = pb.MqttClaimChanges(tenure=self._renewal.tenure, sequence=self._sequence)
         sizes = (change.ByteSize() for change in waiting)
         for _at in range(batch_length(sizes, _CHANGES_MAX, _CHANGE_BYTES_MAX)):
             change = waiting.popleft()
-            if not change.key:
+            if not change.key:  # a release
                 request.changes.append(change)
             elif (claim := self._claims.get(change.serial)) is not None:
                 claim._state = _State.WAITING
@@ -265,7 +275,7 @@ class NodeLease:
         while request.changes and not self.has_ended:
             try:
                 response = await self._router.ask(
-                    self._group_id, self._operations.change, request, Deadline(_CHANGE_S)
+                    self._group_id, self._operations.change, request, Deadline(_CHANGE_TIMEOUT_S)
                 )
             except RequestRefused:
                 await asyncio.sleep(QUICK_RETRY_S)

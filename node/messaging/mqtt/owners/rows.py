@@ -1,4 +1,7 @@
-"""Writes the rows of a coordinator during one term of its leader, in the order of the decisions."""
+"""Replicates the state of a client id coordinator (coordinator.py) as rows of its partition.
+
+A row has a key and a number: a client id and an epoch for a claim, or LEASES and a lease id.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,9 @@ _EPOCHS_PER_MS = 1024
 
 
 class CoordinatorRows(FencedRowWriter):
-    """The leader decides in memory, ahead of the log. A failover keeps a prefix of its writes, so
-    every effect outside the leader must go through `then` or `committed`."""
+    """Writes rows in order, for one term. The leader decides in memory, ahead of the log, and a
+    failover keeps only a prefix of its writes. Every effect outside the leader must therefore wait
+    for them, through `then` or `committed`."""
 
     def __init__(
         self,
@@ -54,7 +58,7 @@ class CoordinatorRows(FencedRowWriter):
         return stored
 
     def next_epoch(self) -> int:
-        """The time keeps epochs rising when a partition is replaced or recovered."""
+        """Returns a new epoch. The clock keeps epochs rising if the partition is ever replaced."""
         self._last_epoch = max(self._last_epoch + 1, self._wall_ms() * _EPOCHS_PER_MS)
         return self._last_epoch
 
@@ -68,7 +72,7 @@ class CoordinatorRows(FencedRowWriter):
         return await self._propose(change)
 
     async def _propose(self, change: GroupRowsChange) -> int:
-        """Repeats the change while the term lasts. Its sequence number makes a repeat void."""
+        """Retries while the term lasts. The change's sequence number makes a duplicate harmless."""
         while self.is_current:
             with suppress(RaftRefused, ProposalLost, ProposalOutcomeUnknown, RequestRefused):
                 await self._router.ensure_machine_version(self.local, features.GROUP_COORDINATORS)

@@ -1,4 +1,9 @@
-"""Claims client ids for this node's connections, and serves the coordinators that are led here."""
+"""Ensures that an MQTT client id has at most one connection in the cluster.
+
+Each client id hashes to a partition of an internal topic, its *coordinator*. This service claims
+the ids of this node's connections (lease.py), and runs the coordinators that this node leads
+(coordinator.py).
+"""
 
 from __future__ import annotations
 
@@ -35,7 +40,7 @@ from node.store.metadata.topics.model import MQTT_OWNERS_TOPIC, Topic
 from node.store.replica.local import LocalReplica
 from node.v1 import mqtt_owners_pb2 as pb
 
-# It covers an election, the lease of a dead node and the publication of a will.
+# The timeout of a claim covers an election, the lease of a dead node and the publication of a will.
 CLAIM_S = 20.0
 
 
@@ -115,19 +120,18 @@ class SessionOwners:
     ) -> dict[str, int]:
         """Returns the node of each client that is connected. Raises RequestRefused NO_LEADER."""
         coordinators = await self._placement.existing(deadline)
-        asked: dict[int, pb.MqttOwnersRequest] = {}
+        requests: dict[int, pb.MqttOwnersRequest] = {}
         for client_id in client_ids if coordinators else ():
             key = f"{namespace}/{client_id}"
-            asked.setdefault(group_among(coordinators, key), pb.MqttOwnersRequest()).keys.append(
-                key
-            )
+            request = requests.setdefault(group_among(coordinators, key), pb.MqttOwnersRequest())
+            request.keys.append(key)
 
         async def ask(group_id: int) -> pb.MqttOwners:
-            return await self._router.ask(group_id, self._read_owners, asked[group_id], deadline)
+            return await self._router.ask(group_id, self._read_owners, requests[group_id], deadline)
 
         return {
             key.partition("/")[2]: answer.node_ids[key]
-            for answer in await ask_each(list(asked), ask)
+            for answer in await ask_each(list(requests), ask)
             for key in sorted(answer.node_ids)
         }
 
@@ -140,13 +144,15 @@ class SessionOwners:
         await poll_until(is_done, QUICK_RETRY_S, Deadline(within_s))
 
     def _lease(self, group_id: int) -> NodeLease:
-        if (lease := self._leases.get(group_id)) is None or lease.has_ended:
+        lease = self._leases.get(group_id)
+        if lease is None or lease.has_ended:
             lease = self._leases[group_id] = NodeLease(
                 self._router, self._operations, group_id, self._cluster.me.incarnation, self._tasks
             )
         return lease
 
     async def _create(self, callers: Iterable[None]) -> list[Topic]:
+        """Creates the internal topic once for all concurrent callers."""
         topic = self._placement.known or await self._placement.create(Deadline(HOLD_S))
         return [topic for _ in callers]
 
@@ -174,15 +180,18 @@ class SessionOwners:
 
     async def _review(self, group_id: int) -> None:
         """Ends a term that is over, and begins one if there are leases or wills to watch."""
-        if (term := self._terms.get(group_id)) is not None and not term.rows.is_current:
+        term = self._terms.get(group_id)
+        if term is not None and not term.rows.is_current:
             self._terms.pop(group_id).end()
         if (local := self._router.led_here(group_id)) is not None:
             rows = local.store.machine.group_rows.groups
+            # The key LEASES keeps one row, with the last epoch, even without any lease.
             if len(rows) > 1 or len(rows.get(LEASES, ())) > 1:
                 with suppress(TaskGroupClosing):
                     self._term(local)
 
     def _term(self, local: LocalReplica) -> CoordinatorTerm:
+        """Returns the coordinator for the leader's current term, and starts it if necessary."""
         if (term := self._terms.get(local.group_id)) is not None:
             if term.rows.is_current:
                 return term

@@ -1,4 +1,8 @@
-"""Maps the names of retained messages to their offsets, in the order of the names."""
+"""Maps the names of retained messages to their offsets, in the order of the names.
+
+The index is a sorted list of small chunks. The order lets a search for a topic filter skip the
+ranges of names that cannot match.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +18,8 @@ ENTRY_BYTES = 21  # besides the name
 
 _CHUNK_NAMES_MAX = 64
 _END = b"\0"  # No topic name contains it.
-_AFTER_SLASH = b"0"
-_AFTER_ALL = b"\xff"
+_AFTER_SLASH = b"0"  # the byte after "/", so `a0` sorts after all of `a/...`
+_AFTER_ALL = b"\xff"  # sorts after any UTF-8 text
 _first = attrgetter("first")
 
 
@@ -30,8 +34,8 @@ class IndexEntry(NamedTuple):
 class _Chunk:
     """Packs consecutive entries, which as objects would take five times the memory."""
 
-    first: bytes  # No name in it is lower, and all in earlier chunks are.
-    names: bytes = _END  # Each is followed by _END.
+    first: bytes  # the lower bound of its names
+    names: bytes = _END  # Each name has _END before and after it.
     offsets: array[int] = field(default_factory=lambda: array("q"))
     expiries: array[int] = field(default_factory=lambda: array("q"))
     sizes: array[int] = field(default_factory=lambda: array("I"))
@@ -52,18 +56,21 @@ class RetainedIndex:
         self._chunks = [_Chunk(b"")]
 
     def put(self, name: bytes, offset: int, expires_at_ms: int, record_bytes: int) -> None:
-        chunk = self._chunks[number := self._number_of(name)]
-        if (at := chunk.names.find(_END + name + _END)) >= 0:
-            place = chunk.names.count(_END, 0, at)
-            chunk.offsets[place] = offset
-            chunk.expiries[place] = expires_at_ms
-            chunk.sizes[place] = record_bytes
+        number = self._chunk_number(name)
+        chunk = self._chunks[number]
+        byte_position = chunk.names.find(_END + name + _END)
+        if byte_position >= 0:
+            index = chunk.names.count(_END, 0, byte_position)
+            chunk.offsets[index] = offset
+            chunk.expiries[index] = expires_at_ms
+            chunk.sizes[index] = record_bytes
             return
         names = chunk.listed()
-        names.insert(place := bisect_left(names, name), name)
-        chunk.offsets.insert(place, offset)
-        chunk.expiries.insert(place, expires_at_ms)
-        chunk.sizes.insert(place, record_bytes)
+        index = bisect_left(names, name)
+        names.insert(index, name)
+        chunk.offsets.insert(index, offset)
+        chunk.expiries.insert(index, expires_at_ms)
+        chunk.sizes.insert(index, record_bytes)
         if len(names) > _CHUNK_NAMES_MAX:
             half = len(names) // 2
             columns = chunk.offsets[half:], chunk.expiries[half:], chunk.sizes[half:]
@@ -76,12 +83,14 @@ class RetainedIndex:
         self.size_bytes += len(name) + ENTRY_BYTES
 
     def remove(self, name: bytes) -> None:
-        chunk = self._chunks[number := self._number_of(name)]
-        if (at := chunk.names.find(_END + name + _END)) < 0:
+        number = self._chunk_number(name)
+        chunk = self._chunks[number]
+        byte_position = chunk.names.find(_END + name + _END)
+        if byte_position < 0:
             return
-        place = chunk.names.count(_END, 0, at)
-        chunk.names = chunk.names[:at] + chunk.names[at + len(name) + 1 :]
-        del chunk.offsets[place], chunk.expiries[place], chunk.sizes[place]
+        index = chunk.names.count(_END, 0, byte_position)
+        chunk.names = chunk.names[:byte_position] + chunk.names[byte_position + len(name) + 1 :]
+        del chunk.offsets[index], chunk.expiries[index], chunk.sizes[index]
         if number and not chunk.offsets:
             del self._chunks[number]
         self.count -= 1
@@ -92,24 +101,24 @@ class RetainedIndex:
     ) -> Iterator[IndexEntry]:
         """Yields the entries from this name on. After each, it skips to the higher name that
         `following` returns. The index must not change meanwhile."""
-        number = self._number_of(first)
+        number = self._chunk_number(first)
         while number < len(self._chunks):
             chunk = self._chunks[number]
             names = chunk.listed()
             while (at := bisect_left(names, first)) < len(names):
                 yield IndexEntry(names[at], chunk.offsets[at], chunk.expiries[at], chunk.sizes[at])
                 first = following(names[at])
-            number = max(number + 1, self._number_of(first))
+            number = max(number + 1, self._chunk_number(first))
 
     def candidates(self, topic_filter: bytes, after: bytes) -> Iterator[IndexEntry]:
-        """Yields the matches after a name, and a few others for each value of a `+` level."""
+        """Yields the entries after `after` that may match the filter; the caller checks each."""
         return self.entries(after + _END, partial(_next_candidate, topic_filter.split(b"/")))
 
     def get(self, name: bytes) -> IndexEntry | None:
         entry = next(self.entries(name), None)
         return entry if entry is not None and entry.name == name else None
 
-    def _number_of(self, name: bytes) -> int:
+    def _chunk_number(self, name: bytes) -> int:
         return bisect_right(self._chunks, name, key=_first) - 1
 
 

@@ -50,8 +50,8 @@ class _IndexedTopic:
         self._lock = asyncio.Lock()  # Callers take turns, so that they share one pace.
         self._pace = WorkPace()
         self._unapplied: Iterator[LogRecord] = iter(())
-        self._next_offset = 0  # It follows those records.
-        self._swept = b""
+        self._next_offset = 0  # the offset after `_unapplied`
+        self._swept = b""  # the name at which the next sweep begins
 
     async def page(self, request: ReadRetainedRequest) -> RetainedPage:
         async with self._lock:
@@ -72,20 +72,22 @@ class _IndexedTopic:
         while True:
             for offset, record, expires_at_ms in self._unapplied:
                 size = record.ByteSize()
-                if _is_name(name := record.key):
+                name = record.key
+                if _is_name(name):
                     if not record.value or 0 < expires_at_ms <= now_ms:
                         self._index.remove(name)
                     else:
                         self._index.put(name, offset, expires_at_ms, size)
                 await self._pace.spend(_RECORD_US + size // BYTES_PER_US)
-            if (begin := self._next_offset) >= end:
+            begin = self._next_offset
+            if begin >= end:
                 return
             self._unapplied, self._next_offset = read_records(self.local, begin)
             if self._next_offset == begin:  # The replica is being deleted.
                 raise NotLeader("the replica has no records")
 
     async def _read(self, request: ReadRetainedRequest) -> RetainedPage | None:
-        """Returns None if it has to be repeated, because a record has been removed."""
+        """Returns a page, or None if a record has been removed and the caller must retry."""
         entries, next_after = await self._matching(request)
         machine = self.local.store.machine
         if gone := [one for one in entries if machine.live_offset(one.offset) != one.offset]:
@@ -119,28 +121,29 @@ class _IndexedTopic:
         return None
 
     async def _matching(self, request: ReadRetainedRequest) -> tuple[list[IndexEntry], bytes]:
-        """Also returns the last name that it has examined, unless no later one can match."""
+        """Returns the entries of one page, and the name after which the next page begins. That name
+        is empty on the last page. Expired entries are removed on the way."""
         topic_filter = request.topic_filter
         now_ms = self._now_ms()
-        found: list[IndexEntry] = []
+        matches: list[IndexEntry] = []
         expired: list[bytes] = []
-        last = b""
+        last_name = b""
         size = 0
         for number, entry in enumerate(_candidates(self._index, request)):
-            if number == _SCANNED_MAX or len(found) >= request.count_max or size >= _PAGE_BYTES:
+            if number == _SCANNED_MAX or len(matches) >= request.count_max or size >= _PAGE_BYTES:
                 break
-            last = entry.name
+            last_name = entry.name
             if 0 < entry.expires_at_ms <= now_ms:
-                expired.append(last)
-            elif not topic_filter or matches_topic(topic_filter, last.decode()):
-                found.append(entry)
+                expired.append(last_name)
+            elif not topic_filter or matches_topic(topic_filter, last_name.decode()):
+                matches.append(entry)
                 size += entry.record_bytes
-            await self._pace.spend(_MATCH_US + len(last) // 20)
+            await self._pace.spend(_MATCH_US + len(last_name) // 20)
         else:
-            last = b""
+            last_name = b""
         for name in expired:
             self._index.remove(name)
-        return found, last
+        return matches, last_name
 
     def _sweep(self) -> None:
         """Frees the room of some expired messages, which no subscription may ever ask for."""
@@ -161,7 +164,7 @@ def _candidates(index: RetainedIndex, request: ReadRetainedRequest) -> Iterator[
 
 
 def _is_name(key: bytes) -> bool:
-    """Any producer can write to the topic."""
+    """Returns whether a key is a valid MQTT topic, since any producer can write records here."""
     try:
         return not name_fault(key.decode())
     except UnicodeDecodeError:

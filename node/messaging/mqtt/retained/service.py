@@ -1,6 +1,8 @@
 """Stores and reads retained messages through any node.
 
-Those of a namespace are the records of one compacted topic, whose keys are the MQTT topics.
+A namespace's retained messages are the records of one compacted topic, keyed by MQTT topic. To
+retain a message, its publisher stores one more *copy*, which this service builds. Reads go to the
+topic's leader, which keeps an index of limited size (leader.py).
 """
 
 from __future__ import annotations
@@ -38,8 +40,8 @@ from quorumq.v1.records_pb2 import Record
 
 PAGE_MESSAGES = 200
 
-PAGE_S = 60.0  # A new leader first has to build its index.
-# A node asks whether the index is full after storing names that could add so much to it.
+PAGE_S = 60.0  # the timeout of a page; a new leader first has to build its index
+# A node asks whether the index is full whenever it may have added this many bytes to it.
 _UNCHECKED_BYTES_MAX = 1 << 20
 _CONFIG = TopicConfig(compaction=True, record_bytes_max=BYTES_LIMIT, placement=PLACEMENT_DEDICATED)
 
@@ -52,7 +54,7 @@ class RetainedMessagePage(NamedTuple):
 
 @dataclass(slots=True)
 class _Destination:
-    """Stands for a topic of retained messages that every node with subscribers knows."""
+    """A namespace's topic of retained messages, once every node with subscribers knows of it."""
 
     topic: Topic
     route: Route
@@ -97,7 +99,7 @@ class RetainedMessages:
     def quick_copy(
         self, namespace: str, message: MqttMessage, dedup_id: str = ""
     ) -> RoutedMessage | None:
-        """Returns the copy that retains the message, or None if only `copy` can."""
+        """Returns the copy that retains the message, or None if the caller has to await `copy`."""
         destination = self._destination(namespace)
         if destination is None or (destination.is_full and message.payload):
             return None
@@ -106,21 +108,22 @@ class RetainedMessages:
     async def copy(
         self, namespace: str, message: MqttMessage, deadline: Deadline, dedup_id: str = ""
     ) -> RoutedMessage:
-        """Creates the namespace's topic if necessary. A message without a payload is a deletion."""
+        """Returns the copy that retains the message, and creates the namespace's topic if
+        necessary. A message without a payload is a deletion."""
         if (destination := self._destination(namespace)) is None:
             async with self._preparing.setdefault(namespace, asyncio.Lock()):
                 destination = self._destination(namespace) or await self._prepare(
                     namespace, deadline
                 )
         if destination.is_full and message.payload:
-            page = await self._check(destination, message.topic, deadline)
-            if page.is_full and not page.records:
+            page = await self._check_fullness(destination, message.topic, deadline)
+            if page.is_full and not page.records:  # Replacing a message needs no room.
                 text = f"namespace {namespace} has no room for more retained messages"
                 raise RequestRefused("QUOTA", text, limit=("retained_index_bytes", INDEX_BYTES_MAX))
         return self._copy(destination, message, dedup_id)
 
     async def delete(self, namespace: str, names: list[str], deadline: Deadline) -> None:
-        """Subscribers do not learn of it."""
+        """Deletes retained messages without notifying subscribers."""
         copies = [await self.copy(namespace, MqttMessage(name), deadline) for name in names]
         for failure in await self.routing.copies.store(copies, deadline) if copies else ():
             if failure is not None:
@@ -136,7 +139,7 @@ class RetainedMessages:
         count_max: int = PAGE_MESSAGES,
         names: Sequence[str] = (),
     ) -> RetainedMessagePage:
-        """Returns about 1 MiB at most. It sees every message that was stored before the call.
+        """Returns up to about 1 MiB of matching messages, and sees all that were stored earlier.
 
         Up to `names_max` sorted `names` can take the place of the filter, which is then empty.
         """
@@ -169,7 +172,7 @@ class RetainedMessages:
         if topic.partitions > 1:
             text = f"topic {name} cannot hold retained messages, because it has several partitions"
             raise RequestRefused("OPERATION_CONFLICT", text)
-        await self.routing.barrier.spread()  # No node then concludes that there are none.
+        await self.routing.barrier.spread()  # A node without the topic would report no messages.
         destination = self._destinations[namespace] = _Destination(topic, topic_route(topic))
         return destination
 
@@ -181,16 +184,17 @@ class RetainedMessages:
         destination.unchecked_bytes += len(record.key) + ENTRY_BYTES
         if destination.unchecked_bytes > _UNCHECKED_BYTES_MAX:
             destination.unchecked_bytes = 0
-            self._checks.start(destination.topic.number, self._check_later, destination)
+            self._checks.start(destination.topic.number, self._check_in_background, destination)
         return RoutedMessage(destination.route, record.SerializeToString(), bool(dedup_id))
 
-    async def _check_later(self, destination: _Destination) -> None:
+    async def _check_in_background(self, destination: _Destination) -> None:
         with suppress(RequestRefused):
-            await self._check(destination, RETAINED_TOPIC, Deadline(HOLD_S))
+            await self._check_fullness(destination, RETAINED_TOPIC, Deadline(HOLD_S))
 
-    async def _check(
+    async def _check_fullness(
         self, destination: _Destination, name: str, deadline: Deadline
     ) -> RetainedPage:
+        """Reads the retained message of one name, which also tells whether the index is full."""
         request = ReadRetainedRequest(topic_filter=name, count_max=1)
         page = await self._read(destination.topic, request, deadline)
         destination.is_full = page.is_full

@@ -2,6 +2,9 @@
 
 Each persistent session and each shared subscription has a queue. A queue gets one copy, however
 many of its filters match, and queues that need the same copy share a `Route`.
+
+The matching queues, the *audience*, are read in *slices* of limited size. A `Steps` generator
+yields its estimated cost in microseconds, so that its runner can pace it.
 """
 
 from __future__ import annotations
@@ -25,17 +28,17 @@ from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind, St
 SLICE_QUEUES = 1_000
 _QUEUE_US = 30
 _SCAN_US = 100
-_ITEMS_PER_SLICE = 10  # for the slice itself
-_NAMES_MAX = 4_096
+_ITEMS_PER_SLICE = 10  # what a cached slice counts towards CACHED_ITEMS_MAX, besides its contents
+_CACHED_NAMES_MAX = 4_096
 _ALL_KINDS = (FilterKind.SESSION, FilterKind.SHARE)
-_AT_QOS_0 = (FilterKind.SHARE,)
+_KINDS_AT_QOS_0 = (FilterKind.SHARE,)
 
 _Filters = tuple[tuple[FilterKind, str], ...]
 _Match = tuple[Subscriber, ...]  # the subscriptions of one queue
 
 
 class _Variant(NamedTuple):
-    """Holds what overlapping subscriptions ask of their one copy."""
+    """The combined options of a queue's matching subscriptions, which determine its copy."""
 
     qos: int
     keeps_retain: bool
@@ -52,18 +55,19 @@ class Slice:
         self._namespace = namespace
         self._matches = matches
         self._routes = _routes(namespace, matches)
+        # The queues with a No Local subscription, which excludes the client's own messages.
         self._no_local = {one.queue_key for match in matches for one in match if one.no_local}
 
     def __len__(self) -> int:
         return len(self._matches)
 
     def copies(self, message: MqttMessage, dedup_id: str) -> Iterator[RoutedMessage]:
-        """Serializes each variant on demand, since every session may ask for another one."""
+        """Yields a copy for each variant. It is lazy, since each session may need its own."""
         routes = self._routes
         if self._no_local and message.origin:
             key = session_key(self._namespace, message.origin)
             if key in self._no_local:
-                routes = _routes(self._namespace, self._without_local(key))
+                routes = _routes(self._namespace, self._without_no_local(key))
         if not routes:
             return
         record = common_record(message)
@@ -79,14 +83,14 @@ class Slice:
                 )
             yield RoutedMessage(route, common + copy_fields(copy), bool(dedup_id))
 
-    def _without_local(self, key: str) -> Iterator[_Match]:
+    def _without_no_local(self, key: str) -> Iterator[_Match]:
         for match in self._matches:
             is_own = match[0].queue_key == key
             yield tuple(one for one in match if not one.no_local) if is_own else match
 
 
 def _routes(namespace: str, matches: Iterable[_Match]) -> dict[_Variant, Route]:
-    """Leaves out the sessions that want QoS 0, which get the message only while connected."""
+    """Groups the queues by variant. Sessions that want QoS 0 get no stored copy."""
     queues: dict[_Variant, list[RoutedQueue]] = {}
     for match in matches:
         if qos := max((one.qos for one in match), default=0):
@@ -124,7 +128,8 @@ class Audience:
         return Slice(self._namespace, matches, is_last=True)
 
     def _open(self) -> Steps[list[Iterator[Subscriber]]]:
-        """Reads the first subscriber of each filter, because `merge` would do that in one step."""
+        """Returns the subscribers of each filter. It reads the first of each in a paced step,
+        because `merge` would read all of those at once."""
         lists: list[Iterator[Subscriber]] = []
         for kind, topic_filter in self._filters:
             rest = self._catalog.filters.subscribers(self._namespace, kind, topic_filter)
@@ -142,7 +147,7 @@ class SubscriptionMatcher:
         self._version = 0
         self._cached_items = 0
         self._slices: dict[tuple[str, _Filters], Slice] = {}
-        # The same by namespace, topic name, and whether the QoS is above 0.
+        # Cached slices by namespace, topic name, and whether the QoS is above 0.
         self._by_name: dict[tuple[str, str, bool], Slice] = {}
 
     def cached(self, namespace: str, message: MqttMessage) -> Slice | None:
@@ -159,7 +164,7 @@ class SubscriptionMatcher:
         catalog = self._catalog
         matched = list[tuple[FilterKind, str]]()
         searched_version = catalog.version
-        for kind in _ALL_KINDS if message.qos else _AT_QOS_0:
+        for kind in _ALL_KINDS if message.qos else _KINDS_AT_QOS_0:
             found: list[str] = []
             yield from catalog.filters.find(namespace, kind, message.topic, found)
             if found:
@@ -171,17 +176,17 @@ class SubscriptionMatcher:
             self._by_name = {}
         key = (namespace, tuple(matched))
         version = catalog.version
-        if (first := self._slices.get(key)) is not None:
+        if (first_slice := self._slices.get(key)) is not None:
             if searched_version == version:
-                if len(self._by_name) >= _NAMES_MAX:
+                if len(self._by_name) >= _CACHED_NAMES_MAX:
                     self._by_name = {}
-                self._by_name[namespace, message.topic, message.qos > 0] = first
-            return first, None
+                self._by_name[namespace, message.topic, message.qos > 0] = first_slice
+            return first_slice, None
         audience = Audience(catalog, *key)
-        first = yield from audience.next_slice()
-        if not first.is_last:
-            return first, audience
+        first_slice = yield from audience.next_slice()
+        if not first_slice.is_last:
+            return first_slice, audience
         if version == catalog.version:
-            self._slices[key] = first
-            self._cached_items += _ITEMS_PER_SLICE + len(matched) + 3 * len(first)
-        return first, None
+            self._slices[key] = first_slice
+            self._cached_items += _ITEMS_PER_SLICE + len(matched) + 3 * len(first_slice)
+        return first_slice, None

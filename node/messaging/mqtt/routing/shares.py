@@ -33,7 +33,8 @@ from node.v1.mqtt_filters_pb2 import StoredFilter, StoredFilters
 
 # A message returns to the other members when its connection ends, so it may arrive twice.
 SHARE_QOS_MAX = 1
-_UNJOINED_MS = 60_000  # The node that declared the queue may have died before it could consume.
+# An unused queue expires, because the node that declared it may have died before it could consume.
+_UNJOINED_MS = 60_000
 _JOIN_ATTEMPTS = 3
 
 
@@ -58,7 +59,7 @@ class ShareMember:
     is_auto_ack = False
 
     def __init__(self, queue: QueueHandle, source: MessageSource, receiver: ShareReceiver) -> None:
-        # The source calls these two and `deliver`.
+        # The source expects `room`, `cancelled` and `deliver` of its consumer.
         self.room = receiver.room
         self.cancelled = receiver.lost
         self._queue = queue
@@ -89,8 +90,10 @@ class ShareMember:
                 await self._queue.release()
 
     def deliver(self, message: SourcedMessage) -> None:
-        found = message_of(message.record)
-        if not (is_topic_name(found.topic) and self._receiver.deliver(found, message.receipt)):
+        converted = message_of(message.record)
+        if not (
+            is_topic_name(converted.topic) and self._receiver.deliver(converted, message.receipt)
+        ):
             asyncio.get_running_loop().call_soon(self._discard, message.receipt)
 
     def _discard(self, receipt: Any) -> None:

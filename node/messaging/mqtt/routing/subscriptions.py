@@ -1,4 +1,7 @@
-"""Reads and changes the subscriptions of persistent sessions."""
+"""Reads and changes the subscriptions of persistent MQTT sessions.
+
+They are stored in the catalog, as one attribute of the session's queue.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ class MqttSubscription(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class ChangeFence:
-    """Keeps the changes of one connection from following those of its successors.
+    """Prevents a connection's delayed change from overwriting that of the client's next connection.
 
     A change is derived only while the connection holds its client id, and applies only to the
     revision that it was derived from. Any write of a successor therefore fences it. A successor
@@ -76,34 +79,36 @@ class SessionSubscriptions:
         self, queue: NamedQueue, wanted: Sequence[MqttSubscription], fence: ChangeFence, call: Call
     ) -> list[RequestRefused | None]:
         """Adds or replaces subscriptions, and returns a refusal for each that exceeds a limit.
-        It rarely writes if the session has them all. Join a shared one first."""
+        The caller must join a shared subscription first."""
         refusals: list[RequestRefused | None] = [None] * len(wanted)
 
         def change(portion: slice, filters: dict[str, bytes]) -> None:
             usage = _Usage.of(filters)
-            for place, one in enumerate(wanted[portion], portion.start):
-                encoded = _stored(one).SerializeToString()
-                after = usage.changed(one.filter, filters.get(one.filter), encoded)
-                refusals[place] = None if after == usage else self._refusal(after)
-                if refusals[place] is None:
-                    usage = after
-                    filters[one.filter] = encoded
+            for index, subscription in enumerate(wanted[portion], portion.start):
+                encoded = _stored(subscription).SerializeToString()
+                new_usage = usage.changed(
+                    subscription.filter, filters.get(subscription.filter), encoded
+                )
+                refusals[index] = None if new_usage == usage else self._refusal(new_usage)
+                if refusals[index] is None:
+                    usage = new_usage
+                    filters[subscription.filter] = encoded
 
-        for portion in portions(one.filter for one in wanted):
+        for portion in portions(subscription.filter for subscription in wanted):
             await self._change(queue, partial(change, portion), fence, call)
         return refusals
 
     def _refusal(self, usage: _Usage) -> RequestRefused | None:
-        has_room = self._catalog.counters.machine_version >= features.MQTT_HUBS
-        bytes_max = FILTERS_BYTES_MAX if has_room else _EARLIER_BYTES_MAX
-        for what, used, most in (
+        has_higher_limit = self._catalog.counters.machine_version >= features.MQTT_HUBS
+        bytes_max = FILTERS_BYTES_MAX if has_higher_limit else _EARLIER_BYTES_MAX
+        for what, used, limit in (
             ("subscriptions", usage.subscriptions, self.count_max),
             ("wildcards", usage.wildcards, self.count_max),
             ("filter_bytes", usage.size_bytes, bytes_max),
         ):
-            if used > most:
-                text = f"a persistent session can have at most {most} {what.replace('_', ' ')}"
-                return RequestRefused("QUOTA", text, limit=(f"mqtt_session_{what}", most))
+            if used > limit:
+                text = f"a persistent session can have at most {limit} {what.replace('_', ' ')}"
+                return RequestRefused("QUOTA", text, limit=(f"mqtt_session_{what}", limit))
         return None
 
     async def remove(
@@ -125,6 +130,8 @@ class SessionSubscriptions:
         fence: ChangeFence,
         call: Call,
     ) -> None:
+        """Stores the result of `change`, which edits the encoded subscriptions by filter."""
+
         def derive(attribute: bytes) -> bytes:
             fence.check_held()
             former = decode_filters(attribute)
@@ -138,7 +145,7 @@ class SessionSubscriptions:
 
         await self._declarations.set_attribute(queue, FILTERS_ATTRIBUTE, derive, call)
         fence.is_unsettled = False
-        # Even without a change, because the connection that made it may not have waited for this.
+        # Wait even without a change: an earlier connection may have made it and not waited.
         await self._barrier.spread()
 
 
@@ -159,6 +166,8 @@ def _stored(wanted: MqttSubscription) -> StoredFilter:
 
 
 class _Usage(NamedTuple):
+    """A session's use of its limits."""
+
     subscriptions: int = 0
     wildcards: int = 0
     size_bytes: int = 0

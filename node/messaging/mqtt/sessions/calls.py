@@ -2,6 +2,9 @@
 
 A persistent MQTT session is a queue and a table in one partition. Each connection has a higher
 *epoch* than its predecessors, whose requests are then refused as fenced.
+
+An idle session is *parked*: its instance in the shared group is only on disk. The `_parked`
+handlers avoid loading it, and return None if the ordinary handler has to run instead.
 """
 
 from __future__ import annotations
@@ -40,12 +43,13 @@ from node.store.replica.shared_entries import InstanceCommand
 from node.store.replica.shared_store import SharedStore
 from node.v1 import mqtt_sessions_pb2 as pb
 
+# A node limits its concurrent requests by *lanes*, among which the Raft groups are spread.
 _LANES = 61
 _REQUESTS_PER_LANE = 8
 
 
 class SessionCalls:
-    """Every operation may be repeated."""
+    """The leader's handlers. Every operation is idempotent."""
 
     def __init__(self, router: PartitionRouter, leader: SessionLeader) -> None:
         self._router = router
@@ -72,6 +76,7 @@ class SessionCalls:
     async def _open(
         self, local: LocalReplica, change: pb.MqttSessionChange
     ) -> pb.MqttSessionStatus:
+        """Gives the session to a new connection, unless a later one has it."""
         require_writable(self._router.catalog, local.topic)
         if local.store.machine.mqtt.serves(change.epoch):
             await local.group.read_index()
@@ -113,7 +118,8 @@ class SessionCalls:
             return None
         subscription_id = _instance(host, topic).machine.mqtt.state.subscription_id
         rest_ms = self._expiry_ms(subscription_id, change.progress.closing_expiry_s)
-        return Empty() if await self._change_parked(host, topic, change, rest_ms) else None
+        is_changed = await self._change_parked(host, topic, change, rest_ms)
+        return Empty() if is_changed else None
 
     def _expiry_ms(self, subscription_id: str, expiry_s: int) -> float:
         own_ms = inf if expiry_s == NEVER_EXPIRES else expiry_s * 1000
@@ -122,8 +128,8 @@ class SessionCalls:
     async def _change_parked(
         self, host: LocalReplica, topic: Topic, change: pb.MqttSessionChange, rest_ms: float
     ) -> bool:
-        """Changes a session that has never had a record, and makes it due after `rest_ms`.
-        Returns False if it has to be loaded, also if a record or a request has come meanwhile."""
+        """Changes a session that has never had a record, and has it loaded after `rest_ms`.
+        Returns False if it must be loaded now, as when a record or a request arrives meanwhile."""
         shared = cast(SharedStore, host.store)
         store = _instance(host, topic)
         stamp = store.parked_stamp()
@@ -150,13 +156,15 @@ class SessionCalls:
 
     async def _change(self, local: LocalReplica, change: pb.MqttSessionChange) -> Empty:
         # After a node's death, many clients are back before their old connections are reported.
-        if not (change.abandon and change.epoch < local.store.machine.mqtt.state.epoch):
+        is_obsolete = change.abandon and change.epoch < local.store.machine.mqtt.state.epoch
+        if not is_obsolete:
             store = defer_change if change.may_defer else propose_change
             await store(local, change)
             self._leader.follow(local)
         return Empty()
 
     async def _stage(self, local: LocalReplica, staging: pb.MqttStaging) -> Empty:
+        """Adds the packet ids of received QoS 2 messages to a transaction (see receipts.py)."""
         ref = codec.decode_transaction(staging.transaction.SerializeToString())
         receipt = staging.receipt.SerializeToString()
         await propose(
@@ -213,7 +221,7 @@ class SessionContext:
         self._lanes = [asyncio.Semaphore(_REQUESTS_PER_LANE) for _ in range(_LANES)]
 
     def turn(self, group_id: int) -> asyncio.Semaphore:
-        """Returns what a request for a session must hold.
+        """Returns the semaphore of a session's lane, which each request must hold.
 
         Each request may load an instance, so thousands at once would exhaust the leader's memory
         and time out together. A Raft group without a leader holds up only its own lane.

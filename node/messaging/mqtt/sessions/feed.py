@@ -26,10 +26,11 @@ def buffered_size(record: bytes) -> int:
 
 @dataclass(slots=True, eq=False, repr=False)
 class RecordFeed:
-    """Has the unsettled records below `_next` that the connection has not taken, in order.
+    """The unsettled records below `_next_offset` that the connection has yet to take, in order.
 
-    While it `_is_behind`, the leader may have stopped pushing, so a fetch must follow. `arrived`
-    is called when there are more records, and `failed` when there will be none.
+    The leader normally pushes new records. After a gap or a full buffer the feed is *behind*: the
+    leader may have stopped pushing, and resumes only after a fetch. `arrived` is called when there
+    may be more records, and `failed` after a permanent error.
     """
 
     context: SessionContext
@@ -37,10 +38,10 @@ class RecordFeed:
     epoch: int
     arrived: Callable[[], None]
     failed: Callable[[RequestRefused], None]
-    records: list[tuple[int, bytes]] = field(default_factory=list)
+    records: list[tuple[int, bytes]] = field(default_factory=list)  # (offset, serialized record)
     problem: str = ""  # why the latest fetch has failed
-    _next: int = 0
-    _bytes: int = 0
+    _next_offset: int = 0
+    _buffered_bytes: int = 0
     _is_open: bool = False
     _is_behind: bool = False
     _is_fetching: bool = False
@@ -51,31 +52,31 @@ class RecordFeed:
     @property
     def position(self) -> int:
         """Returns an offset below which the connection has taken all records."""
-        return self.records[0][0] if self.records else self._next
+        return self.records[0][0] if self.records else self._next_offset
 
     @property
     def is_drained(self) -> bool:
         return not (self.records or self._is_behind or self._is_fetching)
 
     def expect_records(self) -> None:
-        """Keeps the feed from being drained before it has all that is stored by now."""
+        """Forces a fetch, so that `is_drained` is false until the stored records have been read."""
         self._is_behind = True
 
     def close(self) -> None:
         self._is_open = False
         self.arrived = ignore
         self.records.clear()
-        self.free(self._bytes)
+        self.free(self._buffered_bytes)
 
     def free(self, size: int) -> None:
         """Stops counting records that were taken from `records`."""
-        size = min(size, self._bytes)
-        self._bytes -= size
+        size = min(size, self._buffered_bytes)
+        self._buffered_bytes -= size
         self.context.read_ahead.counters.read_ahead_bytes_now -= size
 
     def push(self, pushed: pb.MqttRecords) -> bool:
-        """Returns False if the leader is to wait for a fetch."""
-        if self._is_open and self._bytes < BUFFER_BYTES_MAX:
+        """Takes a push. Returns False if the leader must stop pushing until the next fetch."""
+        if self._is_open and self._buffered_bytes < BUFFER_BYTES_MAX:
             self._accept(pushed)
         else:
             self._is_behind = True
@@ -84,16 +85,17 @@ class RecordFeed:
         return not is_behind
 
     def refill(self, room: int) -> None:
-        """Follows each round of deliveries. `room` is how many more the client would take."""
+        """Fetches if necessary, after a round of deliveries. The client accepts `room` more."""
         if not self._is_open:
             return
         is_node_full = bool(self.records or self._is_behind) and self.context.read_ahead.is_scarce
         if is_node_full and self.records and not room:
-            self._next = self.records[0][0]
+            # Give the memory back. The records are fetched again when the client has room.
+            self._next_offset = self.records[0][0]
             self._is_behind = True
             self.free(sum(buffered_size(record) for _, record in self.records))
             self.records.clear()
-        is_wanted = self._bytes < BUFFER_BYTES_MAX // 2 and (room or not is_node_full)
+        is_wanted = self._buffered_bytes < BUFFER_BYTES_MAX // 2 and (room or not is_node_full)
         if self._is_behind and is_wanted and not self._is_fetching:
             fetching = self._fetch(room if is_node_full else RECORDS_MAX)
             with suppress(TaskGroupClosing):
@@ -101,13 +103,16 @@ class RecordFeed:
                 self._is_fetching = True
 
     def _accept(self, read: pb.MqttRecords) -> None:
-        self._is_behind |= read.has_more or read.first > self._next
-        if read.first <= self._next < read.end:
-            first, self._next = self._next, read.end
-            new = [one for one in zip(read.offsets, read.records, strict=True) if one[0] >= first]
+        """Buffers the records that continue the feed, and ignores duplicates."""
+        self._is_behind |= read.has_more or read.first > self._next_offset
+        if read.first <= self._next_offset < read.end:
+            first = self._next_offset
+            self._next_offset = read.end
+            pairs = zip(read.offsets, read.records, strict=True)
+            new = [(offset, record) for offset, record in pairs if offset >= first]
             self.records += new
             size = sum(len(record) for _, record in new) + _RECORD_BYTES * len(new)
-            self._bytes += size
+            self._buffered_bytes += size
             self.context.read_ahead.counters.read_ahead_bytes_now += size
 
     async def _fetch(self, records_max: int) -> None:
@@ -118,7 +123,9 @@ class RecordFeed:
                 if not self._is_open:
                     return
                 self._is_behind = False
-                request = pb.MqttFetch(epoch=self.epoch, first=self._next, records_max=records_max)
+                request = pb.MqttFetch(
+                    epoch=self.epoch, first=self._next_offset, records_max=records_max
+                )
                 read = await router.ask(self.group_id, operation, request, Deadline(HOLD_S))
             self.problem = ""
             if self._is_open:

@@ -4,6 +4,9 @@ A message is *in flight* from the time it gets a packet id until its last acknow
 session's partition *holds* a record that was reported as in flight, so that no limit or TTL removes
 it. The next connection *inherits* the held records, and sends them again with the same packet ids.
 All changes reach the partition as reports of the `ProgressWriter`.
+
+A *live* message is not stored, and goes only to connected clients. `CatchUp` keeps it from
+overtaking the backlog.
 """
 
 from __future__ import annotations
@@ -90,8 +93,9 @@ class InFlightWindow:
     # These are the packet ids of earlier connections, by offset.
     _inherited: dict[int, int] = field(default_factory=dict)
     _catch_up: CatchUp | None = None
-    _waiting: deque[tuple[_InFlight, MqttMessage, int]] | None = None  # with their sizes
-    _maybe_sent_below: int = 0
+    # Messages that are HOLDING or queued behind such a one, with their sizes in the feed.
+    _waiting: deque[tuple[_InFlight, MqttMessage, int]] | None = None
+    _maybe_sent_below: int = 0  # A lost connection may have sent lower offsets without a report.
     _is_sending: bool = False
     _is_scheduled: bool = False
 
@@ -122,6 +126,7 @@ class InFlightWindow:
         self.wake()
 
     def defer_live(self, count: int) -> bool:
+        """Returns whether the receiver must hold these live messages until `release_live`."""
         if self._catch_up is not None:
             self._catch_up.add(count)
         return self._catch_up is not None
@@ -152,7 +157,7 @@ class InFlightWindow:
         self.wake()
 
     def stop(self) -> None:
-        """Records that were held for sending, but not sent, count as repeats next time."""
+        """Stops sending. Records that are held but unsent are repeats for the next connection."""
         self._is_sending = False
         self._waiting = None
         self._flights.clear()
@@ -236,7 +241,9 @@ class InFlightWindow:
                 flight, message, size = self._waiting.popleft()
                 self.feed.free(size)
                 self._send(flight, message, now_ms)
-            elif not (records and len(self._waiting or ()) < free and self._take_next(now_ms)):
+                continue
+            has_next = records and len(self._waiting or ()) < free
+            if not has_next or not self._take_next(now_ms):
                 break
         else:
             self.wake()
@@ -251,12 +258,16 @@ class InFlightWindow:
         if packet_id := self._inherited.get(offset):
             flight = self._flights.get(packet_id)
             if flight is None or flight.offset != offset or flight.step is not _Step.INHERITED:
-                self.feed.free(buffered_size(self.feed.records.pop(0)[1]))
+                self.feed.records.pop(0)
+                self.feed.free(buffered_size(data))
                 return True  # The client has acknowledged it without waiting for the repeat.
         else:
             if self._inherited:
                 self._release_vanished(offset)
-            if len(self._flights) >= IN_FLIGHT_MAX or not (packet_id := self._free_id(offset)):
+            if len(self._flights) >= IN_FLIGHT_MAX:
+                return False
+            packet_id = self._free_id(offset)
+            if not packet_id:
                 return False
             if self.writer.is_behind:
                 self.writer.now(self.wake)
@@ -333,7 +344,10 @@ class InFlightWindow:
             self._finish(packet_id, flight)
             report = self.writer.later()
             report.held.pop(offset, None)
-            (report.expired if is_expired else report.settled).append(offset)
+            if is_expired:
+                report.expired.append(offset)
+            else:
+                report.settled.append(offset)
             if not (is_sent or is_expired):
                 report.discarded.append(offset)
 
@@ -356,7 +370,7 @@ class CatchUp:
 
     def __post_init__(self) -> None:
         self._placed: deque[tuple[int, int]] = deque()  # offsets, with their numbers of messages
-        self._unplaced = 0
+        self._unplaced = 0  # the number of messages whose offset the leader has yet to report
         self._task: asyncio.Task[None] | None = None
 
     def add(self, count: int) -> None:

@@ -1,4 +1,4 @@
-"""Does the duties of a session's leader: it pushes new records, and ends the session on time.
+"""Pushes an MQTT session's new records from its leader to its connection, and expires the session.
 
 The session's state names the node of its connection, so a leader needs no registration. An append
 keeps an instance awake until that node has confirmed the push, and a new leader loads what is
@@ -37,11 +37,11 @@ from node.v1 import mqtt_sessions_pb2 as pb
 from node.v1.wire_pb2 import Delivery, OpaqueRecordBatch
 
 PUSH = peer_method("mqtt.session.push", pb.MqttPush, pb.MqttPushResults)
-# The leader asks this rarely whether a connection still exists, in case its end was not reported.
+# The interval at which the leader checks that a connection exists, in case its end went unreported.
 CHECK_S = 6 * 3600.0
 _FIRST_CHECK_S = 0.25  # after a load, unless a push has answered that by then
 _UNREACHED_MS = 10_000  # A session is parked this long while its node does not answer.
-_PUSH_S = 3.0
+_PUSH_TIMEOUT_S = 3.0
 _PUSH_SESSIONS_MAX = 128
 _PUSH_BYTES_MAX = 1 << 20
 _TIMER_S_MAX = 60.0
@@ -89,14 +89,14 @@ class _LedSession:
 
     local: LocalReplica
     term: int
-    check_at: float  # loop time
+    check_at: float  # the loop time of the next check that the connection exists
     listener: Callable[[], None] = lambda: None
     timer: asyncio.TimerHandle | None = None
     timer_at: float = 0.0
-    epoch: int = 0  # The other fields concern this connection.
+    epoch: int = 0  # identifies the connection, which the fields below describe
     sent_end: int = 0  # The node has the records below this offset, or will fetch them.
     is_paused: bool = False  # The node is going to fetch.
-    fetches: int = 0
+    fetches: int = 0  # a count, to detect a fetch during a push
     is_queued: bool = False  # for a push
 
 
@@ -153,7 +153,7 @@ class SessionLeader:
             self._follow_epoch(led)
             led.sent_end = end
             led.is_paused = has_more
-            led.fetches = led.fetches + 1
+            led.fetches += 1
             led.check_at = self._loop.time() + CHECK_S
             self._review(led)
 
@@ -164,6 +164,7 @@ class SessionLeader:
     # --- the sessions that are led here ----------------------------------------------------------
 
     def _find(self, group_id: int) -> _LedSession | None:
+        """Returns the session if it is led and loaded here, and starts or stops tracking it."""
         local = self._router.led_here(group_id, loads=False)
         led = self._led.get(group_id)
         if led is not None and (led.local is not local or led.term != local.store.leader_term):
@@ -182,13 +183,15 @@ class SessionLeader:
         led.local.store.apply_listeners.remove(led.listener)
         if led.timer is not None:
             led.timer.cancel()
-        led.listener, led.timer = lambda: None, None  # The cycles would keep the partition.
+        # Reference cycles would keep the partition in memory.
+        led.listener = lambda: None
+        led.timer = None
 
     def _led_changed(self, group_id: int) -> None:
         self._find(group_id)
 
     def _review_all(self) -> None:
-        """A restore, a promotion or a policy may have changed any of them."""
+        """Reviews every session, since a restore, a promotion or a policy may have changed it."""
         for local in self._router.led():
             if local.store.machine.mqtt.is_used and (led := self._find(local.group_id)):
                 self._review(led)
@@ -206,14 +209,16 @@ class SessionLeader:
         return serves_mqtt(catalog, local.topic) and not catalog.is_passive(local.topic)
 
     def _follow_epoch(self, led: _LedSession) -> None:
-        if led.epoch != (epoch := led.local.store.machine.mqtt.state.epoch):
+        """Resets the state of pushes if the session has a new connection."""
+        epoch = led.local.store.machine.mqtt.state.epoch
+        if led.epoch != epoch:
             led.epoch = epoch
             led.sent_end = 0
             led.is_paused = False
             led.is_queued = False
 
     def _review(self, led: _LedSession) -> None:
-        """Arranges the next duty. It runs while entries are applied, so it must not read."""
+        """Queues a push or sets the timer. It runs while entries are applied, so it cannot read."""
         if not self._is_active(led):
             return
         state = led.local.store.machine.mqtt.state
@@ -240,7 +245,7 @@ class SessionLeader:
         return machine.done_below(machine.mqtt.state.subscription_id) < machine.stable_offset
 
     def _set_timer(self, led: _LedSession, delay_s: float) -> None:
-        """An earlier timer is harmless and stays."""
+        """Schedules a review, unless an earlier one is scheduled."""
         if delay_s == inf:
             return
         at = self._loop.time() + min(max(delay_s, 0.001), _TIMER_S_MAX)
@@ -280,36 +285,39 @@ class SessionLeader:
         if local.store.machine.mqtt.state.phase == OFFLINE:
             if (expiry_ms := self._expiry_ms(local)) == inf:
                 return
-            await self._try(local, pb.MqttSessionChange(expire_after_ms=int(expiry_ms)))
-        if (state := local.store.machine.mqtt.state).phase == ENDED:
+            await self._try_propose(local, pb.MqttSessionChange(expire_after_ms=int(expiry_ms)))
+        state = local.store.machine.mqtt.state
+        if state.phase == ENDED:
             with suppress(RequestRefused):
                 await self._delete(local.topic, state.subscription_id)
 
     async def _abandon(self, led: _LedSession, epoch: int) -> None:
         if led.local.store.machine.mqtt.serves(epoch):
-            await self._try(led.local, pb.MqttSessionChange(epoch=epoch, abandon=True))
+            await self._try_propose(led.local, pb.MqttSessionChange(epoch=epoch, abandon=True))
 
-    async def _try(self, local: LocalReplica, change: pb.MqttSessionChange) -> None:
-        """If the change is lost, it becomes due again."""
+    async def _try_propose(self, local: LocalReplica, change: pb.MqttSessionChange) -> None:
+        """Ignores failures, because a later review repeats a lost change."""
         with suppress(RaftRefused, ProposalLost, ProposalOutcomeUnknown, RequestRefused):
             await propose_change(local, change)
 
     # --- pushing ---------------------------------------------------------------------------------
 
     async def _push(self, node_id: int, waiting: deque[_LedSession]) -> None:
+        """Sends one push to a node, for as many of its waiting sessions as fit."""
         is_member = self._router.catalog.member(node_id) is not None
         if is_member and not self._router.reaches(node_id):
             await asyncio.sleep(SLOW_RETRY_S / 2)
             for _ in range(len(waiting)):
-                if self._recheck_queued(led := waiting.popleft(), node_id):
+                led = waiting.popleft()
+                if self._recheck_queued(led, node_id):
                     waiting.append(led)
             return
         request, sent = self._next_push(node_id, waiting)
         if not sent:
             return
         if is_member:
-            answer = await self._cluster.calls.try_ask(node_id, PUSH, request, _PUSH_S)
-        else:
+            answer = await self._cluster.calls.try_ask(node_id, PUSH, request, _PUSH_TIMEOUT_S)
+        else:  # A removed node has no connections.
             answer = pb.MqttPushResults(results=[pb.MQTT_PUSH_RESULT_UNSPECIFIED] * len(sent))
         if answer is None:
             waiting.extend(led for led, _ in sent)
@@ -319,7 +327,7 @@ class SessionLeader:
             sent, request.sessions, answer.results, strict=True
         ):
             if led.epoch == records.epoch and self._is_active(led):
-                self._pushed(led, records, result, has_fetched=led.fetches != fetches)
+                self._apply_push_result(led, records, result, has_fetched=led.fetches != fetches)
         await asyncio.sleep(0)  # This node answers itself without a pause.
 
     def _recheck_queued(self, led: _LedSession, node_id: int) -> bool:
@@ -338,12 +346,15 @@ class SessionLeader:
     def _next_push(
         self, node_id: int, waiting: deque[_LedSession]
     ) -> tuple[pb.MqttPush, list[tuple[_LedSession, int]]]:
+        """Returns a request, and its sessions with their current counts of fetches."""
         request = pb.MqttPush()
         sent = list[tuple[_LedSession, int]]()
         size = 0
         while waiting and len(sent) < _PUSH_SESSIONS_MAX and size < _PUSH_BYTES_MAX:
-            if self._recheck_queued(led := waiting.popleft(), node_id):
-                request.sessions.append(records := self._unsent_records(led))
+            led = waiting.popleft()
+            if self._recheck_queued(led, node_id):
+                records = self._unsent_records(led)
+                request.sessions.append(records)
                 sent.append((led, led.fetches))
                 size += records.ByteSize()
         return request, sent
@@ -356,19 +367,21 @@ class SessionLeader:
                 return read_records(local, first, RECORDS_MAX)
         return pb.MqttRecords(group_id=local.group_id, epoch=led.epoch, has_more=True)
 
-    def _pushed(
+    def _apply_push_result(
         self, led: _LedSession, records: pb.MqttRecords, result: int, *, has_fetched: bool
     ) -> None:
         """Applies the answer to a push: the node has accepted the records, will fetch them, or does
         not know the connection."""
-        led.is_queued, led.check_at = False, self._loop.time() + CHECK_S
+        led.is_queued = False
+        led.check_at = self._loop.time() + CHECK_S
         if result == pb.MQTT_PUSH_RESULT_ACCEPTED:
             led.sent_end = max(led.sent_end, records.end)
         elif result == pb.MQTT_PUSH_RESULT_BEHIND:
             # The promised fetch may have overtaken the answer.
             led.is_paused = led.is_paused or not has_fetched
         else:
-            led.is_paused, led.check_at = True, self._loop.time() + _FIRST_CHECK_S
+            led.is_paused = True
+            led.check_at = self._loop.time() + _FIRST_CHECK_S
             self._endings.start(led.local.group_id, self._abandon, led, records.epoch)
         self._review(led)
 
@@ -378,22 +391,26 @@ def read_records(local: LocalReplica, first: int, records_max: int) -> pb.MqttRe
     machine = local.store.machine
     state = machine.mqtt.state
     end = machine.stable_offset
-    found = pb.MqttRecords(group_id=local.group_id, epoch=state.epoch, first=first, end=end)
+    result = pb.MqttRecords(group_id=local.group_id, epoch=state.epoch, first=first, end=end)
     queue = machine.queues.get(state.subscription_id)
-    if queue is None or (begin := _first_unsettled(queue, first)) >= end:
-        return found
+    if queue is None:
+        return result
+    begin = _first_unsettled(queue, first)
+    if begin >= end:
+        return result
     cursor = Cursor(local.partition, local.group_id, begin, until=begin + records_max)
     cursor.addressee = queue.subscription_id
     for response in LocalSource(cursor, local, "").take():
         if response.HasField("delivery"):
-            _add_unsettled(found, queue, response.delivery)
-    found.end = min(cursor.next_offset, end)
-    found.has_more = found.end < end
-    return found
+            _add_unsettled(result, queue, response.delivery)
+    result.end = min(cursor.next_offset, end)
+    result.has_more = result.end < end
+    return result
 
 
 def _first_unsettled(queue: Queue, offset: int) -> int:
-    """The length limit may have dropped a long run behind a record that is held."""
+    """Returns the first unsettled offset from `offset` on. It skips whole blocks of the bitmap,
+    because the length limit may have dropped a long run after a record that is in flight."""
     offset = max(offset, queue.settled.floor)
     while offset < queue.cursor:
         number, shift = divmod(offset, BLOCK_OFFSETS)
@@ -403,16 +420,16 @@ def _first_unsettled(queue: Queue, offset: int) -> int:
     return offset
 
 
-def _add_unsettled(found: pb.MqttRecords, queue: Queue, delivery: Delivery) -> None:
+def _add_unsettled(result: pb.MqttRecords, queue: Queue, delivery: Delivery) -> None:
     batch = OpaqueRecordBatch.FromString(delivery.batch)
     base = delivery.base_offset
     records = batch.records.records
     if base >= queue.cursor and not (queue.cancelled or batch.offset_deltas):
-        found.offsets.extend(range(base, base + len(records)))
-        found.records.extend(records)
+        result.offsets.extend(range(base, base + len(records)))
+        result.records.extend(records)
         return
     unsettled = queue.settled.unsettled(base, run_bits(0, delivery.next_offset - base))
-    for place, record in zip(places_of(delivery.batch), records, strict=True):
-        if unsettled >> place & 1 and base + place not in queue.cancelled:
-            found.offsets.append(base + place)
-            found.records.append(record)
+    for delta, record in zip(places_of(delivery.batch), records, strict=True):
+        if unsettled >> delta & 1 and base + delta not in queue.cancelled:
+            result.offsets.append(base + delta)
+            result.records.append(record)

@@ -1,4 +1,4 @@
-"""Names and describes the queue of a persistent session."""
+"""Derives the name and the settings of a persistent MQTT session's queue from its client id."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ _HASHED_ID_CHARACTERS = 64
 
 
 def queue_name(client_id: str) -> str:
+    """Returns the name of a session's queue. A long client id is shortened and hashed."""
     name = SESSION_PREFIX + client_id
-    if len(data := name.encode()) <= NAME_BYTES_MAX - 100:
+    data = name.encode()
+    if len(data) <= NAME_BYTES_MAX - 100:
         return name
     start = client_id[:_HASHED_ID_CHARACTERS]
     return f"{SESSION_PREFIX}{start}\0{hashlib.sha256(data).hexdigest()}"  # No id contains U+0000.
@@ -36,8 +38,10 @@ def session_key(namespace: str, client_id: str) -> str:
 
 
 def serves_mqtt(catalog: TopicCatalog, number: int) -> bool:
-    """Returns False for the copy of a session's or a share's topic. One that an earlier release has
-    restored under another name still has its filters, and only that name tells it apart."""
+    """Returns whether a topic belongs to a session or a shared subscription, and is no mere copy.
+
+    A copy that an earlier release restored still has its filters, and differs only in its name.
+    """
     topic = catalog.topic(number)
     if topic is None or not is_live(catalog, topic) or topic.former_names:
         return False
@@ -51,12 +55,13 @@ def client_id_of(queue: NamedQueue) -> str | None:
 
 
 def owner_attribute(owner: str) -> bytes:
-    """An empty attribute would look like that of a session whose owner is not recorded."""
+    """Encodes a session's user. It is never empty, which would mean that none is recorded."""
     return owner.encode() or b"$anonymous"
 
 
 def session_spec(client_id: str, owner: str | None = None) -> QueueSpec:
-    """The length limit is the declaration's policy, so that one of the cluster can raise it."""
+    """Returns the declaration of a session's queue. The length limit is given as a policy, so that
+    a policy of the cluster can raise it."""
     request = DeclareQueueRequest(
         config=QueueConfig(durable=True),
         policy=QueueConfig(length_max=BACKLOG_RECORDS_MAX),

@@ -1,10 +1,11 @@
 """Stores the QoS 2 messages of a persistent session's client exactly once.
 
-A message's copies and the session's mark of its packet id are one transaction. The next connection
-fences the mark and waits for its outcome, so it finds the id exactly if the copies are stored.
+A *receipt* marks a packet id as received in the session. It is stored in one transaction with the
+message's copies for its subscribers. The next connection fences that transaction and waits for its
+outcome, so it finds the id if and only if the copies are stored.
 
 A transaction keeps its participants loaded, so one for thousands of sessions would exhaust memory.
-Such copies go first, with a dedup id that a repeat of the message gets again.
+The copies of such a *wide* message go first, with a dedup id that a repeat gets again.
 """
 
 from __future__ import annotations
@@ -45,9 +46,9 @@ TRANSACTION_QUEUES_MAX = 256
 _TRANSACTIONS_MAX = 64  # that a node runs at a time
 _BATCH_MESSAGES_MAX = 1_000
 _BATCH_BYTES_MAX = 4 << 20
-_PATIENCE_S = 60.0
+_TIMEOUT_S = 60.0
 _PRINCIPAL = "$mqtt"
-_PASSING_CAUSES = (
+_TEMPORARY_CAUSES = (
     *(errors.REASON_NO_LEADER, errors.REASON_NOT_LEADER, errors.REASON_THROTTLED),
     *(errors.REASON_TRANSACTION_TIMED_OUT, errors.REASON_NODE_DRAINING),
 )
@@ -64,7 +65,8 @@ class ReceiptStore:
         self._copies = copies
         self._random = random
         self._running = asyncio.Semaphore(_TRANSACTIONS_MAX)
-        self._idle: list[tuple[str, int]] = []  # the coordinators' rows, with their last numbers
+        # Reusable rows of the transaction coordinators: (name, number of the last transaction).
+        self._idle_rows: list[tuple[str, int]] = []
 
     async def commit(
         self, topic: Topic, receipt: pb.MqttReceipt, messages: Sequence[RoutedMessage]
@@ -72,7 +74,7 @@ class ReceiptStore:
         """Stores the messages, and the receipt in the session of `topic`, or nothing."""
         stage = partial(self._stage, topic.group_ids[0], receipt)
         mark = PlannedBatch(topic, 0, b"", is_keyed=False, write=stage)
-        deadline = Deadline(_PATIENCE_S)
+        deadline = Deadline(_TIMEOUT_S)
         async with self._running:
             attempt = partial(self._transact, mark, messages, deadline)
             await retry(attempt, deadline, on=RequestRefused, when=_may_begin_again)
@@ -86,7 +88,7 @@ class ReceiptStore:
             part.append(message)
             count += len(message.route.topic_ids)
             if count >= SLICE_QUEUES or place == len(messages):
-                deadline = Deadline(_PATIENCE_S)
+                deadline = Deadline(_TIMEOUT_S)
                 await retry(partial(self._store_slice, part, deadline), deadline, on=RequestRefused)
                 part = []
                 count = 0
@@ -99,12 +101,13 @@ class ReceiptStore:
     async def _transact(
         self, mark: PlannedBatch, messages: Sequence[RoutedMessage], deadline: Deadline
     ) -> None:
-        row, number = self._idle.pop() if self._idle else (self._new_row(), 0)
+        """Runs one transaction, and retries its request until the outcome is known."""
+        row, number = self._idle_rows.pop() if self._idle_rows else (self._new_row(), 0)
         step = transactions.TransactRequest(
             session=row,
             number=number + 1,
             end=transactions.TRANSACTION_END_COMMIT,
-            timeout_ms=int(2_000 * _PATIENCE_S),
+            timeout_ms=int(2 * _TIMEOUT_S * 1000),
         )
         caller = Caller(session_key(_PRINCIPAL, row))
         is_in_doubt = False
@@ -125,7 +128,7 @@ class ReceiptStore:
                 await asyncio.sleep(RETRY_S)
             else:
                 if response.state == transactions.TRANSACTION_STATE_COMMITTED:
-                    self._idle.append((row, step.number))
+                    self._idle_rows.append((row, step.number))
                 return
 
     def _new_row(self) -> str:
@@ -146,7 +149,7 @@ class ReceiptStore:
 
 
 def _may_begin_again(refused: RequestRefused) -> bool:
-    return refused.reason == "TRANSACTION_ABORTED" and refused.error.cause in _PASSING_CAUSES
+    return refused.reason == "TRANSACTION_ABORTED" and refused.error.cause in _TEMPORARY_CAUSES
 
 
 class _Publication(NamedTuple):
@@ -159,7 +162,15 @@ class Inbox:
     """Follows the QoS 2 messages of one connection, and stores them in the order of arrival."""
 
     __slots__ = (
-        *("_context", "_count", "_epoch", "_failure", "_inherited", "_pending", "_received"),
+        *(
+            "_context",
+            "_received_count",
+            "_epoch",
+            "_failure",
+            "_inherited",
+            "_pending",
+            "_received",
+        ),
         *("_on_idle", "_releasing", "_store", "_topic_id", "_waiting", "_writer"),
     )
 
@@ -176,11 +187,12 @@ class Inbox:
         self._writer = writer
         self._topic_id = topic_id
         self._epoch = state.epoch
-        self._count = state.received_count
-        self._received = set(state.received)
+        self._received_count = state.received_count
+        self._received = set(state.received)  # stored packet ids that await their PUBREL
+        # The packet ids that came from a backup or a mirror, and may be outdated.
         self._inherited = set(state.received if state.is_inherited else ())
-        self._pending: dict[int, asyncio.Future[None]] = {}  # by packet id
-        self._releasing: dict[asyncio.Future[bool], None] = {}
+        self._pending: dict[int, asyncio.Future[None]] = {}  # messages being stored, by packet id
+        self._releasing: dict[asyncio.Future[bool], None] = {}  # These wait for a stored report.
         self._waiting: deque[_Publication] | None = None  # while a task stores them
         self._failure: RequestRefused | None = None
         self._on_idle: Callable[[], None] | None = None
@@ -249,7 +261,8 @@ class Inbox:
         self._received.discard(packet_id)
         self._inherited.discard(packet_id)
         # Even an unknown id waits, since an earlier PUBREL of it may not be durable yet.
-        self._writer.now(partial(self._released, released, is_known)).forgotten.append(packet_id)
+        report = self._writer.now(partial(self._released, released, is_known))
+        report.forgotten.append(packet_id)
 
     def _released(self, released: asyncio.Future[bool], is_known: bool) -> None:
         self._releasing.pop(released, None)
@@ -271,12 +284,12 @@ class Inbox:
         except RequestRefused as refused:
             await self._refuse(batch, refused)
             return
-        self._count += len(batch)
-        for one in batch:
-            self._pending.pop(one.packet_id, None)
-            self._received.add(one.packet_id)
-            if not one.stored.done():
-                one.stored.set_result(None)
+        self._received_count += len(batch)
+        for publication in batch:
+            self._pending.pop(publication.packet_id, None)
+            self._received.add(publication.packet_id)
+            if not publication.stored.done():
+                publication.stored.set_result(None)
 
     async def _refuse(self, batch: Sequence[_Publication], refused: RequestRefused) -> None:
         if refused.error.cause == errors.REASON_QUOTA:
@@ -291,29 +304,32 @@ class Inbox:
             await self._store_batch(batch[:middle])
             await self._store_batch(batch[middle:])
             return
-        for one in batch:
-            self._pending.pop(one.packet_id, None)
-            _fail(one.stored, refused)
+        for publication in batch:
+            self._pending.pop(publication.packet_id, None)
+            _fail(publication.stored, refused)
 
     async def _commit(self, batch: Sequence[_Publication]) -> None:
         if self._failure is not None:
             raise self._failure
         if (topic := self._context.router.catalog.topic_by_id(self._topic_id)) is None:
             raise topic_deleted()
-        messages = [copy for one in batch for copy in one.copies if copy.route.is_routed]
+        messages = [
+            copy for publication in batch for copy in publication.copies if copy.route.is_routed
+        ]
         if _is_wide(messages):
             # All earlier messages are marked, so a repeat of this one meets the same count.
-            dedup_id = f"{self._topic_id}/{self._count}/{batch[0].packet_id}"
+            dedup_id = f"{self._topic_id}/{self._received_count}/{batch[0].packet_id}"
             sessions, messages = _split_off_sessions(messages, dedup_id)
             await self._store.store_deduplicated(sessions)
-        packet_ids = [one.packet_id for one in batch]
+        packet_ids = [publication.packet_id for publication in batch]
         if messages:
             receipt = pb.MqttReceipt(epoch=self._epoch, packet_ids=packet_ids)
             await self._store.commit(topic, receipt, messages)
-        elif self._failure is None:
+        elif self._failure is None:  # Without copies, a progress report can store the receipt.
             marked: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             self._releasing[marked] = None
-            self._writer.now(partial(self._released, marked, True)).received += packet_ids
+            report = self._writer.now(partial(self._released, marked, True))
+            report.received += packet_ids
             await marked
         else:
             raise self._failure

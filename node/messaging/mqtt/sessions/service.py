@@ -64,7 +64,7 @@ class SessionView(NamedTuple):
 
 
 class PersistentSessions:
-    """Checks no rights or quotas. Its methods raise RequestRefused.
+    """The entry point to sessions. It checks no rights or quotas, and raises RequestRefused.
 
     `delete_unbound` runs a deletion after removing most of the queue's bindings.
     """
@@ -97,13 +97,14 @@ class PersistentSessions:
             router.catalog,
             declarations,
             ask_owner=self._ask_owner,
-            delete=partial(self._delete, describe=_user_deleted),
+            delete=partial(self._delete, describe=_user_deleted_event),
             tasks=tasks,
         )
         self._abandoning = KeyedTasks(tasks, "abandon session")
         # The sessions of this node's connections, by group and epoch.
         self._served: dict[int, dict[int, PersistentSession]] = {}
-        self._dedicated: dict[int, None] = {}  # those of the groups that are not instances
+        # The served sessions with a Raft group of their own, which `changed_shared` never lists.
+        self._dedicated: dict[int, None] = {}
         cluster.calls.serve(PUSH, self._serve_push)
         cluster.on_change(self._catalog_changed)
 
@@ -139,12 +140,14 @@ class PersistentSessions:
                 change = pb.MqttSessionChange(epoch=epoch, open=opening)
                 if (session := await self._open(queue, change, receiver, deadline)) is not None:
                     return session
-                describe = partial(_clean_start, user) if clean_start else self._expiry
+                # The stored session has ended. The next attempt creates a new one.
+                describe = partial(_clean_start_event, user) if clean_start else self._expiry_event
                 await self._delete(queue, describe)
                 if not expiry_s:
                     return None
             except RequestRefused as refused:
-                if not (refused.reason in _GONE or refused.is_temporary) or not deadline.left_s():
+                may_retry = refused.reason in _GONE or refused.is_temporary
+                if not may_retry or not deadline.left_s():
                     self._abandoning.start((key, epoch), self._try_abandon, key, epoch)
                     raise
                 await asyncio.sleep(QUICK_RETRY_S)
@@ -278,7 +281,7 @@ class PersistentSessions:
         async with self._events.deleting(target, describe(target)):
             await self._delete_unbound(queue, delete, BrokerCall())
 
-    def _expiry(self, target: Target) -> StoredEvent:
+    def _expiry_event(self, target: Target) -> StoredEvent:
         assert target.subscription is not None, "a session is a queue"
         local = self._router.led_here(target.topic.group_ids[0], loads=False)
         limit_ms = self._leader.offline_ms_max(target.subscription.subscription_id)
@@ -288,9 +291,11 @@ class PersistentSessions:
 
     async def _delete_ended(self, number: int, subscription_id: str) -> None:
         topic = self._router.catalog.topic(number)
-        for queue in list(self._declarations.directory.of_topic(topic.name)) if topic else ():
+        if not topic:
+            return
+        for queue in list(self._declarations.directory.of_topic(topic.name)):
             if client_id_of(queue) is not None and subscription_id in ("", queue.subscription_id):
-                await self._delete(queue, self._expiry)
+                await self._delete(queue, self._expiry_event)
 
     async def _serve_push(self, push: pb.MqttPush) -> pb.MqttPushResults:
         answer = pb.MqttPushResults()
@@ -324,10 +329,10 @@ class PersistentSessions:
                     self._note_placement(group_id)
 
 
-def _clean_start(user: str, target: Target) -> StoredEvent:
+def _clean_start_event(user: str, target: Target) -> StoredEvent:
     event = target.event("CleanStart", "the client asked for a clean session")
     return replace(event, caller=EventCaller(user or "anonymous", protocol="mqtt"))
 
 
-def _user_deleted(target: Target) -> StoredEvent:
+def _user_deleted_event(target: Target) -> StoredEvent:
     return target.event("DeleteUser", "the user of the session was deleted")

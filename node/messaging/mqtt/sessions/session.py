@@ -27,6 +27,8 @@ class PersistentSession:
     """Serves one connection. While it is idle, it has no task, no timer and no loaded partition.
 
     `window` sends the stored messages to the client, and `inbox` stores those of QoS 2 from it.
+    Both send their progress in *reports* to the leader of the session's partition, `group_id`.
+    `epoch` identifies the connection, and fences the client's earlier ones.
     """
 
     context: SessionContext
@@ -45,7 +47,7 @@ class PersistentSession:
     _expiry_s: int = 0
     _is_started: bool = False
     _is_closing: bool = False
-    _why: RequestRefused | None = None
+    _failure: RequestRefused | None = None
     _ended: asyncio.Event | None = None
 
     def __post_init__(self) -> None:
@@ -54,10 +56,10 @@ class PersistentSession:
         self.window = InFlightWindow(*address, self.receiver, self._writer)
 
     def start(self) -> None:
-        """Begins to send, first what earlier connections have left unacknowledged."""
+        """Begins to send, starting with the unacknowledged messages of earlier connections."""
         self._is_started = True
-        if self._why is not None:
-            asyncio.get_running_loop().call_soon(self.receiver.lost, self._why)
+        if self._failure is not None:
+            asyncio.get_running_loop().call_soon(self.receiver.lost, self._failure)
         elif not self._is_closing:
             self.window.start()
 
@@ -78,8 +80,9 @@ class PersistentSession:
         """Stores the last acknowledgements and starts the expiry, by default that of the opening.
         Returns False if that is not known to be stored."""
         if self._writer.has_ended:
-            return self._why is None
-        ended = self._ended = self._ended or asyncio.Event()
+            return self._failure is None
+        self._ended = self._ended or asyncio.Event()
+        ended = self._ended
         if not self._is_closing:
             self._is_closing = True
             self.window.stop()
@@ -89,7 +92,7 @@ class PersistentSession:
             else:  # The report would fence the messages that the connection has accepted.
                 self._inbox.when_idle(report)
         await wait_at_most(_CLOSE_S, ended.wait())
-        return ended.is_set() and self._why is None
+        return ended.is_set() and self._failure is None
 
     # --- for the service -------------------------------------------------------------------------
 
@@ -121,11 +124,11 @@ class PersistentSession:
                 self.context, self.receipts, self._writer, self.queue.topic_id, state
             )
             if self._writer.has_ended:
-                self._inbox.fail(self._why or _closed())
+                self._inbox.fail(self._failure or _closed())
         return self._inbox
 
     def _end(self, why: RequestRefused | None) -> None:
-        self._why = why
+        self._failure = why
         self.window.stop()
         if self._inbox is not None:
             self._inbox.fail(why or _closed())

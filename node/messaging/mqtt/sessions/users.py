@@ -1,4 +1,4 @@
-"""Records in the catalog whose each persistent session is, and deletes the sessions of a user.
+"""Records the owner of each persistent MQTT session in the catalog, and deletes a user's sessions.
 
 A session's partition decides who owns it. The catalog repeats that in an attribute of the queue.
 A session from before features.SESSION_USERS gets the attribute when its client returns, or when
@@ -55,7 +55,8 @@ class UserSessions:
             self._recording.start((queue.subscription_id, owner), self._try_record, queue, owner)
 
     async def delete_all(self, user: str) -> int:
-        """Returns how many it has deleted. The user must be unable to create further sessions."""
+        """Deletes a user's sessions and returns their number. The user must already be unable to
+        create more."""
         deleted = 0
 
         async def visit(key: str) -> None:
@@ -69,6 +70,7 @@ class UserSessions:
 
         index = self.catalog.filters
         await for_each(index.sessions_of(user), visit, AT_ONCE_MAX)
+        # The index lacks sessions without a recorded owner. If there may be any, visit all.
         recorded = index.count_sessions(None)
         keys = await self._all_keys()
         if not recorded == len(keys) == index.count_sessions(None):
@@ -82,7 +84,8 @@ class UserSessions:
         return [key async for key in scan_queue_keys(catalog, prefixes)]
 
     def _live_session(self, key: str) -> NamedQueue | None:
-        """A copy of a session is not the user's, even if its owner has the same name."""
+        """Returns the session's queue, or None for a restored or mirrored copy. A copy is not the
+        user's, even if its owner has the same name."""
         queue = self.declarations.directory.get(key)
         if queue is None or client_id_of(queue) is None:
             return None

@@ -2,6 +2,8 @@
 
 The session's state is replicated in its partition. A *report* lists what has changed since the
 previous one. Callers fill in the report that `later` or `now` returns.
+
+The leader may *defer* a report that nobody awaits, so that it shares the flush of a later entry.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from node.v1 import mqtt_sessions_pb2 as pb
 
 # Acknowledgements wait this long to share an entry. If the node dies, their messages are repeated.
 LINGER_S = 0.1
-_LINGERING_MAX = 2_000
+_LINGERING_MAX = 2_000  # A report with this many settled or expired records is sent at once.
 _CLOSING_S = 60.0  # Later, the leader finds out by itself that the connection is gone.
 
 
@@ -29,18 +31,17 @@ _CLOSING_S = 60.0  # Later, the leader finds out by itself that the connection i
 class Report:
     """Collects the fields of a MqttProgress. `stored` are called once it is durable."""
 
-    # These five have offsets: in flight, with a spare packet id, acknowledged, expired before they
-    # were sent, and settled without being sent.
-    held: dict[int, None] = field(default_factory=dict)
-    spare_ids: dict[int, int] = field(default_factory=dict)
-    settled: list[int] = field(default_factory=list)
-    expired: list[int] = field(default_factory=list)
-    discarded: list[int] = field(default_factory=list)
-    # These have the packet ids of QoS 2 after the client's PUBREC, PUBCOMP, PUBLISH and PUBREL.
-    released: list[int] = field(default_factory=list)
-    completed: list[int] = field(default_factory=list)
-    received: list[int] = field(default_factory=list)
-    forgotten: list[int] = field(default_factory=list)
+    # Offsets of records
+    held: dict[int, None] = field(default_factory=dict)  # in flight
+    spare_ids: dict[int, int] = field(default_factory=dict)  # to a packet id other than the usual
+    settled: list[int] = field(default_factory=list)  # acknowledged
+    expired: list[int] = field(default_factory=list)  # before they were sent
+    discarded: list[int] = field(default_factory=list)  # settled without being sent
+    # Packet ids of QoS 2, by the client's latest packet
+    released: list[int] = field(default_factory=list)  # PUBREC
+    completed: list[int] = field(default_factory=list)  # PUBCOMP
+    received: list[int] = field(default_factory=list)  # PUBLISH
+    forgotten: list[int] = field(default_factory=list)  # PUBREL
     closing_expiry_s: int | None = None
     is_urgent: bool = False
     stored: list[Callable[[], None]] = field(default_factory=list)
@@ -78,7 +79,7 @@ class ProgressWriter:
     epoch: int
     ended: Callable[[RequestRefused | None], None]
     has_ended: bool = False
-    _next: Report | None = None
+    _next_report: Report | None = None
     _sequence: int = 0
     _timer: asyncio.TimerHandle | None = None
     _is_due: bool = False
@@ -88,8 +89,8 @@ class ProgressWriter:
 
     def later(self) -> Report:
         """Returns the next report, which is sent within LINGER_S or behind the one in flight."""
-        if (report := self._next) is None:
-            report = self._next = Report()
+        if (report := self._next_report) is None:
+            report = self._next_report = Report()
             self._timer = asyncio.get_running_loop().call_later(LINGER_S, self._send)
         elif len(report.settled) + len(report.expired) >= _LINGERING_MAX:
             self._send()
@@ -107,7 +108,7 @@ class ProgressWriter:
     @property
     def is_behind(self) -> bool:
         """Whether so much awaits the leader that nothing more should be delivered."""
-        report = self._next
+        report = self._next_report
         return (
             report is not None and len(report.settled) + len(report.expired) >= 2 * _LINGERING_MAX
         )
@@ -127,7 +128,7 @@ class ProgressWriter:
 
     @property
     def _is_next_awaited(self) -> bool:
-        return self._next is not None and self._next.is_awaited
+        return self._next_report is not None and self._next_report.is_awaited
 
     def _send(self) -> None:
         self._is_due = True
@@ -141,15 +142,17 @@ class ProgressWriter:
 
     async def _run(self) -> None:
         try:
-            while self._is_due and (report := self._next) is not None and not self.has_ended:
-                self._next = None
+            while self._is_due and self._next_report is not None and not self.has_ended:
+                report = self._next_report
+                self._next_report = None
                 self._is_due = False
                 if self._timer is not None:
                     self._timer.cancel()
                     self._timer = None
                 await self._store(report)
-                for stored in report.stored if not self.has_ended else ():
-                    stored()
+                if not self.has_ended:
+                    for stored in report.stored:
+                        stored()
                 if report.closing_expiry_s is not None:
                     self.end(None)
         except RequestRefused as refused:
