@@ -38,7 +38,9 @@ IDLE_S_MAX = 60.0
 # own, so that the unchanged blocks of a large state are recognized by the next backup.
 _PIECE_BYTES = 1 << 20
 _LARGE_SEGMENT_BYTES = 8 << 10
-BATCHES_MAX, PAGE_BYTES = 1_000, 1 << 20  # in one request or response
+# The limits of one request or response.
+BATCHES_MAX = 1_000
+PAGE_BYTES = 1 << 20
 _GAP_OFFSETS_MAX = 1 << 31
 
 
@@ -48,7 +50,7 @@ class Capture:
 
     used_at: float = 0.0
     prefix: bytes = b""  # of the record index in the snapshots
-    task: asyncio.Task[None] | None = None
+    task: asyncio.Task[None] | None = None  # while the capture is being taken
     failure: RequestRefused | None = None
     summary: pb.CapturePartitionResponse = field(default_factory=pb.CapturePartitionResponse)
     records: EngineSnapshot | None = None
@@ -105,7 +107,7 @@ class Captures:
         self._cluster = cluster
         self._engine = cluster.platform.engine
         self._tasks = tasks
-        self._captures: dict[tuple[int, str], Capture] = {}
+        self._captures: dict[tuple[int, str], Capture] = {}  # by group id and capture id
 
     async def open(self, local: LocalReplica, capture_id: str) -> Capture:
         """Returns the capture with this id, creating it if necessary.
@@ -149,8 +151,10 @@ class Captures:
         return pack_segments(self._segments(local, capture, capture.pieces[number]))
 
     def is_taking(self, local: LocalReplica) -> bool:
-        captures = self._captures.items()
-        return any(key[0] == local.group_id and one.task is not None for key, one in captures)
+        return any(
+            group_id == local.group_id and capture.task is not None
+            for (group_id, _), capture in self._captures.items()
+        )
 
     def _segments(
         self, local: LocalReplica, capture: Capture, names: list[bytes] | None = None
@@ -169,7 +173,7 @@ class Captures:
             capture.close()
 
     async def _expire(self, key: tuple[int, str], capture: Capture) -> None:
-        """Also closes the capture when the node stops, which the engine requires."""
+        """Closes a capture when it is idle, or when the node stops, as the engine requires."""
         loop = asyncio.get_running_loop()
         try:
             while capture.failure is None:

@@ -1,4 +1,9 @@
-"""Answers the calls that read the catalog and the partitions for a backup."""
+"""Answers the calls that read the catalog and the partitions for a backup.
+
+Each partition is read from a *capture*, a snapshot on its leader (captures.py). Dead letters and
+transactions span partitions. To get a consistent set of captures, a backup can therefore *hold*
+(delay) the dead letters, here "letters", and the commits.
+"""
 
 from __future__ import annotations
 
@@ -135,7 +140,7 @@ class BackupExporter:
         return response
 
     async def _as_dedicated(self, row_type: type[Any]) -> dict[int, Any]:
-        """Returns the rows of shared topics by number, for the command of an older release."""
+        """Returns the rows of shared topics by number, as dedicated ones for an older CLI."""
         catalog = self._access.catalog
         found = list[Any]()
         if catalog.shared.counters.topics > TOPICS_MAX:
@@ -240,6 +245,7 @@ class BackupExporter:
     async def _inspect(
         self, local: LocalReplica, request: pb.InspectPartitionRequest
     ) -> pb.InspectPartitionResponse:
+        """Serves one of several small requests, depending on the fields that are set."""
         if len(request.offsets) > _OFFSETS_MAX:
             raise bad_request("offsets", f"at most {_OFFSETS_MAX} are allowed")
         response = pb.InspectPartitionResponse()
@@ -260,7 +266,8 @@ class BackupExporter:
         return response
 
     def _append_time_ms(self, local: LocalReplica, capture_id: str, offset: int) -> int:
-        """Returns the time by which a chunk of another backup is recognized, or 0."""
+        """Returns a record's append time, or 0. By it, a backup recognizes a chunk of records
+        that an earlier backup has stored."""
         with self._reading(local, capture_id) as snapshot:
             machine = local.store.machine
             if machine.compaction_serial:

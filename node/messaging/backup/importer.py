@@ -126,20 +126,20 @@ class BackupImporter:
     async def _import_objects(
         self, rows: tuple[StoredObject, ...], deadline: Deadline
     ) -> list[str]:
-        """Returns the kind and name of each row whose place another object has taken."""
+        """Imports objects. Returns the kind and name of each that conflicts with a stored one."""
         if not rows:
             return []
         await self._router.ensure_cluster_version(features.PROTOCOLS)
         await self._access.command(lambda: ImportObjects(objects=rows), c.Done, deadline)
-        return [
-            f"{row.kind} {row.name}"
-            for row in rows
-            if (stored := self._catalog.objects.get((row.kind, row.name))) is not None
-            and (stored.topic_id, stored.value) != (row.topic_id, row.value)
-        ]
+        conflicts = []
+        for row in rows:
+            stored = self._catalog.objects.get((row.kind, row.name))
+            if stored is not None and (stored.topic_id, stored.value) != (row.topic_id, row.value):
+                conflicts.append(f"{row.kind} {row.name}")
+        return conflicts
 
     async def _import_topology(self, rows: pb.BackupCatalog, deadline: Deadline) -> list[str]:
-        """Returns the name of each exchange whose place a different one has taken."""
+        """Imports exchanges and bindings. Returns the exchanges that differ from stored ones."""
         if not rows.exchanges and not rows.bindings:
             return []
         command = ImportTopology(
@@ -147,12 +147,12 @@ class BackupImporter:
         )
         await self._router.ensure_cluster_version(features.ROUTING)
         await self._access.command(lambda: command, TopologyChanged, deadline)
-        return [
-            f"exchange {row.namespace}/{row.name}"
-            for row in command.exchanges
-            if (stored := self._catalog.exchange(row.namespace, row.name))
-            and stored.difference(row)
-        ]
+        conflicts = []
+        for row in command.exchanges:
+            stored = self._catalog.exchange(row.namespace, row.name)
+            if stored and stored.difference(row):
+                conflicts.append(f"exchange {row.namespace}/{row.name}")
+        return conflicts
 
     async def import_partition(
         self, request: pb.ImportPartitionRequest, call: Call
@@ -165,8 +165,9 @@ class BackupImporter:
         """Makes a hidden topic visible if all its partitions are complete, or discards it."""
         deadline = Deadline.of(call)
         await self._require_version(deadline)
-        if not request.discards and (topic := self._topic(request.topic_id)).is_hidden:
-            asked = pb.ImportPartitionRequest()
+        topic = None if request.discards else self._topic(request.topic_id)
+        if topic is not None and topic.is_hidden:
+            asked = pb.ImportPartitionRequest()  # An empty request only returns the progress.
             answers = await ask_each(
                 topic.group_ids,
                 lambda group: self._router.ask(group, self._leaders.partition, asked, deadline),
@@ -238,42 +239,46 @@ class BackupImporter:
 
         def command() -> r.CreateHiddenSharedTopics:
             factor = first.replication_factor
-            one = shared_creation(self._cluster, self._catalog, first.name, factor, first.settings)
+            creation = shared_creation(
+                self._cluster, self._catalog, first.name, factor, first.settings
+            )
             return r.CreateHiddenSharedTopics(
                 backup_id=backup_id,
                 topics=topics,
                 replication_factor=factor,
-                assignment=one.assignment,
-                group_settings=one.group_settings,
+                assignment=creation.assignment,
+                group_settings=creation.group_settings,
             )
 
         await self._access.command(command, c.Done, deadline)
-        if (response := self._begun(backup_id, topics)) is None:
+        if (response := self._created_ids(backup_id, topics)) is None:
             # The command has stopped at a refusal, which a repeat reports.
             await self._access.command(command, c.Done, deadline)
-            if (response := self._begun(backup_id, topics)) is None:
+            if (response := self._created_ids(backup_id, topics)) is None:
                 raise RequestRefused("OPERATION_CONFLICT", "the restore was aborted")
         return response
 
-    def _begun(
+    def _created_ids(
         self, backup_id: str, topics: Iterable[r.HiddenSharedTopic]
     ) -> pb.BeginSharedRestoreResponse | None:
         """Returns the ids of the created rows, or None if any of them is missing."""
         catalog = self._catalog
         response = pb.BeginSharedRestoreResponse()
-        for one in topics:
-            topic = catalog.hidden_topic(one.name) or catalog.topic_by_name(one.name)
-            if topic is None or topic.restored_by != r.restore_mark(backup_id, one.original_id):
+        for wanted in topics:
+            topic = catalog.hidden_topic(wanted.name) or catalog.topic_by_name(wanted.name)
+            if topic is None or topic.restored_by != r.restore_mark(backup_id, wanted.original_id):
                 return None
             begun = response.topics.add()
             begun.topic.number = topic.number
             begun.topic.topic_id = topic.topic_id
             begun.topic.is_hidden = topic.is_hidden
-            for row in one.subscriptions if topic.is_hidden else ():
-                if (known := catalog.subscription_by_name(topic.number, row.name)) is None:
+            if not topic.is_hidden:
+                continue
+            for row in wanted.subscriptions:
+                if (subscription := catalog.subscription_by_name(topic.number, row.name)) is None:
                     return None
-                begun.subscription_ids.append(known.subscription_id)
-            for queue in one.queues if topic.is_hidden else ():
+                begun.subscription_ids.append(subscription.subscription_id)
+            for queue in wanted.queues:
                 if (stored := catalog.objects.get((queue.kind, queue.name))) is None:
                     return None
                 if stored.topic_id != topic.topic_id:
@@ -287,9 +292,10 @@ class BackupImporter:
         _check_count("topics", len(request.instances), TOPICS_MAX)
         await self._access.current(deadline)
         by_host: dict[int, pb.ImportInstancesRequest] = defaultdict(pb.ImportInstancesRequest)
-        for one in request.instances:
-            if (topic := self._shared_topic(one.number)).is_hidden:
-                by_host[self._catalog.host_of(topic.group_ids[0])].instances.append(one)
+        for instance in request.instances:
+            topic = self._shared_topic(instance.number)
+            if topic.is_hidden:
+                by_host[self._catalog.host_of(topic.group_ids[0])].instances.append(instance)
         answers = await ask_each(
             list(by_host),
             lambda host: self._router.ask(host, self._leaders.instances, by_host[host], deadline),

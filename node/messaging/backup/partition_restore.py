@@ -1,4 +1,4 @@
-"""Fills the partitions of hidden topics from a backup, on their leaders.
+"""Fills partitions from a backup, on their leaders. Their topics are hidden until the restore ends.
 
 A response tells how far the partitions have got, and the caller repeats a request until it is
 stored. A request without records or state only returns that progress.
@@ -84,7 +84,8 @@ class PartitionRestore:
     async def _instances(
         self, host: LocalReplica, request: pb.ImportInstancesRequest
     ) -> pb.ImportInstancesResponse:
-        """Proposes all commands at once, since FinishImport is refused if records are missing."""
+        """Imports small instances whole. Their commands need not wait for each other, since
+        FinishImport is refused if records are missing."""
         store = shared_store_of(host)
         await self._wait_for_backlog(store, host.partition)
         if any(one.number >= self._catalog.numbers.next_topic for one in request.instances):
@@ -112,7 +113,7 @@ class PartitionRestore:
     async def _import_new(
         self, bulk: BulkWriter, host: LocalReplica, instance: pb.BackupInstance
     ) -> bool:
-        """Returns False if the instance has to be loaded instead."""
+        """Imports an empty instance without loading it. Returns False if that is not possible."""
         topic = self._catalog.topic(instance.number)
         if topic is None or not bulk.may_import(topic.number, instance):
             return False
@@ -149,7 +150,7 @@ class PartitionRestore:
             raise RequestRefused("THROTTLED", "the disk is behind")
 
     async def _wait_for_backlog(self, store: SharedStore, slot: int) -> None:
-        """Pauses while many revealed topics wait to be loaded once, because they occupy memory."""
+        """Pauses while many restored topics await their first load, because they occupy memory."""
         for _ in range(_BACKLOG_PAUSES_MAX):
             counters = self._catalog.shared.counters
             notices = counters.next_notices[slot] - counters.first_notices[slot]
@@ -163,7 +164,7 @@ def _is_imported(store: SharedStore, number: int) -> bool:
 
 
 def _check_batches(page: pb.BackupBatches) -> None:
-    """Rejects what would stop the replicas that apply it."""
+    """Rejects malformed batches, which would stop the replicas that apply them."""
     if len(page.batches) > BATCHES_MAX:
         raise bad_request("batches", f"at most {BATCHES_MAX} are allowed at a time")
     for batch in page.batches:

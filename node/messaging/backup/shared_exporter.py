@@ -50,7 +50,7 @@ _BATCHES_PER_STEP = 100
 
 
 class SharedExporter:
-    """Keeps nothing between two calls, so a snapshot lasts only as long as one of them."""
+    """Keeps no state between calls. A `host` is the local replica of a shared group."""
 
     def __init__(self, cluster: Cluster, router: PartitionRouter, access: CatalogAccess) -> None:
         self._cluster = cluster
@@ -100,7 +100,8 @@ class SharedExporter:
             if topic is not None and not topic.is_internal:
                 rows = self._rows_of(topic)
                 response.rows.MergeFrom(rows)
-                if (size := size + rows.ByteSize()) >= PAGE_BYTES:
+                size += rows.ByteSize()
+                if size >= PAGE_BYTES:
                     break
         return response
 
@@ -132,7 +133,7 @@ class SharedExporter:
     ) -> pb.ExportInstancesResponse:
         """Exports instances from a capture of their whole group, which lasts for this call."""
         _check_count(len(request.numbers))
-        shared_store_of(host)
+        shared_store_of(host)  # This raises unless the group is shared.
         response = pb.ExportInstancesResponse()
 
         def describe(_records: EngineSnapshot) -> None:
@@ -166,7 +167,8 @@ class SharedExporter:
                 response.large.append(number)
             else:
                 pack.instances.append(instance)
-                if (size := size + instance.ByteSize()) >= PAGE_BYTES:
+                size += instance.ByteSize()
+                if size >= PAGE_BYTES:
                     break
         response.instances = pack.SerializeToString()
 
@@ -177,10 +179,12 @@ class SharedExporter:
         number: int,
         response: pb.ExportInstancesResponse,
     ) -> pb.BackupInstance | None:
-        """Returns None if the instance has to be captured by itself."""
+        """Returns an instance's state and records, or None if it has to be captured by itself."""
         head = stored.head(number)
-        if head is None and (topic := self._catalog.topic(number)) and not topic.is_shared:
-            return None  # It has moved to a group of its own.
+        if head is None:
+            topic = self._catalog.topic(number)
+            if topic and not topic.is_shared:
+                return None  # It has moved to a group of its own.
         if (segments := _unless_large(stored.segments(number, head))) is None:
             return None
         machine = PartitionMachine.restored(0, segments)
@@ -209,17 +213,18 @@ def _check_count(count: int) -> None:
 
 
 def _unless_large(segments: Iterator[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]] | None:
-    found = []
+    collected = []
     size = 0
-    for segment in segments:
-        found.append(segment)
-        if (size := size + len(segment[1])) > SMALL_BYTES_MAX:
+    for name, data in segments:
+        collected.append((name, data))
+        size += len(data)
+        if size > SMALL_BYTES_MAX:
             return None
-    return found
+    return collected
 
 
 async def _few_batches(machine: PartitionMachine, index: InstanceIndex) -> pb.BackupBatches | None:
-    """Returns None if they are too many, or their times need correcting."""
+    """Returns an instance's batches, or None if they are too many or need corrected times."""
     if machine.time_corrections:
         return None
     # The first live record may lie within a batch, so the scan begins before it.
@@ -232,7 +237,8 @@ async def _few_batches(machine: PartitionMachine, index: InstanceIndex) -> pb.Ba
     for first, end in machine.live_ranges():
         offset = max(offset, first)
         while rows and rows[0].base_offset < end:
-            if (row := rows.popleft()).next_offset > offset:
+            row = rows.popleft()
+            if row.next_offset > offset:
                 _add_missing(page, machine, offset, row.base_offset)
                 add_batch(page, row, _batch(machine, index, row), row_columns(row))
                 offset = row.next_offset
@@ -243,7 +249,7 @@ async def _few_batches(machine: PartitionMachine, index: InstanceIndex) -> pb.Ba
 
 
 def _add_missing(page: pb.BackupBatches, machine: PartitionMachine, first: int, end: int) -> None:
-    """Only the rows of aborted records may be missing."""
+    """Adds a gap for offsets without rows. Raises CorruptRow unless their records were aborted."""
     if first < end:
         if machine.compacted.skip(first) < end:
             raise CorruptRow(f"an instance lacks the record at offset {first}")
