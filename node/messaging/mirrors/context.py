@@ -1,4 +1,8 @@
-"""Gives the parts of the mirror service their access to the catalog and to the partitions."""
+"""Gives the parts of the mirror service their access to the catalog and to the partitions.
+
+A mirror is a row of the catalog, whose *revision* rises with each change. The local topics that it
+fills are its *copies*. A `host` is the local replica of the Raft group that holds a partition.
+"""
 
 from __future__ import annotations
 
@@ -103,15 +107,20 @@ class MirrorContext:
     def followed_groups(self, mirror: int) -> list[int]:
         """Returns the Raft groups that hold the topics of a mirror."""
         catalog = self.catalog
-        dedicated = [one for topic in catalog.dedicated_copies(mirror) for one in topic.group_ids]
+        dedicated = [
+            group_id for topic in catalog.dedicated_copies(mirror) for group_id in topic.group_ids
+        ]
         slots = enumerate(self.shared_group_ids)
-        return dedicated + [one for slot, one in slots if catalog.shared_copies(mirror, slot, 1)]
+        return dedicated + [
+            group_id for slot, group_id in slots if catalog.shared_copies(mirror, slot, 1)
+        ]
 
     async def change(self, row: StoredMirror, **values: Any) -> None:
-        """Changes a mirror, unless somebody else has meanwhile. Raises RequestRefused."""
+        """Changes a mirror if its revision is still that of `row`. Raises RequestRefused."""
 
         def make() -> PutMirror:
-            if (known := self.catalog.mirrors.get(row.number)) and known.revision == row.revision:
+            current = self.catalog.mirrors.get(row.number)
+            if current and current.revision == row.revision:
                 return PutMirror(mirror=replace(row, **values))
             text = f"mirror {row.name} has changed meanwhile"
             raise RequestRefused("OPERATION_CONFLICT", text, retriable=True)
@@ -148,11 +157,11 @@ class MirrorWriter(CommandWriter):
         self._context.router.refuse_if_full(local, disk_full=self._context.disk.full)
 
     def _propose(self, local: LocalReplica, propose: Proposer) -> asyncio.Future[object] | None:
-        known = self._context.catalog.mirrors.get(self._row.number)
-        if known is None or known.revision != self._row.revision:
+        current = self._context.catalog.mirrors.get(self._row.number)
+        if current is None or current.revision != self._row.revision:
             raise RaftRefused("the mirror has changed")
         is_held = local.backup_hold.is_active or self._host.backup_hold.is_active
-        if is_held and known.phase in COPYING_PHASES:
+        if is_held and current.phase in COPYING_PHASES:
             return None  # A backup needs a moment in which no dead letter or commit arrives.
         return super()._propose(local, propose)
 

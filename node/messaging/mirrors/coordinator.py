@@ -1,4 +1,11 @@
-"""Takes each mirror through its phases, on the controller's leader."""
+"""Takes each mirror through its phases, on the controller's leader.
+
+RUNNING    The driver copies from the source. PAUSED suspends that.
+DRAINING   A planned promotion copies what is left. A forced one skips this phase.
+HALTING    The partitions stop accepting copied commands (see promotion.py).
+RELEASING  The topics become writable, after which the mirror is PROMOTED.
+DELETING   The `Tidier` removes the mirror's remains.
+"""
 
 from __future__ import annotations
 
@@ -40,23 +47,23 @@ from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorPromotion
 logger = logging.getLogger(__name__)
 
 RETRY_S_MAX = 5.0
-_FORGET_S = 3.0
+_FORGET_TIMEOUT_S = 3.0
 KEEP_EMPTY_MS = 60_000  # A copy without records is set aside this long, so that status shows it.
 _TOPICS_PER_STEP = 32
-_ASK_S = 5.0
+_ASK_TIMEOUT_S = 5.0
 _WAIT_S_MAX = 60.0
 
-_Place = tuple[int, int]  # the time and the number of a topic that is set aside
+_SetAside = tuple[int, int]  # the time until which a topic is set aside, and its number
 
 
 @dataclass(eq=False, repr=False)
 class MirrorCoordinator:
-    """Runs one task for each mirror, which every change of the mirror replaces."""
+    """Runs one task for each mirror, and restarts it whenever the mirror's revision changes."""
 
     tools: MirrorTools
     promoter: Promoter
     driver_of: Callable[[MirrorConfig], SourceDriver]
-    lift_hand_over: Callable[[MirrorRun], Awaitable[None]]
+    lift_hand_over: Callable[[MirrorRun], Awaitable[None]]  # makes the source writable again
 
     def __post_init__(self) -> None:
         self._context = context = self.tools.context
@@ -87,19 +94,19 @@ class MirrorCoordinator:
         run.whole.is_copying = row.phase in COPYING_PHASES and not row.peer_cluster_id
         if row.phase is MirrorPhase.DELETING and run.config.source:
             with suppress(SourceError, RequestRefused):
-                await wait_at_most(_FORGET_S, self.driver_of(run.config).forget(run))
+                await wait_at_most(_FORGET_TIMEOUT_S, self.driver_of(run.config).forget(run))
         async with TaskGroup(row.name) as tasks:
             tasks.start(self._tidier.serve(run), name="tidy")
             with run.showing(run.whole):
-                await self._advance_until_done(run)
+                await self._run_phase_with_retries(run)
                 await tasks.join()
 
-    async def _advance_until_done(self, run: MirrorRun) -> None:
+    async def _run_phase_with_retries(self, run: MirrorRun) -> None:
         failures = 0
         logged = ""
         while True:
             try:
-                return await self._advance(run)
+                return await self._run_phase(run)
             except (SourceError, RequestRefused) as error:
                 problem = problem_of(error)
             except Exception as error:  # The library of a source must not stop the node.
@@ -107,13 +114,15 @@ class MirrorCoordinator:
                     f"unexpected {type(error).__name__}; see the log of the controller's leader"
                 )
                 logger.exception("mirror %s has failed", run.row.name)
-            failures = failures + 1 if run.whole.problem else 1  # The driver clears it.
+            # The driver clears the problem when it makes progress, which resets the backoff.
+            failures = failures + 1 if run.whole.problem else 1
             run.whole.fail(problem, self._context.now_ms())
             if problem != logged:
-                logger.warning("mirror %s: %s", run.row.name, logged := problem)
+                logged = problem
+                logger.warning("mirror %s: %s", run.row.name, problem)
             await asyncio.sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
 
-    async def _advance(self, run: MirrorRun) -> None:
+    async def _run_phase(self, run: MirrorRun) -> None:
         """Does the work of the mirror's phase, which may end with the change to the next phase."""
         row = run.row
         if row.phase in COPYING_PHASES:
@@ -163,11 +172,11 @@ class Tidier:
         self._is_empty = context.router.offer("mirror.is_empty", self._is_empty_here)
 
     async def serve(self, run: MirrorRun) -> None:
-        """Returns when the mirror is gone."""
+        """Tidies up whenever something is due, until the mirror is gone."""
         catalog = self._catalog
         number = run.row.number
-        examined = (0, 0)
-        early_ms = run.keep_deleted_ms - KEEP_EMPTY_MS
+        examined = (0, 0)  # the last set-aside topic that was checked for being empty
+        early_ms = run.keep_deleted_ms - KEEP_EMPTY_MS  # how much earlier an empty one is deleted
         while number in catalog.mirrors:
             now_ms = self._context.now_ms()
             following = catalog.set_aside_until(number, _TOPICS_PER_STEP, examined)
@@ -196,18 +205,20 @@ class Tidier:
             wait_s = min(max((until_ms - self._context.now_ms()) / 1000, SLOW_RETRY_S), _WAIT_S_MAX)
         await self._context.until(lambda: run.current.set_aside_topics != count, wait_s)
 
-    async def _delete_if_empty(self, place: _Place) -> None:
-        """A copy that cannot be asked is kept for the whole time."""
-        if (topic := self._catalog.topic(place[1])) is None:
+    async def _delete_if_empty(self, set_aside: _SetAside) -> None:
+        """Deletes a copy without records. If a leader does not answer, it stays its full time."""
+        _, number = set_aside
+        if (topic := self._catalog.topic(number)) is None:
             return
         for group_id in topic.group_ids:
             router = self._context.router
-            if not (await router.ask(group_id, self._is_empty, Empty(), Deadline(_ASK_S))).value:
+            is_empty = await router.ask(group_id, self._is_empty, Empty(), Deadline(_ASK_TIMEOUT_S))
+            if not is_empty.value:
                 return
         await self._context.submit(DeleteTopic(topic_id=topic.topic_id))
 
     async def _is_empty_here(self, local: LocalReplica, _request: Empty) -> BoolValue:
-        """Ignores the records that consumed retention was about to delete."""
+        """Reports whether a partition is empty, apart from consumed records that await deletion."""
         await local.group.read_index()
         machine = local.store.machine
         topic = self._catalog.topic(local.topic)

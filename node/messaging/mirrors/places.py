@@ -1,4 +1,8 @@
-"""Asks the leaders of a standby's partitions what they have of their source."""
+"""Asks how far the other partitions of a standby have copied their source.
+
+Partitions are copied independently, but a dead letter or a transaction makes an entry depend on a
+*place*, an index in the log of another partition.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from node.store.replica.local import LocalReplica
 from node.v1 import mirror_feed_pb2 as pb
 
 _WAIT_S = 2.0
-_ASK_S = 5.0
+_ASK_TIMEOUT_S = 5.0
 
 
 class CopiedPlaces:
@@ -25,25 +29,29 @@ class CopiedPlaces:
         self._query = context.router.offer("mirror.place", self._answer)
 
     async def has_entry(self, group_id: int, index: int) -> bool:
-        """Waits a moment for the partition to apply an entry of its source."""
-        local = self._router.local(group_id) if index else None
-        if not index or (local is not None and local.store.machine.mirror.source_index >= index):
+        """Returns whether the partition has applied an entry of its source, after a short wait."""
+        if not index:
+            return True
+        local = self._router.local(group_id)
+        if local is not None and local.store.machine.mirror.source_index >= index:
             return True
         query = pb.PlaceQuery(index=index)
-        answer = await self._router.ask(group_id, self._query, query, Deadline(_ASK_S))
+        answer = await self._router.ask(group_id, self._query, query, Deadline(_ASK_TIMEOUT_S))
         return answer.index >= index
 
     async def has_transaction(
         self, row: StoredMirror, place: LogPlace, ref: TransactionRef
     ) -> bool:
-        """Returns whether a participant has all its work, or is not copied by this mirror."""
+        """Returns whether a participant has its part of a transaction, or is not mirrored."""
         topic = self._context.catalog.copied_topic(row.number, place.topic_id)
-        if topic is None or place.partition >= topic.partitions:
-            return topic is None
+        if topic is None:
+            return True
+        if place.partition >= topic.partitions:
+            return False
         query = pb.PlaceQuery()
         query.transaction.ParseFromString(codec.encode_transaction(ref))
         group_id = topic.group_ids[place.partition]
-        deadline = Deadline(_ASK_S)
+        deadline = Deadline(_ASK_TIMEOUT_S)
         return (await self._router.ask(group_id, self._query, query, deadline)).has_transaction
 
     async def _answer(self, local: LocalReplica, query: pb.PlaceQuery) -> pb.PlaceAnswer:

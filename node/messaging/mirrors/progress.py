@@ -16,8 +16,8 @@ from quorumq.v1 import mirrors_pb2 as pb
 
 LISTED_MAX = 100
 _PROGRESS = peer_method("mirror.progress", own.ProgressRequest, own.ProgressResponse)
-_ASK_S = 2.0
-_QUIET_MS = 3_000  # An idle source is heard from less often than changes would arrive.
+_ASK_TIMEOUT_S = 2.0
+_QUIET_MS = 3_000  # A shorter silence of the source is normal, and is not shown as lag.
 # A source's node may answer for so long before it notices that a leader has been replaced.
 _UNNOTICED_MS = int((SILENCE_S_MAX + 2 * HEARTBEAT_S) * 1000)
 
@@ -36,12 +36,12 @@ class Progress:
     next_offset: int = 0
     problem: str = ""
     notice: str = ""
-    is_copying: bool = False
-    copied_at_ms: int = 0
+    is_copying: bool = False  # It is making a full copy, not following changes.
+    copied_at_ms: int = 0  # the time of the latest full copy
     group_id: int = 0  # the Raft group whose leader follows a quorumq source
-    is_current: bool = False  # It has had all that the source had when it began to follow.
-    is_final: bool = False
-    silence_ms: Callable[[], int] = int
+    is_current: bool = False  # It has reached the end that the source had when it began to follow.
+    is_final: bool = False  # It has the source's last data, in a planned promotion.
+    silence_ms: Callable[[], int] = int  # the time since the source was heard; by default 0
 
     def complete_until_ms(self, now_ms: int) -> int:
         return now_ms - self.silence_ms() if self.behind_since_ms is None else self.behind_since_ms
@@ -51,7 +51,8 @@ class Progress:
         return 0 if self.behind_since_ms is None and lag_ms < _QUIET_MS else lag_ms
 
     def fail(self, problem: str, now_ms: int) -> None:
-        self.problem, self.behind_since_ms = problem, self.complete_until_ms(now_ms)
+        self.behind_since_ms = self.complete_until_ms(now_ms)
+        self.problem = problem
 
 
 class ProgressBoard:
@@ -76,7 +77,7 @@ class ProgressBoard:
         return response
 
     def _awaits_driver(self, mirror: int) -> bool:
-        """Returns whether this node is about to list another kind of broker."""
+        """Returns whether this node has yet to start the driver for another kind of broker."""
         row = self._context.catalog.mirrors.get(mirror)
         if row is None or row.peer_cluster_id or row.phase not in COPYING_PHASES:
             return False
@@ -87,26 +88,23 @@ class ProgressBoard:
         """Describes this node's parts. Only those of `revision` count as current or final."""
         parts = self._parts.get(mirror, {})
         now_ms = self._context.now_ms()
+        of_revision = [part for part, part_revision in parts.items() if part_revision == revision]
         response = own.ProgressResponse(
             group_ids=(part.group_id for part in parts if part.group_id),
-            final_group_ids=(
-                p.group_id for p, at in parts.items() if p.is_final and at == revision
-            ),
-            current_group_ids=(
-                p.group_id for p, at in parts.items() if p.is_current and at == revision
-            ),
+            final_group_ids=(part.group_id for part in of_revision if part.is_final),
+            current_group_ids=(part.group_id for part in of_revision if part.is_current),
             copied_at_ms=max((part.copied_at_ms for part in parts), default=0),
             complete_until_ms=min((p.complete_until_ms(now_ms) for p in parts), default=now_ms),
         )
-        shown = response.mirror
-        shown.lag_records = sum(part.lag_records for part in parts)
-        shown.lag_ms = max((part.lag_ms(now_ms) for part in parts), default=0)
-        shown.is_copying = any(part.is_copying for part in parts)
-        shown.problems.extend(_notes((part.subject, part.problem) for part in parts))
-        shown.notices.extend(_notes((part.subject, part.notice) for part in parts))
+        status = response.mirror
+        status.lag_records = sum(part.lag_records for part in parts)
+        status.lag_ms = max((part.lag_ms(now_ms) for part in parts), default=0)
+        status.is_copying = any(part.is_copying for part in parts)
+        status.problems.extend(_notes((part.subject, part.problem) for part in parts))
+        status.notices.extend(_notes((part.subject, part.notice) for part in parts))
         named = (part for part in parts if part.subject)
         for part in heapq.nlargest(LISTED_MAX, named, key=lambda one: one.lag_ms(now_ms)):
-            shown.parts.add(
+            status.parts.add(
                 subject=part.subject,
                 lag_records=part.lag_records,
                 lag_ms=part.lag_ms(now_ms),
@@ -115,43 +113,44 @@ class ProgressBoard:
         return response
 
     async def everywhere(self, row: StoredMirror) -> own.ProgressResponse:
-        """Adds up the nodes that answer."""
+        """Returns the combined progress of all nodes that answer."""
         cluster = self._context.cluster
         router = self._context.router
         request = own.ProgressRequest(mirror=row.number, revision=row.revision)
 
         async def ask(node_id: int) -> own.ProgressResponse | None:
-            return await cluster.calls.try_ask(node_id, _PROGRESS, request, _ASK_S)
+            return await cluster.calls.try_ask(node_id, _PROGRESS, request, _ASK_TIMEOUT_S)
 
         nodes = [one.node_id for one in cluster.catalog.members() if router.reaches(one.node_id)]
-        answers = [one for one in await ask_each(nodes, ask) if one is not None]
+        answers = [answer for answer in await ask_each(nodes, ask) if answer is not None]
         total = own.ProgressResponse()
-        mirrors = [one.mirror for one in answers]
-        for one in answers:
-            total.group_ids.extend(one.group_ids)
-            total.current_group_ids.extend(one.current_group_ids)
-            total.final_group_ids.extend(one.final_group_ids)
-        total.copied_at_ms = max(one.copied_at_ms for one in answers)
-        total.complete_until_ms = min(one.complete_until_ms for one in answers)
-        shown = total.mirror
-        shown.lag_records = sum(one.lag_records for one in mirrors)
-        shown.lag_ms = max(one.lag_ms for one in mirrors)
-        shown.is_copying = any(one.is_copying for one in mirrors)
-        shown.is_copying |= total.copied_at_ms > total.complete_until_ms
+        mirrors = [answer.mirror for answer in answers]
+        for answer in answers:
+            total.group_ids.extend(answer.group_ids)
+            total.current_group_ids.extend(answer.current_group_ids)
+            total.final_group_ids.extend(answer.final_group_ids)
+        total.copied_at_ms = max(answer.copied_at_ms for answer in answers)
+        total.complete_until_ms = min(answer.complete_until_ms for answer in answers)
+        status = total.mirror
+        status.lag_records = sum(mirror.lag_records for mirror in mirrors)
+        status.lag_ms = max(mirror.lag_ms for mirror in mirrors)
+        status.is_copying = any(mirror.is_copying for mirror in mirrors)
+        status.is_copying |= total.copied_at_ms > total.complete_until_ms
         if row.phase is MirrorPhase.PAUSED and not total.group_ids:
             total.complete_until_ms = 0  # Nothing has asked the source since the pause.
         elif row.peer_cluster_id:
             total.complete_until_ms -= _UNNOTICED_MS
-        shown.problems.extend(_notes((n.subject, n.message) for m in mirrors for n in m.problems))
-        shown.notices.extend(_notes((n.subject, n.message) for m in mirrors for n in m.notices))
-        parts = (part for one in mirrors for part in one.parts)
-        shown.parts.extend(sorted(parts, key=lambda p: (-p.lag_ms, p.subject))[:LISTED_MAX])
+        status.problems.extend(_notes((n.subject, n.message) for m in mirrors for n in m.problems))
+        status.notices.extend(_notes((n.subject, n.message) for m in mirrors for n in m.notices))
+        parts = (part for mirror in mirrors for part in mirror.parts)
+        status.parts.extend(sorted(parts, key=lambda p: (-p.lag_ms, p.subject))[:LISTED_MAX])
         return total
 
 
 def _notes(notes: Iterable[tuple[str, str]]) -> list[pb.MirrorNote]:
-    """A message about the whole mirror is not repeated for its parts."""
-    distinct = sorted({note for note in notes if note[1]})
-    general = {message for subject, message in distinct if not subject}
-    kept = [note for note in distinct if not note[0] or note[1] not in general]
+    """Converts (subject, message) pairs. A message about the whole mirror, whose subject is empty,
+    is not repeated for its parts."""
+    distinct = sorted({(subject, text) for subject, text in notes if text})
+    general = {text for subject, text in distinct if not subject}
+    kept = [(subject, text) for subject, text in distinct if not subject or text not in general]
     return [pb.MirrorNote(subject=subject, message=text) for subject, text in kept[:LISTED_MAX]]

@@ -32,7 +32,7 @@ from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorPromotion
 _TOPICS_PER_STEP = 32
 _LOADS_PER_STEP = 16
 _AT_ONCE = 64
-_ID = re.compile(r"\b[ts][0-9a-f]+-[0-9a-f]{12}\b")  # The origins of letters contain such ids.
+_ID = re.compile(r"\b[ts][0-9a-f]+-[0-9a-f]{12}\b")  # the id of a topic or a subscription
 
 
 class Promoter:
@@ -63,14 +63,8 @@ class Promoter:
         """Promotes all partitions, and ends the mirror."""
         catalog = self._catalog
         context = self._context
-        await context.spread()  # No node may pass over a copy that is writable.
-        for outgoing in list(catalog.mirrors.values()):  # After a failback, this one is active.
-            if row.config in outgoing.taken_back or not await self._takes_back(row, outgoing):
-                continue
-            if selection_of(row.config).covers(selection_of(outgoing.config)):
-                await context.change(outgoing, phase=MirrorPhase.DELETING)
-            else:  # The other cluster keeps the rest.
-                await context.change(outgoing, taken_back=(*outgoing.taken_back, row.config))
+        await context.spread()  # By an older catalog, a node would not route to the topics.
+        await self._end_hand_overs(row)
         for topics in slices(catalog.dedicated_copies(row.number), 8 * _TOPICS_PER_STEP):
             group_ids = [one for topic in topics for one in topic.group_ids]
             await self._release(row, group_ids, [topic.number for topic in topics])
@@ -84,6 +78,17 @@ class Promoter:
         report = MirrorPromotion.FromString(row.promotion)
         report.ended_at_ms = context.now_ms()
         await context.change(row, phase=MirrorPhase.PROMOTED, promotion=report.SerializeToString())
+
+    async def _end_hand_overs(self, row: StoredMirror) -> None:
+        """In a failback, lifts the read-only state of the topics that return to this cluster."""
+        context = self._context
+        for outgoing in list(self._catalog.mirrors.values()):
+            if row.config in outgoing.taken_back or not await self._takes_back(row, outgoing):
+                continue
+            if selection_of(row.config).covers(selection_of(outgoing.config)):
+                await context.change(outgoing, phase=MirrorPhase.DELETING)
+            else:  # The other cluster keeps the rest.
+                await context.change(outgoing, taken_back=(*outgoing.taken_back, row.config))
 
     async def _takes_back(self, row: StoredMirror, outgoing: StoredMirror) -> bool:
         """Returns whether a mirror brings back what was handed over to its source."""
@@ -112,16 +117,16 @@ class Promoter:
         self, host: LocalReplica, step: pb.PromotionStep
     ) -> pb.PromotionStepResult:
         await self._context.require_catalog(host, step.catalog_version)
-        return pb.PromotionStepResult(has_decisions=bool(await self._deciding(host, step)))
+        return pb.PromotionStepResult(has_decisions=bool(await self._topics_to_judge(host, step)))
 
     async def _judge_here(
         self, host: LocalReplica, step: pb.PromotionStep
     ) -> pb.PromotionStepResult:
         """Commits the transactions whose work all participants have. Since a participant that has
         committed still has it, all reach the same verdict."""
-        row = await self._mirror(step, MirrorPhase.HALTING)
+        row = await self._mirror_in_phase(step, MirrorPhase.HALTING)
         writer = MirrorWriter(self._context, row, host)
-        for number in await self._deciding(host, step):
+        for number in await self._topics_to_judge(host, step):
             machine = self._local(host, number).store.machine
             for key, places in list(machine.mirror.decisions.items()):
                 if (unfinished := machine.transactions.open.get(key)) is None:
@@ -136,34 +141,34 @@ class Promoter:
     async def _promote_here(
         self, host: LocalReplica, step: pb.PromotionStep
     ) -> pb.PromotionStepResult:
-        row = await self._mirror(step, MirrorPhase.RELEASING)
+        row = await self._mirror_in_phase(step, MirrorPhase.RELEASING)
         writer = MirrorWriter(self._context, row, host)
         numbers = step.topics if isinstance(host.store, SharedStore) else [host.topic]
         for topic in filter(None, map(self._catalog.topic, numbers)):
             if topic.mirror == row.number:
                 local = self._local(host, topic.number)
-                await writer.command(local, self._command(row, local, topic.source_id))
+                await writer.command(local, self._promote_command(row, local, topic.source_id))
         await writer.flush()
         return pb.PromotionStepResult()
 
-    async def _mirror(self, step: pb.PromotionStep, phase: MirrorPhase) -> StoredMirror:
+    async def _mirror_in_phase(self, step: pb.PromotionStep, phase: MirrorPhase) -> StoredMirror:
         if self._catalog.version < step.catalog_version:
             await self._context.access.current(Deadline(HOLD_S))
         if (row := self._catalog.mirrors.get(step.mirror)) is None or row.phase is not phase:
             raise RequestRefused("OPERATION_CONFLICT", "the promotion is at another step")
         return row
 
-    async def _deciding(self, host: LocalReplica, step: pb.PromotionStep) -> list[int]:
-        """Returns the topics whose partitions in this group have a decision for open work."""
+    async def _topics_to_judge(self, host: LocalReplica, step: pb.PromotionStep) -> list[int]:
+        """Returns the group's topics that have an open transaction with a commit decision."""
         awake = list(host.store.awake) if isinstance(host.store, SharedStore) else [host.topic]
-        found = []
+        numbers = []
         async for number in PacedItems(awake, _LOADS_PER_STEP):
             topic = self._catalog.topic(number)
             if topic is not None and topic.mirror == step.mirror and not topic.kept_until_ms:
                 machine = self._local(host, number).store.machine
                 if machine.mirror.decisions.keys() & machine.transactions.open.keys():
-                    found.append(number)
-        return found
+                    numbers.append(number)
+        return numbers
 
     def _local(self, host: LocalReplica, number: int) -> LocalReplica:
         if not isinstance(host.store, SharedStore):
@@ -173,22 +178,25 @@ class Promoter:
             raise LeaderNotReady("the instance cannot be loaded yet")
         return local
 
-    def _command(self, row: StoredMirror, local: LocalReplica, source_id: str) -> Promote:
+    def _promote_command(self, row: StoredMirror, local: LocalReplica, source_id: str) -> Promote:
         """Returns the Promote that maps the source's ids in a partition to the local ones."""
         catalog = self._catalog
         machine = local.store.machine
         ids = {one.source_id: one.subscription_id for one in catalog.subscriptions_of(local.topic)}
-        # Before that version, a sender that is behind gives other letters the stored numbers.
+        # Origins identify the dead letters that a partition has stored. Before that version, a
+        # sender that lags at a forced promotion reuses their numbers for other dead letters.
         report = MirrorPromotion.FromString(row.promotion)
         keeps_origins = not report.is_forced or report.machine_version >= features.ARRIVALS
         texts = [text for key, _ in machine.origins.items() for text in (key[0], key[2])]
         if (departing := machine.redrives.departing) is not None:
             texts += departing.topic_id, departing.subscription_id
-        for text in texts if keeps_origins else ():
-            if (local_text := _ID.sub(lambda id_: self._local_id(row, id_[0]), text)) != text:
-                ids[text] = local_text
-        known = machine.producers.items() if catalog.producer_count else ()
-        named = {one: catalog.copied_producer_id(row.number, one) for one, _ in known}
+        if keeps_origins:
+            for text in texts:
+                local_text = _ID.sub(lambda match: self._local_id(row, match[0]), text)
+                if local_text != text:
+                    ids[text] = local_text
+        producers = machine.producers.items() if catalog.producer_count else ()
+        named = {old: catalog.copied_producer_id(row.number, old) for old, _ in producers}
         producer_ids = {old: new for old, new in named.items() if new}
         return Promote(
             OWN_STAMP,

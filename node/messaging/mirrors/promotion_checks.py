@@ -1,7 +1,8 @@
-"""Decides whether a promotion may begin and end.
+"""Decides whether the promotion of a mirror may begin and end.
 
-It must not delete data without a confirmation. A planned promotion that cannot finish is cancelled,
-because it would leave its source read-only.
+A promotion subjects the copied topics to this cluster's retention and expiry, which must not delete
+data without a confirmation. A planned promotion that cannot finish is cancelled, because it would
+leave its source read-only. A *drain* is a mirror that removes the messages from its source.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from node.v1.mirror_feed_pb2 import ProgressResponse
 from quorumq.v1.mirrors_pb2 import MirrorNote, MirrorPromotion
 from quorumq.v1.policies_pb2 import Policy, PolicyImpact
 
-_ESTIMATE_S = 4.0  # A partition without a leader must not delay a failover for long.
+_ESTIMATE_TIMEOUT_S = 4.0  # A partition without a leader must not delay a failover for long.
 STUCK_MS = 30_000  # An election or a restart at either site takes less.
 
 
@@ -34,7 +35,7 @@ async def promotion_impact(
     effect of the `expected` policies. Returns None if it has ended, or if some nodes are too old to
     answer."""
     catalog = context.catalog
-    deadline = Deadline(_ESTIMATE_S)
+    deadline = Deadline(_ESTIMATE_TIMEOUT_S)
     if row.phase not in FOLLOWING_PHASES or catalog.counters.machine_version < features.ARRIVALS:
         return None
     if drained := drained_subscriptions(row.position):
@@ -48,8 +49,8 @@ async def refuse_loss_of_last_copy(
 ) -> None:
     """Raises RequestRefused if a promotion would delete data that exists nowhere else.
 
-    After a planned promotion, the source still has the data unless it was drained. What the
-    source's own policies would have deleted too must not stop an automated failover.
+    After a planned promotion, the source still has the data unless it was drained. Deletions by
+    the source's own policies are ignored, because they must not stop an automated failover.
     """
     if is_forced or drained_subscriptions(row.position):
         expected = _copied_policies(context.catalog, row)
@@ -58,7 +59,8 @@ async def refuse_loss_of_last_copy(
 
 
 async def review_ended_drain(run: MirrorRun, report: MirrorPromotion) -> None:
-    """Covers the messages that have arrived during the promotion. Raises PromotionStuck."""
+    """Repeats the check for data loss, since more messages may have arrived during the promotion.
+    Raises PromotionStuck."""
     impact = await promotion_impact(run.context, run.current) if run.config.drain else None
     if impact is None or not impact.may_delete_data:
         return
@@ -77,8 +79,8 @@ def _copied_policies(catalog: TopicCatalog, mirror: StoredMirror) -> list[Policy
 
 
 class PromotionWatch:
-    """Waits for the Raft groups that the mirror has now. Its questions raise PromotionStuck once
-    the mirror has had problems for STUCK_MS."""
+    """Checks the progress of the Raft groups that the mirror has now. Its methods raise
+    PromotionStuck once the mirror has had problems for STUCK_MS."""
 
     def __init__(self, run: MirrorRun) -> None:
         self._run = run

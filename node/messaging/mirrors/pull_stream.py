@@ -1,4 +1,8 @@
-"""Carries the pulls of many logs over one stream, so that an idle log costs nothing."""
+"""Carries the pulls of many logs over one stream, so that an idle log costs nothing.
+
+A *pull* is a standby's request for the next entries of a log, and may wait until there are any. A
+ticket matches it with its result. Empty requests and responses serve as heartbeats.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ Stream = RequestStream[pb.FollowRequest, pb.FollowResponse]
 
 @dataclass(eq=False, repr=False)
 class PullStream:
-    """Is open while a pull is waiting. If it breaks, `failure_of` gives the error of all pulls.
+    """A stream that is open while a pull waits. If it breaks, all pulls fail with `failure_of`.
 
     `heard_at` is the loop time of the last response.
     """
@@ -43,9 +47,11 @@ class PullStream:
         self._is_open = False
 
     def pull(self, request: pb.Pull) -> asyncio.Future[pb.Pulled]:
-        """Takes over the request. The result may be cancelled or ignored."""
-        request.ticket = ticket = next(self._tickets)
-        future = self._waiting[ticket] = asyncio.get_running_loop().create_future()
+        """Sends a request, which the caller must leave unchanged. The result may be cancelled."""
+        ticket = next(self._tickets)
+        request.ticket = ticket
+        future: asyncio.Future[pb.Pulled] = asyncio.get_running_loop().create_future()
+        self._waiting[ticket] = future
         future.add_done_callback(lambda _: self._forget(ticket, future))
         self._unsent.append(request)
         self._has_unsent.set()
@@ -60,7 +66,7 @@ class PullStream:
     def _forget(self, ticket: int, future: asyncio.Future[pb.Pulled]) -> None:
         self._waiting.pop(ticket, None)
         if not future.cancelled():
-            future.exception()
+            future.exception()  # This prevents asyncio's warning if the caller ignores the result.
 
     async def _run(self) -> None:
         failure: Exception = CallFailed(grpc.StatusCode.UNAVAILABLE, "the stream has ended")
@@ -106,5 +112,6 @@ class PullStream:
                     raise CallFailed(grpc.StatusCode.UNAVAILABLE, "the stream has ended")
             self.heard_at = asyncio.get_running_loop().time()
             for result in response.results:
-                if (future := self._waiting.get(result.ticket)) and not future.done():
+                future = self._waiting.get(result.ticket)
+                if future and not future.done():
                     future.set_result(result)

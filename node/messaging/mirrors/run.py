@@ -1,4 +1,4 @@
-"""Defines the driver of a kind of source, and what it can do for one mirror.
+"""Defines `SourceDriver`, which copies from one kind of broker, and the `MirrorRun` that it uses.
 
 Every change of a mirror's settings or phase gives it a new revision. A *run* is the work for one
 revision, and is cancelled by the next.
@@ -46,7 +46,7 @@ _ROWS_PER_COMMAND = 64
 _BYTES_PER_COMMAND = 512 << 10
 _PARTITIONS_PER_COMMAND = 256
 _SPEND = peer_method("mirror.spend", own.SpendRequest, own.SpendResponse)
-_ASK_S = 1.0
+_ASK_TIMEOUT_S = 1.0
 
 
 class RateLimits:
@@ -59,17 +59,18 @@ class RateLimits:
         context.cluster.calls.serve(_SPEND, self._book)
 
     async def spend(self, mirror: int, bytes_per_s: int, size: int) -> None:
-        """Waits for the turn of so many bytes. A rate of 0 means no limit."""
+        """Waits until the rate allows `size` more bytes. A rate of 0 means no limit."""
         if not bytes_per_s or not size:
             return
         context = self._context
         members = self._context.catalog.members()
         node_id = next(one.node_id for one in members if context.router.reaches(one.node_id))
         request = own.SpendRequest(mirror=mirror, size=size, bytes_per_s=bytes_per_s)
-        response = await context.cluster.calls.try_ask(node_id, _SPEND, request, _ASK_S)
+        response = await context.cluster.calls.try_ask(node_id, _SPEND, request, _ASK_TIMEOUT_S)
         await asyncio.sleep((response or await self._book(request)).wait_s)
 
     async def _book(self, request: own.SpendRequest) -> own.SpendResponse:
+        """Reserves the time that the bytes take at the rate, and returns the wait for its start."""
         now = asyncio.get_running_loop().time()
         key = (request.mirror, request.bytes_per_s)
         self._free_at = {known: at for known, at in self._free_at.items() if at > now}
@@ -119,7 +120,7 @@ class DrainingDriver(Protocol):
 
 @dataclass(eq=False)
 class MirrorTools:
-    """Holds what the mirrors of a node share."""
+    """The services that all mirrors of a node share."""
 
     context: MirrorContext
     board: ProgressBoard
@@ -129,6 +130,7 @@ class MirrorTools:
         self.write = self.context.router.offer("mirror.write", self._write_here, changes=True)
 
     async def _write_here(self, local: LocalReplica, request: own.MirrorWrite) -> own.MirrorWritten:
+        """Serves `MirrorRun.write` on the partition's leader."""
         row = self.context.catalog.mirrors.get(request.mirror)
         if row is None or row.phase not in COPYING_PHASES:
             raise RaftRefused("the mirror has stopped")
@@ -172,7 +174,8 @@ class _Page:
 
 
 class MirrorRun:
-    """Serves one revision of a mirror. `whole` is the progress of the mirror itself."""
+    """A driver's access to this cluster, for one revision of a mirror. `whole` is the progress of
+    the mirror as a whole."""
 
     def __init__(self, tools: MirrorTools, row: StoredMirror) -> None:
         self.row = row
@@ -183,8 +186,8 @@ class MirrorRun:
         self.whole = Progress()
         self.tools = tools
         self.context = tools.context
-        self._changing = asyncio.Lock()
-        self._drained: set[int] = set()  # One command stores the subscriptions of many callers.
+        self._changing = asyncio.Lock()  # serializes the changes of the catalog
+        self._drained: set[int] = set()  # for `keep_drained`, whose callers share one command
 
     @property
     def current(self) -> StoredMirror:
@@ -219,7 +222,9 @@ class MirrorRun:
     def is_name_taken(self, name: str) -> bool:
         """Returns whether a topic that is not this mirror's has the full name."""
         topic = self.context.catalog.topic_by_name(name)
-        return topic is not None and not 0 < topic.mirror == self.row.number
+        if topic is None:
+            return False
+        return not topic.mirror or topic.mirror != self.row.number
 
     @contextmanager
     def showing(self, part: Progress) -> Iterator[Progress]:
@@ -258,10 +263,10 @@ class MirrorRun:
             page = _Page()
             for row in rows:
                 if page.is_full:
-                    await self._copy(page, None, next_producer_id)
+                    await self._submit_rows(page, None, next_producer_id)
                     page = _Page()
                 page.add(row, self._new_partitions(_checked_row(row)))
-            await self._copy(page, position, next_producer_id)
+            await self._submit_rows(page, position, next_producer_id)
 
     async def keep_drained(self, subscription: int) -> None:
         """Keeps a queue from expiring until the mirror ends. Raises RequestRefused."""
@@ -273,9 +278,11 @@ class MirrorRun:
                 if len(numbers) > DRAINED_QUEUES_MAX:
                     text = f"a mirror fills at most {DRAINED_QUEUES_MAX} queues; create it anew"
                     raise RequestRefused("QUOTA", text)
-                await self._copy(_Page(), drain_position(numbers), 0)
+                await self._submit_rows(_Page(), drain_position(numbers), 0)
 
-    async def _copy(self, page: _Page, position: bytes | None, next_producer_id: int) -> None:
+    async def _submit_rows(
+        self, page: _Page, position: bytes | None, next_producer_id: int
+    ) -> None:
         cluster = self.context.cluster
         catalog = self.context.catalog
         row = self.current
@@ -304,30 +311,30 @@ class MirrorRun:
         """Returns how many Raft groups a copied row needs that its copy does not have yet."""
         if not isinstance(row, Topic) or row.is_shared or row.partitions > PARTITIONS_PER_TOPIC_MAX:
             return 0
-        known = self.copy_of(row.topic_id)
-        is_same = known is not None and known.created_at_ms == row.created_at_ms
-        return max(0, row.partitions - (known.partitions if known and is_same else 0))
+        copy = self.copy_of(row.topic_id)
+        is_same = copy is not None and copy.created_at_ms == row.created_at_ms
+        return max(0, row.partitions - (copy.partitions if copy and is_same else 0))
 
 
 def mirrored_row(row: object, topic_id: str = "") -> MirroredRow:
-    """Takes a row with the ids that it has at the source. A subscription needs its topic's."""
+    """Encodes a row, which has the source's ids. For a subscription, pass its `topic_id` too."""
     key = keys.key_of(row)
     assert key is not None, f"{row} cannot be mirrored"
     return MirroredRow(key=key, row=CATALOG_CODEC.encode_segment((row,)), topic_id=topic_id)
 
 
-def _checked_row(one: MirroredRow) -> object:
+def _checked_row(mirrored: MirroredRow) -> object:
     """Returns a row that every node can apply, or None for a deletion. Raises SourceError."""
-    if not one.row:
+    if not mirrored.row:
         return None
     try:
-        (row,) = CATALOG_CODEC.decode_segment(one.row)
+        (row,) = CATALOG_CODEC.decode_segment(mirrored.row)
         if isinstance(row, Topic):
             settings_of(row)
-        if keys.key_of(row) != one.key:
+        if keys.key_of(row) != mirrored.key:
             raise ValueError("the row has another key")
     except (ValueError, DecodeError) as error:
-        raise SourceError(f"this release cannot read {one.key[:200]}: {error}") from error
+        raise SourceError(f"this release cannot read {mirrored.key[:200]}: {error}") from error
     return row
 
 

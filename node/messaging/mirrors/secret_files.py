@@ -1,4 +1,4 @@
-"""Keeps the logins of mirrors equal to files that an agent renews.
+"""Updates the credentials of mirrors from files, which an external agent renews.
 
 Only a node's setting names the directory. With a path in the API, a caller could have any file of
 the node sent to a source of its choice.
@@ -66,7 +66,7 @@ class SecretFiles:
         secrets.password = login["password"]
         secrets.token = login["token"]
         if row.peer_cluster_id:
-            SourceSecurity(config, secrets)
+            SourceSecurity(config, secrets)  # This raises if the login is invalid.
         await self._context.change(
             row,
             config=config.SerializeToString(deterministic=True),
@@ -75,7 +75,7 @@ class SecretFiles:
         logger.info("mirror %s has a new login from %s", row.name, self._directory)
 
     def _read(self, name: str) -> dict[str, str]:
-        """Raises ValueError, which quotes no secret."""
+        """Returns a mirror's secrets by field. Raises ValueError, which quotes no secret."""
         if not os.access(self._directory, os.X_OK):
             raise ValueError(f"mirror_secrets_dir {self._directory} cannot be read")
         found = {}

@@ -1,4 +1,8 @@
-"""Creates, describes and changes mirrors, and owns the tasks that run them on this node."""
+"""Creates, describes and changes mirrors, and owns the tasks that run them on this node.
+
+The requests only change a mirror's row in the catalog, on which coordinator.py then acts. A row has
+a `peer_cluster_id` if the other side is a quorumq cluster.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +66,7 @@ _DRAINING_SCHEMES = "amqp://", "openwire://", "stomp://", "sqs://"
 
 
 class MirrorService:
-    """`drivers` has a function that returns the driver, for each scheme of a source's address."""
+    """The API of mirrors. `drivers` maps the scheme of a source's address to a driver factory."""
 
     def __init__(
         self,
@@ -81,6 +85,7 @@ class MirrorService:
         self._standby = standby = StandbyDriver(connect, self.extents)
         self.drivers: dict[str, Callable[[], SourceDriver]] = {"quorumq": lambda: standby}
         places = CopiedPlaces(context)
+        # These two start their own tasks.
         Followers(tools, places, connect)
         MirrorCoordinator(tools, Promoter(context, places), self._driver, standby.lift_hand_over)
 
@@ -93,7 +98,7 @@ class MirrorService:
     async def create(self, request: pb.CreateMirrorRequest, call: Call) -> pb.CreateMirrorResponse:
         deadline = Deadline.of(call)
         driver = self._driver(request.config)
-        _check(request)
+        _check_creation(request)
         await self._context.access.current(deadline)
         await self._context.router.ensure_cluster_version(features.MIRRORS)
         if isinstance(driver, DrainingDriver) and not request.config.allow_data_loss:
@@ -105,7 +110,7 @@ class MirrorService:
             secrets=request.secrets.SerializeToString(deterministic=True),
         )
         response = pb.CreateMirrorResponse()
-        if request.dry_run or not self._exists(row):
+        if request.dry_run or not self._is_repeated_creation(row):
             run = MirrorRun(self.tools, row)
             try:
                 async with asyncio.timeout(deadline.left_s() * 0.9):
@@ -123,20 +128,22 @@ class MirrorService:
                 refuse_data_loss(response.impact, "this drain", "config.allow_data_loss")
 
             def make() -> PutMirror:
-                return PutMirror(mirror=self._find(row.name) if self._exists(row) else row)
+                return PutMirror(
+                    mirror=self._find(row.name) if self._is_repeated_creation(row) else row
+                )
 
             await self._context.access.submit(make, Done, deadline)
         response.mirror.CopyFrom(await describe(self.tools, self._find(row.name)))
         return response
 
-    def _exists(self, row: StoredMirror) -> bool:
+    def _is_repeated_creation(self, row: StoredMirror) -> bool:
         """Returns whether the creation is a repeat. Raises RequestRefused if the name is taken."""
-        known = self._catalog.mirror_by_name.get(row.name)
-        is_same = known and _definition(known) == _definition(row)
-        if known and not (is_same and known.phase in FOLLOWING_PHASES):
+        existing = self._catalog.mirror_by_name.get(row.name)
+        is_same = existing and _definition(existing) == _definition(row)
+        if existing and not (is_same and existing.phase in FOLLOWING_PHASES):
             text = f"there is another mirror {row.name}; delete it first, or choose another name"
             raise RequestRefused("ALREADY_EXISTS", text)
-        return known is not None
+        return existing is not None
 
     def _find(self, name: str) -> StoredMirror:
         if (row := self._catalog.mirror_by_name.get(name)) is None:
@@ -149,7 +156,8 @@ class MirrorService:
 
     async def get(self, request: pb.GetMirrorRequest, call: Call) -> pb.GetMirrorResponse:
         await self._context.access.fresh(Deadline.of(call))
-        mirror = await describe(self.tools, row := self._find(request.name))
+        row = self._find(request.name)
+        mirror = await describe(self.tools, row)
         await add_own_records(mirror, MirrorRun(self.tools, row), self.extents, self._connect)
         impact = await promotion_impact(self._context, row) if request.estimate_promotion else None
         return pb.GetMirrorResponse(mirror=mirror, impact=impact)
@@ -163,7 +171,8 @@ class MirrorService:
         return pb.ListMirrorsResponse(mirrors=mirrors)
 
     async def alter(self, request: pb.AlterMirrorRequest, call: Call) -> pb.AlterMirrorResponse:
-        row = new = _unpromoted(await self._current(request.name, call))
+        row = _require_following(await self._current(request.name, call))
+        new = row
         config = pb.MirrorConfig.FromString(row.config)
         if request.HasField("paused"):
             if request.paused and row.phase is MirrorPhase.DRAINING:
@@ -206,28 +215,34 @@ class MirrorService:
     ) -> pb.PromoteMirrorResponse:
         row = await self._current(request.name, call)
         if row.phase in (*OUTGOING_PHASES, MirrorPhase.DELETING):
-            _unpromoted(row)
+            _require_following(row)  # This raises the error for the phase.
         is_begun = row.phase is MirrorPhase.DRAINING and not request.force
         if row.phase in FOLLOWING_PHASES and not is_begun:
-            if not request.allow_data_loss:
-                await refuse_loss_of_last_copy(self._context, row, is_forced=request.force)
-            report = pb.MirrorPromotion(is_forced=request.force, began_at_ms=self._context.now_ms())
-            report.allow_data_loss = request.allow_data_loss
-            report.machine_version = self._catalog.counters.machine_version
-            if request.force:
-                await report_losses(self.tools, row, report)
-            elif not row.is_replacing and (blocker := await self._blocker(row, call)):
-                raise _conflict(
-                    row, f"has not copied everything ({blocker}); solve that, or force it"
-                )
-            phase = MirrorPhase.HALTING if request.force else MirrorPhase.DRAINING
-            await self._context.change(row, phase=phase, promotion=report.SerializeToString())
+            await self._begin_promotion(row, request, call)
         elif is_begun and request.allow_data_loss and pb.MirrorConfig.FromString(row.config).drain:
             report = pb.MirrorPromotion.FromString(row.promotion)
             if not report.allow_data_loss:  # The end of the drain asks for it.
                 report.allow_data_loss = True
                 await self._context.change(row, promotion=report.SerializeToString())
         return pb.PromoteMirrorResponse(mirror=await describe(self.tools, self._find(row.name)))
+
+    async def _begin_promotion(
+        self, row: StoredMirror, request: pb.PromoteMirrorRequest, call: Call
+    ) -> None:
+        if not request.allow_data_loss:
+            await refuse_loss_of_last_copy(self._context, row, is_forced=request.force)
+        report = pb.MirrorPromotion(is_forced=request.force, began_at_ms=self._context.now_ms())
+        report.allow_data_loss = request.allow_data_loss
+        report.machine_version = self._catalog.counters.machine_version
+        if request.force:
+            await report_losses(self.tools, row, report)
+        elif not row.is_replacing:
+            blocker = await self._blocker(row, call)
+            if blocker:
+                text = f"has not copied everything ({blocker}); solve that, or force it"
+                raise _conflict(row, text)
+        phase = MirrorPhase.HALTING if request.force else MirrorPhase.DRAINING
+        await self._context.change(row, phase=phase, promotion=report.SerializeToString())
 
     async def _blocker(self, row: StoredMirror, call: Call) -> str:
         """Returns a problem that a planned promotion would wait for in vain."""
@@ -264,7 +279,7 @@ class MirrorService:
 
 
 def _definition(row: StoredMirror) -> tuple[pb.MirrorConfig, bytes]:
-    """Returns what the repeat of a creation must have in common with it."""
+    """Returns the fields that must be equal for a creation to count as a repeat."""
     config = pb.MirrorConfig.FromString(row.config)
     config.ClearField("allow_data_loss")
     return config, row.secrets
@@ -279,7 +294,7 @@ async def _plan(driver: SourceDriver, run: MirrorRun, response: pb.CreateMirrorR
             response.plan.append(item)
 
 
-def _check(request: pb.CreateMirrorRequest) -> None:
+def _check_creation(request: pb.CreateMirrorRequest) -> None:
     config = request.config
     if not _NAME.fullmatch(request.name):
         raise bad_request("name", "must have 1 to 100 characters of A-Za-z0-9._-")
@@ -307,7 +322,7 @@ def _check_size(request: pb.CreateMirrorRequest | pb.AlterMirrorRequest) -> None
         raise bad_request("config", f"and the secrets have more than {CONFIG_BYTES_MAX} bytes")
 
 
-def _unpromoted(row: StoredMirror) -> StoredMirror:
+def _require_following(row: StoredMirror) -> StoredMirror:
     """Returns the row of a mirror that still follows its source, or raises RequestRefused."""
     if row.phase in OUTGOING_PHASES:
         raise _conflict(row, "belongs to another cluster, which copies this one")

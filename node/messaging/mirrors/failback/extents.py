@@ -1,5 +1,8 @@
 """Finds out which records of a local topic the source of a mirror does not have.
 
+In a failback, the former primary cluster mirrors its promoted standby. It may have records that
+never reached the standby, which operators need to know before its topics are replaced.
+
 The *extent* of a partition is its range of offsets. A partition that was promoted from a copy is a
 *fork*: it remembers its original topic, and the offset below which the two are equal.
 """
@@ -27,11 +30,11 @@ from node.v1 import mirror_feed_pb2 as pb
 NOTHING_OWN = "the source has all its records"
 _NAMES_MAX = 64
 _SHOWN_PARTITIONS_MAX = 20
-_ASK_S = 3.0
+_ASK_TIMEOUT_S = 3.0
 
 
 class Extents:
-    """Asks the leaders of this cluster's partitions, for its own mirrors and those of others."""
+    """Reads extents from this cluster's leaders, for its own mirrors and for other clusters."""
 
     def __init__(self, context: MirrorContext) -> None:
         self._context = context
@@ -41,9 +44,12 @@ class Extents:
     async def of_group(
         self, group_id: int, mirror: int = 0, *, resets_cursor: bool = False
     ) -> pb.PartitionExtent:
-        """Raises RequestRefused."""
+        """Returns a Raft group's extent. `resets_cursor` first discards the mirror's position in a
+        shared group. Raises RequestRefused."""
         query = pb.ExtentQuery(mirror=mirror, resets_cursor=resets_cursor)
-        return await self._context.router.ask(group_id, self._query, query, Deadline(_ASK_S))
+        return await self._context.router.ask(
+            group_id, self._query, query, Deadline(_ASK_TIMEOUT_S)
+        )
 
     async def _answer(self, local: LocalReplica, query: pb.ExtentQuery) -> pb.PartitionExtent:
         await local.group.read_index()
@@ -68,13 +74,15 @@ class Extents:
     async def _of_topic(self, topic: Topic | None) -> pb.TopicExtents:
         group_ids = topic.group_ids if topic else ()
         router = self._context.router
-        answers = await router.ask_all(group_ids, self._query, pb.ExtentQuery(), Deadline(_ASK_S))
+        answers = await router.ask_all(
+            group_ids, self._query, pb.ExtentQuery(), Deadline(_ASK_TIMEOUT_S)
+        )
         return pb.TopicExtents(
             partitions=(
-                pb.PartitionExtent(error=one.error.message)
-                if isinstance(one, RequestRefused)
-                else one
-                for one in answers
+                pb.PartitionExtent(error=answer.error.message)
+                if isinstance(answer, RequestRefused)
+                else answer
+                for answer in answers
             )
         )
 
@@ -90,18 +98,19 @@ class Extents:
     async def own_records(
         self, link: SourceLink, source_id: str, names: Mapping[str, str]
     ) -> dict[str, str]:
-        """Takes the ids of local topics, with their names at the source. Describes for each what
-        only this cluster has, which is empty if that is certainly nothing. Raises SourceError."""
+        """Returns a description of the records that the source lacks, by topic id. It is empty if
+        there are certainly none. `names` maps the ids of local topics to their names at the source.
+        Raises SourceError."""
         texts = {}
         topics = list(filter(None, map(self._catalog.topic_by_id, names)))
-        for some in slices(topics, _NAMES_MAX):
-            forks = await _forks(link, [names[topic.topic_id] for topic in some])
-            extents = await ask_each(some, self._of_topic)
-            for topic, here, there in zip(some, extents, forks, strict=True):
-                texts[topic.topic_id] = self._compared(topic, here, there, source_id)
+        for batch in slices(topics, _NAMES_MAX):
+            forks = await _forks(link, [names[topic.topic_id] for topic in batch])
+            extents = await ask_each(batch, self._of_topic)
+            for topic, here, there in zip(batch, extents, forks, strict=True):
+                texts[topic.topic_id] = self._describe_difference(topic, here, there, source_id)
         return texts
 
-    def _compared(
+    def _describe_difference(
         self, topic: Topic, here: pb.TopicExtents, there: pb.TopicExtents, source_id: str
     ) -> str:
         """Describes the offsets of a topic that its fork lacks, or may lack."""
@@ -118,8 +127,10 @@ class Extents:
                 unsure.append(f"partition {partition} ({error})")
             elif is_fork and first < end and self._was_recovered(group_id, source_id):
                 unsure.append(f"{_offsets(first, end, partition)} (after a forced recovery)")
-            elif (first := max(first, fork.forked_offset if is_fork else 0)) < end:
-                own.append(_offsets(first, end, partition))
+            else:
+                first_own = max(first, fork.forked_offset if is_fork else 0)
+                if first_own < end:
+                    own.append(_offsets(first_own, end, partition))
         lists = ("only this cluster has", own), ("the source may lack", unsure)
         return "; ".join(f"{text} {_listed(items)}" for text, items in lists if items)
 
@@ -147,4 +158,7 @@ def _offsets(first: int, end: int, partition: int) -> str:
 
 def _listed(items: list[str]) -> str:
     more = len(items) - _SHOWN_PARTITIONS_MAX
-    return ", ".join(items[:_SHOWN_PARTITIONS_MAX]) + f" and {more} more partitions" * (more > 0)
+    text = ", ".join(items[:_SHOWN_PARTITIONS_MAX])
+    if more > 0:
+        text += f" and {more} more partitions"
+    return text

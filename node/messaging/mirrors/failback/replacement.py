@@ -49,12 +49,12 @@ def is_conflict(problem: RowProblem) -> bool:
 
 
 def conflicting_names(problems: list[RowProblem]) -> dict[str, str]:
-    """Returns the local topics that are in the way by id, with the names that they had."""
+    """Returns the names of the conflicting local topics, by topic id."""
     return {one.topic_id: one.subject.partition(" ")[2] for one in problems if one.topic_id}
 
 
 class Replacement:
-    """Its methods raise SourceError and RequestRefused."""
+    """Resolves the conflicts of one mirror. Its methods raise SourceError and RequestRefused."""
 
     def __init__(self, run: MirrorRun, link: SourceLink, extents: Extents) -> None:
         self._run = run
@@ -65,17 +65,17 @@ class Replacement:
         self._mirror = run.row.number
 
     async def survey(self) -> None:
-        """Leaves a problem for each row that only this cluster has. The source must be listed."""
+        """Records a problem for each of the `leftovers`. The source must have been listed."""
         selections = await taken_over(self._run, self._link)
         pages = self._catalog.row_problem_pages(self._mirror)
-        holders = {problem.topic_id for problems in pages for problem in problems}
+        conflicting_ids = {problem.topic_id for problems in pages for problem in problems}
 
         def has_page(kind: bytes, key: str) -> bool:
             return self._catalog.mirror_page(self._mirror, kind, key.encode()) is not None
 
         def source_has(key: str, row: Any) -> bool:
             if isinstance(row, Topic):
-                return row.topic_id in holders
+                return row.topic_id in conflicting_ids
             return has_page(COPIED, key) or has_page(PROBLEM, key)
 
         def keeps_user(name: str) -> bool:
@@ -88,10 +88,11 @@ class Replacement:
     async def replace(self) -> None:
         """Removes all conflicts. The source must have been listed and surveyed."""
         for problems in self._catalog.row_problem_pages(self._mirror):
-            await self._settle(problems)
-        await self._set_copies_aside(are_all=False)
+            await self._resolve_conflicts(problems)
+        await self._set_copies_aside(all_copies=False)
         if await taken_over(self._run, self._link):
-            for row in list(self._catalog.mirrors.values()):  # A forced promotion has left it.
+            # A forced promotion could not tell this cluster, so its outgoing mirror is still here.
+            for row in list(self._catalog.mirrors.values()):
                 is_peer = row.peer_cluster_id == self._run.row.peer_cluster_id
                 if is_peer and row.phase is MirrorPhase.OUTGOING:
                     await self._context.change(row, phase=MirrorPhase.DELETING)
@@ -99,12 +100,13 @@ class Replacement:
 
     async def change_source(self, cluster_id: str) -> None:
         """Gives up all copies, because another cluster has taken the source's place."""
-        await self._set_copies_aside(are_all=True)
+        await self._set_copies_aside(all_copies=True)
         await self._run.copy_rows((), pb.StandbyPosition(changes=0).SerializeToString())
         await self._context.change(self._run.row, peer_cluster_id=cluster_id)
 
-    async def _settle(self, problems: list[RowProblem]) -> None:
-        """Topics are compared after they have lost their names, so that clients add nothing."""
+    async def _resolve_conflicts(self, problems: list[RowProblem]) -> None:
+        """Sets the conflicting topics aside, and drops the conflicting definitions. The topics are
+        compared with the source only afterwards, when clients can no longer write to them."""
         names = conflicting_names(problems)
         await self._set_aside(list(names))
         notes = await self._extents.own_records(self._link, self._run.row.peer_cluster_id, names)
@@ -122,21 +124,22 @@ class Replacement:
         )
         await self._submit(command)
 
-    async def _set_copies_aside(self, *, are_all: bool) -> None:
+    async def _set_copies_aside(self, *, all_copies: bool) -> None:
         """Sets aside all copies, or those that have diverged from the source."""
         catalog = self._catalog
         diverged = dict[str, None]()
 
         async def check(place: tuple[Topic, int]) -> None:
             topic, partition = place
-            if are_all or await self._has_diverged(topic.group_ids[partition], topic, partition):
+            if all_copies or await self._has_diverged(topic.group_ids[partition], topic, partition):
                 diverged[topic.topic_id] = None
 
         copies = catalog.dedicated_copies(self._mirror)
-        await for_each(((one, n) for one in copies for n in range(one.partitions)), check, _AT_ONCE)
+        partitions = ((topic, number) for topic in copies for number in range(topic.partitions))
+        await for_each(partitions, check, _AT_ONCE)
         await self._set_aside(list(diverged))
         for slot, group_id in enumerate(self._context.shared_group_ids):
-            if are_all or await self._has_diverged(group_id, None, slot):
+            if all_copies or await self._has_diverged(group_id, None, slot):
                 while numbers := catalog.shared_copies(self._mirror, slot, _TOPICS_PER_COMMAND):
                     topics = filter(None, map(catalog.topic, numbers))
                     await self._set_aside([topic.topic_id for topic in topics])
@@ -146,7 +149,7 @@ class Replacement:
 
     async def _set_salvaged_aside(self, slot: int) -> None:
         """Sets aside the salvaged instances of a recovered shared group. They are the only
-        instances that have a lineage of their own."""
+        instances with a lineage, the id of a log's history, of their own."""
         for numbers in self._context.shared_copy_pages(self._mirror, slot, _TOPICS_PER_COMMAND):
             topics = list(filter(None, map(self._catalog.topic, numbers)))
             extents = await ask_each(topics, lambda one: self._extents.of_group(one.group_ids[0]))
@@ -185,14 +188,15 @@ class Replacement:
 
 
 async def taken_over(run: MirrorRun, link: SourceLink) -> list[Selection]:
-    """Returns what the source has taken over from this cluster. Raises SourceError."""
+    """Returns the selections of the mirrors by which the source has taken over topics from this
+    cluster. Raises SourceError."""
     catalog = run.context.catalog
     listed = (await link.call_any(LIST_MIRRORS, api.ListMirrorsRequest())).mirrors
-    theirs = [one for one in listed if one.peer_cluster_id == shown(catalog.cluster_id)]
-    if any(one.state not in _NOT_COPYING for one in theirs):
+    theirs = [mirror for mirror in listed if mirror.peer_cluster_id == shown(catalog.cluster_id)]
+    if any(mirror.state not in _NOT_COPYING for mirror in theirs):
         return []  # The source still copies this cluster, and does not list such copies.
-    promoted = [one for one in theirs if one.state == api.MIRROR_STATE_PROMOTED]
-    return [checked_selection(one.config) for one in promoted] + [
+    promoted = [mirror for mirror in theirs if mirror.state == api.MIRROR_STATE_PROMOTED]
+    return [checked_selection(mirror.config) for mirror in promoted] + [
         selection_of(row.config)
         for row in catalog.mirrors.values()
         if row.phase is MirrorPhase.HANDED_OVER and row.peer_cluster_id == run.row.peer_cluster_id
@@ -215,7 +219,9 @@ async def leftovers(
     """
     catalog = run.context.catalog
     has_promoted = catalog.mirror_pages(FORMER_MIRRORS, COPIED, 1)
-    for rows in _pages(catalog, with_shared=bool(selections)) if selections or has_promoted else ():
+    if not selections and not has_promoted:
+        return
+    for rows in _pages(catalog, with_shared=bool(selections)):
         page = []
         for row in rows:
             key = keys.key_of(row)
@@ -233,22 +239,25 @@ async def leftovers(
 
 
 def _is_newer_than_mirror(run: MirrorRun, row: object) -> bool:
-    """A row that is dated in the future was created before the clock was set back."""
+    """Returns whether a row was created after the mirror. One that is dated in the future does not
+    count, because it was created before the clock was set back."""
     now_ms = run.context.now_ms()
     created_at_ms: int = getattr(row, "created_at_ms", 0)
     return (run.row.created_at_ms or now_ms) < created_at_ms <= now_ms + _CLOCK_SKEW_MS
 
 
 def _pages(catalog: TopicCatalog, *, with_shared: bool) -> Iterator[list[Any]]:
-    """Omits the rows that belong to a topic. The catalog may change between two pages."""
+    """Yields all topics and definitions in pages, between which the catalog may change."""
     rows: list[Any] = catalog.topics()
     for table in catalog.tables():
         kind = kinds.BY_TYPE.get(table.row_type)
         if kind is not None and kind is not kinds.PRODUCER:
             rows += filter(kind.is_definition, table.rows.values())
     yield from map(list, slices(rows, KEYS_MAX))
+    if not with_shared:
+        return
     after = 0
-    while with_shared and (numbers := list(islice(catalog.shared.numbers(after), KEYS_MAX))):
+    while numbers := list(islice(catalog.shared.numbers(after), KEYS_MAX)):
         after = numbers[-1]
         yield list(filter(None, map(catalog.topic, numbers)))
 

@@ -44,11 +44,13 @@ _RESPONSE_BYTES = 2 << 20  # A response ends with the row that takes it beyond t
 _WAIT_S_MAX = 30.0
 # The listing has the topics with their rows, and then the other tables.
 _TABLES = [kind.row_type for kind in kinds.KINDS if kind is not kinds.SUBSCRIPTION]
-_Position = tuple[int, int, int, int]  # the fields of ScanPosition
+# The fields of ScanPosition: table, row number, part, and the number within that part. Table 0 has
+# the topics, whose parts are the topic itself (0), its subscriptions (1) and its objects (2).
+_Position = tuple[int, int, int, int]
 
 
 def checked_selection(config: MirrorConfig) -> Selection:
-    """Raises RequestRefused."""
+    """Returns the rows that a mirror's config selects. Raises RequestRefused for a bad pattern."""
     try:
         return selection_of(config.SerializeToString(deterministic=True))
     except ValueError as error:
@@ -73,6 +75,8 @@ class CatalogFeed:
         self._catalog = context.catalog
 
     async def attach(self, request: pb.AttachRequest, call: Call) -> pb.AttachResponse:
+        """Creates, changes or deletes the outgoing mirror. With `hands_over`, its topics become
+        read-only here."""
         catalog = self._catalog
         deadline = Deadline.of(call)
         checked_selection(request.config)
@@ -84,13 +88,14 @@ class CatalogFeed:
         if request.source_cluster_id not in (own_id, catalog.cluster_id):
             text = f"the address leads to cluster {own_id}, which is not the source"
             raise RequestRefused("OPERATION_CONFLICT", text)
-        if (row := self._attached(request)) is not None:
+        if (row := self._outgoing_after(request)) is not None:
             if row.number:
                 await self._context.change(row)
             else:
                 await self._context.access.submit(lambda: self._creation(row), Done, deadline)
-        for finish in self._context.handed_over if request.hands_over else ():
-            await finish(deadline)
+        if request.hands_over:
+            for finish in self._context.handed_over:
+                await finish(deadline)
         return pb.AttachResponse(cluster_id=own_id, catalog_version=catalog.version)
 
     def _creation(self, row: StoredMirror) -> PutMirror:
@@ -98,8 +103,8 @@ class CatalogFeed:
             raise RequestRefused("OPERATION_CONFLICT", "it has changed meanwhile", retriable=True)
         return PutMirror(mirror=row)
 
-    def _attached(self, request: pb.AttachRequest) -> StoredMirror | None:
-        """Returns the outgoing mirror as it should become, unless it is to stay as it is."""
+    def _outgoing_after(self, request: pb.AttachRequest) -> StoredMirror | None:
+        """Returns the outgoing mirror as the request changes it, or None for no change."""
         old = self._catalog.mirror_by_name.get(request.name)
         phase = MirrorPhase.HANDED_OVER if request.hands_over else MirrorPhase.OUTGOING
         if old is None:
@@ -166,26 +171,29 @@ class CatalogFeed:
     async def _add_listed(
         self, at: pb.ScanPosition, rows: SelectedRows, response: pb.ReadCatalogResponse
     ) -> None:
-        found = list(islice(self._scan((at.table, at.number, at.part, at.part_number)), KEYS_MAX))
-        listed = filter(None, (keys.key_of(row) for _, row in found))
+        scanned = list(islice(self._scan((at.table, at.number, at.part, at.part_number)), KEYS_MAX))
+        listed = filter(None, (keys.key_of(row) for _, row in scanned))
         count = await rows.add_some(listed, reports_absence=False)
-        if count == KEYS_MAX or count < len(found):
+        if count == KEYS_MAX or count < len(scanned):
+            last_position, _ = scanned[count - 1]
             at = response.scan_after
-            at.table, at.number, at.part, at.part_number = found[count - 1][0]
+            at.table, at.number, at.part, at.part_number = last_position
 
     def _scan(self, after: _Position) -> Iterator[tuple[_Position, object]]:
+        """Yields the rows of the listing after a position, at least enough for one response."""
         catalog = self._catalog
-        if after[0] == 0:
-            first = max(0, after[1] - 1)
+        after_table, after_number, _, _ = after
+        if after_table == 0:
+            first = max(0, after_number - 1)  # The last topic may have further rows.
             dedicated = (topic.number for topic in catalog.topics() if topic.number > first)
             shared = list(islice(catalog.shared.numbers(first), KEYS_MAX + 1))
             for topic in filter(None, map(catalog.topic, heapq.merge(dedicated, shared))):
-                yield from (one for one in self._topic_rows(topic) if one[0] > after)
-        for place, row_type in list(enumerate(_TABLES))[max(1, after[0]) :]:
+                yield from ((at, row) for at, row in self._topic_rows(topic) if at > after)
+        for table, row_type in list(enumerate(_TABLES))[max(1, after_table) :]:
             rows = catalog.rows_of(row_type)
-            first = after[1] if place == after[0] else 0
+            first = after_number if table == after_table else 0
             for number in heapq.nsmallest(KEYS_MAX, (n for n in rows if n > first)):
-                yield (place, number, 0, 0), rows[number]
+                yield (table, number, 0, 0), rows[number]
 
     def _topic_rows(self, topic: Topic) -> Iterator[tuple[_Position, object]]:
         catalog = self._catalog
@@ -205,11 +213,11 @@ class SelectedRows:
         self._catalog = catalog
         self._selection = selection
         self._response = response
-        self._added: dict[str, object] = {}
+        self._added: dict[str, object] = {}  # rows by key; None if reported as absent
         self._size = 0
 
     async def add_some(self, row_keys: Iterable[str], *, reports_absence: bool) -> int:
-        """Returns how many of the keys it has dealt with, which is at least one."""
+        """Adds rows until the response is full, and returns the number of keys that it has used."""
         count = 0
         for count, key in enumerate(row_keys, 1):
             self.add(key, reports_absence=reports_absence)
@@ -222,16 +230,16 @@ class SelectedRows:
     async def verify(self, row_keys: Iterable[str]) -> None:
         """Reports every absence, but includes the other rows only while there is room."""
         for count, key in enumerate(row_keys, 1):
-            size = self._size
-            listed = len(self._response.rows)
+            size_before = self._size
+            rows_before = len(self._response.rows)
             try:
                 self.add(key, reports_absence=True)
             except (ValueError, TypeError, AttributeError) as error:
                 raise bad_request("keys", f"{key[:100]!r} is not a key: {error}") from None
-            if self._size > size >= _RESPONSE_BYTES:
-                for omitted in self._response.rows[listed:]:
+            if self._size > size_before >= _RESPONSE_BYTES:
+                for omitted in self._response.rows[rows_before:]:
                     del self._added[omitted.key]
-                del self._response.rows[listed:]
+                del self._response.rows[rows_before:]
             if count % _KEYS_PER_STEP == 0:
                 await asyncio.sleep(0)
 
@@ -239,7 +247,8 @@ class SelectedRows:
         row = keys.find(self._catalog, keys.parts_of(key))
         if keys.key_of(row) == key and self._add_row(row):
             return
-        if reports_absence and self._added.get(key, key) is not None:
+        is_reported_absent = key in self._added and self._added[key] is None
+        if reports_absence and not is_reported_absent:
             self._added[key] = None
             self._response.rows.add(key=key)
 
@@ -258,8 +267,9 @@ class SelectedRows:
         return True
 
     def _is_of_other_source(self, row: object) -> bool:
-        """Mirrored definitions would affect the copies of this cluster's own topics, so only those
-        are passed on that such topics can use."""
+        """Returns whether a row is withheld because this cluster has itself mirrored it. At the
+        standby, it would affect the copies of this cluster's own topics. Groups, exchanges and
+        producers are passed on, because those topics can use them."""
         is_group = isinstance(row, StoredObject) and row.kind == objects.GROUP_KIND
         if is_group or isinstance(row, StoredExchange | NamedProducer):
             return False

@@ -1,4 +1,9 @@
-"""Reads the committed commands of a Raft group that is led here, for a standby."""
+"""Reads the committed commands of a Raft group that is led here, for a standby.
+
+The standby sends a *pull* with the last index that it has, and gets the following entries. If they
+cannot be repeated there, it copies a capture of the partition instead. For a shared group, a pull
+can also *probe* instances, which asks how many commands each has applied.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +49,7 @@ class _UnknownTopic(Exception):
 
 
 class LogFeed:
-    """Keeps nothing about a standby, which names its position in every pull."""
+    """Answers pulls. It keeps no state, because every pull names the standby's position."""
 
     def __init__(self, context: MirrorContext, transactions: TransactionInspector) -> None:
         self._context = context
@@ -70,7 +75,7 @@ class LogFeed:
                 lambda: store.machine.applied_index != pull.after or store.leader_term != term,
                 _WAIT_S,
             )
-        covered_index = 0
+        covered_index = 0  # The catalog is known to be newer than the entries up to this one.
         while store.leader_term == term:
             result = self._describe(local, pull)
             result.is_final = is_final
@@ -91,14 +96,15 @@ class LogFeed:
         with a hyphen if the standby has more entries than this log."""
         machine = local.store.machine
         topic = self._catalog.topic(local.topic)
-        is_shorter = pull.after > machine.applied_index
         created_at_ms = topic.created_at_ms if topic else 0  # A recovered catalog may reuse ids.
+        lineage = f"{created_at_ms}.{local.group_id}.{machine.mirror.recoveries}"
+        if pull.after > machine.applied_index:
+            lineage += "-"
         result = pb.Pulled(
             index=machine.applied_index,
             end_index=machine.applied_index,
             next_offset=machine.next_offset,
-            lineage=f"{created_at_ms}.{local.group_id}.{machine.mirror.recoveries}"
-            + "-" * is_shorter,
+            lineage=lineage,
             changes=self._catalog.mirror_counters.changes,
             topic_id=topic.topic_id if topic else "",
             machine_version=max(machine.machine_version, self._catalog.counters.machine_version),
@@ -108,11 +114,12 @@ class LogFeed:
         return result
 
     async def _finish(self, local: LocalReplica, pull: pb.Pull, selection: Selection) -> bool:
-        """Returns whether the selected topics have their last entries. It aborts the open
-        transactions that are not committing, which could otherwise last for minutes."""
+        """Prepares a planned promotion, and returns whether the selected topics are final. Open
+        transactions that are not committing are aborted, since they could last for minutes."""
         await self._context.require_catalog(local, pull.final_version)
         unfinished = list(local.store.machine.transactions.open)
-        if isinstance(store := local.store, SharedStore):
+        store = local.store
+        if isinstance(store, SharedStore):
             for numbers in slices(list(store.awake), _LOADS_PER_STEP):
                 for topic in filter(None, map(self._catalog.topic, numbers)):
                     if topic.number in store.awake and selection.has_topic(topic):
@@ -163,41 +170,43 @@ class _Page:
             self._add(entry.index, entry.data if is_command else _NO_CHANGE)
 
     def _add_shared(self, entries: Sequence[Entry], indexes: Iterator[int], bytes_max: int) -> None:
-        """Adds each command by itself, so the limits apply to these instead of the entries."""
+        """Adds a shared group's entries, each of which has commands for several instances. Every
+        command becomes an entry of the result, with its instance's own index from `indexes`."""
         count = 0
         size = 0
         for entry in entries:
             self._result.index = entry.index
-            if isinstance(message := decode_entry(entry), InstanceCommands):
+            message = decode_entry(entry)
+            if isinstance(message, InstanceCommands):
                 count += len(message.commands)
                 size += self._add_commands(message, indexes)
             if count >= _ENTRIES_MAX or size > bytes_max:
                 return
 
     def _add_commands(self, message: InstanceCommands, indexes: Iterator[int]) -> int:
-        """Returns their size, in which a large batch that several of them share counts once."""
+        """Adds the commands and returns their size. A large batch that they share is sent once."""
         batches = message.batches[:]
-        copies = Counter(addressed.batch_place for addressed in message.commands)
+        batch_uses = Counter(addressed.batch_place for addressed in message.commands)
         may_share = self._result.machine_version >= features.BATCH_REFERENCES
-        shared: dict[bytes, list[pb.PulledEntry]] = {}
+        entries_by_batch: dict[bytes, list[pb.PulledEntry]] = {}
         size = 0
         for addressed in message.commands:
             batch = batches[addressed.batch_place]
             is_large = len(batch) >= retained_entries.REFERENCED_BYTES_MIN
-            is_shared = may_share and is_large and copies[addressed.batch_place] > 1
+            is_shared = may_share and is_large and batch_uses[addressed.batch_place] > 1
             data = addressed.header if is_shared else addressed.header + batch
             size += len(data)
             added = self._add_of_instance(next(indexes), addressed.number, data)
             if is_shared and added is not None and added.data:
-                shared.setdefault(batch, []).append(added)
-        for batch, entries in shared.items():
+                entries_by_batch.setdefault(batch, []).append(added)
+        for batch, entries in entries_by_batch.items():
             for entry in entries:
                 entry.batch_place = len(self._result.batches)
             self._result.batches.append(batch)
-        return size + sum(map(len, shared))
+        return size + sum(map(len, entries_by_batch))
 
     def _add_of_instance(self, index: int, number: int, data: bytes) -> pb.PulledEntry | None:
-        """Returns the entry, if the mirror has selected its topic."""
+        """Adds and returns an entry for an instance's command, if the mirror selects its topic."""
         if (topic := self._catalog.topic(number)) is None:
             self._require_known(number >= self._catalog.numbers.next_topic)
         elif self._selection.has_topic(topic):
@@ -230,7 +239,8 @@ class _Page:
         return added
 
     def _is_awaited(self, place: command_pb2.LogPlace) -> bool:
-        """A deleted topic counts until the standby has learned of the deletion."""
+        """Returns whether the standby must wait for an entry of another partition. It does so for
+        a deleted topic too, until it learns of the deletion."""
         if (topic := self._catalog.topic_by_id(place.topic_id)) is None:
             self._require_known(number_of(place.topic_id) >= self._catalog.numbers.next_topic)
             return True

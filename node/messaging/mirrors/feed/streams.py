@@ -1,4 +1,8 @@
-"""Answers the pulls on a standby's stream, through the leaders of their logs."""
+"""Serves the stream on which a standby sends its *pulls*, the requests for the next log entries.
+
+The standby connects to any node, which relays each pull to the leader of its log. Results return in
+any order, with the tickets of their pulls.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ _PULLS_MAX = 50_000  # that wait on one stream
 
 
 class FeedStreams:
-    """Keeps one stream to each other node, for the pulls of all standbys that it leads."""
+    """Answers or relays pulls. All standbys share one relay stream to each other node."""
 
     def __init__(self, context: MirrorContext, logs: LogFeed, channels: NodeChannels) -> None:
         self._context = context
@@ -54,14 +58,15 @@ class FeedStreams:
         async with TaskGroup("feed") as tasks:
             tasks.start(_send_all(results, is_due, send), name="results")
             async for request in requests:
-                self._check(len(tasks) + len(request.pulls))
-                is_due.set()
+                self._check_stream(len(tasks) + len(request.pulls))
+                is_due.set()  # Even an empty response serves as a heartbeat.
                 for pull in request.pulls:
                     tasks.start(answer(pull), name="pull")
             tasks.cancel()
 
-    def _check(self, pulls: int) -> None:
-        """An isolated node ends the stream, so that the standby tries another one."""
+    def _check_stream(self, pulls: int) -> None:
+        """Ends a stream with too many pulls. So does an isolated node, whereupon the standby tries
+        another one."""
         router = self._context.router
         members = self._context.catalog.members()
         if 2 * sum(router.reaches(member.node_id) for member in members) < len(members):
@@ -79,12 +84,13 @@ class FeedStreams:
                 raise no_partition(topic, pull.partition) if topic else topic_deleted()
         while (local := router.led_here(group_id)) is None:
             leadership = await router.hold(group_id, deadline)
-            if leadership[0] != router.node_id and forwards:
-                result = await self._relay(leadership[0]).pull(pull)
+            leader_id = leadership[0]
+            if leader_id != router.node_id and forwards:
+                result = await self._relay(leader_id).pull(pull)
                 if result.HasField("error") and result.error.retriable:
                     router.lost(group_id, leadership)
                 return result
-            if leadership[0] != router.node_id or not deadline.left_s():
+            if leader_id != router.node_id or not deadline.left_s():
                 raise RequestRefused("NO_LEADER", f"node {router.node_id} does not lead")
             await asyncio.sleep(QUICK_RETRY_S)
         return await self._logs.read(local, pull)
@@ -92,8 +98,9 @@ class FeedStreams:
     def _group_id(self, pull: pb.Pull) -> int | None:
         catalog = self._context.catalog
         topic = catalog.topic_by_id(pull.topic_id) if pull.topic_id else catalog.shared_groups()
-        is_known = topic is not None and pull.partition < topic.partitions
-        return topic.group_ids[pull.partition] if topic and is_known else None
+        if topic is None or pull.partition >= topic.partitions:
+            return None
+        return topic.group_ids[pull.partition]
 
     def _relay(self, node_id: int) -> PullStream:
         if node_id not in self._relays:

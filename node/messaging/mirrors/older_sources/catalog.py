@@ -38,7 +38,8 @@ class ExportedCatalog:
         self._selected = pb.ReadCatalogResponse()
 
     async def read(self) -> pb.ReadCatalogResponse:
-        """Returns the same object as before if nothing has changed. Raises SourceError."""
+        """Returns the selected rows; an unchanged catalog yields the identical object. Raises
+        SourceError."""
         pages = []
         for table in _TABLES:
             request = backup_pb2.ExportCatalogRequest(table=table, omits_shared=True)
@@ -51,7 +52,8 @@ class ExportedCatalog:
                     break
                 request.after = response.next_after
         if pages != self._pages:
-            self._pages, self._selected = pages, await self._select(pages)
+            self._selected = await self._select(pages)
+            self._pages = pages
         return self._selected
 
     async def _select(
@@ -62,9 +64,11 @@ class ExportedCatalog:
         for table, page in pages:
             for row in map(CATALOG_CODEC.row_of, getattr(page, table)):
                 catalog.put(row)
-                listed += filter(None, [keys.key_of(row)])
+                if key := keys.key_of(row):
+                    listed.append(key)
             await asyncio.sleep(0)
-        response = pb.ReadCatalogResponse(next_producer_id=pages[-1][1].next_producer_id)
+        _, last_page = pages[-1]
+        response = pb.ReadCatalogResponse(next_producer_id=last_page.next_producer_id)
         rows = SelectedRows(catalog, self._run.selection, response)
         async for key in PacedItems(listed, KEYS_MAX):
             rows.add(key, reports_absence=False)

@@ -1,6 +1,7 @@
-"""Stores the history that a drained message had at its source, which no client may write.
+"""Stores the history of messages that a mirror *drains*, or moves here, from another broker.
 
-The history says that the message is a dead letter, or which dedup id its producer gave it.
+The history says that a message is a dead letter, or which dedup id its producer gave it. Clients
+may not write that, so it does not take the ordinary produce path.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ class DrainedQueueLeader:
         await self._context.ask(group_id, self._store, request)
 
     async def remember(self, topic: Topic, partition: int, ids: command_pb2.RememberIds) -> None:
+        """Adds dedup ids to a partition's deduplication window."""
         group_id = self._router.group_id(topic, partition)
         await self._context.ask(group_id, self._remember, ids)
 

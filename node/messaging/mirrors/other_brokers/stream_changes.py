@@ -1,7 +1,8 @@
 """Compares the copy of a Redis stream with a part of its source.
 
 The source is described by entry ids, and the difference by the offsets of the partition. A consumer
-group of Redis is a queue of the partition.
+group of Redis is a queue of the partition, and its *pending* entries are those that are delivered
+but not acknowledged. stream_leader.py logs the difference.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ from node.store.replica.store import PartitionStore
 from node.v1 import stream_copy_pb2 as pb
 from node.v1.entries_pb2 import EntryPage
 
-_SETTLED_MAX, _CONSUMERS_MAX = 1_000, 500  # in one command
+# The limits of one command.
+_SETTLED_MAX = 1_000
+_CONSUMERS_MAX = 500
+# The estimated costs of finding an id with and without reading the index.
 _SEARCH_US = 200
 _STEP_US = 20
 _UNCHANGED = pb.CopiedStream.OUTCOME_UNSPECIFIED
@@ -64,6 +68,7 @@ async def compare(store: PartitionStore, request: pb.CopyStreamRequest) -> Diffe
     if request.HasField("ids"):
         removed = await _deleted_ranges(store, request.ids)
         return Difference(pb.StreamCopy(removed=removed), _PARTIAL) if removed else Difference()
+    # The remaining kind of request lists the source's consumer groups.
     kept = set(request.group_ids.subscription_ids)
     dropped = [q.subscription_id for q in store.machine.queues if q.subscription_id not in kept]
     change = pb.StreamCopy(dropped_subscription_ids=dropped)
@@ -115,24 +120,27 @@ async def _compare_entries(store: PartitionStore, entries: pb.SourceEntries) -> 
 async def _deleted_ranges(store: PartitionStore, source: pb.SourceIds) -> list[int]:
     """Returns the bounds of the first ranges of offsets whose entries the source has deleted."""
     machine = store.machine
-    kept = set(unpack_ids(source.ids))
+    source_ids = set(unpack_ids(source.ids))
     pace = WorkPace()
     offset = index.offset_after(store, unpack_id(source.first_id) - 1)
     end = index.offset_after(store, unpack_id(source.last_id))
     removed = list[int]()
     room = deleted_at_once(len(machine.queues))
     fetcher = Fetcher()
-    while room and (offset := machine.live_offset(offset)) < end:
+    while room:
+        offset = machine.live_offset(offset)
+        if offset >= end:
+            break
         if (row := await fetcher.read(store.find, offset)) is None:
             break
         ids = index.row_ids(store, row)
-        for one in index.live_offsets(machine, row, offset, end):
-            if room and ids[one - row.base_offset] not in kept:
+        for candidate in index.live_offsets(machine, row, offset, end):
+            if room and ids[candidate - row.base_offset] not in source_ids:
                 room -= 1
-                if removed and removed[-1] == one:
+                if removed and removed[-1] == candidate:
                     removed[-1] += 1
                 else:
-                    removed += one, one + 1
+                    removed += candidate, candidate + 1
         offset = row.next_offset
         await pace.spend(_SEARCH_US + row.record_count)
     if removed and not machine.compacted.has_room_for_aborts:
@@ -147,9 +155,10 @@ async def _group_change(
     consumers. The change is None if they are equal. Raises _Diverged."""
     wanted = source.group
     queue = store.machine.queues.get(source.group.subscription_id)
-    if queue is None or (group := queue.group) is None:
+    if queue is None or queue.group is None:  # The first command only creates the group.
         change = pb.GroupCopy(subscription_id=wanted.subscription_id)
         return change, _PARTIAL
+    group = queue.group
     change = pb.GroupCopy(
         subscription_id=wanted.subscription_id,
         last_id=pack_id(group.last_id or 0),
@@ -157,40 +166,51 @@ async def _group_change(
         position=queue.cursor,
     )
     rows = {unpack_id(one.id): one for one in wanted.pending}
-    known = dict[int, Pending]()
+    still_pending = dict[int, Pending]()
     for entry in group.pending.scan(unpack_id(source.first_id), unpack_id(source.last_id)):
         if entry.id in rows:
-            known[entry.id] = entry
+            still_pending[entry.id] = entry
         elif len(change.settled_offsets) < _SETTLED_MAX:
             change.settled_offsets.append(entry.offset)
         else:
             return change, _PARTIAL
-    await _add_pending(store, group, source, known, change)
+    await _add_pending(store, group, source, still_pending, change)
     has_changed = bool(change.settled_offsets or change.pending)
     if source.is_last_page:
-        position = index.offset_after(store, unpack_id(wanted.last_id))
-        read = wanted.entries_read if wanted.HasField("entries_read") else None
-        old = change.last_id, group.entries_read, queue.cursor
-        has_changed |= old != (wanted.last_id, read, position)
-        change.MergeFrom(pb.GroupCopy(last_id=wanted.last_id, entries_read=read))
-        change.position = position
-        if read is None:
-            change.ClearField("entries_read")
+        has_changed |= _set_position(store, group, queue.cursor, wanted, change)
         has_changed |= _add_consumers(group, source, change)
         # A deleted consumer goes once the entries that it had are settled or have moved.
-        is_left = has_changed and any(_deleted_consumers(group, wanted))
-        if is_left or len(change.consumers) == _CONSUMERS_MAX:
+        has_deletions_left = has_changed and any(_deleted_consumers(group, wanted))
+        if has_deletions_left or len(change.consumers) == _CONSUMERS_MAX:
             return change, _PARTIAL
     if has_changed:
         return change, _CHANGED
-    return change if change.consumers else None, _UNCHANGED
+    return (change if change.consumers else None), _UNCHANGED
+
+
+def _set_position(
+    store: PartitionStore,
+    group: StreamGroup,
+    cursor: int,
+    wanted: pb.GroupCopy,
+    change: pb.GroupCopy,
+) -> bool:
+    """Puts the source group's read position into `change`, and returns whether it has moved."""
+    position = index.offset_after(store, unpack_id(wanted.last_id))
+    read = wanted.entries_read if wanted.HasField("entries_read") else None
+    has_moved = (change.last_id, group.entries_read, cursor) != (wanted.last_id, read, position)
+    change.MergeFrom(pb.GroupCopy(last_id=wanted.last_id, entries_read=read))
+    change.position = position
+    if read is None:
+        change.ClearField("entries_read")
+    return has_moved
 
 
 async def _add_pending(
     store: PartitionStore,
     group: StreamGroup,
     source: pb.SourceGroup,
-    known: dict[int, Pending],
+    still_pending: dict[int, Pending],
     change: pb.GroupCopy,
 ) -> None:
     """Adds the pending entries that are new or have changed, each with its offset.
@@ -205,7 +225,9 @@ async def _add_pending(
     previous = _offset_before(group, unpack_id(source.first_id))
     fetcher = Fetcher()
     for row in source.group.pending:
-        if (entry := known.get(entry_id := unpack_id(row.id))) is not None:
+        entry_id = unpack_id(row.id)
+        entry = still_pending.get(entry_id)
+        if entry is not None:
             offset = entry.offset
         else:
             await pace.spend(_SEARCH_US if entry_id > search.reach else _STEP_US)
@@ -223,7 +245,7 @@ async def _add_pending(
 
 
 class _RisingSearch:
-    """Looks up rising ids, and reads the index only for one beyond `reach`."""
+    """Looks up ids in ascending order. It caches one row of the index, whose last id is `reach`."""
 
     def __init__(self, store: PartitionStore) -> None:
         self.reach = -1
@@ -239,7 +261,8 @@ class _RisingSearch:
             self._ids = ()
             self.reach = ID_MAX
             if row is not None:
-                self._base_offset, self._ids = row.base_offset, index.row_ids(store, row)
+                self._ids = index.row_ids(store, row)
+                self._base_offset = row.base_offset
                 self.reach = self._ids[len(self._ids) - 1]
         place = bisect_left(self._ids, entry_id)
         offset = store.machine.live_offset(self._base_offset + place)
@@ -277,14 +300,14 @@ def _add_consumers(group: StreamGroup, source: pb.SourceGroup, change: pb.GroupC
         one.name for one in _deleted_consumers(group, source.group) if one.number not in busy
     )
     change.removed_consumers.extend(islice(deleted, _CONSUMERS_MAX))
-    for one in source.group.consumers:
-        known = group.consumers.get(one.name)
-        if known is None or abs(known.active_at_ms - one.active_at_ms) > source.tolerance_ms:
+    for theirs in source.group.consumers:
+        ours = group.consumers.get(theirs.name)
+        if ours is None or abs(ours.active_at_ms - theirs.active_at_ms) > source.tolerance_ms:
             has_changed = True
-        elif abs(known.seen_at_ms - one.seen_at_ms) <= source.seen_tolerance_ms:
+        elif abs(ours.seen_at_ms - theirs.seen_at_ms) <= source.seen_tolerance_ms:
             continue
         if len(change.consumers) < _CONSUMERS_MAX:
-            change.consumers.append(one)
+            change.consumers.append(theirs)
     return has_changed or bool(change.removed_consumers)
 
 

@@ -1,6 +1,8 @@
 """Brings a partition up to a capture of its source, with the calls that backups use.
 
-Only the records that it lacks are transferred, so an interrupted copy loses no work.
+A *capture* is a snapshot of the source's partition. A follower needs one when it cannot repeat the
+source's log. The copy appends the missing records and then installs the captured state, so an
+interrupted copy loses no work.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from node.store.replica.local import LocalReplica
 from node.v1 import backup_pb2 as pb
 
 _HOLES_PER_STEP = 100
-_RELEASE_S = 1.0
+_RELEASE_TIMEOUT_S = 1.0
 _Ranges = Sequence[tuple[int, int]]  # the first offset and the end of each
 
 
@@ -67,7 +69,7 @@ class PartitionCopier:
             index = capture.summary.index
             await self._finish(importer, state, index, captured_at_ms, capture.ranges)
         with suppress(SourceError):
-            await wait_at_most(_RELEASE_S, capture.release())
+            await wait_at_most(_RELEASE_TIMEOUT_S, capture.release())
 
     async def copy_instance(self, instance: pb.BackupInstance, index: int) -> None:
         """Copies a small instance that was exported whole, after `index` of its commands. The
@@ -85,7 +87,7 @@ class PartitionCopier:
         """Begins or resumes a copy of a source whose records end at `end`."""
         topic = self.run.context.catalog.topic(self.local.topic)
         store = self.local.store
-        await self.writer.command(self.local, _beginning(self.run, topic, self.lineage))
+        await self.writer.command(self.local, _begin_command(self.run, topic, self.lineage))
         await self.writer.flush()
         note_gap = self.note_gap if store.machine.mirror.is_continued else None
         importer = PartitionImporter(self.writer, self.local, c.MirroredStamp, note_gap)
@@ -114,8 +116,9 @@ class PartitionCopier:
         """Installs the state that the source had at its entry `index` and the time `at_ms`."""
         digest = await importer.stage(state)
         end = importer.next_offset
-        gaps = [(before[1], after[0]) for before, after in pairwise([*ranges, (end, end)])]
-        holes = await located(self.writer, self.local, [gap for gap in gaps if gap[0] < gap[1]])
+        neighbours = pairwise([*ranges, (end, end)])
+        gaps = [(first, stop) for (_, first), (stop, _) in neighbours if first < stop]
+        holes = await located(self.writer, self.local, gaps)
         numbers = tuple(number for hole in holes for number in hole)
         finish = c.FinishCopy(OWN_STAMP, digest, index, numbers, at_ms)
         await self.writer.command(self.local, finish)
@@ -131,11 +134,12 @@ def first_copy(
     end = PartialMachine(0, segments, segments.__getitem__).next_offset
     filling, digest = filling_commands(instance, c.MirroredStamp, end)
     finish = c.FinishCopy(OWN_STAMP, digest, index, (), run.context.now_ms())
-    return [_beginning(run, topic, ""), *filling, finish]
+    return [_begin_command(run, topic, ""), *filling, finish]
 
 
-def _beginning(run: MirrorRun, topic: Topic | None, lineage: str) -> c.BeginCopy:
-    """A topic that is younger than the mirror should arrive from its first record on."""
+def _begin_command(run: MirrorRun, topic: Topic | None, lineage: str) -> c.BeginCopy:
+    """Returns the command that begins a copy. It carries the creation time of a topic that is
+    younger than the mirror, because such a topic should arrive from its first record on."""
     is_new = topic is not None and topic.created_at_ms > run.row.created_at_ms
     return c.BeginCopy(c.MirroredStamp(0, topic.created_at_ms if topic and is_new else 0), lineage)
 

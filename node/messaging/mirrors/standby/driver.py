@@ -51,11 +51,11 @@ from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorPlanItem
 REPLACE_FLAG = "--replace"  # A problem names it if nothing else can solve that.
 _REMEDY = f"promote the mirror with --force to keep this copy, or resume it with {REPLACE_FLAG}"
 _OLDER_VERSIONS = range(features.PENDING_SCHEDULES, features.SHARED_GROUPS)
-_WAIT_MS = 5_000
+_WAIT_MS = 5_000  # how long the source may hold a read of its catalog while nothing changes
 _LIFT_RETRY_S = 5.0
-_PROBE_S = 2.0
+_PROBE_TIMEOUT_S = 2.0
 _OUTDATED = "the standby has changed"  # in the refusal of an attachment with an older revision
-_DROPPED_TOPIC = keys.key(keys.TOPIC, "")[:-3]
+_TOPIC_KEY_PREFIX = keys.key(keys.TOPIC, "")[:-3]
 
 
 class StandbyDriver:
@@ -75,27 +75,31 @@ class StandbyDriver:
     async def plan(self, run: MirrorRun) -> AsyncGenerator[MirrorPlanItem, None]:
         catalog = run.context.catalog
         listed = dict[str, Any]()
-        holders = set[str]()
+        conflicting_ids = set[str]()
         async with SourceLink(run, self._connect) as link:
             is_older = (await _identified(run, link)).machine_version < features.MIRRORS
             async for response in _listing(run, link, is_older=is_older):
                 items = list[MirrorPlanItem]()
                 conflicts = dict[str, MirrorPlanItem]()
-                for one in (one for one in response.rows if one.key not in listed):
-                    listed[one.key] = row = CATALOG_CODEC.decode_segment(one.row)[0]
-                    items.append(item := _item(one.key, row))
+                for encoded in response.rows:
+                    if encoded.key in listed:
+                        continue
+                    row = CATALOG_CODEC.decode_segment(encoded.row)[0]
+                    listed[encoded.key] = row
+                    item = _item(encoded.key, row)
+                    items.append(item)
                     if not isinstance(row, Topic):
                         continue
                     if held := catalog.topic_by_name(row.name) or catalog.hidden_topic(row.name):
                         item.obstacle = "this cluster has another topic of that name"
                         conflicts[held.topic_id] = item
                 await self._add_own_records(run, link, conflicts)
-                holders.update(conflicts)
+                conflicting_ids.update(conflicts)
                 for item in items:
                     yield item
 
             def source_has(key: str, row: Any) -> bool:
-                return row.topic_id in holders if isinstance(row, Topic) else key in listed
+                return row.topic_id in conflicting_ids if isinstance(row, Topic) else key in listed
 
             def keeps_user(name: str) -> bool:
                 own = catalog.users.get(name)
@@ -123,8 +127,8 @@ class StandbyDriver:
             await link.call(ATTACH, _attachment(run, detaches=True))
 
     async def lift_hand_over(self, run: MirrorRun) -> None:
-        """Serves a paused mirror, whose source may not have heard that a promotion was cancelled.
-        A failure is no problem of the mirror, because it is not expected to copy."""
+        """Makes the source of a paused mirror writable, in case it missed the cancellation of a
+        promotion. Failures are not reported, because the mirror is not expected to copy."""
         if run.row.peer_cluster_id.startswith(ONLY_SHOWN):  # An older source never hands over.
             return
         async with SourceLink(run, self._connect) as link:
@@ -143,7 +147,7 @@ class StandbyDriver:
         """Returns why a planned promotion could not finish, or an empty string. An unreachable
         source is no reason, since it cannot become read-only before it has returned."""
         try:
-            async with asyncio.timeout(_PROBE_S):
+            async with asyncio.timeout(_PROBE_TIMEOUT_S):
                 await self.check(run)
         except TimeoutError:
             return ""
@@ -151,7 +155,7 @@ class StandbyDriver:
             return str(refused) if refused.needs_operator else ""
         except SourceError as error:
             return str(error)
-        while True:  # A part shows a problem that has passed until its next attempt.
+        while True:  # A solved problem is still shown until the follower's next attempt.
             problems = blocking_problems(run, await run.tools.board.everywhere(run.row))
             if not problems or not patience.left_s():
                 return first_problem(problems)
@@ -182,7 +186,7 @@ class _CatalogCopier:
                     f" but may be restored from its backup; {_REMEDY}"
                 )
             await self._replacement.change_source(await _stored_id(self._link, source))
-            await _restarted()
+            await _wait_for_restart()
         self._position.ParseFromString(run.current.position)
         if source.machine_version < features.MIRRORS:
             await self._copy_older()
@@ -198,7 +202,8 @@ class _CatalogCopier:
             raise
 
     async def _copy_changes(self) -> int:
-        """Returns only in a planned promotion, with the version of the source's last catalog."""
+        """Follows the source's catalog. It returns only in a planned promotion, with the version
+        at which the source has handed over."""
         run = self._run
         if self._position.is_older:
             self._position.CopyFrom(pb.StandbyPosition(changes=0))
@@ -256,15 +261,13 @@ class _CatalogCopier:
         """Follows a complete copy of the catalog, after which all conflicts are known."""
         if self._run.row.is_replacing:
             await self._replacement.replace()
-            await _restarted()
+            await _wait_for_restart()
         self._run.whole.is_copying = False
 
-    async def _copy_next(self) -> bool:
-        """Applies the next changes, and continues any listing. Returns whether more is left."""
+    def _next_request(self) -> pb.ReadCatalogRequest:
+        """Asks for the changes since `_position`, and for the next page of any listing."""
         run = self._run
         position = self._position
-        if not position.HasField("changes") or position.rescans != run.row.rescans:
-            self._begin_listing()
         request = pb.ReadCatalogRequest(name=outgoing_name(run))
         if position.HasField("changes"):
             request.after_changes = position.changes
@@ -274,6 +277,15 @@ class _CatalogCopier:
             request.keys.extend(_next_keys(run, position.verified_key))
         elif not (run.is_draining or run.whole.is_copying) and run.whole.behind_since_ms is None:
             request.wait_ms = _WAIT_MS
+        return request
+
+    async def _copy_next(self) -> bool:
+        """Applies the next changes, and continues any listing. Returns whether more is left."""
+        run = self._run
+        position = self._position
+        if not position.HasField("changes") or position.rescans != run.row.rescans:
+            self._begin_listing()
+        request = self._next_request()
         asked_at_ms = run.context.now_ms()
         response = await self._link.call(READ_CATALOG, request, CALL_S + request.wait_ms / 1000)
         heard_at_ms = run.context.now_ms()
@@ -299,7 +311,7 @@ class _CatalogCopier:
         if response.rows or position.SerializeToString() != run.current.position:
             rows = [MirroredRow(key=r.key, row=r.row, topic_id=r.topic_id) for r in response.rows]
             await run.copy_rows(
-                _ordered(rows), position.SerializeToString(), response.next_producer_id
+                _deleted_topics_first(rows), position.SerializeToString(), response.next_producer_id
             )
         has_more = is_listing or response.has_more
         run.whole.problem = ""
@@ -339,7 +351,7 @@ class _CatalogCopier:
                 rows = [MirroredRow(key=key) for key in known if key not in present]
                 changed = (one for one in last.rows if copied.get(one.key) != one.row)
                 rows += [MirroredRow(key=r.key, row=r.row, topic_id=r.topic_id) for r in changed]
-                await run.copy_rows(_ordered(rows), None, last.next_producer_id)
+                await run.copy_rows(_deleted_topics_first(rows), None, last.next_producer_id)
                 copied = present
             run.whole.problem = ""
             run.whole.behind_since_ms = asked_at_ms
@@ -381,7 +393,8 @@ async def _identified(run: MirrorRun, link: SourceLink) -> ExportCatalogResponse
     source = await identify(link)
     if source.cluster_id == shown(run.context.catalog.cluster_id):
         raise SourceError("it is this cluster")
-    link.check_version(version := source.machine_version)
+    version = source.machine_version
+    link.check_version(version)
     if version < features.MIRRORS and version not in _OLDER_VERSIONS:
         raise SourceError(f"the source has machine version {version}; upgrade it")
     return source
@@ -400,10 +413,10 @@ async def _stored_id(link: SourceLink, source: ExportCatalogResponse) -> str:
 async def _revise(run: MirrorRun, **values: str) -> NoReturn:
     """Gives the mirror a new revision, which starts another run."""
     await run.context.change(run.row, **values)
-    await _restarted()
+    await _wait_for_restart()
 
 
-async def _restarted() -> NoReturn:
+async def _wait_for_restart() -> NoReturn:
     """Waits until the coordinator replaces this task, since it has changed the mirror."""
     await asyncio.Future[NoReturn]()
 
@@ -416,7 +429,8 @@ async def _listing(
         return
     request = pb.ReadCatalogRequest(config=_selection(run), scan_after=pb.ScanPosition())
     while request.HasField("scan_after"):
-        yield (response := await link.call_any(READ_CATALOG, request))
+        response = await link.call_any(READ_CATALOG, request)
+        yield response
         _copy_scan(response, request)
 
 
@@ -429,15 +443,18 @@ def _item(key: str, row: object, blocker: str = "") -> MirrorPlanItem:
 
 
 def _has_lost_changes(position: pb.StandbyPosition, response: pb.ReadCatalogResponse) -> bool:
+    """Detects a forced recovery at the source, by a count of changes that fell or jumped."""
     known = position.changes
     now = response.changes
     return known > 0 and (now < known or now // RECOVERY_CHANGES != known // RECOVERY_CHANGES)
 
 
-def _ordered(rows: list[MirroredRow]) -> list[MirroredRow]:
-    """A deleted topic comes first, so that its copy is set aside with its subscriptions. An earlier
-    version of its row would bring it back."""
-    dropped = {row.key: row for row in rows if not row.row and row.key.startswith(_DROPPED_TOPIC)}
+def _deleted_topics_first(rows: list[MirroredRow]) -> list[MirroredRow]:
+    """Moves the deletions of topics to the front, so that a copy is set aside with its
+    subscriptions. Earlier rows of such a topic are dropped, since they would bring it back."""
+    dropped = {
+        row.key: row for row in rows if not row.row and row.key.startswith(_TOPIC_KEY_PREFIX)
+    }
     last = {row.key: row for row in rows if row.key in dropped}
     first = [row for row in last.values() if not row.row]
     return first + [row for row in rows if row.key not in last or last[row.key].row]

@@ -3,6 +3,9 @@
 A follower *pulls* the entries after the last one that is applied here, and proposes them again. If
 the source no longer has them, it copies a capture instead. The *lineage* of a log changes when a
 forced recovery may have rewritten it. A follower that sees another lineage stops.
+
+In a planned promotion the source *hands over*: its topics become read-only, and it marks the result
+with their last data as *final*.
 """
 
 from __future__ import annotations
@@ -42,10 +45,10 @@ _PULL_BYTES_MIN = 16 << 10
 _PULL_BYTES_MAX = 2 << 20
 _COPIES_AT_ONCE = 8
 _CATALOG_WAIT_S = 2.0
-_PAUSED_S = 10.0
+_PAUSED_INTERVAL_S = 10.0
 _PAUSED_PULLS_PER_S = 20  # for all logs of a mirror on one node
 _QUIET_FAILURES = 3  # An election at either end causes a few, and is no problem.
-_ENDING_MS = 10_000  # for the transactions of a source that has handed over
+_ENDING_TIMEOUT_MS = 10_000  # for the transactions of a source that has handed over
 _DIVERGED = (
     "a forced recovery at the source may have lost or replaced data that this copy has, or this"
     " copy was salvaged; save it if you need it, and resume the mirror with --replace"
@@ -65,7 +68,7 @@ class Following:
     places: CopiedPlaces
     final_version: int  # of the source's catalog once it has handed over, otherwise 0
     latest: dict[int, Progress]  # by Raft group, also from earlier revisions
-    count: int = 0
+    count: int = 0  # of running followers
     behind: set[object] = field(default_factory=set)  # the followers with more to pull
     copies: asyncio.Semaphore = field(default_factory=partial(asyncio.Semaphore, _COPIES_AT_ONCE))
 
@@ -76,7 +79,7 @@ class Follower:
     def __init__(
         self, following: Following, host: LocalReplica, subject: str, complete_until_ms: int
     ) -> None:
-        """Takes the time up to which the stored state is known to be complete, or 0."""
+        """`complete_until_ms` is the time up to which the stored state is complete, or 0."""
         self._following = following
         self._run = following.run
         self._link = following.link
@@ -84,7 +87,7 @@ class Follower:
         self._host = host
         self._failures = 0
         self._began_at_ms = self._context.now_ms()
-        self._first_end_index = 0  # of the source's log
+        self._first_end_index = 0  # the end of the source's log in the first applied result
         if (earlier := following.latest.get(host.group_id)) is not None:
             known_ms = earlier.complete_until_ms(self._context.now_ms())
             complete_until_ms = max(complete_until_ms, known_ms)
@@ -103,7 +106,7 @@ class Follower:
                     await self._attempt()
             except Diverged:
                 self._progress.fail(_DIVERGED, self._context.now_ms())
-                await asyncio.Future[None]()
+                await asyncio.Future[None]()  # The problem is shown until this task is cancelled.
             finally:
                 self._following.count -= 1
                 self._following.behind.discard(self)
@@ -112,8 +115,10 @@ class Follower:
         try:
             self._show_stored()
             if self._run.row.phase is MirrorPhase.PAUSED:
-                self._note(await self._first_missing())
-                await asyncio.sleep(max(_PAUSED_S, self._following.count / _PAUSED_PULLS_PER_S))
+                self._note_pulled(await self._first_missing())
+                await asyncio.sleep(
+                    max(_PAUSED_INTERVAL_S, self._following.count / _PAUSED_PULLS_PER_S)
+                )
             else:
                 writer = MirrorWriter(self._context, self._run.row, self._host)
                 if self._run.is_draining:  # A hand-over adds entries even to an idle log.
@@ -163,7 +168,7 @@ class Follower:
         return None
 
     def _show_complete(self, until_ms: int | None) -> None:
-        """Takes the time up to which the log is applied, or None if all of it is."""
+        """Reports the time up to which the log is applied. None means that all of it is."""
         if (limit_ms := self._unchecked_since_ms()) is not None:
             until_ms = min(limit_ms, until_ms or limit_ms)
         self._progress.behind_since_ms = until_ms
@@ -187,7 +192,9 @@ class Follower:
     def _checked(self, result: pb.Pulled, lineage: str) -> pb.Pulled:
         """Raises Diverged unless the source's log has this lineage. The source appends a hyphen to
         its lineage if its log is shorter than the copy."""
-        if self._link.checked(result).lineage != (lineage or result.lineage.rstrip("-")):
+        self._link.checked(result)
+        expected = lineage or result.lineage.rstrip("-")
+        if result.lineage != expected:
             raise Diverged
         return result
 
@@ -199,7 +206,7 @@ class Follower:
         request.final_version = 0
         await self._ask(request)
 
-    def _note(self, result: pb.Pulled) -> None:
+    def _note_pulled(self, result: pb.Pulled) -> None:
         """Shows the lag before the result is applied."""
         progress = self._progress
         now_ms = self._context.now_ms()
@@ -225,7 +232,8 @@ class Follower:
         progress = self._progress
         self._failures = 0
         self._show_stored()
-        progress.problem, progress.lag_records = "", self._lag_records(result)
+        progress.lag_records = self._lag_records(result)
+        progress.problem = ""
         self._first_end_index = self._first_end_index or result.end_index
         if result.index >= self._first_end_index and not progress.is_copying:
             unchecked_ms = self._unchecked_since_ms()
@@ -234,7 +242,7 @@ class Follower:
             self._show_complete(outdated_since_ms)
             progress.is_final |= result.is_final and self._unchecked_since_ms() is None
             if self._following.final_version and not (progress.is_final or result.entries):
-                is_late = self._context.now_ms() - self._began_at_ms > _ENDING_MS
+                is_late = self._context.now_ms() - self._began_at_ms > _ENDING_TIMEOUT_MS
                 if is_late and not result.is_final:
                     progress.problem = "the source cannot end one of its open transactions"
                 await asyncio.sleep(RETRY_S)
@@ -250,7 +258,7 @@ class Follower:
         """Proposes an entry of the source, once the entries that it depends on have arrived. An
         instance may be unloaded during that wait, so `local_of` is called afterwards."""
         for place in entry.awaited:
-            await self._await(writer, place, changes)
+            await self._await_dependency(writer, place, changes)
         data = entry.data + shared_batch
         if entry.has_holes:  # A hole names log entries, whose indexes differ here.
             trim = codec.decode(data)
@@ -262,7 +270,9 @@ class Follower:
             data = codec.encode(replace(trim, holes=holes))
         await writer.send(local_of(), codec.mirrored(data, entry.index))
 
-    async def _await(self, writer: MirrorWriter, place: command_pb2.LogPlace, changes: int) -> None:
+    async def _await_dependency(
+        self, writer: MirrorWriter, place: command_pb2.LogPlace, changes: int
+    ) -> None:
         """Raises NotYet unless the copy of another partition has reached an entry."""
         topic = await self._copy_of(place.topic_id, changes, place.partition)
         if topic is None:
@@ -274,11 +284,12 @@ class Follower:
         raise NotYet(f"it waits for {topic.name if topic else 'the listing of the source'}")
 
     def _has_changes(self, changes: int) -> bool:
-        """Returns whether the catalog has so many changes of the source."""
+        """Returns whether the first `changes` changes of the source's catalog are copied."""
         return pb.StandbyPosition.FromString(self._run.current.position).changes >= changes
 
     async def _copy_of(self, source_id: str, changes: int, partition: int = 0) -> Topic | None:
-        """Returns None if there is none after so many changes of the source. Raises NotYet."""
+        """Returns the local copy of a topic, or None if the source's first `changes` catalog
+        changes have not created one. Raises NotYet if those do not arrive in time."""
         catalog = self._context.catalog
         run = self._run
 
@@ -289,7 +300,8 @@ class Follower:
         def is_known() -> object:
             return find() or self._has_changes(changes)
 
-        if (topic := find()) is None and not await self._context.until(is_known, _CATALOG_WAIT_S):
+        topic = find()
+        if topic is None and not await self._context.until(is_known, _CATALOG_WAIT_S):
             raise NotYet("it waits for the catalog of the source")
         return topic or find()
 
@@ -330,7 +342,8 @@ class PartitionFollower(Follower):
         pulled = self._link.pull(request)
         try:
             while True:
-                self._note(result := self._checked(await pulled, request.lineage))
+                result = self._checked(await pulled, request.lineage)
+                self._note_pulled(result)
                 is_repeatable = all(entry.data for entry in result.entries)
                 if result.lacks_entries or not (is_repeatable and request.HasField("after")):
                     return await self._copy(writer, result)
@@ -339,7 +352,7 @@ class PartitionFollower(Follower):
                     await self._run.spend(result.ByteSize())
                 request = self._request(at_once=False)
                 request.after = result.index
-                if not request.final_version:  # It travels while this result is replicated.
+                if not request.final_version:  # The next pull overlaps with applying this result.
                     pulled = self._link.pull(request)
                 for entry in result.entries:
                     await self._repeat(writer, lambda: self._host, entry, result.changes)

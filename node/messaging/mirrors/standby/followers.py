@@ -1,4 +1,8 @@
-"""Runs a follower for each Raft group that this node leads and a quorumq source fills."""
+"""Starts and stops the followers (follower.py) that copy the logs of another quorumq cluster.
+
+A node has one task for each such mirror, which holds the link to the source. That task runs a
+follower for each of the mirror's Raft groups that this node leads.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from node.store.metadata.mirrors.model import FOLLOWING_PHASES, StoredMirror
 from node.store.replica.shared_store import SharedStore
 from node.v1.mirror_feed_pb2 import StandbyPosition
 
-_Work = dict[Hashable, Callable[[], Coroutine[Any, Any, None]]]
+_Work = dict[Hashable, Callable[[], Coroutine[Any, Any, None]]]  # the tasks that should run, by key
 _REVIEWED_TASKS_PER_S = 10_000  # Each review visits all of them, so many need longer pauses.
 
 
@@ -32,12 +36,14 @@ class Followers:
         self._context = context = tools.context
         self._places = places
         self._connect = connect
-        self._elections = 0
+        self._elections = 0  # a count, to detect changes of leaders
         self._latest: dict[int, dict[int, Progress]] = {}  # by mirror; see Following
         self._listeners: list[Callable[[], None]] = []
         context.catalog_listeners.append(self._notify)
         context.cluster.watch_leaders(self._leader_changed)
-        context.tasks.start(self._keep_running(self._mirrors, self._positions), name="followers")
+        context.tasks.start(
+            self._keep_running(self._mirror_tasks, self._positions), name="followers"
+        )
 
     def _leader_changed(self, _group_id: int) -> None:
         self._elections += 1
@@ -56,7 +62,8 @@ class Followers:
 
         async with TaskGroup("followers") as tasks:
             while True:
-                seen, work = stamp(), wanted()
+                seen = stamp()
+                work = wanted()
                 for key in [key for key in running if key not in work]:
                     running.pop(key).cancel()
                 for key, start in work.items():
@@ -70,11 +77,12 @@ class Followers:
             (row.number, row.revision, row.step) for row in self._context.catalog.mirrors.values()
         ]
 
-    def _mirrors(self) -> _Work:
+    def _mirror_tasks(self) -> _Work:
         """Returns a task for each mirror of a quorumq source, and forgets the progress of
         others."""
         work: _Work = {}
-        latest, self._latest = self._latest, {}
+        latest = self._latest
+        self._latest = {}
         for row in self._context.catalog.mirrors.values():
             if row.peer_cluster_id and row.phase in FOLLOWING_PHASES:
                 self._latest[row.number] = latest.get(row.number, {})
@@ -91,11 +99,11 @@ class Followers:
         async with SourceLink(run, self._connect) as link:
             following = Following(run, link, self._places, final_version, latest)
             await self._keep_running(
-                partial(self._groups, following),
+                partial(self._follower_tasks, following),
                 lambda: (self._elections, catalog.edits, run.current.topics),
             )
 
-    def _groups(self, following: Following) -> _Work:
+    def _follower_tasks(self, following: Following) -> _Work:
         """Returns a follower for each Raft group of the mirror that this node leads."""
         catalog = self._context.catalog
         mirror = following.run.row.number

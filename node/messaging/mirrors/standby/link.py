@@ -25,8 +25,8 @@ from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorSecrets
 Connect = Callable[[str, MirrorConfig, MirrorSecrets], Channel]  # It takes `host:port`.
 
 CALL_S = 10.0
-ONLY_SHOWN = "shown:"
-_OF_ANY_NODE = "TOPIC_NOT_FOUND", "SESSION_EXPIRED", "THROTTLED"  # Another would say the same.
+ONLY_SHOWN = "shown:"  # marks a stored cluster id as the public one; see `shown_peer`
+_NODE_INDEPENDENT_REASONS = "TOPIC_NOT_FOUND", "SESSION_EXPIRED", "THROTTLED"
 _REMEDIES = {
     "UNAUTHENTICATED": "; check the login of the mirror",
     "PERMISSION_DENIED": "; the login of a mirror needs the right admin on the whole source",
@@ -56,10 +56,10 @@ def given_endpoints(config: MirrorConfig) -> list[str]:
 
 
 def shown_peer(row: StoredMirror) -> str:
-    """Returns the id by which clients know the other cluster. The row has the real one, which is a
-    secret that keys the tokens of producers, unless an older source does not tell that."""
-    known = row.peer_cluster_id
-    return known.removeprefix(ONLY_SHOWN) if known.startswith(ONLY_SHOWN) else shown(known)
+    """Returns the other cluster's public id. The row normally has its real id, a secret that keys
+    the tokens of producers, but an older source reveals only the public one."""
+    stored = row.peer_cluster_id
+    return stored.removeprefix(ONLY_SHOWN) if stored.startswith(ONLY_SHOWN) else shown(stored)
 
 
 def outgoing_name(run: MirrorRun) -> str:
@@ -68,18 +68,22 @@ def outgoing_name(run: MirrorRun) -> str:
 
 
 class SourceLink:
-    """Is a context manager. Its calls and pulls raise SourceError, and move on to the next node."""
+    """The connections to a source, as a context manager. A failed call or pull raises SourceError,
+    and the next one goes to another node."""
 
     def __init__(self, run: MirrorRun, connect: Connect) -> None:
         self._run = run
         self._connect = connect
         self._channels: dict[str, Channel] = {}
         self._connected: set[str] = set()
-        self._turn = run.context.cluster.node_id - 1 if run.row.position else 0
+        # Once the mirror has begun, each node starts at a different endpoint.
+        self._endpoint_index = run.context.cluster.node_id - 1 if run.row.position else 0
         self._tasks = TaskGroup("source link")
-        self._streamed = ""  # the endpoint of the stream
+        self._stream_endpoint = ""
         self._pulls = PullStream(
-            self._open_stream, lambda failure: self._failed(self._streamed, failure), self._tasks
+            self._open_stream,
+            lambda failure: self._failed(self._stream_endpoint, failure),
+            self._tasks,
         )
         self._name = outgoing_name(run)
         self._captures = CapturePulls(run, self)
@@ -115,20 +119,20 @@ class SourceLink:
 
     async def call_any(self, method: Method[Q, R], request: Q) -> R:
         """Works like `call`, but tries each node once."""
-        tries = iter(self.endpoints[1:])
+        untried = iter(self.endpoints[1:])
         return await retry(
             lambda: self.call(method, request),
             on=SourceRefused,
-            when=lambda refused: refused.reason not in _REMEDIES and any(next(tries, "")),
+            when=lambda refused: not refused.needs_operator and bool(next(untried, "")),
         )
 
     def pull(self, request: pb.Pull) -> asyncio.Future[pb.Pulled]:
-        """The result must be passed to `checked`. Once an older source is upgraded, the request
-        loses its position, because a copy of its captures has none in the log."""
+        """Asks for the next entries of a log. The result must be passed to `checked`."""
         request.mirror = self._name
         if pb.StandbyPosition.FromString(self._run.current.position).is_older:
             return self._tasks.start(self._captured(request), name="capture")
         if request.lineage.startswith(CAPTURED):
+            # The source has been upgraded, and a copy of its captures has no position in its log.
             request.ClearField("lineage")
             request.ClearField("after")
         return self._pulls.pull(request)
@@ -146,15 +150,16 @@ class SourceLink:
         return result
 
     def check_version(self, version: int) -> None:
-        """The commands of a newer source would stop the nodes that apply them."""
-        if version > (own := self._run.context.catalog.counters.machine_version):
+        """Rejects a newer source, whose commands would stop the nodes that apply them."""
+        own = self._run.context.catalog.counters.machine_version
+        if version > own:
             raise SourceError(
                 f"the source has machine version {version} and this cluster {own}; upgrade this one"
             )
 
     def _channel(self) -> tuple[str, Channel]:
         endpoints = self.endpoints
-        endpoint = endpoints[self._turn % len(endpoints)]
+        endpoint = endpoints[self._endpoint_index % len(endpoints)]
         if endpoint not in self._channels:
             try:
                 channel = self._connect(endpoint, self._run.config, self._run.secrets)
@@ -164,14 +169,18 @@ class SourceLink:
         return endpoint, self._channels[endpoint]
 
     def _open_stream(self) -> Stream:
-        self._streamed, channel = self._channel()
+        self._stream_endpoint, channel = self._channel()
         return channel.bidi_stream(FOLLOW)
 
     def _failed(self, endpoint: str, failure: CallFailed) -> SourceError:
+        """Converts a failure, and moves on to the next endpoint if that may help."""
         error = from_status(failure.code, failure.details, failure.trailers)
         endpoints = self.endpoints
-        if error.reason not in _OF_ANY_NODE and endpoints[self._turn % len(endpoints)] == endpoint:
-            self._turn += 1
+        if (
+            error.reason not in _NODE_INDEPENDENT_REASONS
+            and endpoints[self._endpoint_index % len(endpoints)] == endpoint
+        ):
+            self._endpoint_index += 1
         self._connected.discard(endpoint)
         text = in_mirror_terms(error.message) + _REMEDIES.get(error.reason, "")
         return SourceRefused(

@@ -47,7 +47,8 @@ class SharedFollower(Follower):
         self._store = host.store
         self._mirror = following.run.row.number
         self._cursor = cursor = self._stored_cursor()
-        self._checked_at = 0, 0  # the mirror's step and the topic, when last all were checked
+        # The mirror's step and the cursor's last checked topic, when `_unchecked` last found none.
+        self._checked_at = 0, 0
         subject = f"shared group {host.partition}"
         super().__init__(following, host, subject, cursor.complete_until_ms)
 
@@ -65,11 +66,13 @@ class SharedFollower(Follower):
         """Returns the numbers of the next topics to check. An empty result is cached."""
         slot = self._host.partition
         after = self._cursor.checked_topic
-        if self._checked_at == (place := (self._run.current.step, after)):
+        state = self._run.current.step, after
+        if self._checked_at == state:
             return []
-        if not (found := self._context.catalog.shared_copies(self._mirror, slot, count_max, after)):
-            self._checked_at = place
-        return found
+        numbers = self._context.catalog.shared_copies(self._mirror, slot, count_max, after)
+        if not numbers:
+            self._checked_at = state
+        return numbers
 
     def _unchecked_since_ms(self) -> int | None:
         for topic in filter(None, map(self._context.catalog.topic, self._unchecked(1))):
@@ -91,7 +94,7 @@ class SharedFollower(Follower):
         return max(0, result.end_index - self._cursor.index) if self._cursor.lineage else 0
 
     async def _first_missing(self) -> pb.Pulled:
-        """Passes the entries that were applied after the cursor was last stored."""
+        """Also skips the entries that were applied after the cursor was last stored."""
         end = self._stored_cursor().index + _CURSOR_ENTRIES
         while True:
             result = await super()._first_missing()
@@ -118,18 +121,18 @@ class SharedFollower(Follower):
             if (result := await self._pull_unless_added(request)) is None:
                 self._show_stored()
                 continue
-            self._note(result)
+            self._note_pulled(result)
             received_ms = self._context.now_ms()
             if result.lacks_entries or not request.HasField("after"):
                 cursor = replace(self._cursor, index=result.index, lineage=result.lineage)
-                await self._move(writer, replace(cursor, checked_topic=0, checks_all=True))
+                await self._move_cursor(writer, replace(cursor, checked_topic=0, checks_all=True))
                 continue
             try:
                 await self._apply(writer, result)
             except NotYet:
                 await self._check(writer, result, unchecked)  # It may wait for one of them.
                 raise
-            await self._move(writer, replace(self._cursor, index=result.index))
+            await self._move_cursor(writer, replace(self._cursor, index=result.index))
             if self._cursor.checks_all or result.index == result.end_index:
                 await self._check(writer, result, unchecked)
             is_outdated = self._context.now_ms() - received_ms > _OUTDATED_MS
@@ -137,7 +140,7 @@ class SharedFollower(Follower):
             at_once = self._progress.behind_since_ms is not None
 
     async def _pull_unless_added(self, request: pb.Pull) -> pb.Pulled | None:
-        """Returns None if a topic is added meanwhile, which may have had its entries long ago."""
+        """Pulls, but gives up and returns None if a topic is added, which must be checked."""
         pulled = self._link.pull(request)
         listeners = self._context.catalog_listeners
         changed = asyncio.Event()
@@ -158,7 +161,7 @@ class SharedFollower(Follower):
             listeners.remove(changed.set)
             pulled.cancel()
 
-    async def _move(self, writer: MirrorWriter, cursor: MoveCursor) -> None:
+    async def _move_cursor(self, writer: MirrorWriter, cursor: MoveCursor) -> None:
         """Sets the cursor, and stores it unless only its index has advanced a little."""
         stored = self._stored_cursor()
         self._cursor = cursor
@@ -191,18 +194,20 @@ class SharedFollower(Follower):
             return
         writer.check_room(self._host)
         await self._run.spend(result.ByteSize())
-        firsts = {entry.topic_id: entry.index for entry in reversed(result.entries)}
+        first_indexes = {entry.topic_id: entry.index for entry in reversed(result.entries)}
         topics: dict[str, Topic] = {}
-        repeated = {entry.topic_id for entry in result.entries if entry.data}
-        for source_id in firsts:  # One that arrives later is checked then.
-            changes = result.changes if source_id in repeated else 0
-            if (topic := await self._copy_of(source_id, changes)) and topic.is_shared:
+        repeatable = {entry.topic_id for entry in result.entries if entry.data}
+        for source_id in first_indexes:  # A topic that is not copied yet is checked when it is.
+            changes = result.changes if source_id in repeatable else 0
+            topic = await self._copy_of(source_id, changes)
+            if topic and topic.is_shared:
                 topics[source_id] = topic
         indexes = await self._source_indexes(list(topics.values()))
         # An instance needs what precedes its first entry here, and all that cannot be repeated.
-        needed = {source_id: index - 1 for source_id, index in firsts.items()}
+        needed = {source_id: index - 1 for source_id, index in first_indexes.items()}
         needed |= {entry.topic_id: entry.index for entry in result.entries if not entry.data}
-        if behind := [one for id_, one in topics.items() if needed[id_] > indexes[id_]]:
+        behind = [copy for id_, copy in topics.items() if needed[id_] > indexes[id_]]
+        if behind:
             await self._copy(result, behind)
             indexes |= await self._source_indexes(behind)
         bulk = BulkWriter(self._context.router, writer, self._host)
@@ -230,20 +235,22 @@ class SharedFollower(Follower):
             return
         topics = [one for one in map(self._context.catalog.topic, numbers) if one and one.is_shared]
         indexes = await self._source_indexes(topics)
-        if probed := [one for one in topics if cursor.checks_all or indexes[one.source_id] <= 0]:
+        probed = [topic for topic in topics if cursor.checks_all or indexes[topic.source_id] <= 0]
+        if probed:
             request = pb.Pull(partition=self._host.partition, lineage=cursor.lineage, at_once=True)
             request.probed.extend(number_of(topic.source_id) for topic in probed)
-            pairs = zip(probed, (await self._ask(request)).probed_indexes, strict=True)
-            await self._copy(
-                result, [one for one, index in pairs if index > indexes[one.source_id]]
-            )
+            answer = await self._ask(request)
+            pairs = zip(probed, answer.probed_indexes, strict=True)
+            behind = [topic for topic, index in pairs if index > indexes[topic.source_id]]
+            await self._copy(result, behind)
         checks_all = cursor.checks_all and len(numbers) == PROBED_MAX
         checked = max(numbers, default=cursor.checked_topic)
-        await self._move(
+        await self._move_cursor(
             writer, replace(self._cursor, checked_topic=checked, checks_all=checks_all)
         )
 
     async def _copy(self, result: pb.Pulled, topics: list[Topic]) -> None:
+        """Copies these instances from exports of the source, instead of from its log."""
         place = backup_pb2.BackupPlace(topic_id=result.topic_id, partition=self._host.partition)
         self._progress.is_copying |= bool(topics)
         while topics:
@@ -264,7 +271,8 @@ class SharedFollower(Follower):
         response: backup_pb2.ExportInstancesResponse,
     ) -> None:
         async def copy(number: int, instance: backup_pb2.BackupInstance | None = None) -> None:
-            local = self._local(topic := topics[number], is_brief=True)
+            topic = topics[number]
+            local = self._local(topic, is_brief=True)
             writer = MirrorWriter(self._context, self._run.row, self._host)
             confirm = partial(self._confirm, result.lineage)
             # The cursor has the lineage. The instance gets its own if it moves.
@@ -304,6 +312,7 @@ class SharedFollower(Follower):
         return others
 
     async def _note_gap(self, writer: MirrorWriter, records: int) -> None:
-        """Stores the count before the gap, so that no failure can hide it."""
+        """Counts records that the source deleted before they were copied. The count is stored
+        before they are skipped, so that no failure can hide the loss."""
         missed = self._cursor.missed_records + records
-        await self._move(writer, replace(self._cursor, missed_records=missed))
+        await self._move_cursor(writer, replace(self._cursor, missed_records=missed))
