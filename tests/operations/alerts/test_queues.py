@@ -1,7 +1,5 @@
 """The alerts of records that nobody processes."""
 
-import asyncio
-
 import pytest
 
 from node.local_cluster import LocalCluster
@@ -16,7 +14,8 @@ async def test_a_stuck_queue_among_many_is_named_and_purged():
     cluster = LocalCluster(1)
     async with watched(cluster) as alerts, connect(cluster.servers) as client:
         declare = client.routing.declare_queue
-        await asyncio.gather(*(declare(f"empty-{n}") for n in range(SUBSCRIPTIONS_SHOWN_MAX)))
+        for number in range(SUBSCRIPTIONS_SHOWN_MAX):
+            await declare(f"empty-{number}")
         await declare("payments")
         await client.send("payments", b"payment")
         await alerts.until_firing("NobodyConsumes", topic="default/payments")
