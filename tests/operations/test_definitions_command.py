@@ -10,6 +10,7 @@ from node.local_cluster import LocalCluster
 
 
 @pytest.mark.exhaustive
+@pytest.mark.timeout(400)  # It starts the command line ten times.
 async def test_exit_codes_report_drift_and_a_missing_confirmation():
     async def quorumq(line, text=""):
         command = sys.executable, "-m", "node", "--server", cluster.servers, *line.split()

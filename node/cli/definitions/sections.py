@@ -129,9 +129,11 @@ def _quota_item(quota: Quota) -> Item:
 
 
 def _read_virtual_host(fields: Fields) -> VirtualHost:
-    namespace = RequestContext().resolve_namespace(fields.require("namespace").text())
-    host = VirtualHost(namespace=namespace)
-    fields.fill(host)
+    namespace = fields.require("namespace")
+    if not namespace.text():  # An unset variable of a template must not limit the default one.
+        raise namespace.error("is empty")
+    host = VirtualHost(namespace=RequestContext().resolve_namespace(namespace.text()))
+    fields.fill(host, without=["namespace"])
     if (tags := fields.take("tags")) is not None:
         host.tags.extend(tag.text() for tag in tags.one_or_more())
     check_host(host)

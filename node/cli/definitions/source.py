@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection
-from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -31,6 +30,7 @@ from quorumq import Client
 LATE_LOSS = "finds no messages now, but deletes any that arrive meanwhile"
 _RABBITMQ_KEYS = {"rabbit_version", "rabbitmq_version", "vhosts", "permissions", "parameters"}
 _RABBITMQ_FIELDS = {"vhost", "destination_type", "definition", "password_hash"}
+_HEAD_BYTES = 200
 _PROBLEMS_SHOWN = 20
 
 
@@ -167,9 +167,10 @@ class DefinitionsSource:
 
 
 def _is_rabbitmq(data: bytes) -> bool:
-    document = None
-    with suppress(ValueError, RecursionError):
+    try:
         document = json.loads(data)
+    except (ValueError, RecursionError):  # It is YAML, or an export with a syntax error.
+        return b'"rabbit_version":' in data[:_HEAD_BYTES]
     if not isinstance(document, dict):
         return False
     items = (item for one in document.values() if isinstance(one, list) for item in one)

@@ -12,7 +12,6 @@ from node.protocols.definitions.virtual_hosts import list_hosts
 
 _COLUMNS = (
     ("name", "name"),
-    ("namespace", "namespace"),
     ("default queue type", "default_queue_type"),
     ("queue limit", "queues_max"),
     ("connection limit", "connections_max"),

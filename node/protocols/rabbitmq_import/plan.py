@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from node.api.auth.messages import check_user_name
@@ -92,7 +92,7 @@ class ImportPlan:
         self._of_rabbitmq: set[ImportItem] = set()
         self._report = report
         for vhost in file.items("vhosts"):
-            self._add_to_virtual_host(vhost, settings_of)
+            self._add_to_virtual_host(vhost, self._settings_of(vhost))
         self._read_settings(file)
         for kind in ("exchange", "queue"):
             for definition in file.items(f"{kind}s"):
@@ -123,16 +123,16 @@ class ImportPlan:
         known[definition.vhost] = namespace
         return namespace
 
-    def _add_to_virtual_host(
-        self, given: Definition, read: Callable[[Definition], PutVirtualHostRequest]
-    ) -> None:
+    def _settings_of(self, vhost: Definition) -> PutVirtualHostRequest:
+        try:
+            return settings_of(vhost)
+        except (InvalidDefinitions, RequestRefused) as error:
+            self._report.omits_settings(vhost.vhost, str(error))
+            return PutVirtualHostRequest()
+
+    def _add_to_virtual_host(self, given: Definition, part: PutVirtualHostRequest) -> None:
         change = self.virtual_hosts.setdefault(given.vhost, PutVirtualHostRequest())
         change.host.namespace = self._namespace(given)
-        try:
-            part = read(given)
-        except (InvalidDefinitions, RequestRefused) as error:
-            self._report.omits_settings(given.vhost, str(error))
-            return
         change.host.CopyFrom(changed_host(change.host, part))
         change.fields.extend(part.fields)
 
@@ -151,7 +151,7 @@ class ImportPlan:
             component = parameter.get("component", str)
             item = _item(component.replace("_", " "), parameter)
             if component == "vhost-limits":
-                self._add_to_virtual_host(parameter, limits_of)
+                self._add_to_virtual_host(parameter, limits_of(parameter))
             elif component == "shovel" or component.startswith("federation"):
                 report.lacks(item, "Shovels and federation are not supported.", FORWARDING_ADVICE)
             elif component != "operator_policy":

@@ -7,6 +7,8 @@ import pytest
 
 from node.cli.definitions import sections
 from node.cli.definitions.file import Definitions
+from node.cli.definitions.source import DefinitionsSource
+from node.cli.framework.failures import CommandFailed
 from node.protocols.rabbitmq_import.definitions import InvalidDefinitions
 from node.store.metadata import kinds
 
@@ -66,3 +68,14 @@ def test_a_policy_can_have_a_negative_priority():
     assert [one.priority for one in Definitions(text, Path()).of(sections.POLICIES).values()] == [
         -1
     ]
+
+
+def test_a_damaged_limit_or_export_is_refused_at_its_place():
+    limit = '{"component": "vhost-limits", "name": "limits", "value": {"max-queues": "n/a"}}'
+    for text, problem in {
+        f'{{"parameters": [{limit}]}}': r"parameters\[0\].value: max-queues must be an integer",
+        '{"rabbit_version": "4.2.5", "queues": [],}': "not valid JSON.*line 1 column",
+        "virtual_hosts: [{namespace: '', queues_max: 0}]": "line 1.*namespace: is empty",
+    }.items():
+        with pytest.raises(CommandFailed, match=problem):
+            DefinitionsSource(text.encode(), "file")
