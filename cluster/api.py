@@ -208,7 +208,7 @@ class Cluster:
             new_cluster_id=bootstrap.new_cluster_id,
         )
         self.machine, self.controller = machine, ControllerAccess(host, machine)
-        self.recovery = Recovery(host, self.catalog)
+        self.recovery = Recovery(host, self.controller)
         self.readiness = Readiness(host, self.controller)
         self._directory = MemberDirectory(host, self.catalog, bootstrap.initial_peers)
         self._registration = Registration(

@@ -16,11 +16,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 
 from google.protobuf.empty_pb2 import Empty
 
 from cluster.calls import PeerMethod, R, peer_method
-from cluster.controller.catalog import Catalog
+from cluster.controller.access import ControllerAccess, ControllerUnavailable
+from cluster.controller.commands import NoteRecovery
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.group import Group
 from cluster.host import Host
@@ -34,6 +36,7 @@ logger = logging.getLogger(__name__)
 _PROBE = peer_method("recovery.look", pb.RecoveryRequest, pb.LogEnd)
 _GO_ON = peer_method("recovery.go_on", pb.RecoveryRequest, Empty)
 _TIMEOUT_S = 2.0
+_NOTE_TIMEOUT_MS = 1_500  # The coordinator must get its answer within _TIMEOUT_S.
 
 
 class RecoveryRefused(Exception):
@@ -43,11 +46,12 @@ class RecoveryRefused(Exception):
 class Recovery:
     """Coordinates forced recoveries, and serves this node's part in those of other nodes."""
 
-    def __init__(self, host: Host, catalog: Catalog) -> None:
+    def __init__(self, host: Host, controller: ControllerAccess) -> None:
         self._host = host
-        self._catalog = catalog
+        self._controller = controller
+        self._catalog = controller.catalog
         host.calls.serve(_PROBE, self._probe)
-        host.calls.serve(_GO_ON, self._go_on)
+        host.calls.serve(_GO_ON, self._serve_go_on)
 
     async def choose(self, group_id: int, *, lost_nodes: Collection[int] = ()) -> int:
         """Returns the node with the most up-to-date surviving replica. Raises RecoveryRefused.
@@ -144,6 +148,19 @@ class Recovery:
             row = self._host.salvage_marks.row(group.replica_id)
             end.is_salvaged, end.is_rebuilt, end.lost_entries = True, *row[1:]
         return end
+
+    async def _serve_go_on(self, request: pb.RecoveryRequest) -> Empty:
+        """Recovers the local replica on behalf of another node, the coordinator.
+
+        A recovery of the controller can be recorded only afterwards. The coordinator tries that
+        too, but restarts as soon as there is a leader if its own replica is salvaged.
+        """
+        await self._go_on(request)
+        if request.group_id == CONTROLLER_GROUP_ID:
+            note = NoteRecovery(group_id=CONTROLLER_GROUP_ID)
+            with suppress(ControllerUnavailable):
+                await self._controller.propose(note, timeout_ms=_NOTE_TIMEOUT_MS)
+        return Empty()
 
     async def _go_on(self, request: pb.RecoveryRequest) -> Empty:
         group = self._group(request)

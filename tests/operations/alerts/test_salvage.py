@@ -90,9 +90,8 @@ async def test_a_damaged_majority_is_recovered(tmp_path):
         await alerts.until_firing("NotReady")
         await alerts.until_firing("DataSetAside")
         await until_none(incomplete_preview, within_s=WITHIN_S)
-        # A salvaged node restarts before it has noted the recovery, so the store would stay owned.
-        intact = cluster.nodes[2].client_endpoint
-        await run(cluster, f"--server {intact} cluster recover --all --yes")
+        salvaged = cluster.nodes[1].client_endpoint
+        await run(cluster, f"--server {salvaged} cluster recover --all --yes")
         for node_id in damaged:
             await run(cluster, f"cluster delete-set-aside {node_id} --yes")
         await alerts.until_firing("RemoteStoreUnowned")

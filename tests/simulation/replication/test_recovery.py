@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
 from node.store.metadata.topics import commands as t
 from quorumq import methods
@@ -130,6 +131,20 @@ async def test_two_of_three_nodes_are_lost_and_with_them_the_controller(cluster:
     await ask(cluster, 1, methods.RECOVER_PARTITION, recovery)
     await produce(cluster, "t", 0, b"b")
     assert [partition.latest_offset for partition in await described(cluster, 1)] == [2]
+
+
+@simulated(nodes=5)
+async def test_the_survivor_records_the_recovery_of_the_controller(cluster):
+    """The coordinator may not get to it, because a salvaged node restarts at that moment."""
+    survivor = cluster.brokers()[0].cluster
+    coordinator = cluster.brokers()[4].cluster
+    for node_id in (2, 3, 4):
+        await cluster.nodes[node_id].crash()
+    await asyncio.sleep(SILENT_S)
+
+    await coordinator.recovery.go_on(CONTROLLER_GROUP_ID, survivor.node_id)
+
+    assert survivor.catalog.group(CONTROLLER_GROUP_ID).recovered_at_ms
 
 
 @simulated
