@@ -15,7 +15,7 @@ from node.protocols.connection.reservations import BodyReservations
 from node.protocols.connection.sending import SendingBudget
 from node.protocols.connection.transit_bytes import TransitBytes, TransitHolder
 
-# These two are the shares of one user.
+# One user's requests in progress may hold this much: produce requests, and all other large ones.
 PRODUCING_BYTES_MAX = 48 << 20
 OTHER_BYTES_MAX = 16 << 20
 SMALL_REQUEST_BYTES = 64 << 10  # A connection may always have one such request in progress.
@@ -27,10 +27,10 @@ USER_INFLATIONS_MAX = 2
 
 
 class Inflations:
-    """Lets a few large bodies of a port exist at a time, since their size is not announced.
+    """Limits how many large compressed bodies the connections of a port decompress at a time.
 
-    They cannot share the reservations of incoming frames. Complete frames that wait to be inflated
-    could fill those, and then none of them would proceed.
+    It counts bodies, because their decompressed size is not announced. They cannot use
+    `BodyReservations`: frames that wait to be decompressed could fill those, and deadlock.
     """
 
     def __init__(self) -> None:
@@ -39,8 +39,8 @@ class Inflations:
 
     @asynccontextmanager
     async def reserved(self, user: str) -> AsyncIterator[None]:
-        own = self._of_user.setdefault(user, asyncio.Semaphore(USER_INFLATIONS_MAX))
-        async with own, self._all:
+        user_semaphore = self._of_user.setdefault(user, asyncio.Semaphore(USER_INFLATIONS_MAX))
+        async with user_semaphore, self._all:
             yield
 
 
@@ -52,7 +52,7 @@ class Requester(TransitHolder, Protocol):
 
 
 class RequestPools:
-    """Makes large requests wait for earlier ones.
+    """Limits the bytes of the requests in progress. A request waits while its pool is full.
 
     Produce requests have a pool of their own, so that long polls cannot delay them.
     """
@@ -60,7 +60,8 @@ class RequestPools:
     def __init__(self) -> None:
         self._producing = UserShares(PRODUCING_BYTES_MAX)
         self._other = UserShares(OTHER_BYTES_MAX)
-        self._other_since: dict[Requester, float] = {}  # oldest first
+        # When each connection's large request in `_other` started, oldest first.
+        self._other_since: dict[Requester, float] = {}
         self._waiting: dict[Requester, None] = {}
 
     def admits(self, requester: Requester, traffic: Traffic | None, size: int) -> bool:
@@ -95,7 +96,7 @@ class RequestPools:
         self._other_since.pop(requester, None)
 
     def check(self) -> None:
-        """Keeps clients that poll endlessly from delaying others for long."""
+        """Aborts one connection whose request has outlasted LINGERING_S and blocks another."""
         waiters = {requester.account for requester in self._waiting}
         for holder, since in self._other_since.items():
             if since + LINGERING_S > asyncio.get_running_loop().time():
@@ -117,7 +118,7 @@ class BudgetedConnection(Requester, Protocol):
 
 
 class _ReleasedConnection:
-    """Takes the place of a released connection in its parts, which may still get late calls."""
+    """Replaces a released connection in its `Intake` and `Output`, which may get late calls."""
 
     account = ""
 

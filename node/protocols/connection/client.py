@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 
 class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
-    """Joins a socket to a login, an intake and an output.
+    """The base class of connections. It joins a socket to a `Login`, an `Intake` and an `Output`.
 
     A connection ends in two steps. First its socket closes, which sets `is_lost`. The subclass
     then finishes the work that it has accepted and calls `release`, which completes `closed`.
@@ -69,9 +69,12 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
         return Login(self.server, self._login_operation, lambda: self._origin, self.on_revoked)
 
     def traffic(self) -> TrafficCounts:
-        done = self.activity
+        activity = self.activity
         return TrafficCounts(
-            done.published, done.delivered, self.intake.received_bytes, self.output.sent_bytes
+            activity.published,
+            activity.delivered,
+            self.intake.received_bytes,
+            self.output.sent_bytes,
         )
 
     def expects_small_output(self) -> bool:

@@ -38,18 +38,18 @@ def raise_open_files_limit() -> int:
 def listener_connections_max(open_files_max: int, configured: Mapping[str, int]) -> dict[str, int]:
     """Returns how many connections each optional listener admits, by name.
 
-    Each gets at most half of what earlier ones have left; existing deployments rely on that. It
-    would leave MQTT almost nothing, so with MQTT all listeners and gRPC get equal shares instead.
-    What a listener does not need of its share goes to the others.
+    Each listener gets at most half of the descriptors that earlier listeners have left; existing
+    deployments rely on that rule. It would leave MQTT almost nothing, so if MQTT is enabled, all
+    listeners and gRPC get equal shares instead. The unneeded part of a share goes to the others.
     """
-    is_equal = any(name.startswith("mqtt") for name in configured)
-    names = sorted(configured, key=configured.__getitem__) if is_equal else list(configured)
+    has_mqtt = any(name.startswith("mqtt") for name in configured)
+    names = sorted(configured, key=configured.__getitem__) if has_mqtt else list(configured)
     admitted = dict(configured)
-    left = _client_descriptors(open_files_max)
-    for served, name in enumerate(names):
-        shares = len(names) - served + 1 if is_equal else 2
-        admitted[name] = min(configured[name], left // shares)
-        left -= admitted[name]
+    available = _client_descriptors(open_files_max)
+    for index, name in enumerate(names):
+        shares = len(names) - index + 1 if has_mqtt else 2
+        admitted[name] = min(configured[name], available // shares)
+        available -= admitted[name]
         if admitted[name] < configured[name]:
             _warn_of_limit(open_files_max, admitted[name], name.upper())
     return admitted
@@ -67,6 +67,7 @@ def client_connections_max(
 
 
 def _client_descriptors(open_files_max: int) -> int:
+    """Returns the limit minus the node's reserve. Each side gets at least an eighth."""
     eighth = open_files_max // 8
     return max(open_files_max - max(RESERVED_DESCRIPTORS_MIN, eighth), eighth)
 

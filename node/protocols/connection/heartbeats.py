@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from node.protocols.connection.client import ClientConnection
 
-_SILENT_TICKS_MAX = 4
+_SILENT_TICKS_MAX = 4  # two heartbeat intervals
 _KEEPALIVE = (("TCP_KEEPIDLE", 300), ("TCP_KEEPINTVL", 100), ("TCP_KEEPCNT", 3))
 
 
@@ -33,7 +33,10 @@ class HeartbeatTimer:
         sends: bool = True,
         watches: bool = True,
     ) -> None:
-        """A protocol with an interval for each direction uses two timers, with one task each."""
+        """With `sends`, the timer sends `frame`. With `watches`, it checks for silence.
+
+        A protocol with a different interval for each direction uses one timer for each.
+        """
         self._sends = sends
         self._watches = watches
         self._connection = connection

@@ -16,9 +16,10 @@ from node.protocols.connection.reservations import LARGE_BODY_BYTES
 
 # Reading pauses while the commands that wait to be executed exceed this size.
 BACKLOG_BYTES_HIGH = 256 << 10
-# This replaces it while the node holds much input, so that blocked publishers are not evicted.
+# This lower limit applies while the node holds much input, so blocked publishers are not evicted.
 SCARCE_BACKLOG_BYTES_HIGH = 8 << 10
 PARTIAL_BYTES_MAX = 64 << 20
+# The intake's own reasons to pause: too many commands wait, or other connections must run first.
 _BACKLOG = "backlog"
 _TURN = "turn"
 
@@ -41,7 +42,8 @@ class Parser(Protocol):
 class Intake:
     """Feeds a parser, and advances the connection whenever it may be able to continue.
 
-    Reading is paused while any holder pauses it. A holder is any object that names a reason.
+    Any object can call `pause` with itself as the *holder*. Reading continues once every holder
+    has called `resume`.
     """
 
     def __init__(
@@ -62,11 +64,11 @@ class Intake:
         self._parser = parser
         self._turns = turns
         self._holders: dict[object, None] = {}
-        self._backlog_bytes = 0
-        self._partial_bytes = 0
-        self._is_ending = False
-        self._is_scheduled = False
-        self._is_counted = True
+        self._backlog_bytes = 0  # of complete commands that wait to be executed
+        self._partial_bytes = 0  # of incomplete messages, and of commands that never pause reading
+        self._is_ending = False  # Set by `stop_pausing`.
+        self._is_scheduled = False  # A call of `_take_turn` is pending.
+        self._is_counted = True  # The held bytes count against the memory budget.
 
     @property
     def is_paused(self) -> bool:
@@ -97,9 +99,13 @@ class Intake:
 
         Each `advance` of a connection ends with this. `is_full` pauses reading until the next one.
         """
-        if self.is_reading == (is_full or bool(self._holders)) and not self._transport.is_closing():
-            self.is_reading = not self.is_reading
-            (self._transport.resume_reading if self.is_reading else self._transport.pause_reading)()
+        should_read = not (is_full or self._holders)
+        if self.is_reading != should_read and not self._transport.is_closing():
+            self.is_reading = should_read
+            if should_read:
+                self._transport.resume_reading()
+            else:
+                self._transport.pause_reading()
         if self._is_counted:
             incomplete = 0 if self.is_discarding else self._parser.size + self._partial_bytes
             self._budget.receiving.hold(self, incomplete + self._backlog_bytes)
@@ -121,7 +127,7 @@ class Intake:
         self.pause(_TURN)
 
     def stop_pausing(self) -> None:
-        """From now on, reading only yields to other connections, so that it reaches the end."""
+        """Ignores all pauses except `yield_turn`, so that a closing connection reads to the end."""
         self._is_ending = True
         self._holders.clear()
         self.is_stopped = self.is_discarding
@@ -213,9 +219,9 @@ class FrameBuffer(ABC):
     def clear(self) -> None:
         self._data = b""
         self._at = 0  # The next frame begins at this index of `_data`.
-        self._needed = 0  # If that frame is incomplete, it has at least so many bytes.
-        self._later = bytearray()  # These follow `_data`, and are joined to it once they suffice.
-        self._skipping = 0  # So many of the next received bytes are dropped.
+        self._needed = 0  # The minimum size of the next frame, if it is incomplete.
+        self._later = bytearray()  # Input after `_data`, joined to it once `_needed` is reached.
+        self._skipping = 0  # The number of bytes to drop from the next input.
 
     def feed(self, data: bytes) -> None:
         if self._skipping:
@@ -230,7 +236,8 @@ class FrameBuffer(ABC):
 
         After an exception, the rest of the input has no meaning.
         """
-        if intake.is_stopped or len(self._data) - self._at + len(self._later) < self._needed:
+        available = len(self._data) - self._at + len(self._later)
+        if intake.is_stopped or available < self._needed:
             return False
         if self._later:
             self._data = self._data[self._at :] + self._later
@@ -240,8 +247,11 @@ class FrameBuffer(ABC):
         self._needed = 0
         at, wants_turn = self._take_frames(data, self._at, intake)
         if self._data is data:  # Otherwise a handler has cleared the input.
-            is_exhausted = self._needed or at == len(data)
-            self._data, self._at = (data[at:], 0) if is_exhausted else (data, at)
+            if self._needed or at == len(data):  # No complete frame is left.
+                self._data = data[at:]
+                self._at = 0
+            else:
+                self._at = at
         return wants_turn
 
     @abstractmethod

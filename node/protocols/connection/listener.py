@@ -49,7 +49,10 @@ class Listener:
         """
         self._new_protocol = new_protocol
         self._on_count = on_count
-        self._connections_max, self._accept_tls, self._proxy, self._is_shared = port
+        self._connections_max = port.connections_max
+        self._accept_tls = port.accept_tls
+        self._proxy = port.proxy
+        self._is_shared = port.is_shared
         self._plaintext_refusal = plaintext_refusal
         self._idle_s = idle_s
         self._servers: list[asyncio.Server] = []
@@ -108,6 +111,7 @@ class Listener:
     def _accept(
         self, new_protocol: Callable[[], asyncio.Protocol], proxy: ProxyPolicy | None
     ) -> asyncio.Protocol:
+        """Builds the layers of a new socket: the PROXY header, then TLS, then the gate."""
         gate = _ConnectionGate(self, new_protocol)
         outer = (
             gate if self._accept_tls is None else self._accept_tls(gate, self._plaintext_refusal)
@@ -115,7 +119,8 @@ class Listener:
         if proxy is None:
             return outer
         proxied = ProxyStream(outer, proxy)
-        gate.awaits_address, proxied.on_ready = True, gate.open
+        gate.awaits_address = True
+        proxied.on_ready = gate.open
         return proxied
 
     def _admit(self, transport: asyncio.Transport) -> bool:

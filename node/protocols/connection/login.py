@@ -52,7 +52,7 @@ class Login:
         self._slots = server.slots
         self._turns = server.node.turns
         self._scram: ScramExchange | None = None
-        self._held: list[ExitStack] = []
+        self._held: list[ExitStack] = []  # These release the ticket and the connection slot.
         self._has_password = False
         self._has_ended = False
 
@@ -67,13 +67,13 @@ class Login:
 
     def new_context(self) -> RequestContext:
         """Returns a copy of `context` that the caller may change."""
-        known = self.context
+        context = self.context
         return RequestContext(
-            known.principal,
-            known.namespace,
-            origin=known.origin,
-            authorizer=known.authorizer,
-            client=known.client,
+            context.principal,
+            context.namespace,
+            origin=context.origin,
+            authorizer=context.authorizer,
+            client=context.client,
         )
 
     async def complete(self, credentials: Credentials | None) -> None:
@@ -92,7 +92,7 @@ class Login:
         if isinstance(credentials, Password):
             self._has_password = True
             self.user = credentials.user
-        if self._has_ended:
+        if self._has_ended:  # The connection closed during the login.
             self.end()
 
     async def step(self, mechanism: str, message: bytes) -> bytes:

@@ -44,7 +44,11 @@ _DELIVERING, _REPLYING, _CLOSING, _ENDED = _OutputPhase
 
 
 class Output:
-    """Calls `resume_output` of its connection whenever `has_room` becomes true again."""
+    """The output buffer of one connection. It sends the frames of an event loop turn in one write.
+
+    A costly frame is encoded in steps over several turns, and later frames queue behind it.
+    The connection's `resume_output` is called whenever `has_room` becomes true again.
+    """
 
     def __init__(
         self, transport: asyncio.Transport, connection: BudgetedConnection, budget: SendingBudget
@@ -54,20 +58,20 @@ class Output:
         self._transport = transport
         self._connection = connection
         self._budget = budget
-        self._frames: list[bytes] = []
-        self._size = 0
-        self._held_bytes = 0
-        self._charged_bytes = 0
-        # These follow frames that are still being encoded, which come first. Each has its size.
+        self._frames: list[bytes] = []  # for the next `flush`
+        self._size = 0  # of `_frames`
+        self._held_bytes = 0  # the unsent total that was last reported to the budget
+        self._charged_bytes = 0  # added by `charge` since the last `flush`
+        # The frame that is being encoded in steps, then the frames behind it, with their sizes.
         self._later: deque[tuple[Steps[bytes] | bytes, int]] = deque()
         self._later_bytes = 0
-        self._kept_bytes = 0
+        self._kept_bytes = 0  # added by `keep`
         self.is_paused = False  # The socket takes no more, because the client does not read.
         self._phase = _DELIVERING
         # After a large message, the client counts as busy until this loop time or its next input.
         self.busy_until = 0.0
         self._has_sent_large = False
-        self._retry: asyncio.TimerHandle | None = None
+        self._retry: asyncio.TimerHandle | None = None  # Set while deliveries are held back.
         self._retry_s = _RETRY_S
 
     def send(self, frames: bytes) -> None:
@@ -112,6 +116,7 @@ class Output:
         self._hold_unsent()
 
     def _encode_later(self, cost_us: int) -> Iterator[int]:
+        """Encodes and sends the frames of `_later`. Yields each step's cost in microseconds."""
         yield cost_us
         while self._later:
             frames, size = self._later[0]
@@ -137,7 +142,8 @@ class Output:
         """Ends the turn as early as `size` more bytes would, because a delivery was costly."""
         if self._frames:
             self._charged_bytes += size
-            self.has_room &= self._size + self._charged_bytes < TURN_BYTES_HIGH
+            if self._size + self._charged_bytes >= TURN_BYTES_HIGH:
+                self.has_room = False
 
     def write(self, parts: list[Buffer]) -> None:
         """Writes at once, after the collected frames, and without copying the parts."""
@@ -166,7 +172,8 @@ class Output:
             self._transport.write(b"".join(frames))
         if self.is_paused or self._held_bytes:
             self._hold_unsent()
-        if self._phase is _DELIVERING and not (self.has_room or self.is_paused or self._later):
+        is_blocked = self.is_paused or self._later
+        if self._phase is _DELIVERING and not self.has_room and not is_blocked:
             self.has_room = True
             self._connection.resume_output()
 
@@ -210,13 +217,14 @@ class Output:
         self._hold(self._size + self._later_bytes + self._kept_bytes + unread)
 
     def _hold(self, size: int) -> None:
+        """Reports the unsent total to the budget. A large increase marks the client as busy."""
         if size - self._held_bytes >= LARGE_OUTPUT_BYTES:
             self._has_sent_large = True
             self.busy_until = asyncio.get_running_loop().time() + STALLED_S
         self._held_bytes = size
         self._budget.hold(self, size)
 
-    # --- holding deliveries back
+    # --- holding deliveries back while the node's `SendingBudget` is tight
 
     @property
     def account(self) -> str:
@@ -251,6 +259,7 @@ class Output:
             self._retry_s = min(2 * self._retry_s, _RETRY_S_MAX)
 
     def retry(self) -> None:
+        """Resumes deliveries that were held back, or sets the timer again."""
         if self._retry is None:
             return
         self._retry.cancel()
@@ -262,6 +271,7 @@ class Output:
             self._connection.resume_output()
 
     def note_answer(self) -> None:
+        """Records that the client has sent input, so it is no longer busy with a large message."""
         self.busy_until = 0.0
         if self._retry is not None:
             asyncio.get_running_loop().call_soon(self.retry)

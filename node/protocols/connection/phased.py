@@ -26,14 +26,14 @@ GOODBYE_S = 2.0
 SHUTDOWN = "the node is shutting down"
 # A connection whose input has ended has this long to finish its commands.
 _FINISHING_S_MAX = 30.0
-_QUIET_S = 0.05
+_QUIET_S = 0.05  # `_linger` ends after this long without input.
 _READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a command that waits, to notice a disconnect.
 _TRANSPORT_BYTES_HIGH = 16 << 10
-_STEPS_PER_TURN = 512
+_STEPS_PER_TURN = 512  # A step is the work of starting one cheap command.
 
 
 class Phase(Enum):
-    TAKING = auto()
+    TAKING = auto()  # Commands are read and started.
     ANSWERING = auto()  # No further command starts.
     CLOSING = auto()  # The session is closing.
     CLOSED = auto()  # Only the socket may be left.
@@ -50,9 +50,9 @@ class PhasedConnection(ClientConnection):
     def __init__(self, server: ProtocolServer, parser: Parser, login_operation: str) -> None:
         super().__init__(server, self._new_input(parser), login_operation)
         self._phase = Phase.TAKING
-        self._blocking: asyncio.Task[None] | None = None
-        self._closing: asyncio.Task[None] | None = None
-        self._reserved_bytes = 0
+        self._blocking: asyncio.Task[None] | None = None  # the command that later ones wait for
+        self._closing: asyncio.Task[None] | None = None  # runs `_finish`
+        self._reserved_bytes = 0  # for a large command that is still arriving
         self._steps_left = _STEPS_PER_TURN
         self._has_eof = False
         self._give_up_at = inf
@@ -74,7 +74,10 @@ class PhasedConnection(ClientConnection):
 
     @abstractmethod
     def _awaits_answers(self, count: int) -> bool:
-        """Returns whether at least so many answers are outstanding. If so, `advance` follows."""
+        """Returns whether `count` or more answers are outstanding.
+
+        If so, the protocol must call `advance` when that changes.
+        """
 
     @abstractmethod
     async def _finish(self) -> None:
@@ -96,7 +99,7 @@ class PhasedConnection(ClientConnection):
         """Is called at the earliest deadline that `_give_up_in` has set."""
         self.abort()
 
-    # --- a layer between the commands and the socket overrides these
+    # --- a layer between the commands and the socket, such as WebSocket, overrides these
 
     def _new_input(self, parser: Parser) -> Parser:
         return parser
@@ -106,7 +109,7 @@ class PhasedConnection(ClientConnection):
         return False
 
     def _decode_ahead(self) -> bool:
-        """Does the same while commands wait, so it must not end the input."""
+        """Like `_decode`, but never ends the input, because earlier commands are still waiting."""
         return False
 
     def _close_socket(self) -> None:
@@ -120,13 +123,13 @@ class PhasedConnection(ClientConnection):
         self.transport.set_write_buffer_limits(_TRANSPORT_BYTES_HIGH)
 
     def on_logged_in(self) -> None:
-        """From here on, it is the client that waits for the node."""
+        """Cancels the login deadline and the listener's idle timeout."""
         if self._give_up_at == inf:
             self.clear_deadline()
         self.server.listener.mark_busy(self.transport)
 
     def eof_received(self) -> bool:
-        """A script that pipes commands into a socket still waits for the answers."""
+        """Keeps the socket open, as a script that pipes commands into it waits for the answers."""
         self._has_eof = True
         self._expect_end()
         return True
@@ -148,7 +151,8 @@ class PhasedConnection(ClientConnection):
         is_waiting = False
         if self._phase is Phase.TAKING:
             is_waiting = not self.intake.is_discarding and self._take_commands()
-            if not is_waiting and (self.is_lost or self._has_eof or self.intake.is_discarding):
+            has_input_ended = self.is_lost or self._has_eof or self.intake.is_discarding
+            if has_input_ended and not is_waiting:
                 self.end_input()
         if self._phase is Phase.ANSWERING and not (self._blocking or self._awaits_answers(1)):
             self._close_session()
@@ -163,7 +167,7 @@ class PhasedConnection(ClientConnection):
     # --- commands
 
     def _take_commands(self) -> bool:
-        """Returns whether input has to wait."""
+        """Starts as many commands as possible. Returns whether the next one has to wait."""
         while self._phase is Phase.TAKING:
             if (
                 self._blocking is not None
@@ -199,7 +203,7 @@ class PhasedConnection(ClientConnection):
             self._reserved_bytes = 0
 
     def _block(self, work: Awaitable[None], size: int, fail: Callable[[Exception], None]) -> None:
-        """Holds back the later commands until the work for one of `size` bytes has ended."""
+        """Holds back later commands until `work`, for a command of `size` bytes, has ended."""
         self.intake.hold_command(size)
         self._blocking = self.server.tasks.start(_await(work, fail), name="command")
         self._blocking.add_done_callback(partial(self._unblock, work, size))
@@ -219,7 +223,7 @@ class PhasedConnection(ClientConnection):
     # --- closing
 
     async def evict(self, why: str) -> None:
-        """Begins to close. A protocol adds the wait for the end."""
+        """Begins to close. A subclass extends this to wait until the connection has ended."""
         self.close(why)
         self._give_up_in(self.eviction_s)
 
@@ -245,6 +249,7 @@ class PhasedConnection(ClientConnection):
         asyncio.get_running_loop().call_soon(self.advance)
 
     def _give_up_in(self, delay_s: float) -> None:
+        """Sets a deadline for closing, unless an earlier one is set."""
         at = asyncio.get_running_loop().time() + delay_s
         if at < self._give_up_at and not self.closed.done():
             self._give_up_at = at

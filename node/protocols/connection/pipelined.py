@@ -30,7 +30,7 @@ class Exchange:
 
     size: int = 0
     traffic: Traffic | None = None  # The handler must charge this quota.
-    # Consecutive requests with this run together. Any other one waits for all earlier replies.
+    # Consecutive overlapping requests run concurrently. Any other waits for all earlier replies.
     overlaps: bool = False
     # Without this, the handler runs to its end even if the client has gone.
     cancels_on_close: bool = False
@@ -48,7 +48,8 @@ class PipelinedConnection(ClientConnection):
         self._callers = server.node.api.callers
         self._exchanges: deque[Exchange] = deque()
         self._in_flight_bytes = 0
-        self._pauses: Iterator[float] | None = None  # These precede the next request.
+        # The delays, in seconds, that the user's quota imposes before the next request.
+        self._pauses: Iterator[float] | None = None
         self._pause_timer: asyncio.TimerHandle | None = None
 
     @abstractmethod
@@ -61,15 +62,13 @@ class PipelinedConnection(ClientConnection):
 
     def has_turn(self, *, overlaps: bool) -> bool:
         """Returns whether the connection's earlier requests let the next one start."""
-        return (self.output.has_room or self.is_lost) and (
-            not self._exchanges
-            or (
-                overlaps
-                and self._exchanges[-1].overlaps
-                and len(self._exchanges) < IN_FLIGHT_MAX
-                and self._in_flight_bytes < IN_FLIGHT_BYTES_MAX
-            )
-        )
+        if not (self.output.has_room or self.is_lost):
+            return False
+        if not self._exchanges:
+            return True
+        if not (overlaps and self._exchanges[-1].overlaps):
+            return False
+        return len(self._exchanges) < IN_FLIGHT_MAX and self._in_flight_bytes < IN_FLIGHT_BYTES_MAX
 
     def admits(self, traffic: Traffic | None, size: int) -> bool:
         """Returns whether the user's quota and the node's memory let the next request start.
@@ -158,6 +157,7 @@ class PipelinedConnection(ClientConnection):
         self.advance()
 
     def _finish(self, exchange: Exchange, task: asyncio.Task[None]) -> None:
+        """Records the end of a handler, and writes the replies that are now next in order."""
         exchange.task = None
         exchange.is_last |= task.cancelled()
         self.budget.requests.count(self, exchange.account, exchange.traffic, -exchange.size)

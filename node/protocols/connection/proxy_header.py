@@ -12,7 +12,9 @@ HEADER_BYTES_MAX = 4_096
 _V1_SIGNATURE = b"PROXY "
 _V2_SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
 _V1_BYTES_MAX = 107
-_V1_ADDRESSES = re.compile(rb"PROXY TCP([46]) ([\w.:]+) [\w.:]+ ([0-9]{1,5}) [0-9]{1,5}")
+_V1_ADDRESSES = re.compile(
+    rb"PROXY TCP(?P<family>[46]) (?P<host>[\w.:]+) [\w.:]+ (?P<port>[0-9]{1,5}) [0-9]{1,5}"
+)
 _V2_FIXED_BYTES = 16
 _V2_LOCAL = 0x20
 _V2_PROXY = 0x21
@@ -52,14 +54,15 @@ def _version_1(data: bytes) -> ProxyHeader | None:
         raise BadProxyHeader(f"its PROXY header has more than {_V1_BYTES_MAX} bytes")
     if line.split(b" ")[1] == b"UNKNOWN":
         return ProxyHeader(len(line) + 2, None)
-    found = _V1_ADDRESSES.fullmatch(line)
-    if found is None or int(found[3]) > 65_535:
+    match = _V1_ADDRESSES.fullmatch(line)
+    if match is None or int(match["port"]) > 65_535:
         raise BadProxyHeader("its PROXY header is malformed")
+    address_type = IPv4Address if match["family"] == b"4" else IPv6Address
     try:
-        host = (IPv4Address if found[1] == b"4" else IPv6Address)(found[2].decode())
+        host = address_type(match["host"].decode())
     except ValueError:
         raise BadProxyHeader("its PROXY header has an invalid address") from None
-    return ProxyHeader(len(line) + 2, (str(unmapped(host)), int(found[3])))
+    return ProxyHeader(len(line) + 2, (str(unmapped(host)), int(match["port"])))
 
 
 def _version_2(data: bytes) -> ProxyHeader | None:
@@ -78,7 +81,9 @@ def _version_2(data: bytes) -> ProxyHeader | None:
     body = data[_V2_FIXED_BYTES:size]
     if command == _V2_LOCAL or width is None:
         return ProxyHeader(size, None)
+    # The body has the source and destination addresses, and then their ports of two bytes each.
     if len(body) < 2 * width + 4:
         raise BadProxyHeader("its PROXY header is too short for its addresses")
     host = (IPv4Address if width == 4 else IPv6Address)(body[:width])
-    return ProxyHeader(size, (str(unmapped(host)), int.from_bytes(body[2 * width :][:2])))
+    port = int.from_bytes(body[2 * width : 2 * width + 2])
+    return ProxyHeader(size, (str(unmapped(host)), port))

@@ -17,7 +17,7 @@ _RATE_S_MIN = 1.0  # The handshake of a new connection would otherwise look like
 
 _Sample = tuple[float, TrafficCounts]  # with the event loop's time
 
-UNFREED_MIN = 1_000
+UNFREED_MIN = 1_000  # Fewer closed connections in memory never start a garbage collection.
 
 
 @dataclass(slots=True)
@@ -80,16 +80,17 @@ class ConnectionRegistry:
         due = due or list(self._entries.values())
         now = loop.time()
         for entry in due[:_SAMPLES_PER_TURN]:
-            entry.older, entry.newer = entry.newer, (now, entry.connection.traffic())
+            entry.older = entry.newer
+            entry.newer = now, entry.connection.traffic()
         rest = due[_SAMPLES_PER_TURN:]
         self._timer = loop.call_later(0 if rest else SAMPLE_S, self._sample, rest)
 
 
 class ClosedConnections:
-    """Starts a collection when closed connections that are still in memory outnumber open ones.
+    """Runs the garbage collector when closed connections in memory outnumber open ones.
 
     Most connections form reference cycles, and a node collects its old objects very rarely, so
-    clients that keep reconnecting would otherwise grow it.
+    clients that keep reconnecting would otherwise increase its memory use.
 
     A full collection blocks the node in proportion to its connections. The bound therefore follows
     their peak, and a single reconnection of all clients stays below it.

@@ -1,4 +1,8 @@
-"""Makes large message bodies take turns, so that well-behaved clients wait and are not evicted."""
+"""Reserves memory for large message bodies before they are read.
+
+A connection's `Intake` reserves the announced size of a body, and stops reading until that is
+granted. Well-behaved clients therefore wait for memory, instead of being evicted for using it.
+"""
 
 from __future__ import annotations
 
@@ -34,13 +38,14 @@ class BodyReservations:
 
     def __init__(self) -> None:
         self._shares = UserShares(RESERVED_BYTES_MAX)
-        self._reserved: dict[BodyReader, int] = {}
-        self._kept: dict[BodyReader, int] = {}  # These bodies are complete.
+        self._reserved: dict[BodyReader, int] = {}  # bytes of bodies that are arriving
+        self._kept: dict[BodyReader, int] = {}  # bytes of complete bodies that await execution
         # A reader is charged to one user while it holds or awaits room, even if it logs in anew.
         self._users: dict[BodyReader, str] = {}
+        # For each user, the waiting readers in order of arrival, and the bytes that each wants.
         self._waiting: dict[str, dict[BodyReader, int]] = {}
-        self._starved_checks = Counter[str]()
-        # These are the received bytes at the last advance, and the checks since then.
+        self._starved_checks = Counter[str]()  # how many checks each user has waited in vain
+        # Each reader's `received_bytes` when it last made progress, and the checks since then.
         self._progress: dict[BodyReader, tuple[int, int]] = {}
 
     def reserve(self, reader: BodyReader, size: int) -> None:
@@ -85,50 +90,52 @@ class BodyReservations:
                 self._evict_largest(user)
 
     def _count(self, held: dict[BodyReader, int], reader: BodyReader, size: int) -> None:
+        """Adds `size`, which may be negative, to the reader's bytes in `held` and to its user's."""
         user = self._users.setdefault(reader, reader.account)
         self._shares.add(user, size)
         if total := held.pop(reader, 0) + size:
             held[reader] = total
-        if not any(
-            reader in one for one in (self._reserved, self._kept, self._waiting.get(user, ()))
-        ):
+        is_waiting = reader in self._waiting.get(user, ())
+        if not (is_waiting or reader in self._reserved or reader in self._kept):
             del self._users[reader]
 
-    def _first(self, user: str) -> tuple[BodyReader, int]:
-        return next(iter(self._waiting[user].items()))
+    def _wanted_bytes(self, user: str) -> int:
+        """Returns the size that the user's first waiting reader has requested."""
+        return next(iter(self._waiting[user].values()))
 
     def _delays(self, holder: BodyReader, user: str) -> bool:
+        """Returns whether the memory of `holder` keeps `user` waiting."""
         owner = self._users.get(holder)
-        return owner is not None and self._shares.delays(owner, user, self._first(user)[1])
+        return owner is not None and self._shares.delays(owner, user, self._wanted_bytes(user))
 
     def _end_wait(self, reader: BodyReader) -> None:
         user = self._users[reader]
         queue = self._waiting.pop(user)
         del queue[reader]
         if queue:
-            self._waiting[user] = queue
+            self._waiting[user] = queue  # This moves the user behind the other waiting users.
         else:
             del self._starved_checks[user]
         reader.resume(self)
 
     def _admit_waiters(self) -> None:
-        while user := next((one for one in self._waiting if self._has_room(one)), ""):
-            waiter, wanted = self._first(user)
+        while user := next(filter(self._has_room, self._waiting), ""):
+            waiter, wanted = next(iter(self._waiting[user].items()))
             del self._starved_checks[user]
             self._end_wait(waiter)
             self._count(self._reserved, waiter, wanted)
 
     def _has_room(self, user: str) -> bool:
-        return self._shares.fits(user, self._first(user)[1])
+        return self._shares.fits(user, self._wanted_bytes(user))
 
     def _evict_largest(self, user: str) -> None:
         held = Counter(self._reserved) + Counter(self._kept)
-        wanted = self._first(user)[1]
-        missing = self._shares.lacks(user, wanted)
-        for reader, size in [one for one in held.most_common() if self._delays(one[0], user)]:
+        missing = self._shares.lacks(user, self._wanted_bytes(user))
+        blockers = [reader for reader, _ in held.most_common() if self._delays(reader, user)]
+        for reader in blockers:
             if missing <= 0:
                 break
-            missing -= size
+            missing -= held[reader]
             reader.abort("its messages have waited too long, and others need the memory")
 
     def _check_progress(self, reader: BodyReader) -> None:

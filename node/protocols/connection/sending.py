@@ -1,8 +1,9 @@
 """Bounds the output that the clients of all protocols have not read, by holding deliveries back.
 
-Output cannot be withdrawn, and the size of the next delivery is not known in advance. Connections
-therefore stop in the order of the `Risk` that it would stay in memory, which leaves room for the
-others. A client is closed only if it reads nothing for STALLED_S while others wait for its memory.
+Output cannot be withdrawn, and the size of the next delivery is not known in advance. Each
+connection therefore states a `Risk`. As unread output grows, the riskiest connections stop
+delivering first, which leaves room for the others. A client is closed if it reads nothing for
+STALLED_S while others wait for its memory.
 """
 
 from __future__ import annotations
@@ -21,14 +22,17 @@ SENDING_BYTES_HIGH = 48 << 20
 SENDING_BYTES_MAX = 256 << 20
 LARGE_OUTPUT_BYTES = 256 << 10
 STALLED_S = 30.0
-_PROGRESS_BYTES = 16 << 10
+_PROGRESS_BYTES = 16 << 10  # A client that reads less than this in STALLED_S has stalled.
 _ARRIVAL_S = 0.25  # about how long a resumed consumer takes to get its next message
 _FULL_SIZE_MEMORY_BYTES = 1 << 30  # The bounds shrink with a smaller memory limit.
 _SCALE_MIN = 0.25
 
 
 class Risk(IntEnum):
-    """A value is the multiple of SENDING_BYTES_HIGH at which the connection waits."""
+    """How likely a connection's next delivery is to occupy much memory for long.
+
+    A value is the multiple of SENDING_BYTES_HIGH at which the connection waits.
+    """
 
     BUSY = 1  # The client has been silent since a large message, and may be working on it.
     LARGE = 2  # Its messages are large, or it has had none yet.
@@ -50,16 +54,18 @@ class SendingBudget:
     """Counts the unread output of a node. Connections consult it only while it `is_tight`."""
 
     def __init__(self, counters: NodeCounters, memory_limit: int = 0) -> None:
-        scale = min(max(memory_limit / _FULL_SIZE_MEMORY_BYTES or 1, _SCALE_MIN), 1)
+        scale = memory_limit / _FULL_SIZE_MEMORY_BYTES if memory_limit else 1
+        scale = min(max(scale, _SCALE_MIN), 1)
         self.counters = counters
         self.is_tight = False
         self._high_bytes = int(SENDING_BYTES_HIGH * scale)
         self._all = TransitBytes(int(SENDING_BYTES_MAX * scale))
-        self._large = TransitBytes(sys.maxsize)
+        self._large = TransitBytes(sys.maxsize)  # only senders with LARGE_OUTPUT_BYTES or more
         self._waiting: dict[Sender, Risk] = {}  # in order of arrival
         self._progress: dict[Sender, tuple[int, float]] = {}  # `read_bytes`, and since when
         self._message_bytes = 0  # the latest large output, which predicts the next
-        self._expected_bytes = 0  # for the connections that have resumed in this interval
+        # The predicted output of the connections that have resumed in the current _ARRIVAL_S.
+        self._expected_bytes = 0
         self._expected_until = 0.0
         self._is_wake_due = False
 
@@ -115,15 +121,20 @@ class SendingBudget:
     def check(self) -> None:
         """Closes the stalled clients that others wait for. Call it about once per second."""
         self._note_total()
+        if not self.is_tight:
+            return
         now = asyncio.get_running_loop().time()
         stalled = []
-        for sender, (read_bytes, since) in self._progress.items() if self.is_tight else ():
+        for sender, (read_bytes, since) in self._progress.items():
             if sender.read_bytes - read_bytes >= _PROGRESS_BYTES:
                 self._progress[sender] = sender.read_bytes, now
             elif now - since >= STALLED_S:
                 stalled.append(sender)
+        # Only a waiter that has no unread output of its own justifies an eviction.
         waits = {
-            (one.account, risk) for one, risk in self._waiting.items() if one not in self._progress
+            (waiter.account, risk)
+            for waiter, risk in self._waiting.items()
+            if waiter not in self._progress
         }
         for sender in sorted(stalled, key=self._all.held_by, reverse=True):
             if any(self._delays(sender, user, risk) for user, risk in waits):
@@ -136,19 +147,20 @@ class SendingBudget:
         self.is_tight = total >= self._high_bytes or self.counters.memory_alarm_now > 0
 
     def _lacking(self, user: str, risk: Risk) -> tuple[TransitBytes, int] | None:
-        """Returns the count and its bound that keep such a connection waiting, if any."""
+        """Returns the counter and the bound that keep a connection of `user` waiting, if any."""
         for counted, multiple in ((self._all, Risk.SMALL), (self._large, risk)):
             bound = multiple * self._high_bytes
             if counted.total < bound:
                 continue
             held = counted.shares.held
-            # As in UserShares, all users together have half as much again as one.
-            shared = sum(min(one, bound) for one in held.values())
+            # As in UserShares, all users together may hold 1.5 times the bound of one user.
+            shared = sum(min(user_bytes, bound) for user_bytes in held.values())
             if held.get(user, 0) >= bound or shared >= bound + bound // 2:
                 return counted, bound
         return None
 
     def _delays(self, holder: Sender, user: str, risk: Risk) -> bool:
+        """Returns whether the output of `holder` keeps a connection of `user` waiting."""
         if (lacking := self._lacking(user, risk)) is None:
             return False
         counted, bound = lacking
@@ -156,6 +168,7 @@ class SendingBudget:
         return counted.held_by(holder) > 0 and (holder.account == user or is_within_share)
 
     def _wake(self) -> None:
+        """Retries waiters in order. None overtakes a waiter with the same user and risk."""
         self._is_wake_due = False
         blocked: set[tuple[str, Risk]] = set()
         for sender, risk in list(self._waiting.items()):

@@ -20,9 +20,10 @@ class TransitHolder(Protocol):
 
 
 class TransitBytes:
-    """Counts bytes that wait for clients.
+    """Counts the buffered input or output of connections, in total and by user.
 
-    At its limit, it aborts the oldest large transfer of the user that holds the most.
+    A *transfer* lasts while a connection holds any bytes. Above `bytes_max`, the oldest large
+    transfer of the user that holds the most is aborted.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -34,8 +35,8 @@ class TransitBytes:
 
     def hold(self, holder: TransitHolder, size: int) -> None:
         """Sets how much a connection holds. A transfer ends when that is 0."""
-        if (known := self._held.get(holder)) is not None:
-            before, user = known
+        if (transfer := self._held.get(holder)) is not None:
+            before, user = transfer
             self.total -= before
             self.shares.add(user, -before)
             if not size:
@@ -53,10 +54,11 @@ class TransitBytes:
         return self._held[holder][0] if holder in self._held else 0
 
     def _oldest_large(self) -> TransitHolder:
+        """Returns the heaviest user's oldest transfer of at least that user's average size."""
         ((heaviest, total),) = Counter(self.shares.held).most_common(1)
-        sizes = {one: size for one, (size, user) in self._held.items() if user == heaviest}
+        sizes = {holder: size for holder, (size, user) in self._held.items() if user == heaviest}
         # A small request that only waits for its turn is often older, but frees nothing.
-        return next(one for one, size in sizes.items() if size >= total // len(sizes))
+        return next(holder for holder, size in sizes.items() if size >= total // len(sizes))
 
     def evict(self, holder: TransitHolder) -> None:
         self.hold(holder, 0)

@@ -12,12 +12,13 @@ from node.base.config import NodeConfig
 from node.protocols.connection.networks import Networks, unmapped
 
 HOPS_MAX = 16
+# Matches `[IPv6]` or `IPv4`, each with an optional port, or a bare IPv6 address.
 _NODE = re.compile(r"\[([0-9a-fA-F:.]+)\](?::[\w.-]+)?|([0-9.]+)(?::[\w.-]+)?|([0-9a-fA-F:.]+)")
 _FOR = re.compile(r'(?:^|;)\s*for=("?)([^";\s]*)\1\s*(?:;|$)', re.IGNORECASE)
 
 
 class TrustedProxies:
-    """Reads one header only, because a proxy passes the other on as the client wrote it."""
+    """Reads either X-Forwarded-For or Forwarded, since a proxy lets clients forge the other."""
 
     def __init__(self, networks: Iterable[str] = (), header: str = "x-forwarded-for") -> None:
         self.header = header
@@ -38,14 +39,18 @@ class TrustedProxies:
         """
         host = origin.host
         for entry in reversed(",".join(values).rsplit(",", HOPS_MAX)[-HOPS_MAX:]):
-            if host not in self._networks or not (earlier := self._host_in(entry)):
+            if host not in self._networks:
                 break
-            host = earlier
+            previous_hop = self._host_in(entry)
+            if not previous_hop:
+                break
+            host = previous_hop
         return replace(origin, host=host)
 
     def _host_in(self, entry: str) -> str:
         if self.header == "forwarded":
-            entry = found[2] if (found := _FOR.search(entry)) else ""
+            parameter = _FOR.search(entry)
+            entry = parameter[2] if parameter else ""
         node = _NODE.fullmatch(entry.strip())
         try:
             return str(unmapped(ip_address(node[1] or node[2] or node[3]))) if node else ""
