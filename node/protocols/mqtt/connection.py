@@ -1,5 +1,8 @@
 """Runs one MQTT connection.
 
+`MqttConnection` handles the socket, keep-alive and closing. It passes each packet to its
+`Conversation`, which logs the client in and then creates the `Session` that handles messages.
+
 Packets start in the order of their arrival. Messages and acknowledgements overlap, and any other
 packet that has to wait for the cluster holds back the later ones, except for pings.
 """
@@ -30,7 +33,7 @@ _FIELD_BYTES_PER_STEP = 16  # Apart from a message, a packet can have a field fo
 _JOINED_BYTES_MAX = 8 << 10  # of the SUBSCRIBE packets that are executed together
 _KIND_NAMES = {kind.value: kind.name for kind in Kind}
 
-_LATE_S = 0.25
+_LATE_S = 0.25  # A keep-alive timer that fires this late indicates a stall of the node.
 
 
 class MqttConnection(PhasedConnection):
@@ -49,8 +52,8 @@ class MqttConnection(PhasedConnection):
         self._session: Session | None = None  # This is set once CONNACK has been sent.
         self._keep_alive: KeepAlive | None = None
         self._ping_search: asyncio.TimerHandle | None = None
-        self._error: MqttError | None = None
-        self._is_awake = False
+        self._error: MqttError | None = None  # the first failure, which the client is told
+        self._is_awake = False  # A call of `_take_delivery_turn` is pending.
         self._is_terminated = False
 
     # --- what the conversation and the session use
@@ -105,7 +108,8 @@ class MqttConnection(PhasedConnection):
 
     def _take_delivery_turn(self) -> None:
         """One message can wake thousands of connections, which must not all run at once."""
-        if (turns := self.server.node.turns).is_exhausted:
+        turns = self.server.node.turns
+        if turns.is_exhausted:
             turns.defer(self._take_delivery_turn)
         else:
             self._is_awake = False
@@ -206,6 +210,7 @@ class MqttConnection(PhasedConnection):
             self._search_ping_soon()
 
     def _is_held_up(self) -> bool:
+        """Returns whether reading is paused through no fault of the client."""
         return not self.intake.is_reading and not self._has_much_unread()
 
     def _on_silence(self) -> None:
@@ -246,8 +251,9 @@ class MqttConnection(PhasedConnection):
         self._end_task_if_terminated()
 
     def _end_task_if_terminated(self) -> None:
-        """The session only has to begin its closing, so the task still takes its first step."""
-        if self._is_terminated and (task := self._blocking or self._closing) is not None:
+        """Cancels the running task after its first step, in which the session begins to close."""
+        task = self._blocking or self._closing
+        if self._is_terminated and task is not None:
             asyncio.get_running_loop().call_soon(task.cancel)
 
     def _close_session(self) -> None:
@@ -293,7 +299,7 @@ class MqttConnection(PhasedConnection):
         return Encoder(self._packets.level == V5, {}).refusal(error)
 
     def release(self) -> None:
-        """Devices reconnect often, so a connection must not wait for the garbage collector."""
+        """Also breaks reference cycles, because devices reconnect too often to wait for the GC."""
         super().release()
         self._conversation = None
         self._session = None
@@ -327,7 +333,9 @@ class KeepAlive:
         self._silence_s = interval_s * 1.5
         self._is_excused = is_excused
         self._on_silence = on_silence
-        self.heard_at = self._excused_at = self._presumed_at = asyncio.get_running_loop().time()
+        self.heard_at = asyncio.get_running_loop().time()
+        self._excused_at = self.heard_at
+        self._presumed_at = self.heard_at
         self._set(self.heard_at + self._silence_s)
 
     def cancel(self) -> None:
@@ -336,7 +344,9 @@ class KeepAlive:
     def take_presumed_ping(self) -> bool:
         """Returns True once in each half interval without input."""
         now = asyncio.get_running_loop().time()
-        if is_due := now >= max(self.heard_at, self._presumed_at) + self._silence_s / 3:
+        half_interval_s = self._silence_s / 3
+        is_due = now >= max(self.heard_at, self._presumed_at) + half_interval_s
+        if is_due:
             self._presumed_at = now
         return is_due
 
@@ -347,7 +357,8 @@ class KeepAlive:
         now = asyncio.get_running_loop().time()
         if self._is_excused():
             self._excused_at = now
-        if (silent_at := max(self.heard_at, self._excused_at) + self._silence_s) > due_at:
+        silent_at = max(self.heard_at, self._excused_at) + self._silence_s
+        if silent_at > due_at:
             self._set(max(silent_at, now + _LATE_S))
         elif now > due_at + _LATE_S:  # After a stall of the node, input may be waiting.
             self._set(now + _LATE_S)

@@ -25,8 +25,8 @@ class Conversation:
         self._level = level
         self._method: str | None = packet.properties.get(Property.AUTHENTICATION_METHOD)
         self._exchange: handshake.SaslExchange | None = None
-        self._pending: tuple[Connect, ConnectRequest] | None = None
-        self._expiry_s: int | None = None
+        self._pending: tuple[Connect, ConnectRequest] | None = None  # CONNECT, until SASL ends
+        self._expiry_s: int | None = None  # the session expiry that DISCONNECT has stated
 
     def execute(self, packet: Packet, size: int) -> Blocking | None:
         """Raises MqttError or RequestRefused, either of which ends the connection."""
@@ -43,7 +43,7 @@ class Conversation:
 
     def farewell(self, error: MqttError) -> bytes:
         """Returns the packet that tells the client why its connection ends."""
-        return (self.encoder.disconnect if self.session else self.encoder.refusal)(error)
+        return self.encoder.disconnect(error) if self.session else self.encoder.refusal(error)
 
     async def close(self) -> None:
         if self._exchange is not None:
@@ -63,6 +63,7 @@ class Conversation:
             await self._authenticate(packet)
 
     async def _authenticate(self, packet: Connect | Auth) -> None:
+        """Takes one SASL step. The last opens the session, or renews the login of an open one."""
         connection = self._connection
         method = self._method
         if method is None:
@@ -76,8 +77,13 @@ class Conversation:
             pending = self._pending
             self._pending = None
             self._exchange = None
-            more = {Property.AUTHENTICATION_METHOD: method, Property.AUTHENTICATION_DATA: data}
-            await self._open(*pending, {key: value for key, value in more.items() if value})
+            auth_properties = {
+                Property.AUTHENTICATION_METHOD: method,
+                Property.AUTHENTICATION_DATA: data,
+            }
+            await self._open(
+                *pending, {key: value for key, value in auth_properties.items() if value}
+            )
         elif exchange.login.context.principal.name != connection.account:
             raise MqttError(Reason.NOT_AUTHORIZED, "the new credentials belong to another user")
         else:
@@ -88,14 +94,17 @@ class Conversation:
             self.session.client.renew(exchange.login.new_context())
             connection.send(self.encoder.auth(Reason.SUCCESS, method, data))
 
-    async def _open(self, packet: Connect, request: ConnectRequest, more: Properties) -> None:
+    async def _open(
+        self, packet: Connect, request: ConnectRequest, auth_properties: Properties
+    ) -> None:
+        """Opens the session of a client that has logged in, and sends CONNACK."""
         connection = self._connection
         connection.activity.name = client_text(request.client_id)
         connection.on_logged_in()
         bytes_max = connection.server.node.config.mqtt_packet_bytes_max
         granted = handshake.granted_properties(packet, request, self.keep_alive_s, bytes_max)
         # A client that cannot be answered must not take over or clean a session.
-        granted = self.encoder.fit_connack(granted | more)
+        granted = self.encoder.fit_connack(granted | auth_properties)
         context = connection.login.new_context()
         client = await connection.server.node.api.mqtt.connect(request, connection, context)
         self.session = Session(connection, client, self.encoder)

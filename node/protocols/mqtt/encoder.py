@@ -12,11 +12,17 @@ from node.protocols.mqtt.reasons import MqttError, Reason
 
 TOPIC_ALIASES_MAX = 64  # in each direction
 PINGRESP = b"\xd0\x00"
+# The first bytes of packets, without flags.
+_CONNACK = Kind.CONNACK << 4
+_PUBLISH = Kind.PUBLISH << 4
+_DISCONNECT = Kind.DISCONNECT << 4
+_AUTH = Kind.AUTH << 4
 _NO_PROPERTIES = b"\x00"
 _LENGTH_MAX = 268_435_455
 _SERVER_UNAVAILABLE = 3
+# A table for `bytes.translate`: before MQTT 5.0, SUBACK reports every failure as 0x80.
 _OLD_SUBACK_CODES = bytes(min(code, 0x80) for code in range(256))
-# A client works without these properties of CONNACK, most easily without the first.
+# If CONNACK is too large for the client, these properties are dropped in this order.
 _DISPENSABLE = Property.TOPIC_ALIAS_MAXIMUM, Property.RECEIVE_MAXIMUM, Property.MAXIMUM_PACKET_SIZE
 # MQTT 3.1.1 has return codes for these refusals. It closes without CONNACK after a violation.
 _RETURN_CODES = {
@@ -34,6 +40,7 @@ _ONLY_IN_DISCONNECT = (
     Reason.SESSION_TAKEN_OVER,
     Reason.ADMINISTRATIVE_ACTION,
 )
+# DISCONNECT cannot carry these reasons, so it uses substitutes.
 _IN_DISCONNECT = {
     Reason.BAD_USER_NAME_OR_PASSWORD: Reason.NOT_AUTHORIZED,
     Reason.SERVER_UNAVAILABLE: Reason.SERVER_BUSY,
@@ -45,7 +52,10 @@ def _packet(first: int, body: bytes) -> bytes:
 
 
 class Encoder:
-    """Takes the properties of CONNECT. It returns empty bytes for what a version cannot say."""
+    """Encodes for one client, within the limits in the properties of its CONNECT.
+
+    A method returns empty bytes if the client's version of MQTT has no such packet.
+    """
 
     __slots__ = ("_aliases", "_aliases_max", "_bytes_max", "_wants_problems", "is_v5")
 
@@ -70,27 +80,30 @@ class Encoder:
 
     def connack(self, is_present: bool, values: Properties) -> bytes:
         rest = properties(values.items()) if self.is_v5 else b""
-        return _packet(0x20, bytes((is_present, 0)) + rest)
+        return _packet(_CONNACK, bytes((is_present, 0)) + rest)
 
     def refusal(self, error: MqttError) -> bytes:
         """Returns the CONNACK that refuses a connection."""
         reason = Reason.SERVER_UNAVAILABLE if error.reason in _ONLY_IN_DISCONNECT else error.reason
         if self.is_v5:
-            packet = self._explained(0x20, bytes((0, reason)), str(error))
+            packet = self._explained(_CONNACK, bytes((0, reason)), str(error))
             return packet if self.fits(packet) else b""
-        return _packet(0x20, bytes((0, _RETURN_CODES[reason]))) if reason in _RETURN_CODES else b""
+        if reason in _RETURN_CODES:
+            return _packet(_CONNACK, bytes((0, _RETURN_CODES[reason])))
+        return b""
 
     def disconnect(self, error: MqttError) -> bytes:
         reason = _IN_DISCONNECT.get(error.reason, error.reason)
-        return self._explained(0xE0, reason.to_bytes(), str(error)) if self.is_v5 else b""
+        return self._explained(_DISCONNECT, reason.to_bytes(), str(error)) if self.is_v5 else b""
 
     def auth(self, reason: Reason, method: str, data: bytes) -> bytes:
         values = (Property.AUTHENTICATION_METHOD, method), (Property.AUTHENTICATION_DATA, data)
-        return self._required(_packet(0xF0, reason.to_bytes() + properties(values)))
+        return self._required(_packet(_AUTH, reason.to_bytes() + properties(values)))
 
     def acknowledgement(self, kind: Kind, packet_id: int, error: MqttError | None = None) -> bytes:
         first = kind << 4 | (2 if kind is Kind.PUBREL else 0)
         if error is None or not self.is_v5:
+            # The first byte, a remaining length of 2, and the packet id.
             return (first << 24 | 2 << 16 | packet_id).to_bytes(4)
         text = str(error) if self._wants_problems else ""
         head = packet_id.to_bytes(2) + error.reason.to_bytes()
@@ -110,18 +123,19 @@ class Encoder:
         """Returns empty bytes if the packet is too large for the client."""
         message, packet_id, is_duplicate = delivery
         assert message is not None
-        first = 0x30 | is_duplicate << 3 | message.qos << 1 | message.retain
+        first = _PUBLISH | is_duplicate << 3 | message.qos << 1 | message.retain
         topic = message.topic
         rest = packet_id.to_bytes(2) if message.qos else b""
         if not self.is_v5:
             return _packet(first, string(topic) + rest + message.payload)
         values = list(_message_properties(message, now_ms))
-        known = self._aliases.get(topic)
-        if known or len(self._aliases) < self._aliases_max:
-            alias = known or len(self._aliases) + 1
-            head = string("" if known else topic) + rest
+        existing_alias = self._aliases.get(topic)
+        if existing_alias or len(self._aliases) < self._aliases_max:
+            alias = existing_alias or len(self._aliases) + 1
+            head = string("" if existing_alias else topic) + rest
             aliased = properties([*values, (Property.TOPIC_ALIAS, alias)])
-            if self.fits(packet := _packet(first, head + aliased + message.payload)):
+            packet = _packet(first, head + aliased + message.payload)
+            if self.fits(packet):
                 self._aliases[topic] = alias
                 return packet
         rest += properties(values) if values else _NO_PROPERTIES
@@ -129,18 +143,19 @@ class Encoder:
         return packet if self.fits(packet) else b""
 
     def _required(self, packet: bytes) -> bytes:
-        """Ends the connection of a client that would wait for this answer for ever."""
+        """Returns a packet that the client waits for. Raises MqttError if it is too large."""
         if not self.fits(packet):
             text = f"{Kind(packet[0] >> 4).name} exceeds the client's Maximum Packet Size"
             raise MqttError(Reason.PACKET_TOO_LARGE, text)
         return packet
 
     def _explained(self, first: int, head: bytes, text: str, tail: bytes = b"") -> bytes:
-        """Omits the reason string if the packet would be too large with it."""
+        """Builds a packet with `text` as its reason string, which is omitted if it does not fit."""
         if text:
-            printable = "".join(one if one.isprintable() else " " for one in text)
+            printable = "".join(char if char.isprintable() else " " for char in text)
             explanation = properties([(Property.REASON_STRING, printable)])
-            if self.fits(packet := _packet(first, head + explanation + tail)):
+            packet = _packet(first, head + explanation + tail)
+            if self.fits(packet):
                 return packet
         return _packet(first, head + _NO_PROPERTIES + tail)
 

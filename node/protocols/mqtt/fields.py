@@ -56,13 +56,15 @@ class Reader:
         return len(self._data) - self._at
 
     def take(self, size: int) -> bytes:
-        start, self._at = self._at, self._at + size
+        start = self._at
+        self._at += size
         if self._at > len(self._data):
             raise malformed("the packet ends within a field")
         return self._data[start : self._at]
 
     def rest(self) -> bytes:
-        start, self._at = self._at, len(self._data)
+        start = self._at
+        self._at = len(self._data)
         return self._data[start:]
 
     def end(self) -> None:
@@ -81,7 +83,8 @@ class Reader:
     def varint(self) -> int:
         value = 0
         for shift in (0, 7, 14, 21):
-            value |= ((byte := self.byte()) & 0x7F) << shift
+            byte = self.byte()
+            value |= (byte & 0x7F) << shift
             if byte < 0x80:
                 if shift and not byte:
                     raise malformed("a variable byte integer is not in its shortest form")
@@ -106,27 +109,29 @@ class Reader:
         return packet_id
 
     def properties(self, allowed: Container[int]) -> Properties:
-        """Every packet that has properties may have user properties."""
-        found: Properties = {}
+        """Reads a property list that may have the `allowed` properties and user properties."""
+        values: Properties = {}
         if not (size := self.varint()):
-            return found
+            return values
         reader = Reader(self.take(size))
         while reader.has_more:
-            if (key := reader.byte()) == Property.USER_PROPERTY:
-                pairs = found.setdefault(key, [])
+            key = reader.byte()
+            if key == Property.USER_PROPERTY:
+                pairs = values.setdefault(key, [])
                 if len(pairs) == USER_PROPERTIES_MAX:
                     text = f"a packet can have at most {USER_PROPERTIES_MAX} user properties"
                     raise MqttError(Reason.QUOTA_EXCEEDED, text)
                 pairs.append((reader.string(), reader.string()))
             elif key not in allowed:
                 raise malformed(f"the property 0x{key:02X} is not allowed in this packet")
-            elif key in found:
+            elif key in values:
                 raise protocol_error(f"the property {Property(key).name} is repeated")
             else:
-                value = found[key] = _FORMATS[key][0](reader)
+                read_value, _ = _FORMATS[key]
+                value = values[key] = read_value(reader)
                 if (key in _SWITCHES and value > 1) or (key in _POSITIVE and not value):
                     raise protocol_error(f"the property {Property(key).name} cannot be {value}")
-        return found
+        return values
 
 
 def varint(value: int) -> bytes:
@@ -151,6 +156,7 @@ def properties(values: Iterable[tuple[int, Any]]) -> bytes:
     return varint(len(data)) + data
 
 
+# The functions that read and write the value of a property.
 _Format = tuple[Callable[[Reader], Any], Callable[[Any], bytes]]
 _BYTE: _Format = Reader.byte, int.to_bytes
 _SHORT: _Format = Reader.short, lambda value: value.to_bytes(2)

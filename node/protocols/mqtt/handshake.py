@@ -19,7 +19,7 @@ RECEIVE_MAX = 1_024  # A client may have this many unacknowledged messages.
 
 def request_of(packet: Connect, level: int, random_bytes: Callable[[int], bytes]) -> ConnectRequest:
     """Assigns a client id if there is none. Raises MqttError."""
-    found = packet.properties
+    properties = packet.properties
     client_id = packet.client_id
     is_v5 = level == V5
     if level == V31 and not client_id:
@@ -32,21 +32,23 @@ def request_of(packet: Connect, level: int, random_bytes: Callable[[int], bytes]
         raise MqttError(Reason.CLIENT_IDENTIFIER_NOT_VALID, text)
     client_id = client_id or f"auto{random_bytes(9).hex()}"
     will = None
-    if (stated := packet.will) is not None:
-        message = message_in(stated, stated.topic, client_id, 0)
-        will = Will(message, stated.properties.get(Property.WILL_DELAY, 0), ttl_ms_of(stated))
+    if (will_packet := packet.will) is not None:
+        message = message_in(will_packet, will_packet.topic, client_id, 0)
+        will = Will(
+            message, will_packet.properties.get(Property.WILL_DELAY, 0), ttl_ms_of(will_packet)
+        )
     default_expiry_s = 0 if is_v5 or packet.clean_start else NEVER_EXPIRES
     return ConnectRequest(
         client_id,
         packet.clean_start,
-        found.get(Property.SESSION_EXPIRY, default_expiry_s),
-        found.get(Property.RECEIVE_MAXIMUM, 65_535),
+        properties.get(Property.SESSION_EXPIRY, default_expiry_s),
+        properties.get(Property.RECEIVE_MAXIMUM, 65_535),
         will,
     )
 
 
 def keep_alive_s_of(packet: Connect, is_v5: bool, limit_ms: int) -> int:
-    """MQTT 3.1.1 cannot tell a client to use another interval."""
+    """Returns the keep-alive interval. Only an MQTT 5.0 client can be told to respect the limit."""
     if not (is_v5 and limit_ms):
         return packet.keep_alive_s
     return min(packet.keep_alive_s or 65_535, max(limit_ms // 1000, 1))

@@ -46,9 +46,9 @@ def message_in(packet: Publish, topic: str, client_id: str, expires_at_ms: int) 
     if fault := name_fault(topic):
         is_violation = not topic or has_wildcards(topic)
         raise MqttError(Reason.PROTOCOL_ERROR if is_violation else Reason.TOPIC_NAME_INVALID, fault)
-    if not (found := packet.properties):
+    if not (properties := packet.properties):
         return MqttMessage(topic, packet.payload, packet.qos, packet.retain, client_id)
-    response_topic = found.get(Property.RESPONSE_TOPIC)
+    response_topic = properties.get(Property.RESPONSE_TOPIC)
     if response_topic is not None and (not response_topic or has_wildcards(response_topic)):
         raise protocol_error("a response topic cannot be empty or contain + or #")
     return MqttMessage(
@@ -58,9 +58,9 @@ def message_in(packet: Publish, topic: str, client_id: str, expires_at_ms: int) 
         packet.retain,
         client_id,
         expires_at_ms,
-        found.get(Property.PAYLOAD_FORMAT),
-        found.get(Property.CONTENT_TYPE),
+        properties.get(Property.PAYLOAD_FORMAT),
+        properties.get(Property.CONTENT_TYPE),
         response_topic,
-        found.get(Property.CORRELATION_DATA),
-        tuple(found.get(Property.USER_PROPERTY, ())),
+        properties.get(Property.CORRELATION_DATA),
+        tuple(properties.get(Property.USER_PROPERTY, ())),
     )

@@ -16,9 +16,28 @@ T = TypeVar("T")
 # A longer SUBSCRIBE or UNSUBSCRIBE is decoded and executed in parts, so that no step takes long.
 PART_FILTERS_MAX = 1_000
 PART_BYTES = 64 << 10
-V31, V311, V5 = 3, 4, 5  # the protocol levels
+# The protocol levels of MQTT 3.1, 3.1.1 and 5.0.
+V31 = 3
+V311 = 4
+V5 = 5
 _BRIDGE = 0x80  # Mosquitto's bridges add this to a level below 5.
 _LEVELS = {b"MQIsdp": (V31, V31 | _BRIDGE), b"MQTT": (V311, V311 | _BRIDGE, V5)}
+
+# The flags of CONNECT.
+_RESERVED = 0x01
+_CLEAN_START = 0x02
+_HAS_WILL = 0x04
+_WILL_QOS = 0x18
+_WILL_RETAIN = 0x20
+_HAS_PASSWORD = 0x40
+_HAS_USER = 0x80
+# The flags of PUBLISH.
+_RETAIN = 0x01
+_QOS = 0x06
+_DUPLICATE = 0x08
+# The options of a subscription.
+_NO_LOCAL = 0x04
+_RETAIN_AS_PUBLISHED = 0x08
 
 
 class Kind(IntEnum):
@@ -95,6 +114,7 @@ class Auth(NamedTuple):
 
 Packet = Connect | Publish | Acknowledgement | Subscribe | Unsubscribe | Ping | Disconnect | Auth
 
+# The properties that each packet may have.
 _OF_MESSAGE = (
     Property.PAYLOAD_FORMAT,
     Property.MESSAGE_EXPIRY,
@@ -135,7 +155,7 @@ def without_unused_flags(first: int) -> int:
     """Converts the first byte of a packet of MQTT 3.1, which ignores flags that 3.1.1 reserves."""
     kind = first >> 4
     if kind == Kind.PUBLISH:
-        return first if first & 0x06 else first & ~0x08
+        return first if first & _QOS else first & ~_DUPLICATE
     return kind << 4 | (2 if kind in (Kind.PUBREL, Kind.SUBSCRIBE, Kind.UNSUBSCRIBE) else 0)
 
 
@@ -143,30 +163,43 @@ def decode_connect(reader: Reader, level: int) -> Connect:
     is_v5 = level == V5
     flags = reader.byte()
     keep_alive_s = reader.short()
+    has_will = flags & _HAS_WILL
     if level == V31:  # It ignores the reserved flag, and the options of a missing will.
-        flags &= 0xFE if flags & 0x04 else 0xC2
-    will_qos = flags >> 3 & 3
-    if flags & 0x01 or will_qos == 3 or (flags & 0x38 and not flags & 0x04):
+        flags &= ~_RESERVED
+        if not has_will:
+            flags &= ~(_WILL_QOS | _WILL_RETAIN)
+    will_qos = (flags & _WILL_QOS) >> 3
+    will_retain = bool(flags & _WILL_RETAIN)
+    has_stray_will_options = not has_will and (will_qos or will_retain)
+    if flags & _RESERVED or will_qos == 3 or has_stray_will_options:
         raise malformed(f"the connect flags 0x{flags:02X} are invalid")
-    if flags & 0xC0 == 0x40 and level == V311:
+    if level == V311 and flags & _HAS_PASSWORD and not flags & _HAS_USER:
         raise malformed("a password needs a user name")
-    found = reader.properties(_OF_CONNECT) if is_v5 else {}
-    if Property.AUTHENTICATION_DATA in found and Property.AUTHENTICATION_METHOD not in found:
+    properties = reader.properties(_OF_CONNECT) if is_v5 else {}
+    if (
+        Property.AUTHENTICATION_DATA in properties
+        and Property.AUTHENTICATION_METHOD not in properties
+    ):
         raise protocol_error("authentication data needs an authentication method")
     client_id = reader.string()
     will = None
-    if flags & 0x04:
-        of_will = reader.properties(_OF_WILL) if is_v5 else {}
-        will = Publish(reader.string(), reader.binary(), will_qos, bool(flags & 0x20), 0, of_will)
+    if has_will:
+        will_properties = reader.properties(_OF_WILL) if is_v5 else {}
+        will = Publish(reader.string(), reader.binary(), will_qos, will_retain, 0, will_properties)
     # In MQTT 3.1, the packet's length takes precedence over these two flags.
-    user = reader.string() if flags & 0x80 and (reader.has_more or level != V31) else None
-    password = reader.binary() if flags & 0x40 and (reader.has_more or level != V31) else None
+    user = None
+    if flags & _HAS_USER and (reader.has_more or level != V31):
+        user = reader.string()
+    password = None
+    if flags & _HAS_PASSWORD and (reader.has_more or level != V31):
+        password = reader.binary()
     reader.end()
-    return Connect(client_id, bool(flags & 0x02), keep_alive_s, user, password, will, found)
+    clean_start = bool(flags & _CLEAN_START)
+    return Connect(client_id, clean_start, keep_alive_s, user, password, will, properties)
 
 
 def decode(first: int, reader: Reader, is_v5: bool) -> Packet:
-    """Decodes a packet without filters that follows CONNECT. `first` is its first byte."""
+    """Decodes any packet but CONNECT, SUBSCRIBE and UNSUBSCRIBE. `first` is its first byte."""
     if first >> 4 == Kind.PUBLISH:
         return _publish(first, reader, is_v5)
     packet: Packet
@@ -174,13 +207,13 @@ def decode(first: int, reader: Reader, is_v5: bool) -> Packet:
         packet_id = reader.packet_id()
         reason, _ = _outcome(reader, is_v5, (Property.REASON_STRING,))
         packet = Acknowledgement(kind, packet_id, reason)
-    elif first == 0xC0:
+    elif first == Kind.PINGREQ << 4:
         packet = Ping()
-    elif first == 0xE0:
+    elif first == Kind.DISCONNECT << 4:
         packet = Disconnect(*_outcome(reader, is_v5, _OF_DISCONNECT))
-    elif first == 0xF0 and is_v5:
+    elif first == Kind.AUTH << 4 and is_v5:
         packet = Auth(*_outcome(reader, is_v5, _OF_AUTH))
-    elif first in (0x10, 0x20, 0x90, 0xB0, 0xD0):
+    elif first in (0x10, 0x20, 0x90, 0xB0, 0xD0):  # CONNECT, and the packets of servers
         raise protocol_error(f"a connected client cannot send {Kind(first >> 4).name}")
     else:
         raise malformed(f"no packet begins with 0x{first:02X}")
@@ -189,17 +222,17 @@ def decode(first: int, reader: Reader, is_v5: bool) -> Packet:
 
 
 def _publish(first: int, reader: Reader, is_v5: bool) -> Publish:
-    qos = first >> 1 & 3
-    if qos == 3 or (first & 0x08 and not qos):
+    qos = (first & _QOS) >> 1
+    retain = bool(first & _RETAIN)
+    is_duplicate = bool(first & _DUPLICATE)
+    if qos == 3 or (is_duplicate and not qos):
         raise malformed(f"the flags 0x{first & 0x0F:X} of PUBLISH are invalid")
     topic = reader.string()
     packet_id = reader.packet_id() if qos else 0
-    found = reader.properties(_OF_PUBLISH) if is_v5 else {}
-    if found and Property.SUBSCRIPTION_ID in found:
+    properties = reader.properties(_OF_PUBLISH) if is_v5 else {}
+    if properties and Property.SUBSCRIPTION_ID in properties:
         raise protocol_error("a client cannot publish with a subscription identifier")
-    return Publish(
-        topic, reader.rest(), qos, bool(first & 0x01), packet_id, found, bool(first & 0x08)
-    )
+    return Publish(topic, reader.rest(), qos, retain, packet_id, properties, is_duplicate)
 
 
 def _outcome(reader: Reader, is_v5: bool, allowed: tuple[int, ...]) -> tuple[int, Properties]:
@@ -212,24 +245,28 @@ def _outcome(reader: Reader, is_v5: bool, allowed: tuple[int, ...]) -> tuple[int
 def decode_subscribe(reader: Reader, is_v5: bool, is_bridge: bool) -> Iterator[Subscribe]:
     """A bridge implies the options No Local and Retain As Published."""
     packet_id = reader.packet_id()
-    found = reader.properties((Property.SUBSCRIPTION_ID,)) if is_v5 else {}
+    properties = reader.properties((Property.SUBSCRIPTION_ID,)) if is_v5 else {}
 
     def read_request() -> SubscribeRequest:
         topic_filter = reader.string()
         options = reader.byte()
         if options & (0xC0 if is_v5 else 0xFC):
             raise malformed("a reserved bit of the subscription options is set")
-        if options & 3 == 3 or options >> 4 == 3:
+        qos = options & 3
+        retain_handling = options >> 4
+        if qos == 3 or retain_handling == 3:
             raise protocol_error(f"the subscription options 0x{options:02X} are invalid")
         if is_bridge:
-            options |= 0x08 if topic_filter.startswith(SHARE_PREFIX) else 0x0C
+            options |= _RETAIN_AS_PUBLISHED
+            if not topic_filter.startswith(SHARE_PREFIX):
+                options |= _NO_LOCAL
         return SubscribeRequest(
             topic_filter,
-            qos=options & 3,
-            no_local=bool(options & 0x04),
-            retain_as_published=bool(options & 0x08),
-            retain_handling=options >> 4,
-            identifier=found.get(Property.SUBSCRIPTION_ID, 0),
+            qos=qos,
+            no_local=bool(options & _NO_LOCAL),
+            retain_as_published=bool(options & _RETAIN_AS_PUBLISHED),
+            retain_handling=retain_handling,
+            identifier=properties.get(Property.SUBSCRIPTION_ID, 0),
         )
 
     for requests in _parts(reader, read_request):

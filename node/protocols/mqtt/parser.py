@@ -23,6 +23,10 @@ from node.protocols.mqtt.reasons import MqttError, Reason, malformed
 CONNECT_BYTES_MAX = 128 << 10  # This also bounds each AUTH packet of the login.
 _PINGREQ = b"\xc0\x00"
 _PASSED_PACKETS_MAX = 1_024  # in one search for a ping
+# The first bytes of packets.
+_CONNECT = 0x10
+_SUBSCRIBE = 0x82
+_UNSUBSCRIBE = 0xA2
 
 
 class PacketParser:
@@ -37,7 +41,7 @@ class PacketParser:
         self._is_bridge = False
         self._parts: Iterator[Subscribe | Unsubscribe] | None = None  # the rest of that packet
         self._buffer = bytearray()
-        self._searched = 0  # No ping begins before this position, at which a packet does.
+        self._searched = 0  # The packet boundary at which `take_ping` continues its search.
 
     @property
     def size(self) -> int:
@@ -65,18 +69,19 @@ class PacketParser:
         if len(buffer) < 2:
             return None
         self.first_byte = first = buffer[0]
-        if not self.level and first != 0x10:
+        if not self.level and first != _CONNECT:
             raise malformed("the first packet is not CONNECT")
-        start, length = (2, buffer[1]) if buffer[1] < 0x80 else self._long_length(0)
-        if not start:
+        # The fixed header has two bytes, unless the length's continuation bit is set.
+        header_size, length = (2, buffer[1]) if buffer[1] < 0x80 else self._long_length(0)
+        if not header_size:
             return None
-        self.packet_bytes = end = start + length
+        self.packet_bytes = end = header_size + length
         if end > self.bytes_max:
             text = f"the packet has {end} bytes, and the limit is {self.bytes_max}"
             raise MqttError(Reason.PACKET_TOO_LARGE, text)
         if len(buffer) < end:
             return None
-        reader = Reader(bytes(buffer[start:end]))
+        reader = Reader(bytes(buffer[header_size:end]))
         del buffer[:end]
         self._searched = 0
         if not self.level:
@@ -84,15 +89,15 @@ class PacketParser:
             return decode_connect(reader, self.level)
         if self.level == V31:
             first = without_unused_flags(first)
-        if first == 0x82:
+        if first == _SUBSCRIBE:
             return self._next_part(decode_subscribe(reader, self.level == V5, self._is_bridge))
-        if first == 0xA2:
+        if first == _UNSUBSCRIBE:
             return self._next_part(decode_unsubscribe(reader, self.level == V5))
         return decode(first, reader, self.level == V5)
 
     def next_subscribe(self, bytes_max: int) -> Subscribe | None:
         """Returns the next packet only if it is a complete SUBSCRIBE of at most this size."""
-        is_next = self._parts is None and self._buffer.startswith(b"\x82")
+        is_next = self._parts is None and self._buffer.startswith(_SUBSCRIBE.to_bytes())
         if not (is_next and 0 < self._size_at(0) <= min(bytes_max, self.size)):
             return None
         packet = self.next_packet()
@@ -112,7 +117,8 @@ class PacketParser:
     def take_ping(self) -> bool:
         """Removes a PINGREQ from behind other packets. Each call searches a little further."""
         for _ in range(_PASSED_PACKETS_MAX):
-            if self._buffer.startswith(_PINGREQ, at := self._searched):
+            at = self._searched
+            if self._buffer.startswith(_PINGREQ, at):
                 del self._buffer[at : at + len(_PINGREQ)]
                 return True
             if not (size := self._size_at(at)):
@@ -121,7 +127,7 @@ class PacketParser:
         return False
 
     def _size_at(self, at: int) -> int:
-        """Returns 0 if the header is incomplete or malformed, which `next_packet` reports later."""
+        """Returns the size of the packet at `at`, or 0 if its header is incomplete or malformed."""
         if len(self._buffer) < at + 2:
             return 0
         if (length := self._buffer[at + 1]) < 0x80:
@@ -132,14 +138,14 @@ class PacketParser:
             return 0
 
     def _long_length(self, at: int) -> tuple[int, int]:
-        """Returns the size of the fixed header, or 0 if it is incomplete, and that of the rest."""
+        """Returns the sizes of the fixed header and the body, or zeros for an incomplete header."""
         length = 0
-        for place, byte in enumerate(self._buffer[at + 1 : at + 5]):
-            length |= (byte & 0x7F) << 7 * place
+        for index, byte in enumerate(self._buffer[at + 1 : at + 5]):
+            length |= (byte & 0x7F) << 7 * index
             if byte < 0x80:
                 if not byte and self.level == V5:  # MQTT 3.1.1 tolerates padding.
                     raise malformed("the remaining length is not in its shortest form")
-                return place + 2, length
+                return index + 2, length
         if len(self._buffer) >= at + 5:
             raise malformed("the remaining length has more than four bytes")
         return 0, 0

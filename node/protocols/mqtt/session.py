@@ -77,16 +77,19 @@ class Host(Receiver, Protocol):
 
 
 class _Answer(NamedTuple):
-    """Stands for the reply to a PUBLISH or PUBREL. A message of QoS 0 has no kind of reply."""
+    """A pending reply to a PUBLISH or PUBREL."""
 
-    outcome: asyncio.Future[Any] | MqttError | None
-    kind: Kind | None
+    outcome: asyncio.Future[Any] | MqttError | None  # None is an immediate success.
+    kind: Kind | None  # None at QoS 0, where nothing is sent.
     packet_id: int
-    size: int
+    size: int  # The bytes that count in the connection's backlog until the reply.
 
 
 class Session:
-    """Starts messages in the order of their arrival, and acknowledges them in that order."""
+    """Translates one connection's packets into calls of its `MqttClient`, and back.
+
+    Messages are stored concurrently. `answers` keeps their acknowledgements in order of arrival.
+    """
 
     def __init__(self, connection: Host, client: MqttClient, encoder: Encoder) -> None:
         self.client = client
@@ -101,7 +104,8 @@ class Session:
         self._problem = ""
         self._refusal = ""  # Many clients ignore the codes of SUBACK, so operators see the latest.
         self._is_discarding = False  # The latest message was too large for the client.
-        self._unreleased: set[int] = set()  # In MQTT 5.0, these count toward RECEIVE_MAX.
+        # The ids of QoS 2 messages that await PUBREL. In MQTT 5.0, they count toward RECEIVE_MAX.
+        self._unreleased: set[int] = set()
 
     def execute(self, packet: Packet, size: int) -> Blocking | None:
         """Raises MqttError or RequestRefused, either of which ends the connection."""
@@ -131,7 +135,8 @@ class Session:
         expires_at_ms = 0
         if packet.properties:
             topic = self._aliases.topic_of(packet)
-            expires_at_ms = (ttl_ms := ttl_ms_of(packet)) and self._wall_ms() + ttl_ms
+            if ttl_ms := ttl_ms_of(packet):
+                expires_at_ms = self._wall_ms() + ttl_ms
         if packet.qos and self._encoder.is_v5:
             self._count_unreleased(packet)
         try:
@@ -160,7 +165,7 @@ class Session:
         self._expect(packet, outcome, size)
 
     def _count_unreleased(self, packet: Publish) -> None:
-        """Other messages beyond the limit only have to wait, which suits clients that ignore it."""
+        """Enforces RECEIVE_MAX, counting QoS 2 only. An excess at QoS 1 merely has to wait."""
         if len(self._unreleased) >= RECEIVE_MAX and packet.packet_id not in self._unreleased:
             text = f"more than {RECEIVE_MAX} messages are unacknowledged"
             raise MqttError(Reason.RECEIVE_MAXIMUM_EXCEEDED, text)
@@ -170,6 +175,7 @@ class Session:
     def _expect(
         self, packet: Publish, outcome: asyncio.Future[Any] | MqttError | None, size: int
     ) -> None:
+        """Queues the reply to a PUBLISH. Raises an error that the reply cannot express."""
         if packet.qos or outcome is not None:
             kind = (None, Kind.PUBACK, Kind.PUBREC)[packet.qos]
             if isinstance(outcome, MqttError) and not self._can_answer(kind, outcome):
@@ -230,7 +236,7 @@ class Session:
             if (storing := self.client.duplicates.storing(packet_id)) is not None:
                 return self._release_later(storing, packet_id)
             self._release(packet_id)
-        elif reason >= 0x80:
+        elif reason >= 0x80:  # A PUBREC with an error ends the delivery.
             self.client.acknowledge(packet_id)
         elif not self.client.mark_received(packet_id):
             self._connection.send(self._encoder.acknowledgement(Kind.PUBREL, packet_id, _NOT_FOUND))
@@ -250,9 +256,9 @@ class Session:
         packets = [packet]
         if self.client.has_many_stored_filters:
             packets += self._connection.take_subscribes()
-        requests = [request for one in packets for request in one.requests]
+        requests = [request for part in packets for request in part.requests]
         faults = [_subscription_fault(request) for request in requests]
-        valid = [one for one, fault in zip(requests, faults, strict=True) if fault is None]
+        valid = [request for request, fault in zip(requests, faults, strict=True) if fault is None]
         self._is_subscribing = True
         if not self.answers:
             self.client.listen_early(valid)
@@ -267,7 +273,8 @@ class Session:
         outcomes = iter(await self.client.subscribe(valid))
         results: list[int | MqttError] = []
         for fault in faults:
-            if isinstance(outcome := fault or next(outcomes), int):
+            outcome = fault or next(outcomes)
+            if isinstance(outcome, int):
                 results.append(outcome)
             elif (error := error_of(outcome)).is_answerable:
                 self._connection.count_error(error)
@@ -282,7 +289,7 @@ class Session:
             self._connection.wake()
 
     async def _unsubscribe(self, packet: Unsubscribe) -> None:
-        faults = [_filter_fault(one) for one in packet.filters]
+        faults = [_filter_fault(topic_filter) for topic_filter in packet.filters]
         existed = await self.client.unsubscribe(packet.filters)
         codes = [Reason.SUCCESS if one else Reason.NO_SUBSCRIPTION_EXISTED for one in existed]
         results = [fault or code for fault, code in zip(faults, codes, strict=True)]
@@ -291,9 +298,12 @@ class Session:
     def _answer_part(
         self, kind: Kind, part: Subscribe | Unsubscribe, results: Sequence[int | MqttError]
     ) -> None:
-        problems = (str(one) for one in results if isinstance(one, MqttError))
+        """Collects the results of one part of a packet, and replies after the last part."""
+        problems = (str(result) for result in results if isinstance(result, MqttError))
         self._problem = self._problem or next(problems, "")
-        self._codes += bytes(one.reason if isinstance(one, MqttError) else one for one in results)
+        self._codes += bytes(
+            result.reason if isinstance(result, MqttError) else result for result in results
+        )
         if part.is_last:
             answer = self._encoder.outcomes(kind, part.packet_id, self._codes, self._problem)
             self._connection.send(answer)
@@ -309,18 +319,18 @@ class Session:
         connection = self._connection
         client = self.client
         now_ms = self._wall_ms()
-        left = _DELIVERIES_PER_TURN
+        allowance = _DELIVERIES_PER_TURN
         while connection.is_writable and not self._is_subscribing:
-            if left <= 0:
+            if allowance <= 0:
                 connection.wake()
                 return
             if (delivery := client.next_delivery(now_ms)) is None:
                 return
-            left -= 1
+            allowance -= 1
             if (message := delivery.message) is None:
                 connection.send(self._encoder.acknowledgement(Kind.PUBREL, delivery.packet_id))
                 continue
-            left -= len(message.user_properties) // _PROPERTIES_PER_DELIVERY
+            allowance -= len(message.user_properties) // _PROPERTIES_PER_DELIVERY
             packet = self._encoder.publish(delivery, now_ms)
             self._is_discarding = not packet
             if packet:
