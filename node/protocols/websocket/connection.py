@@ -10,11 +10,15 @@ from node.protocols.websocket.stream import Carried, WebSocket, WebSocketClosed
 
 
 class WebSocketConnection(PhasedConnection):
-    """Precedes a protocol's connection among the bases of a class, which wraps the output."""
+    """A mixin that unwraps the input of a protocol's connection from WebSocket messages.
+
+    List it before that connection among the base classes. The subclass wraps the output.
+    """
 
     carried: Carried
     _origins: OriginPolicy  # This must be set before the protocol's constructor runs.
-    _why_closed: str | None = None  # The commands before the end may still wait.
+    # Set when the WebSocket has closed, perhaps before its commands ran. Empty after a clean close.
+    _why_closed: str | None = None
 
     def _new_input(self, parser: Parser) -> WebSocket:
         self._websocket = WebSocket(self.carried, parser, self._origins, weakly(self._write))

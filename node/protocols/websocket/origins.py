@@ -16,7 +16,9 @@ class OriginPolicy:
 
     def __init__(self, config: NodeConfig, listener: str) -> None:
         self.setting = f"{listener}_origins"
-        self._listed = [one.lower().removesuffix("/") for one in getattr(config, self.setting)]
+        self._listed = [
+            pattern.lower().removesuffix("/") for pattern in getattr(config, self.setting)
+        ]
         endpoints = (config.advertise, getattr(config, f"{listener}_listen") or "")
         own_hosts = (endpoint.rpartition(":")[0] for endpoint in endpoints)
         named = (host for host in own_hosts if host and "*" not in host)
@@ -24,7 +26,7 @@ class OriginPolicy:
 
     def allows(self, origin: str, host: str) -> bool:
         """Programs send no origin, or the address to which they connect."""
-        if any(_matches(one, origin.lower()) for one in self._listed):
+        if any(_matches(pattern, origin.lower()) for pattern in self._listed):
             return True
         headers = {"Host": host, "Origin": origin}
         try:

@@ -40,7 +40,10 @@ class WebSocketClosed(Exception):
 
 
 class WebSocket:
-    """Implements `Parser` in front of another one. It passes its own output to `send`."""
+    """A `Parser` that answers the HTTP handshake, and then feeds message payloads to `frames`.
+
+    It passes the handshake's response and pongs to `send`.
+    """
 
     def __init__(
         self, carried: Carried, frames: Parser, origins: OriginPolicy, send: Callable[[bytes], None]
@@ -50,7 +53,7 @@ class WebSocket:
         self._origins = origins
         self._send = send
         self._input = bytearray()
-        self._scanned = 0
+        self._scanned = 0  # The search for the end of the HTTP request continues here.
         self._socket: Connection | None = None  # This is set by the handshake.
         # Output has its own state, so that receipts can still follow the client's close frame.
         self._writer = Connection(ConnectionType.SERVER)
@@ -91,12 +94,13 @@ class WebSocket:
 
     def wrap(self, frame: bytes) -> Steps[bytes]:
         """Returns a text message, as ActiveMQ sends, or a binary one if the frame is not UTF-8."""
-        return self.message(frame, is_text=frame.isascii() or (yield from is_utf8(frame)))
+        is_text = frame.isascii() or (yield from is_utf8(frame))
+        return self.message(frame, is_text=is_text)
 
     def message(self, frame: bytes, *, is_text: bool = False) -> bytes:
         if self._socket is None:
             return b""
-        # The library would decode and copy the frame several times.
+        # This builds the header of RFC 6455, 5.2, as wsproto would copy the frame several times.
         first = _FINAL | (Opcode.TEXT if is_text else Opcode.BINARY)
         size = len(frame)
         if size < 126:
@@ -129,6 +133,7 @@ class WebSocket:
             raise WebSocketClosed(f"it has violated the WebSocket protocol: {event.reason}")
 
     def _take_request(self) -> bool:
+        """Answers the HTTP upgrade request. Returns False while the request is incomplete."""
         end = self._input.find(b"\r\n\r\n", self._scanned, REQUEST_BYTES_MAX)
         serves = f"this port serves {self._carried.name} over WebSocket"
         if not b"GET ".startswith(self._input[:4]):
@@ -153,7 +158,7 @@ class WebSocket:
         return True
 
     def _check(self, request: events.Request) -> str | None:
-        """Returns the subprotocol. A client need not offer one."""
+        """Checks the origin, and returns the chosen subprotocol. A client need not offer one."""
         for name, value in request.extra_headers:
             origin = value.decode("latin-1")
             if name == b"origin" and not self._origins.allows(origin, request.host):
