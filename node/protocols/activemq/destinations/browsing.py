@@ -1,4 +1,4 @@
-"""Shows a browser the messages of a queue, without changing them."""
+"""Implements JMS queue browsers, which read the messages of a queue without consuming them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from node.protocols.activemq.destinations.parts import ClientParts
 from quorumq.v1 import admin_pb2 as pb
 
 _PAGE_RECORDS = 200
-_SCARCE_PAGE_BYTES = 32 << 10
+_SCARCE_PAGE_BYTES = 32 << 10  # the target size of a page while read-ahead memory is scarce
 _UNSETTLED = (pb.RECORD_STATE_WAITING, pb.RECORD_STATE_LEASED)
 
 
@@ -46,26 +46,26 @@ async def browse(
         size = page.ByteSize()
         budget.counters.read_ahead_bytes_now += size
         try:
-            for found in page.records:
-                if found.HasField("record") or await _complete(parts, request.topic, found):
-                    yield found
+            for browsed in page.records:
+                if browsed.HasField("record") or await _complete(parts, request.topic, browsed):
+                    yield browsed
         finally:
             budget.counters.read_ahead_bytes_now -= size
         fitting = 1 + len(page.records) * _SCARCE_PAGE_BYTES // (size + 1)
         request.page_size = min(fitting, _PAGE_RECORDS) if budget.is_scarce else _PAGE_RECORDS
 
 
-async def _complete(parts: ClientParts, topic: str, found: pb.BrowsedRecord) -> bool:
-    """Returns False if the record has been consumed and removed meanwhile."""
+async def _complete(parts: ClientParts, topic: str, browsed: pb.BrowsedRecord) -> bool:
+    """Fetches a record that its page has omitted. Returns False if it no longer exists."""
     request = pb.GetRecordRequest(
         topic=topic,
-        partition=found.partition,
-        offset=found.offset,
+        partition=browsed.partition,
+        offset=browsed.offset,
         max_message_bytes=2 * BYTES_LIMIT,
     )
     with ignoring("RECORD_NOT_FOUND"):
         response = await parts.retrying(partial(parts.api.admin.get_record, request))
-        found.record.CopyFrom(response.record)
+        browsed.record.CopyFrom(response.record)
         return True
     return False
 
@@ -73,12 +73,14 @@ async def _complete(parts: ClientParts, topic: str, found: pb.BrowsedRecord) -> 
 async def replicated_messages(
     parts: ClientParts, queue: NamedQueue, selector: str
 ) -> AsyncIterator[SourcedMessage]:
-    """Leaves out the messages that clients of this node have acknowledged before the call."""
+    """Yields the unsettled messages, after this node's pending acknowledgements have applied."""
     handle = parts.api.destinations.handle(queue)
     await parts.retrying(lambda _context: handle.quiesce())
-    async for found in browse(parts, browse_request(queue, _UNSETTLED, selector)):
-        count = found.delivery_count + (found.state != pb.RECORD_STATE_LEASED)
-        yield SourcedMessage(found.record, count, (found.partition, found.offset))
+    async for browsed in browse(parts, browse_request(queue, _UNSETTLED, selector)):
+        count = browsed.delivery_count
+        if browsed.state != pb.RECORD_STATE_LEASED:
+            count += 1  # A waiting record shows the count of its next delivery.
+        yield SourcedMessage(browsed.record, count, (browsed.partition, browsed.offset))
 
 
 async def temporary_messages(
@@ -90,7 +92,8 @@ async def temporary_messages(
         if selector is None:
             yield sourced
             continue
-        if selector.selects(values := selector_lookup(record, count)):
+        values = selector_lookup(record, count)
+        if selector.selects(values):
             yield sourced
         await pace.spend(values.spent_us)
 
@@ -106,7 +109,10 @@ class Browser(ReadOnlySource):
         self._is_running = True
 
     async def run(self, check_access: Callable[[], None] = lambda: None) -> None:
-        """Raises RequestRefused. A page may have been read long before the client takes it."""
+        """Delivers each message when the feed has room. Raises RequestRefused.
+
+        Access is checked per message, since its page may have been read long before.
+        """
         async for sourced in self._messages:
             while self._feed.room() <= 0:
                 self._woken.clear()

@@ -1,4 +1,4 @@
-"""Executes what one connection asks of the destinations.
+"""Sends, subscribes and runs transactions on behalf of one connection.
 
 `Client` is the interface of this package, the *destination model*, which implements the behaviour
 of ActiveMQ once for the adapters of STOMP, OpenWire and AMQP 1.0.
@@ -78,14 +78,14 @@ class Client:
         self._temporaries = OwnTemporaries(parts)
         self._watch = watch
         self.hides_names = self._api.hides_names
-        self._watchers: dict[Callable[[], None], None] = {}
+        self._watchers: dict[Callable[[], None], None] = {}  # the results of `watch_temporaries`
         self._subscriptions: dict[Subscription, None] = {}
         self._durables: dict[str, None] = {}  # the names that have a consumer
         self._tags = itertools.count(parts.api.wall_ms() * _TAGS_PER_MS)
         self.client_id = ""
 
     async def claim_client_id(self, client_id: str) -> None:
-        """Fails if another connection has the id. One with the same connection id loses it."""
+        """Claims the id in the cluster. Fails if its holder has a different connection id."""
         _check_id(client_id, "a client id", Problem.INVALID_CLIENT_ID)
         if self.client_id not in ("", client_id):
             raise DestinationError(Problem.ILLEGAL_STATE, "the connection has a client id already")
@@ -219,6 +219,7 @@ class Client:
             yield from subscription.states()
 
     def _durable(self, options: SubscribeOptions, selector: Selector | None) -> Subscriber:
+        """Validates the options of a durable subscriber, and returns its definition."""
         members = members_of(options.destination)
         name = options.durable_name
         if any(member.kind is not Kind.TOPIC or member.is_advisory for member in members):
@@ -252,18 +253,20 @@ class Client:
         `other_acks` settle messages that the adapter has consumed without the model.
         """
         ended = self._transactions.pop(transaction)
-        held = [one for settled in ended.settlements.values() for one in settled]
+        held = [settlement for settled in ended.settlements.values() for settlement in settled]
         try:
             if (failure := ended.failure) is not None:
                 raise DestinationError(Problem.ROLLED_BACK, failure.text, failure.refusal)
             with ExitStack() as stack:
-                acks, afterwards = await enlist(held, stack, lambda one: one.feed.can_reject())
+                acks, afterwards = await enlist(
+                    held, stack, lambda delivered: delivered.feed.can_reject()
+                )
                 await self._sender.commit(ended, [*acks, *other_acks])
         except BaseException as error:
             # This is safe even if the outcome is unknown: a release does not affect a prepared
             # record, and one that arrives first makes the transaction abort.
-            for one in held:
-                self._settlements.settle(one.taken, Disposition.REQUEUE)
+            for settlement in held:
+                self._settlements.settle(settlement.taken, Disposition.REQUEUE)
             if not isinstance(error, RequestRefused):
                 raise
             problem = Problem.ROLLED_BACK if error.error.outcome_known else Problem.OUTCOME_UNKNOWN
@@ -281,8 +284,10 @@ class Client:
     # --- creating and deleting -------------------------------------------------------------------
 
     async def create_temporary(self, destination: Destination) -> None:
-        """Does nothing if this connection has it. Takes it over from an earlier connection with
-        the same id."""
+        """Creates a temporary destination unless this connection already owns it.
+
+        If an earlier connection with the same id owns it, this connection takes it over.
+        """
         with as_errors():
             await self._temporaries.create(destination)
 
@@ -344,7 +349,7 @@ class Client:
                     await settled
 
     async def released(self) -> None:
-        """Follows `close`, and waits briefly until other connections can have the client id."""
+        """Waits briefly, after `close`, until other connections can claim the client id."""
         await self._parts.owner.released()
 
 

@@ -30,6 +30,7 @@ def _integer(bits: int, text: str) -> int:
     return int(text)
 
 
+# For each option, its field in SubscribeOptions and the parser of its value.
 _FIELDS: dict[str, tuple[str, Callable[[str], Any]]] = {
     "browser": ("is_browser", _flag),
     "exclusive": ("is_exclusive", _flag),
@@ -58,8 +59,10 @@ def with_options(base: SubscribeOptions, given: Mapping[str, str], prefix: str) 
 
 
 def require_supported(options: SubscribeOptions) -> None:
-    """Raises DestinationError. As in ActiveMQ, these options mean nothing for a queue."""
-    if not any(one.is_topic and not one.is_advisory for one in options.destination.parts()):
+    """Raises DestinationError for unsupported topic options. As in ActiveMQ, queues ignore them."""
+    if not any(
+        member.is_topic and not member.is_advisory for member in options.destination.parts()
+    ):
         return
     if options.is_retroactive:
         text = "retroactive consumers are not supported: use a durable subscriber"

@@ -60,9 +60,12 @@ def require_sent_settings(wanted: QueueConfig, copies: Iterable[Copy]) -> None:
 
 
 def _missing_settings(wanted: QueueConfig, config: SubscriptionConfig) -> set[str]:
+    """Returns the names of the requested settings that the existing queue does not satisfy."""
     declared = config.declared
     current = {field.name: value for field, value in declared.ListFields()}
-    different = {one.name for one, value in wanted.ListFields() if current.get(one.name) != value}
+    different = {
+        field.name for field, value in wanted.ListFields() if current.get(field.name) != value
+    }
     missing = different.intersection(_DELIVERY_SETTINGS + _LIFETIME_SETTINGS)
     if min(wanted.priority_max, PRIORITY_MAX) > _priority_max(config):
         missing.add("priority_max")
@@ -93,7 +96,7 @@ def _refuse_any(missing: set[str], queue: str) -> None:
 
 
 def with_queue_ttl(message: Message, wanted: QueueConfig, declared: QueueConfig) -> Message:
-    """Gives a message the time to live that its sender expects of the queue, if that lacks it."""
+    """Sets the message's expiry to emulate a requested queue TTL that the queue does not have."""
     if not _shortens_ttl(wanted, declared):
         return message
     at_ms = message.received_at_ms + wanted.message_ttl_ms
@@ -101,7 +104,10 @@ def with_queue_ttl(message: Message, wanted: QueueConfig, declared: QueueConfig)
 
 
 def _shortens_ttl(wanted: QueueConfig, declared: QueueConfig) -> bool:
-    """A queue with a TTL of 0 still serves a waiting consumer, which no expiry time can express."""
+    """Returns whether the requested TTL is shorter than the queue's, and can be set per message.
+
+    A TTL of 0 cannot: such a queue still serves a waiting consumer, which no expiry time expresses.
+    """
     if declared.stream or not wanted.message_ttl_ms:
         return False
     has_ttl = declared.HasField("message_ttl_ms")

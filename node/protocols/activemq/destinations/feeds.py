@@ -104,7 +104,7 @@ class FeedSink(Protocol):
 
 
 class FeedOrigin(NamedTuple):
-    """Describes what a feed reads. The subscription ends with one that `is_required`."""
+    """The queue or topic that a feed reads. If it `is_required`, its loss ends the subscription."""
 
     storage_id: str
     destination: Destination  # as the consumer sees it
@@ -131,7 +131,8 @@ class Feed:
         # Policies can change the answers of these two at any time.
         self.keeps_rejected: Callable[[], bool] = lambda: True
         self.ack_timeout_ms: Callable[[], int] = lambda: 0
-        self.checks_expiry = False  # A queue in memory knows only times to live.
+        # Set for browsers and temporary queues, whose sources may yield expired messages.
+        self.checks_expiry = False
         self.held = 0  # the messages that it has delivered and that are not settled yet
         # This returns whether a message may arrive soon, where the source's count is not enough.
         self.may_have_more: Callable[[], Awaitable[bool]] | None = None
@@ -170,12 +171,14 @@ class Feed:
                 self.origin.storage_id, *self.source.place_of(receipt)
             )
         if self.origin.is_stream:
-            message.properties[STREAM_OFFSET] = self.source.place_of(receipt)[1]
+            _, offset = self.source.place_of(receipt)
+            message.properties[STREAM_OFFSET] = offset
         is_own = self._is_own is not None and self._is_own(message)
         if is_own or (self.checks_expiry and 0 < message.expires_at_ms <= self._wall_ms()):
             self._skip(receipt, has_expired=not is_own)
             return
-        self.held += not self.is_auto_ack
+        if not self.is_auto_ack:
+            self.held += 1
         delivered = Delivered(self, receipt, message.message_id)
         self._sink.accept(message, delivered, count - 1)
 

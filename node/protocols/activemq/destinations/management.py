@@ -1,4 +1,8 @@
-"""Executes the requests that are sent to ActiveMQ.Scheduler.Management."""
+"""Executes the requests that are sent to ActiveMQ.Scheduler.Management.
+
+A request is a message whose properties ask to browse or remove *jobs*. A job is stored either as a
+schedule or as a delayed record in a queue, so each action covers both.
+"""
 
 from __future__ import annotations
 
@@ -47,12 +51,13 @@ async def manage(
     """Ignores an unknown action, as ActiveMQ does. Raises DestinationError and RequestRefused."""
     action = request.properties.get(_ACTION)
     job_id = request.properties.get(JOB_ID)
+    reply_to = request.reply_to
     if action == "REMOVE" and isinstance(job_id, str):
         await _remove(job_id, parts)
     elif action == "REMOVEALL":
         async for job in _jobs_within(request, parts):
             await parts.retrying(job.cancel)
-    elif action == "BROWSE" and (reply_to := request.reply_to) is not None:
+    elif action == "BROWSE" and reply_to is not None:
         number = 0
         async for job in _jobs_within(request, parts):
             if job.record is not None:
@@ -77,12 +82,14 @@ def _report(job: _Job, reply_to: Destination, message_id: str) -> Message:
 
 async def _remove(job_id: str, parts: ClientParts) -> None:
     request = schedules_pb2.CancelScheduleRequest(schedule_id=job_id)
-    if not (await parts.retrying(partial(parts.api.schedules.cancel_schedule, request))).existed:
+    response = await parts.retrying(partial(parts.api.schedules.cancel_schedule, request))
+    if not response.existed:
         async for job in _delayed_messages(parts, job_id):
             await parts.retrying(job.cancel)
 
 
 async def _jobs_within(request: Message, parts: ClientParts) -> AsyncIterator[_Job]:
+    """Yields the jobs that are due in the request's time range, or all jobs if it has none."""
     start = integer_property(request, _START)
     end = integer_property(request, _END)
     for jobs in (_schedules(parts), _delayed_messages(parts, None)):
@@ -95,14 +102,14 @@ async def _schedules(parts: ClientParts) -> AsyncIterator[_Job]:
     api = parts.api.schedules
     request = schedules_pb2.ListSchedulesRequest(with_records=True)
     async for page in parts.pages(api.list_schedules, request):
-        for one in page.schedules:
-            destination = _topic_named(one.topic)
-            if one.queue:
-                destination = Destination(Kind.QUEUE, one.queue.removesuffix(DIRECT_SUFFIX))
-            cancellation = schedules_pb2.CancelScheduleRequest(schedule_id=one.schedule_id)
+        for schedule in page.schedules:
+            destination = _topic_named(schedule.topic)
+            if schedule.queue:
+                destination = Destination(Kind.QUEUE, schedule.queue.removesuffix(DIRECT_SUFFIX))
+            cancellation = schedules_pb2.CancelScheduleRequest(schedule_id=schedule.schedule_id)
             cancel = partial(api.cancel_schedule, cancellation)
-            record = one.record if one.HasField("record") else None
-            yield _Job(one.schedule_id, one.next_at_ms, destination, record, cancel)
+            record = schedule.record if schedule.HasField("record") else None
+            yield _Job(schedule.schedule_id, schedule.next_at_ms, destination, record, cancel)
 
 
 async def _delayed_messages(parts: ClientParts, job_id: str | None) -> AsyncIterator[_Job]:
@@ -114,17 +121,23 @@ async def _delayed_messages(parts: ClientParts, job_id: str | None) -> AsyncIter
         destination = Destination(Kind.QUEUE, queue.name.removesuffix(DIRECT_SUFFIX))
         if (topic := parts.api.destinations.directory.held_for(queue)) is not None:
             destination = _topic_named(topic)
-        async for found in browse(parts, request):
+        async for browsed in browse(parts, request):
             cancellation = admin_pb2.CancelRecordsRequest(
                 topic=queue.topic,
                 subscription=queue.subscription,
                 subscription_id=queue.subscription_id,
-                records=[admin_pb2.RecordToCancel(partition=found.partition, offset=found.offset)],
+                records=[
+                    admin_pb2.RecordToCancel(partition=browsed.partition, offset=browsed.offset)
+                ],
             )
-            value = next(one.value for one in found.record.headers if one.name == JOB_ID)
+            value = next(header.value for header in browsed.record.headers if header.name == JOB_ID)
             cancel = partial(parts.api.admin.cancel_records, cancellation)
             yield _Job(
-                value.decode(errors="replace"), found.due_at_ms, destination, found.record, cancel
+                value.decode(errors="replace"),
+                browsed.due_at_ms,
+                destination,
+                browsed.record,
+                cancel,
             )
 
 

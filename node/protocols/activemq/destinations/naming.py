@@ -1,4 +1,4 @@
-"""Recognizes the names that have a special meaning, and names what stands behind them."""
+"""Recognizes reserved names and virtual topics, and names the queues of durable subscribers."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from node.protocols.activemq.destinations.errors import DestinationError, Proble
 CLIENT_ID_PREFIX = "client-id://"
 SCHEDULER = "ActiveMQ.Scheduler.Management"
 
+# Splits `Consumer.A.VirtualTopic.orders` into `Consumer.A.` and the topic. `A` is no wildcard.
 _VIRTUAL = re.compile(
     rf"({re.escape(VIRTUAL_PREFIX)}(?![*>]\.)[^.]+\.)(VirtualTopic\..+)", re.DOTALL
 )

@@ -1,4 +1,4 @@
-"""Holds what the parts of one connection's model share."""
+"""Holds the services and the identity that a `Client` shares with its sender and subscriptions."""
 
 from __future__ import annotations
 

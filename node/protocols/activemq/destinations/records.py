@@ -36,17 +36,18 @@ REPORT_TYPE = "Advisory"  # of the messages that describe a job to a browsing cl
 TEXT_TYPES = ("text/", "application/json", "application/xml")
 
 _BODY_TYPES = {kind.value: kind for kind in BodyType}
-_PLAIN = {kind: bytes([kind]) for kind in BodyType}
+_PLAIN = {kind: bytes([kind]) for kind in BodyType}  # `_Details` with nothing but a body type
 # The protocol data of an SQS message, or of an AMQP 1.0 string, begins like this.
 _TEXT_DATA = (WireProtocol.SQS.value, *(stored.PROTOCOL + form for form in stored.TEXT_FORMS))
 _TEMPORARY_PREFIX = "temp-queue://"
 _ID_BYTES_MAX = 200
 _CACHED_BYTES_MAX = 256
 _DETAILS_BYTES_MAX = 512 << 10
+_JSON_START = 5  # in stored `_Details`, after the body type and the length
 
 
 class _Details(NamedTuple):
-    """Holds what `JmsFields` has no place for.
+    """The attributes of a message that are stored in `JmsFields.adapter_data`.
 
     It is stored as the body type and, unless all else is empty, the length of a JSON array in four
     bytes, that array, and `extra`.
@@ -54,9 +55,9 @@ class _Details(NamedTuple):
 
     body_type: BodyType | None  # None for a record of another protocol
     user_id: str | None = None
-    original: str = ""
+    original: str = ""  # the URI of the original destination
     expires_at_ms: int = 0  # Dead-lettering removes the record's own.
-    nested: tuple[str, ...] = ()
+    nested: tuple[str, ...] = ()  # the names of the properties that are lists or maps
     extra: bytes = b""
 
 
@@ -151,9 +152,11 @@ def message_of(record: Record, destination: Destination, *, is_due: bool = True)
 def _finish_properties(
     message: Message, record: Record, details: _Details, *, is_due: bool
 ) -> None:
+    """Restores nested values, and replaces the broker's headers with their JMS equivalents."""
     properties = message.properties
     for name in details.nested:
-        if isinstance(value := properties.get(name), str):
+        value = properties.get(name)
+        if isinstance(value, str):
             value = value.encode(errors="surrogatepass")
         if isinstance(value, bytes):
             properties[name] = Nested(value)
@@ -166,11 +169,14 @@ def _finish_properties(
 
 
 def _describe_occurrence(message: Message, record: Record) -> None:
+    """Gives a scheduled message the id and times of this occurrence, and removes its timing."""
     properties = message.properties
     is_recurring = bool(properties.get(CRON)) or properties.get(REPEAT) not in (None, 0, "0")
     for name in (DELAY, PERIOD, REPEAT, CRON):
         properties.pop(name, None)
-    job, number, due_ms = (properties.pop(n, None) for n in (ID_HEADER, NUMBER_HEADER, DUE_HEADER))
+    job = properties.pop(ID_HEADER, None)
+    number = properties.pop(NUMBER_HEADER, None)
+    due_ms = properties.pop(DUE_HEADER, None)
     if is_recurring and isinstance(number, int) and number > 0:
         message.message_id = generated_id(str(job), 0, number)
     if record.ttl_ms and isinstance(due_ms, int) and 0 < due_ms <= NUMBER_MAX:
@@ -179,6 +185,7 @@ def _describe_occurrence(message: Message, record: Record) -> None:
 
 
 def _describe_death(message: Message, record: Record, details: _Details) -> None:
+    """Presents the history of a dead letter in the fields and properties that ActiveMQ uses."""
     if (history := deaths_of(record)) is None:
         return
     properties = message.properties
@@ -208,9 +215,11 @@ def _foreign_body_type(record: Record, properties: dict[str, PropertyValue]) -> 
 def _parsed_details(data: bytes) -> _Details:
     """Ignores what it cannot parse, because any producer can write protocol data."""
     body_type = _BODY_TYPES.get(data[0]) if data else None
-    end = 5 + int.from_bytes(data[1:5])
+    end = _JSON_START + int.from_bytes(data[1:_JSON_START])
+    if not _JSON_START < end <= _DETAILS_BYTES_MAX:
+        return _Details(body_type)
     with suppress(ValueError, RecursionError):
-        match json.loads(data[5:end] if 5 < end <= _DETAILS_BYTES_MAX else b"0"):
+        match json.loads(data[_JSON_START:end]):
             case [str() | None as user_id, str(original), int(expires_at_ms), list(names)]:
                 nested = tuple({name: None for name in names if isinstance(name, str)})
                 expires_at_ms = max(0, min(expires_at_ms, 2**63 - 1))

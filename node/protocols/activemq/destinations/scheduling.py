@@ -1,4 +1,8 @@
-"""Turns the properties `AMQ_SCHEDULED_*` into the delay of a record, or into a schedule."""
+"""Turns the properties `AMQ_SCHEDULED_*` into the delay of a record, or into a schedule.
+
+A single delay is stored in the record. A repetition, a cron expression or a very long delay needs a
+schedule. A topic's delayed records wait in its *holding queue* (see the README of `activemq`).
+"""
 
 from __future__ import annotations
 
@@ -26,15 +30,18 @@ from quorumq.v1.records_pb2 import Record
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest, ScheduleTiming
 
 _INTEGER = re.compile(r"[+-]?[0-9]{1,18}")
+# Matches a cron field of the form `*/step` or `first-last/step`.
 _STEP = re.compile(r"(?:\*|([0-9]{1,2})-([0-9]{1,2}))/([1-9][0-9]?)")
-# Both are restricted, and without the extensions L and #.
+# Matches a cron expression that restricts both the day of month and the weekday, without L or #.
 _BOTH_DAY_FIELDS = re.compile(r"\S+ \S+ (?![*?] )[^ Ll]+ \S+ (?![*?]$)[^ Ll#]+")
 _CRON_RANGES = ((0, 59), (0, 23), (1, 31), (1, 12), (0, 6))
 
 
 def is_scheduled(message: Message) -> bool:
-    """Returns whether a message asks for a later delivery. One with a job id has already been
-    scheduled, and a consumer is only sending it on."""
+    """Returns whether a message asks for a later delivery.
+
+    A message with a job id does not: it has been scheduled before, and a consumer is forwarding it.
+    """
     properties = message.properties
     if not properties or properties.get(JOB_ID) is not None:
         return False
@@ -42,7 +49,7 @@ def is_scheduled(message: Message) -> bool:
 
 
 def lacks_holding_queue(message: Message, copies: tuple[Copy, ...]) -> bool:
-    """Returns whether a scheduled message has a plain delay, and a topic has no queue for that."""
+    """Returns whether the message has a single delay, and a target topic has no holding queue."""
     if all(copy.queue or copy.holding for copy in copies):
         return False
     try:
@@ -57,12 +64,15 @@ def scheduled_copy(message: Message, copy: Copy, place: int) -> Record | CreateS
 
     A topic's message goes to those who subscribe when it is due. It therefore waits in the topic's
     holding queue, and needs a schedule if there is none.
+
+    `place` is the index of the copy among those of the message, and makes its job id unique.
     """
     timing = _timing(message)
     job_id = short_id(f"{message.message_id}/{place}" if place else message.message_id)
     message = replace(message, properties={**message.properties, JOB_ID: job_id})
     ttl_ms = message.expires_at_ms - message.timestamp_ms if message.timestamp_ms else 0
-    if _fits_record(timing) and (copy.queue or copy.holding or not timing.delay_ms):
+    has_queue = copy.queue or copy.holding
+    if _fits_record(timing) and (has_queue or not timing.delay_ms):
         if ttl_ms > 0:  # The time to live begins when the message is due.
             message.timestamp_ms += timing.delay_ms
             message.expires_at_ms += timing.delay_ms
@@ -112,11 +122,13 @@ def integer_property(message: Message, name: str) -> int | None:
 
 
 def _fits_record(timing: ScheduleTiming) -> bool:
-    return not (timing.cron or timing.repeat or timing.endless) and timing.delay_ms <= TTL_MS_MAX
+    is_recurring = timing.cron or timing.repeat or timing.endless
+    return not is_recurring and timing.delay_ms <= TTL_MS_MAX
 
 
 def _timing(message: Message) -> ScheduleTiming:
-    delay_ms, period_ms = (max(0, integer_property(message, name) or 0) for name in (DELAY, PERIOD))
+    delay_ms = max(0, integer_property(message, DELAY) or 0)
+    period_ms = max(0, integer_property(message, PERIOD) or 0)
     repeat = integer_property(message, REPEAT) or 0
     cron = _standard_cron(str(message.properties.get(CRON) or ""))
     if _BOTH_DAY_FIELDS.fullmatch(cron):
@@ -133,15 +145,19 @@ def _timing(message: Message) -> ScheduleTiming:
 
 
 def _standard_cron(text: str) -> str:
-    """For ActiveMQ, `/n` selects the multiples of n. In a crontab it counts from the first."""
+    """Rewrites steps as lists of values where ActiveMQ and crontab would disagree.
+
+    For ActiveMQ, `/n` selects the multiples of n. A crontab counts from the start of the range.
+    """
     if not text.isascii():
         raise DestinationError(Problem.INVALID_MESSAGE, f"{CRON} must be ASCII")
     fields = text.split(maxsplit=len(_CRON_RANGES))
-    for place, (field, (least, most)) in enumerate(zip(fields, _CRON_RANGES, strict=False)):
+    for index, (field, (least, most)) in enumerate(zip(fields, _CRON_RANGES, strict=False)):
         if match := _STEP.fullmatch(field):
             first = int(match[1] or least)
             last = int(match[2] or most)
             step = int(match[3])
-            if first % step and (multiples := range(first - first % step + step, last + 1, step)):
-                fields[place] = ",".join(map(str, multiples))
+            multiples = range(first - first % step + step, last + 1, step)
+            if first % step and multiples:
+                fields[index] = ",".join(map(str, multiples))
     return " ".join(fields)

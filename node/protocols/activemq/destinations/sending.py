@@ -38,7 +38,8 @@ from quorumq.v1.schedules_pb2 import CreateScheduleRequest
 
 SendListener = Callable[[DestinationError | None], None]
 
-# These bound the copies of one turn. Each copy and each property is as costly as this many bytes.
+# One turn of the event loop encodes copies of about this total size. The next two constants express
+# the fixed cost of a copy and of a property in bytes.
 _COPIED_BYTES_MAX = 4 << 20
 _COPY_BYTES = 16 << 10
 _PROPERTY_BYTES = 1 << 10
@@ -74,7 +75,11 @@ class _AllCopies:
 
 
 class Sender:
-    """Sends a message without a task if its destinations exist and the publisher has room."""
+    """Sends the messages of one `Client`.
+
+    `send` is synchronous if the destinations exist and the publisher has room. Otherwise it returns
+    `_send_slowly`, which creates them and waits. Both paths end in `_accept`.
+    """
 
     def __init__(self, parts: ClientParts, targets: SendTargets) -> None:
         self.progress = Progress()  # The publisher's replaces it, once that is open.
@@ -95,7 +100,7 @@ class Sender:
             copies = self._targets.known(message.destination, self._context)
         except (DestinationError, RequestRefused):
             copies = None
-        if not copies or not all(publisher.may_send(one.target.route) for one in copies):
+        if not copies or not all(publisher.may_send(copy.target.route) for copy in copies):
             return self._send_slowly(send)
         if message.properties and is_scheduled(message) and lacks_holding_queue(message, copies):
             return self._send_slowly(send)
@@ -136,6 +141,7 @@ class Sender:
         """Returns the connection's publisher, which the first call opens. Raises RequestRefused."""
         if self._publisher is None:
             opened = await self._parts.api.routing.open_publisher(self._parts.new_context())
+            # During the wait, another call may have opened one, or the connection may have closed.
             if self._publisher is not None or self._parts.owner.is_closed:
                 opened.close()
             self._publisher = self._publisher or opened
@@ -156,7 +162,7 @@ class Sender:
                     await publisher.room()
             copies = await self.prepare(message.destination, message.new_queue)
             members = message.destination.parts()
-            if not copies and any(one.is_pattern and not one.is_topic for one in members):
+            if not copies and any(member.is_pattern and not member.is_topic for member in members):
                 text = f"no queue matches {message.destination}"
                 raise DestinationError(Problem.INVALID_DESTINATION, text)
             if is_scheduled(message) and lacks_holding_queue(message, copies):
@@ -170,20 +176,22 @@ class Sender:
             await waiting
 
     def _accept(
-        self, send: Send, copies: tuple[Copy, ...], places: range | None = None
+        self, send: Send, copies: tuple[Copy, ...], indexes: range | None = None
     ) -> Awaitable[None] | None:
-        """Encodes the copies, or only those at `places`, and stores, buffers or schedules them."""
+        """Encodes the copies, or only those at `indexes`, and stores, buffers or schedules them."""
         message, done, within, is_repeatable = send
-        if places is None:
+        if indexes is None:
             if message.destination not in self.used and not self._admit_first_use(send, copies):
                 return None
-            if len(copies) > 1 and (at_once := _copies_per_turn(message)) < len(copies):
-                return self._accept_in_turns(send, copies, at_once)
-            places = range(len(copies))
-        # A transaction that a client repeats has new outcomes, and must not be taken for the old.
+            if len(copies) > 1:
+                at_once = _copies_per_turn(message)
+                if at_once < len(copies):
+                    return self._accept_in_turns(send, copies, at_once)
+            indexes = range(len(copies))
+        # A repeated transaction is a new attempt, so its messages must not count as duplicates.
         dedup_id = short_id(message.message_id) if is_repeatable and within is None else ""
         try:
-            routed, schedules = _encoded(message, copies, places, dedup_id)
+            routed, schedules = _encoded(message, copies, indexes, dedup_id)
             if within is not None:
                 within.add(routed, schedules)
         except DestinationError as error:
@@ -192,12 +200,13 @@ class Sender:
         if within is not None or not copies:
             done(None)
             return None
-        self._activity.published += not places.start
-        if len(places) > 1:
-            done = _AllCopies(len(places), done)
+        if indexes.start == 0:  # A message counts once, however many turns it takes.
+            self._activity.published += 1
+        if len(indexes) > 1:
+            done = _AllCopies(len(indexes), done)
         assert self._publisher is not None
-        for one in routed:
-            self._publisher.add((one,), done)
+        for routed_copy in routed:
+            self._publisher.add((routed_copy,), done)
         return self._schedule_all(schedules, done) if schedules else None
 
     def _admit_first_use(self, send: Send, copies: tuple[Copy, ...]) -> bool:
@@ -219,8 +228,8 @@ class Sender:
             await asyncio.sleep(0)
             if start:
                 await self.progress.wait()
-            places = range(start, min(start + at_once, len(copies)))
-            waiting = self._accept(send, copies, places)
+            indexes = range(start, min(start + at_once, len(copies)))
+            waiting = self._accept(send, copies, indexes)
             if waiting is not None:
                 await waiting
 
@@ -254,20 +263,21 @@ def _copies_per_turn(message: Message) -> int:
 
 
 def _encoded(
-    message: Message, copies: tuple[Copy, ...], places: range, dedup_id: str
+    message: Message, copies: tuple[Copy, ...], indexes: range, dedup_id: str
 ) -> tuple[list[RoutedMessage], list[CreateScheduleRequest]]:
+    """Returns the records to publish and the schedules to create for the copies at `indexes`."""
     routed = []
     schedules = []
     is_later = is_scheduled(message)
-    for place in places:
-        copy = copies[place]
+    for index in indexes:
+        copy = copies[index]
         sent = message
         if message.rabbitmq_expires_at_ms and copy.is_rabbitmq_queue:
             sent = replace(message, expires_at_ms=message.rabbitmq_expires_at_ms)
         if message.new_queue is not None and copy.config is not None:
             sent = with_queue_ttl(sent, message.new_queue, copy.config.declared)
         record = (
-            scheduled_copy(sent, copy, place) if is_later else record_of(sent, copy.destination)
+            scheduled_copy(sent, copy, index) if is_later else record_of(sent, copy.destination)
         )
         if isinstance(record, CreateScheduleRequest):
             schedules.append(record)
@@ -275,7 +285,8 @@ def _encoded(
         if not copy.target.takes_priorities:  # Every message has one, even if its sender set none.
             record.priority = 0
         target = delay_target(record, copy) if is_later and record.delay_ms else copy.target
-        if has_id := bool(dedup_id) and target.takes_dedup_ids:
+        has_id = bool(dedup_id) and target.takes_dedup_ids
+        if has_id:
             # Two members may be stored in one topic, if another protocol has created it.
             record.dedup_id = (
                 short_id(f"{dedup_id}/{copy.destination}") if len(copies) > 1 else dedup_id

@@ -64,7 +64,7 @@ class Settlements:
 
     def __init__(self, parts: ClientParts) -> None:
         self._parts = parts
-        self._round: _Unflushed | None = None
+        self._round: _Unflushed | None = None  # the settlements since the last flush
         self._flushes = Progress()
 
     def settle(self, taken: Tagged[Delivered], disposition: Disposition, cause: str = "") -> None:
@@ -88,7 +88,8 @@ class Settlements:
             current = self._round = _Unflushed()
         current.sources[source] = None
         if len(current.sources) > _SOURCES_MAX:
-            sources, current.sources = current.sources, {source: None}
+            sources = current.sources
+            current.sources = {source: None}
             current.add(self._parts.start(self._flush_sources(sources, current), "settlements"))
         return current
 
@@ -126,7 +127,10 @@ class Settlements:
 
 
 async def _return_later(source: SettlingSource, receipts: list[object]) -> None:
-    """The pause keeps a consumer from spinning, and a return counts toward no delivery limit."""
+    """Returns messages that cannot be dead-lettered until an upgrade has ended.
+
+    The pause keeps their consumer from spinning, and a return counts toward no delivery limit.
+    """
     await asyncio.sleep(_UPGRADE_PAUSE_S)
     source.settle(receipts, Disposition.RETURN)
 
@@ -136,7 +140,7 @@ async def _flush(source: SettlingSource, _context: object) -> None:
 
 
 def rejections(taken: Tagged[Delivered], cause: str) -> list[Settlement[Delivered]]:
-    """Asks those queues for ActiveMQ.DLQ that have no dead-letter target of their own."""
+    """Builds rejections. For a queue without a dead-letter target, they request ActiveMQ.DLQ."""
     by_reason: dict[str, Tagged[Delivered]] = {}
     for tag, delivered in taken:
         reason = cause if delivered.feed.keeps_rejected() else DEFAULT_TARGET_PREFIX + cause

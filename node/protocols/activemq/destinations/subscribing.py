@@ -46,7 +46,7 @@ _SKIPPED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND", "PERM
 
 
 class _FeedTarget(NamedTuple):
-    """Names a queue or topic to read. Only one that the client has named `is_required`."""
+    """A queue or topic to read. It `is_required` if the client has named it without a pattern."""
 
     storage: NamedQueue | Topic
     destination: Destination
@@ -75,19 +75,20 @@ class FeedAttacher:
         self._directory = self._api.directory
         self._options = options = self.subscription.options
         self._queue_selector = queue_selector(options, self.parts.connection_id)
-        self._members = [one for one in members_of(options.destination) if not one.is_advisory]
+        self._members = [part for part in members_of(options.destination) if not part.is_advisory]
+        # The definitions of the queues that subscribe to topics for this consumer.
         self._subscribers = (
             [self.durable]
             if self.durable
             else [*filter(None, map(virtual_subscriber, self._members))]
         )
-        self._generation: tuple[int, ...] = ()
+        self._generation: tuple[int, ...] = ()  # of the catalog, when `_follow` last searched it
         self._last_old_topic = 0  # Topics with higher numbers are younger than the last search.
-        self._is_following = False
+        self._is_following = False  # `_follow` is running.
 
     async def open(self, temporaries: OwnTemporaries) -> None:
         await self.parts.retrying(self._create)
-        if self._options.is_browser and not any(one.is_topic for one in self._members):
+        if self._options.is_browser and not any(part.is_topic for part in self._members):
             self._browse(await self._wanted(), temporaries)
             return
         self._last_old_topic = self._directory.last_topic_number
@@ -95,18 +96,21 @@ class FeedAttacher:
             if member.is_temporary:
                 await self._attach_temporary(member, temporaries)
         await self._attach_missing()
-        is_changeable = self._subscribers or any(one.is_pattern for one in self._members)
+        is_changeable = self._subscribers or any(part.is_pattern for part in self._members)
         if is_changeable and not self.subscription.is_stopped:
             self.subscription.on_stop.append(self._api.watch(self._catalog_changed))
             self._catalog_changed()
 
     async def _create(self, context: RequestContext) -> None:
+        """Checks the caller's rights, and creates the queues and topics that do not exist."""
         has_pattern = any(member.is_pattern for member in self._members)
         await self._api.catch_up(context, is_thorough=has_pattern)
         await require_visible(self._api, self._members, Action.CONSUME, context)
         for subscriber in self._subscribers:
             await self._api.open_subscriber(subscriber, context)
-        for member in () if self.durable else self._members:
+        if self.durable:
+            return
+        for member in self._members:
             if member.is_temporary or member.is_pattern or virtual_subscriber(member):
                 continue
             if member.is_topic:
@@ -129,24 +133,30 @@ class FeedAttacher:
         for member in self._members:
             if member.is_pattern:
                 yield self._directory.search_us
-            found = self._of_durable(self.durable, member) if self.durable else self._of(member)
-            self._add_allowed(wanted, found)
+            if self.durable:
+                candidates = self._durable_targets(self.durable, member)
+            else:
+                candidates = self._member_targets(member)
+            self._add_allowed(wanted, candidates)
         return wanted
 
-    def _add_allowed(self, wanted: dict[str, _FeedTarget], found: Iterator[_FeedTarget]) -> None:
+    def _add_allowed(
+        self, wanted: dict[str, _FeedTarget], candidates: Iterator[_FeedTarget]
+    ) -> None:
         context = self.parts.new_context()
-        for one in found:
-            if isinstance(storage := one.storage, NamedQueue):
+        for target in candidates:
+            storage = target.storage
+            if isinstance(storage, NamedQueue):
                 is_allowed = self._api.may_consume(storage.topic, storage.subscription, context)
             else:
                 is_allowed = self._api.may_consume(storage.name, None, context)
-            if one.is_required or (is_allowed and one.key not in wanted):
-                wanted[one.key] = one
+            if target.is_required or (is_allowed and target.key not in wanted):
+                wanted[target.key] = target
         if len(wanted) > FEEDS_MAX:
             text = f"a consumer may read {FEEDS_MAX} destinations, but {len(wanted)} match"
             raise DestinationError(Problem.RESOURCE_LIMIT, text)
 
-    def _of_durable(self, durable: Subscriber, member: Destination) -> Iterator[_FeedTarget]:
+    def _durable_targets(self, durable: Subscriber, member: Destination) -> Iterator[_FeedTarget]:
         namespace = self.parts.namespace
         if (own := self._directory.queue(namespace, durable.name)) is None:
             raise _deleted(durable.name)
@@ -159,16 +169,16 @@ class FeedAttacher:
             if queue is not None:
                 yield _FeedTarget(queue, Destination(Kind.TOPIC, name), name in durable.topics)
 
-    def _of(self, member: Destination) -> Iterator[_FeedTarget]:
+    def _member_targets(self, member: Destination) -> Iterator[_FeedTarget]:
         namespace = self.parts.namespace
         directory = self._directory
         if member.kind is Kind.TOPIC and member.is_pattern:
             for name, topic in directory.topics(namespace, member.name):
-                yield _FeedTarget(topic, Destination(Kind.TOPIC, name), False)
+                yield _FeedTarget(topic, Destination(Kind.TOPIC, name), is_required=False)
         elif member.kind is Kind.TOPIC:
             if (found := directory.topic(namespace, member.name)) is None:
                 raise _deleted(member.name)
-            yield _FeedTarget(found, member, True)
+            yield _FeedTarget(found, member, is_required=True)
         elif member.kind is Kind.QUEUE and member.is_pattern:
             for queue in directory.queues(namespace, member.name):
                 yield from self._of_queue(queue, is_required=False)
@@ -178,12 +188,13 @@ class FeedAttacher:
             yield from self._of_queue(named, is_required=True)
 
     def _of_queue(self, queue: NamedQueue, *, is_required: bool) -> Iterator[_FeedTarget]:
+        """Yields the queue. A virtual topic's queue may have a second one, for direct sends."""
         destination = Destination(Kind.QUEUE, queue.name)
         yield _FeedTarget(queue, destination, is_required)
         if subscriber_of(queue) is not None:
             direct = self._directory.queue(self.parts.namespace, queue.name + DIRECT_SUFFIX)
             if direct is not None:
-                yield _FeedTarget(direct, destination, False)
+                yield _FeedTarget(direct, destination, is_required=False)
 
     # --- attaching -------------------------------------------------------------------------------
 
@@ -193,6 +204,7 @@ class FeedAttacher:
             self.parts.start(self._follow(), "subscription")
 
     async def _follow(self) -> None:
+        """Attaches newly matching queues and topics until it has caught up with the catalog."""
         subscription = self.subscription
         try:
             while self._generation != self._directory.generation and not subscription.is_stopped:
@@ -248,6 +260,7 @@ class FeedAttacher:
             )
             feed.may_have_more = partial(handle.has_more_for, consumption.source, consumption)
         else:
+            # A topic that was created after the subscription is read from its start.
             is_copied = storage.restored_by or storage.source_id
             is_new = storage.number > self._last_old_topic and not is_copied
             consumption = await self._api.follow(
@@ -279,7 +292,7 @@ class FeedAttacher:
 
     # --- browsing --------------------------------------------------------------------------------
 
-    def _browse(self, found: dict[str, _FeedTarget], temporaries: OwnTemporaries) -> None:
+    def _browse(self, targets: dict[str, _FeedTarget], temporaries: OwnTemporaries) -> None:
         browsers: dict[str, Browser] = {}
 
         def add(key: str, origin: FeedOrigin, messages: AsyncIterator[SourcedMessage]) -> None:
@@ -289,7 +302,7 @@ class FeedAttacher:
             feed.attached(browsers[key])
             self.subscription.add_feed(key, feed)
 
-        for key, wanted in found.items():
+        for key, wanted in targets.items():
             queue = wanted.storage
             assert isinstance(queue, NamedQueue)
             if queue.is_stream and not wanted.is_required:
@@ -303,16 +316,16 @@ class FeedAttacher:
                 own = temporaries.queue(member)
                 origin = FeedOrigin(own.storage_id, member, True, queue=str(member))
                 add(own.storage_id, origin, temporary_messages(own, self.selector))
-        if (task := self.parts.start(self._run_browsers(browsers, found), "browser")) is not None:
+        if (task := self.parts.start(self._run_browsers(browsers, targets), "browser")) is not None:
             self.subscription.on_stop.append(task.cancel)
 
     async def _run_browsers(
-        self, browsers: dict[str, Browser], found: dict[str, _FeedTarget]
+        self, browsers: dict[str, Browser], targets: dict[str, _FeedTarget]
     ) -> None:
         await self.subscription.started()
         try:
             for key, browser in browsers.items():
-                queue = found[key].storage if key in found else None
+                queue = targets[key].storage if key in targets else None
                 if isinstance(queue, NamedQueue):
                     await self._api.run_browser(queue, browser.run, self.parts.new_context())
                 else:
@@ -325,13 +338,12 @@ class FeedAttacher:
 
 def _origin(wanted: _FeedTarget) -> FeedOrigin:
     storage, destination, is_required = wanted
-    if isinstance(storage, NamedQueue):
-        if storage.is_stream:
-            origin = storage.topic_id, destination, is_required, storage.name, storage.topic
-            return FeedOrigin(*origin, is_stream=True)
-        names = storage.name, storage.topic, storage.subscription
-        return FeedOrigin(storage.topic_id, destination, is_required, *names)
-    return FeedOrigin(storage.topic_id, destination, is_required, topic=storage.name)
+    origin = partial(FeedOrigin, storage.topic_id, destination, is_required)
+    if not isinstance(storage, NamedQueue):
+        return origin(topic=storage.name)
+    if storage.is_stream:
+        return origin(queue=storage.name, topic=storage.topic, is_stream=True)
+    return origin(queue=storage.name, topic=storage.topic, subscription=storage.subscription)
 
 
 def _deleted(name: str) -> DestinationError:

@@ -32,6 +32,7 @@ from node.protocols.activemq.destinations.transactions import Held, OpenTransact
 from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
 UNACKNOWLEDGED_MAX = 100_000
+# `drain` gives up after this many consecutive waits of this length without a delivery.
 _DRAIN_S = 0.25
 _DRAIN_ATTEMPTS = 8
 _FIRST_DELIVERY_S = 1.0
@@ -68,16 +69,17 @@ class Subscription:
     def __post_init__(self) -> None:
         self.prefetch = self.options.prefetch  # Call `wake` after changing it.
         self.feeds: dict[str, Feed] = {}  # by storage id
-        self.on_stop: list[Callable[[], object]] = []
+        self.on_stop: list[Callable[[], object]] = []  # run when it fails or closes
         self.on_close: list[Callable[[], object]] = []
         self._ledger: DeliveryLedger[Delivered] = DeliveryLedger()
         self._ack_watch = AckWatch(self._ledger, self._timed_out)
         self._phase = _NEW
         self._is_wake_due = False
-        self._wakes = 0
-        self._start: asyncio.Event | None = None
-        self._delivery: asyncio.Event | None = None
-        self._first_delivery: asyncio.Event | None = None
+        self._wakes = 0  # rotates the order in which the feeds are woken
+        # Each event is created only when its method has to wait.
+        self._start: asyncio.Event | None = None  # for `started`
+        self._delivery: asyncio.Event | None = None  # for `drain`
+        self._first_delivery: asyncio.Event | None = None  # for `start_and_await_delivery`
 
     @property
     def unacknowledged(self) -> int:
@@ -106,7 +108,7 @@ class Subscription:
     def tag_of(self, message_id: str) -> int | None:
         """Finds an unacknowledged message, beginning with the oldest."""
         outstanding = self._ledger.outstanding.items()
-        return next((tag for tag, one in outstanding if one.message_id == message_id), None)
+        return next((tag for tag, held in outstanding if held.message_id == message_id), None)
 
     def settle(
         self,
@@ -154,22 +156,24 @@ class Subscription:
     def expire(self, tag: int, *, cumulative: bool = False, first: int = 0) -> int:
         """Treats messages that have expired in the client like those that expire in their queue."""
         taken = self._ledger.take(tag, cumulative, first)
-        for one in taken:
-            cause = EXPIRED_CAUSE if one[1].feed.keeps_rejected() else DISCARDED_EXPIRED
-            self.settlements.settle([one], Disposition.REJECT, cause)
+        for expired_tag, delivered in taken:
+            cause = EXPIRED_CAUSE if delivered.feed.keeps_rejected() else DISCARDED_EXPIRED
+            self.settlements.settle([(expired_tag, delivered)], Disposition.REJECT, cause)
         self.resume()
         return len(taken)
 
     async def drain(self, *, is_thorough: bool = False) -> None:
         """Serves a pull: returns when the receiver has no room or no message is ready for it.
 
-        One that `is_thorough` waits for elections, and for messages that it has just requeued.
+        With `is_thorough`, it waits for elections, and for messages that were just requeued.
         """
         self._delivery = delivery = self._delivery or asyncio.Event()
         vain_waits = 0
         while vain_waits < _DRAIN_ATTEMPTS:
             delivery.clear()
-            if self.room() <= 0 or not await self._may_have_more(is_thorough) or self.room() <= 0:
+            if self.room() <= 0 or not await self._may_have_more(is_thorough):
+                return
+            if self.room() <= 0:  # Messages may have arrived while the queues were asked.
                 return
             await wait_at_most(_DRAIN_S, delivery.wait())
             vain_waits = 0 if delivery.is_set() else vain_waits + 1
@@ -190,8 +194,10 @@ class Subscription:
                 draining.cancel()
 
     async def withdraw(self) -> None:
-        """Follows the end of a pull that got nothing. It returns when the queues know that the
-        receiver has no room, so that their next message is not set aside for it."""
+        """Waits, after a pull that got nothing, until the queues know that the pull has ended.
+
+        Otherwise they would set their next message aside for this receiver.
+        """
         with suppress(RequestRefused):  # The next leader learns the window anyway.
             for feed in list(self.feeds.values()):
                 if feed.origin.subscription:
@@ -307,7 +313,7 @@ class Subscription:
             feed.wake()
 
     async def _may_have_more(self, is_thorough: bool) -> bool:
-        """Without a leader, no message is ready."""
+        """Returns whether any feed may have a message ready. A feed without a leader has none."""
 
         async def ask(feed: Feed) -> bool:
             return bool(await (feed.may_have_more or feed.source.count_ready)())
@@ -323,6 +329,7 @@ class Subscription:
         return True in await ask_all(feeds, ask_thoroughly if is_thorough else ask)
 
     def _restore(self, held: Held) -> None:
+        """Makes the messages of a rolled-back transaction unacknowledged again."""
         self._ledger.restore(held)
         if self._phase is _CLOSED:
             self.settlements.settle(self._ledger.take_all(), Disposition.REQUEUE)

@@ -57,7 +57,7 @@ async def require_visible(
 
 
 class SendTargets:
-    """Serves all connections of a server, and caches its results until the catalog changes.
+    """Resolves destinations to copies for all connections, with a cache per catalog version.
 
     Its methods raise DestinationError and RequestRefused.
     """
@@ -65,9 +65,10 @@ class SendTargets:
     def __init__(self, api: DestinationApi, work: PacedWork) -> None:
         self._work = work
         self._api = api
-        self._version = 0
-        self._is_cut_off = False
-        # What a pattern stands for depends on the caller, who is then part of the key.
+        self._version = 0  # of the catalog that `_cached` reflects
+        self._is_cut_off = False  # This node's catalog may be out of date.
+        # The key is the namespace, the destination and, for a pattern, the caller, whose rights
+        # determine the matches.
         self._cached: dict[tuple[str, Destination, Principal | None], tuple[Copy, ...]] = {}
 
     def known(self, destination: Destination, context: RequestContext) -> tuple[Copy, ...] | None:
@@ -80,11 +81,12 @@ class SendTargets:
             self._version = api.version
             self._is_cut_off = api.barrier.is_cut_off
             cached.clear()
-        if self._is_cut_off and any(one.is_pattern for one in members_of(destination)):
+        if self._is_cut_off and any(member.is_pattern for member in members_of(destination)):
             return None  # It may match destinations that this node does not know.
         if (copies := cached.get((namespace, destination, None))) is None:
             copies = cached.get((namespace, destination, context.principal))
-        if copies is None and sum(one.is_pattern for one in members_of(destination)) <= 1:
+        # Searching for several patterns takes too long for one step, so `open` has to pace it.
+        if copies is None and sum(member.is_pattern for member in members_of(destination)) <= 1:
             members = completed(self._members(destination, context))
             return self._find(destination, members, context, is_open=False)
         return copies
@@ -92,11 +94,13 @@ class SendTargets:
     async def open(
         self, destination: Destination, new_queue: QueueConfig | None, context: RequestContext
     ) -> tuple[Copy, ...]:
+        """Returns the copies, after creating the queues and topics that do not exist."""
         namespace = context.namespace
         await self._api.join()
         await require_visible(self._api, members_of(destination), Action.PRODUCE, context)
-        if (copies := self.known(destination, context)) is not None and (
-            not self._is_cut_off or all(one.target.route.is_provisional for one in copies)
+        copies = self.known(destination, context)
+        if copies is not None and (
+            not self._is_cut_off or all(copy.target.route.is_provisional for copy in copies)
         ):
             return copies
         await self._api.catch_up(context, is_thorough=True)
@@ -115,7 +119,7 @@ class SendTargets:
         return copies
 
     async def open_holding_queues(self, copies: Iterable[Copy], context: RequestContext) -> None:
-        """Follows the check of the caller's right to send these copies."""
+        """Creates missing holding queues. The right to send must have been checked already."""
         for copy in copies:
             if not copy.queue and copy.holding is None:
                 await self._api.open_holding_queue(copy.target, context)
@@ -128,6 +132,7 @@ class SendTargets:
         *,
         is_open: bool,
     ) -> tuple[Copy, ...] | None:
+        """Builds and caches the copies. Returns None if a member has yet to be opened."""
         namespace = context.namespace
         copies = []
         for member in members:
@@ -178,6 +183,10 @@ class SendTargets:
         )
 
     def _queue_name(self, namespace: str, member: Destination) -> str:
+        """Returns the name of the queue that stores what is sent to `member`.
+
+        A virtual topic's queue reads the topic's log, so direct sends go to a separate queue.
+        """
         if member.is_temporary:
             return str(member)
         if virtual_subscriber(member) is None:

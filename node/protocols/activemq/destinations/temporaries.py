@@ -16,6 +16,7 @@ from node.protocols.activemq.destinations.parts import ClientParts
 
 TEMPORARIES_MAX = 1_000  # of one connection
 
+# The second argument is True after a creation, and False after a deletion.
 TemporaryListener = Callable[[Destination, bool], None]
 
 
@@ -33,7 +34,8 @@ class OwnTemporaries:
         if not destination.is_temporary or destination.parts() != (destination,):
             text = f"{destination} is not the name of one temporary destination"
             raise DestinationError(Problem.INVALID_DESTINATION, text)
-        if (known := self._queues.get(destination)) is not None and not known.is_closed:
+        existing = self._queues.get(destination)
+        if existing is not None and not existing.is_closed:
             return
         if len(self._queues) >= TEMPORARIES_MAX:
             text = f"a connection may have {TEMPORARIES_MAX} temporary destinations"
@@ -62,7 +64,7 @@ class OwnTemporaries:
 
 
 class TemporaryWatch:
-    """Follows the catalog for all listeners of one namespace."""
+    """Reports the creation and deletion of a namespace's temporary destinations to listeners."""
 
     def __init__(self, api: DestinationApi, namespace: str) -> None:
         self._api = api
@@ -72,10 +74,12 @@ class TemporaryWatch:
         self._stop: Callable[[], None] | None = None
 
     def add(self, listener: TemporaryListener) -> Callable[[], None]:
+        """Reports the existing destinations. Returns a function that removes the listener."""
         self._compare()
         if self._stop is None:
             self._stop = self._api.watch(self._compare)
-        self._listeners[key := object()] = listener
+        key = object()
+        self._listeners[key] = listener
         for name in self._names:
             listener(parse_destination(name), True)
         return partial(self._remove, key)

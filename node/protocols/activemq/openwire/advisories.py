@@ -44,9 +44,11 @@ class TemporaryAdvisories:
         self._client = client
         self._kinds = kinds
         self._consumer = write_nested(consumer)
-        self._is_the_clients_own = consumer.session == -1  # An application gets no repeats.
+        # The client library's internal consumer has the session -1. Only it gets presumed
+        # announcements, because an application would see them as duplicates.
+        self._is_the_clients_own = consumer.session == -1
         self._sequence = 0
-        self._presumed: dict[Destination, None] = {}
+        self._presumed: dict[Destination, None] = {}  # announced by `presume`, oldest first
         # With `auth_hide_names`, a deletion is reported only for one of these.
         self._announced: set[Destination] = set()
         self.close = client.watch_temporaries(self._on_change)
@@ -57,7 +59,8 @@ class TemporaryAdvisories:
             self._announce(reply_to, True)
             self._presumed[reply_to] = None
             if len(self._presumed) > _PRESUMED_MAX:
-                del self._presumed[oldest := next(iter(self._presumed))]
+                oldest = next(iter(self._presumed))
+                del self._presumed[oldest]
                 if not self._client.knows_temporary(oldest):  # No deletion will be reported.
                     self._announce(oldest, False)
 
@@ -72,7 +75,10 @@ class TemporaryAdvisories:
         if destination.kind not in self._kinds or destination_bytes(destination) == NULL:
             return
         if self._client.hides_names:
-            (self._announced.add if exists else self._announced.discard)(destination)
+            if exists:
+                self._announced.add(destination)
+            else:
+                self._announced.discard(destination)
         self._sequence += 1
         message = Message(_TOPICS[destination.kind], None, BodyType.NONE, type="Advisory")
         message.is_persistent = False

@@ -1,6 +1,9 @@
 """Converts between the content of an OpenWire message and the body that other protocols see.
 
 Text and bytes are stored as such, and uncompressed. Other content is never read or inflated.
+
+The content of a text message is a four-byte length, negative for null, and then Java's modified
+UTF-8. Costly conversions are `Steps` generators, so that they do not stall the event loop.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ def is_quick(message: Message, content: bytes, is_compressed: bool) -> bool:
 
 
 def set_body(message: Message, content: bytes, is_compressed: bool) -> None:
-    """Raises JmsError."""
+    """Decodes `content` into `message.body` in one step. Raises JmsError."""
     if message.body_type is _TEXT and not is_compressed:
         message.body = _standard(content[4:]) if _has_text(content) else None
     elif is_compressed and message.body_type in (_TEXT, _BYTES):
@@ -51,7 +54,7 @@ def set_body(message: Message, content: bytes, is_compressed: bool) -> None:
 
 
 def body_steps(message: Message, content: bytes, is_compressed: bool) -> Steps[None]:
-    """Does the same for content that is not quick."""
+    """Decodes content for which `is_quick` is false into `message.body`. Raises JmsError."""
     if message.body_type is _BYTES:
         message.body = content and (yield from _inflated_bytes(content))
         return
@@ -90,6 +93,7 @@ def is_compressed_body(message: Message) -> bool:
 
 
 def _has_text(content: bytes) -> bool:
+    """Returns False for a null text. Raises JmsError if the length prefix is wrong."""
     size = int.from_bytes(content[:4], signed=True)
     following = max(len(content) - 4, 0)
     if size >= 0 and size != following:
@@ -105,7 +109,10 @@ def _standard(text: bytes) -> bytes:
 
 
 def _inflated_bytes(content: bytes) -> Steps[bytes]:
-    """The size comes first. The client may have compressed the unused end of its buffer too."""
+    """Decompresses a BytesMessage, and cuts it to the size in its prefix.
+
+    The client may have compressed the unused end of its buffer too.
+    """
     size = int.from_bytes(content[:4])
     inflated = b"".join((yield from _inflated(content, 4)))
     if size > len(inflated):
@@ -114,19 +121,22 @@ def _inflated_bytes(content: bytes) -> Steps[bytes]:
 
 
 def _inflated(data: bytes, start: int = 0) -> Steps[list[bytes]]:
-    """Bounds both the input and the output of a step, since neither limits the other."""
+    """Decompresses in steps. Both the input and the output of a step are bounded."""
     inflater = zlib.decompressobj()
     pieces = []
     size = 0
     while True:
-        if not (compressed := inflater.unconsumed_tail):
+        compressed = inflater.unconsumed_tail
+        if not compressed:
             compressed = data[start : start + PIECE_BYTES]
             start = start + PIECE_BYTES
         try:
-            pieces.append(piece := inflater.decompress(compressed, _INFLATED_PIECE_BYTES))
+            piece = inflater.decompress(compressed, _INFLATED_PIECE_BYTES)
         except zlib.error:
             raise bad_message("the compressed body is damaged") from None
-        if (size := size + len(piece)) > INFLATED_BYTES_MAX:
+        pieces.append(piece)
+        size += len(piece)
+        if size > INFLATED_BYTES_MAX:
             raise bad_message(f"the body inflates to more than {INFLATED_BYTES_MAX} bytes")
         if inflater.eof:
             return pieces

@@ -1,6 +1,7 @@
 """Encodes and decodes every structure of `commands` from its annotations.
 
-A frame is the size of the rest, a type byte, and the fields. No name in a frame is ever looked up.
+A frame is the size of the rest, a type byte, and the fields. The type byte alone selects a class;
+class names in a frame are never resolved. A nullable field begins with a byte that is 0 for null.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ STRUCTURES: dict[int, type[c.Structure]] = {
     for kind in vars(c).values()
     if isinstance(kind, type) and issubclass(kind, c.Structure) and "TYPE" in vars(kind)
 }
+# The size, the type, the command id, `wants_response` and the correlation id.
 _RESPONSE = Struct(">ibi?i")
 
 S = TypeVar("S", bound=c.Structure)
@@ -67,7 +69,7 @@ def write_nested(structure: c.Structure | None) -> bytes:
 
 
 def response_frame(command_id: int) -> bytes:
-    return _RESPONSE.pack(10, c.Response.TYPE, 0, False, command_id)
+    return _RESPONSE.pack(_RESPONSE.size - INT.size, c.Response.TYPE, 0, False, command_id)
 
 
 def _read_structure(reader: WireReader, expected: tuple[type, ...], depth: int) -> Any:
@@ -91,17 +93,20 @@ def _structure_bytes(structure: c.Structure) -> bytes:
 
 @cache
 def _layout(number: int) -> list[tuple[str, _FieldCodec]]:
+    """Returns the name and codec of each field of the structure with this type byte."""
     kind = STRUCTURES[number]
     hints = get_type_hints(kind, include_extras=True)
     return [(field.name, _codec_of(hints[field.name])) for field in fields(kind)]
 
 
 def _codec_of(hint: Any) -> _FieldCodec:
+    """Returns the codec for a scalar, for `tuple[X, ...] | None` or for `X | Y | None`."""
     if (scalar := _SCALARS.get(hint)) is not None:
         return scalar
     kinds = get_args(hint)[:-1]  # The last alternative is None.
     if get_origin(kinds[0]) is tuple:
-        return _array_codec(_codec_of(get_args(kinds[0])[0] | None))
+        element_type, _ = get_args(kinds[0])
+        return _array_codec(_codec_of(element_type | None))
     return _FieldCodec(
         lambda reader, depth: _read_structure(reader, kinds, depth) if reader.flag() else None,
         write_nested,
@@ -112,7 +117,8 @@ def _array_codec(element: _FieldCodec) -> _FieldCodec:
     def read(reader: WireReader, depth: int) -> tuple[Any, ...] | None:
         if not reader.flag():
             return None
-        if not 0 <= (length := reader.number(SHORT)) <= ARRAY_LENGTH_MAX:
+        length = reader.number(SHORT)
+        if not 0 <= length <= ARRAY_LENGTH_MAX:
             raise MalformedFrame(f"an array has {length} elements")
         return tuple(element.read(reader, depth) for _ in range(length))
 

@@ -5,6 +5,8 @@ WireFormatInfo -> ConnectionInfo and login -> commands -> RemoveInfo -> Shutdown
 Commands take effect in order. Sends, acknowledgements and commits only begin in order, and any
 other command that has to wait pauses the input. If the socket closes, the commands that have been
 received are still executed.
+
+`asked` is the id of a command that wants a response, or None.
 """
 
 from __future__ import annotations
@@ -53,7 +55,8 @@ _REFUSED_LINGER_S = 1.0
 _EVICTION_S = 2.0
 _CONCURRENT_MAX = 1_000
 _TRANSPORT_BYTES_HIGH = 64 << 10
-_COMMAND_WORK = 4
+_COMMAND_WORK = 4  # A command that needs the general codec costs as much as four small frames.
+# The reasons for which the intake is paused.
 _BLOCKING = "blocking"
 _CONCURRENT = "concurrent"
 _KEEP_ALIVE = encode_frame(c.KeepAliveInfo())
@@ -61,7 +64,10 @@ _ACK = c.MessageAck.TYPE
 
 
 class OpenWireConnection(ClientConnection):
-    """Implements `Link`."""
+    """Negotiates, logs in and closes. Its `Conversation` executes the commands in between.
+
+    It implements `Link`, which documents the methods that the conversation calls.
+    """
 
     closing_log_format = "closing the OpenWire client at %s: %r"
 
@@ -74,13 +80,13 @@ class OpenWireConnection(ClientConnection):
         self._requests = server.counted.requests
         self._format: WireFormat | None = None
         self._conversation: Conversation | None = None
-        self._login_digest = 0
+        self._login_digest = 0  # the hash of the accepted user name and password
         self._blocking: asyncio.Task[None] | None = None
         self._concurrent: dict[asyncio.Task[None], None] = {}
-        self._finishing: asyncio.Task[None] | None = None
+        self._finishing: asyncio.Task[None] | None = None  # runs `_finish` once closing has begun
         self._closing_timeout: asyncio.Timeout | None = None
-        self._closes_by = 0.0
-        self._has_ended = False
+        self._closes_by = 0.0  # the loop time at which `_finish` cancels the running commands
+        self._has_ended = False  # `_finish` has completed.
         self._last_delivered = c.DELIVERED_UNKNOWN  # applies if the client does not report it
         self.set_deadline(NEGOTIATION_S_MAX, partial(self.abort, "it has sent no WireFormatInfo"))
 
@@ -221,7 +227,7 @@ class OpenWireConnection(ClientConnection):
         if not self.is_lost and self._finishing is None:
             self.set_deadline(_REFUSED_LINGER_S, partial(self.hang_up, error.text))
 
-    # --- what the parts use
+    # --- the methods of `Link`
 
     @property
     def _fails_over(self) -> bool:
@@ -294,13 +300,15 @@ class OpenWireConnection(ClientConnection):
 
     def held_messages(self) -> int:
         consumers = self._conversation.consuming.consumers if self._conversation else {}
-        return sum(len(one.held) for one in consumers.values() if not one.info.is_browser)
+        return sum(
+            len(consumer.held) for consumer in consumers.values() if not consumer.info.is_browser
+        )
 
     def consumers(self) -> Iterator[ConsumerState]:
         if self._conversation is not None:
             # A consumer keeps its own window, of which its subscription knows nothing.
             wired = self._conversation.consuming.consumers.values()
-            windows = {one.subscription.options.name: one.prefetch for one in wired}
+            windows = {consumer.subscription.options.name: consumer.prefetch for consumer in wired}
             for state in self._conversation.client.consumers():
                 state.prefetch = windows.get(state.name)
                 yield state
@@ -356,11 +364,13 @@ class OpenWireConnection(ClientConnection):
             self._finishing = self.tasks.start(self._finish(), name="closing")
 
     def _hurry(self, within_s: float) -> None:
+        """Brings the deadline for the running commands forward."""
         self._closes_by = min(self._closes_by, asyncio.get_running_loop().time() + within_s)
         if self._closing_timeout is not None and not self._closing_timeout.expired():
             self._closing_timeout.reschedule(self._closes_by)
 
     async def _finish(self) -> None:
+        """Waits for the running commands or cancels them, ends the conversation, and closes."""
         try:
             async with asyncio.timeout_at(self._closes_by) as self._closing_timeout:
                 if self._blocking is not None:

@@ -48,6 +48,7 @@ class WireConsumer:
         self._link = link
         self._advisories = advisories
         self._id = write_nested(info.consumer)
+        # The digests of the message groups that it has received, least recent first.
         self._groups: OrderedDict[bytes, bool] = OrderedDict()
         self._is_pulling = False
         self._pull_timeout: asyncio.Task[None] | None = None
@@ -67,7 +68,7 @@ class WireConsumer:
             return
         self._end_pull()
         self._is_pulling = True
-        if timeout_ms and not self.info.is_browser:  # A browser takes no message for its end.
+        if timeout_ms and not self.info.is_browser:  # An empty dispatch would end the browse.
             waiting = self._time_out(min(timeout_ms / 1000, _PULL_S_MAX), catch_up)
             self._pull_timeout = self._link.tasks.start(waiting, name="pull")
         self.subscription.wake()
@@ -117,13 +118,15 @@ class WireConsumer:
         nothing = c.MessageDispatch(self.info.consumer, self.info.destination)
         self._link.output.send(encode_frame(nothing))
 
-    # --- what the model calls
+    # --- the methods of `Receiver`
 
     def room(self) -> int:
         if not self._link.is_writable:
             return 0
         room = self.prefetch - len(self.held.prefetched)
-        return room if room > 0 else int(self._is_pulling)
+        if room > 0:
+            return room
+        return 1 if self._is_pulling else 0
 
     def deliver(self, message: Message, tag: int, redeliveries: int) -> None:
         if message.reply_to is not None and message.reply_to.is_temporary:
@@ -131,7 +134,8 @@ class WireConsumer:
                 advisories.presume(message.reply_to)
         message_id = wire_identity(message.message_id, tag)
         link = self._link
-        self.held.add(tag, message_id[1])
+        _, identity = message_id
+        self.held.add(tag, identity)
         link.activity.delivered += 1
         is_first = message.group_id is not None and self._begins_group(message)
         steps = dispatch_steps(self._id, message, message_id, tag, redeliveries, is_first)

@@ -45,7 +45,7 @@ from node.protocols.activemq.openwire.transactions import OpenTransaction, Trans
 
 _DELIVERED, _POISON, _STANDARD, _REDELIVERED, _INDIVIDUAL, _UNMATCHED, _EXPIRED = c.AckType
 _PLAIN_TYPES = (bytes([_STANDARD]), bytes([_INDIVIDUAL]))
-_HELD_PER_WORK = 64
+_HELD_PER_WORK = 64  # Searching this many held messages costs as much as one small frame.
 
 # This holds the session's number and the consumer's.
 _Key = tuple[int, int]
@@ -66,7 +66,7 @@ class Consuming:
         self.consumers: dict[_Key, WireConsumer] = {}
         self._advisories: dict[_Key, TemporaryAdvisories] = {}
         self._heads = HeadCache(read_ack_head)
-        self._with_more_room: dict[WireConsumer, None] = {}
+        self._with_more_room: dict[WireConsumer, None] = {}  # for the next `wake`
         # Automatic acknowledgements come one by one. This has the last tag of each run of them.
         self._runs: dict[WireConsumer, int] = {}
 
@@ -84,7 +84,7 @@ class Consuming:
             self.link.run_concurrently(asked, consumer.start)
 
     async def _open(self, info: c.OpenConsumer) -> WireConsumer | None:
-        """Accepts a consumer that exists, which a client repeats if it fails over meanwhile."""
+        """Returns None for an advisory consumer, or if a failover has repeated the command."""
         key = _key_of(info.consumer)
         destination = required_destination(info.destination)
         if info.is_network or info.bridge_filter is not None:
@@ -157,7 +157,8 @@ class Consuming:
         """Continues the deliveries once for all the commands of a turn."""
         self._settle_runs()
         while self._with_more_room:
-            self._with_more_room.popitem()[0].subscription.wake()
+            consumer, _ = self._with_more_room.popitem()
+            consumer.subscription.wake()
 
     # --- acknowledgements
 
@@ -219,6 +220,7 @@ class Consuming:
         transaction: OpenTransaction | None,
         cause: str,
     ) -> int:
+        """Settles the messages, in one call if they are adjacent. Returns how many were settled."""
         subscription = consumer.subscription
         held = consumer.held
         settled = 0
@@ -228,7 +230,8 @@ class Consuming:
             settle = partial(settle, disposition=Disposition.REJECT, cause=cause)
         elif ack_type == _EXPIRED and transaction is None:
             settle = subscription.expire
-        for run in [tags] if tags and held.is_run(tags) else [[tag] for tag in tags]:
+        runs = [tags] if tags and held.is_run(tags) else [[tag] for tag in tags]
+        for run in runs:
             settled += settle(run[-1], cumulative=len(run) > 1, first=run[0])
             for tag in run:
                 if transaction is None:
@@ -240,7 +243,10 @@ class Consuming:
     def _conclude(
         self, asked: Asked, transaction: OpenTransaction | None, *, is_complete: bool
     ) -> None:
-        """A late acknowledgement that wants no response is normal after a failover."""
+        """Answers an acknowledgement, which `is_complete` if all of its messages were held.
+
+        Without a transaction or a response, a mismatch is ignored: it is normal after a failover.
+        """
         if transaction is not None:
             if not is_complete:
                 transaction.refuse_acks()

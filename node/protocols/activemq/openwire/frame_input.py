@@ -1,4 +1,4 @@
-"""Splits the received bytes of a connection into frames."""
+"""Splits the received bytes into frames: a four-byte size, a type byte, and the fields."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class FrameInput(FrameBuffer):
         while at < end and self.work_left > 0 and not intake.is_stopped:
             start = at + 4
             if start >= end:
-                self._needed = 5
+                self._needed = 5  # the size and the type
                 break
             (size,) = unpack(data, at)
             stop = start + size
@@ -73,6 +73,7 @@ class FrameInput(FrameBuffer):
         return at, True
 
     def _is_skipped(self, size: int, kind: int) -> bool:
+        """Returns whether a message is too large to store. Raises MalformedFrame for a bad size."""
         size_max = COMMAND_FRAME_BYTES_MAX if self.is_trusted else LOGIN_FRAME_BYTES_MAX
         if self.is_trusted and kind in MESSAGE_TYPES:
             size_max = ANNOUNCED_FRAME_BYTES_MAX

@@ -22,8 +22,9 @@ class HeldMessages:
     def __init__(self, has_reconnected: bool) -> None:
         self.prefetched: OrderedDict[int, bytes] = OrderedDict()  # These fill the window.
         self._consumed: dict[int, bytes] = {}  # The application has seen these.
-        self._tags: dict[bytes, int] | None = {} if has_reconnected else None
-        # The client has matched these with copies that it kept, so their order is not that of tags.
+        self._tags: dict[bytes, int] | None = {} if has_reconnected else None  # by identity
+        # Redeliveries that the client has matched with its copies from before the failover. The
+        # application has seen them in an order that may differ from that of their tags.
         self.recognized: dict[int, None] = {}
 
     def __len__(self) -> int:
@@ -88,6 +89,7 @@ class HeldMessages:
                 tags = sorted({*fresh, *self.recognized})
             if 0 < len(tags) <= count:
                 return tags
+        # The range is uncertain, so only its two ends count.
         return [tag for tag in dict.fromkeys((start, end)) if tag is not None]
 
     def remove(self, tag: int) -> bytes:

@@ -35,6 +35,7 @@ def decode_java(data: bytes) -> str:
 def is_java(data: bytes) -> bool:
     """Returns whether `decode_java` would succeed, but is fast for any text."""
     try:
+        # 0xED begins a surrogate. With 0xEE in its place, the sequence is valid UTF-8.
         data.replace(_NUL, b"\0").replace(b"\xed", b"\xee").decode()
     except UnicodeDecodeError:
         return False
@@ -47,7 +48,8 @@ def encode_java(text: str) -> bytes:
         # Widening each UTF-16 unit to UTF-32 keeps the decoder from joining the pairs.
         units = text.encode("utf-16-le", "surrogatepass")
         wide = bytearray(2 * len(units))
-        wide[0::4], wide[1::4] = units[0::2], units[1::2]
+        wide[0::4] = units[0::2]
+        wide[1::4] = units[1::2]
         data = wide.decode("utf-32-le", "surrogatepass").encode(errors="surrogatepass")
     return data.replace(b"\0", _NUL)
 

@@ -2,6 +2,9 @@
 
 The frames of one producer or consumer begin with the same identifiers. Such a head is decoded
 once, and afterwards recognized by its bytes.
+
+This is the hot path, so it works with byte offsets. `WireMessage`, `MessageDispatch` and
+`MessageAck` in `commands` list the fields in wire order.
 """
 
 from __future__ import annotations
@@ -48,17 +51,21 @@ _HEAD_BYTES_MAX = 1_024
 _HEAD_SIZES_MAX = 4
 _DELIVERY = Struct(">?qb")  # persistence, expiration and priority
 _LONG_MAX = (1 << 63) - 1
-_ID_START = b"\x01\x6e"
-_PRODUCER_START = b"\x01\x7b\x01"
+_ID_START = b"\x01\x6e"  # "not null", and the type of MessageId
+_PRODUCER_START = b"\x01\x7b\x01"  # "not null", the type of ProducerId, and "has a connection"
 _WIRE_TYPES = {body_type: bytes([1, number]) for number, body_type in BODY_TYPES.items()}
 # The fields from `structure` on have this size if none of them is present, and most never are.
 _PLAIN_TAIL_BYTES = 37
 _PLAIN_TAIL = Struct(">H?4xB8xB2xB17x")
-_NO_COMMAND = bytes(5)
-_AFTER_USER = bytes(19)
-_SINGLE_ACK_END = Struct(">qix")
-_DISPATCH_HEAD = Struct(">ib5x")
-_COPIED_BYTES_MAX, _COPIED_BYTES_PER_US = 1 << 20, 500  # A larger frame is copied in two steps.
+# No original transaction, group id, group sequence or correlation id.
+_NO_GROUP_OR_CORRELATION = bytes(7)
+_NO_COMMAND = bytes(5)  # no command id, and no response wanted
+_NO_PATH_OR_ARRIVAL = bytes(9)
+_AFTER_USER = bytes(19)  # the fields from `came_over_bridge` to `broker_out_ms`
+_SINGLE_ACK_END = Struct(">qix")  # the tag, the count, and no poison cause
+_DISPATCH_HEAD = Struct(">ib5x")  # the size, the type, and _NO_COMMAND
+_COPIED_BYTES_MAX = 1 << 20  # A larger frame is copied in two steps.
+_COPIED_BYTES_PER_US = 500
 
 H = TypeVar("H")
 
@@ -69,12 +76,13 @@ class HeadCache(Generic[H]):
     def __init__(self, decode: Callable[[WireReader], H]) -> None:
         self._decode = decode
         self._heads: dict[bytes, H] = {}
-        self._ends: list[int] = []
+        self._ends: list[int] = []  # the offsets at which recent heads have ended
 
     def read(self, frame: bytes) -> tuple[H, int]:
         """Returns the head and where it ends. Raises MalformedFrame."""
         for end in self._ends:
-            if (head := self._heads.get(frame[_HEAD_AT:end])) is not None and end <= len(frame):
+            head = self._heads.get(frame[_HEAD_AT:end])
+            if head is not None and end <= len(frame):
                 return head, end
         reader = WireReader(frame, _HEAD_AT)
         head = self._decode(reader)
@@ -121,26 +129,28 @@ def read_message(
     whether the content is compressed. Raises MalformedFrame."""
     message = Message(destination, None, BODY_TYPES[frame[0]])
     message.original_destination = head.original_destination
-    reader = WireReader(frame, at + 16)
+    reader = WireReader(frame, at + 16)  # after the id's `sequence` and `broker_sequence`
     try:
         message.message_id = f"{head.id_prefix}{LONG.unpack_from(frame, at)[0]}"
-        if frame.startswith(b"\0\0\0\0\0\0\0", reader.at):
+        if frame.startswith(_NO_GROUP_OR_CORRELATION, reader.at):
             at = reader.at + 7
         else:
             read_nested(reader, c.TransactionId)
-            message.group_id, message.group_sequence = reader.text(), reader.number(INT)
+            message.group_id = reader.text()
+            message.group_sequence = reader.number(INT)
             message.correlation_id = reader.text()
             at = reader.at
         delivery = _DELIVERY.unpack_from(frame, at)
         message.is_persistent, message.expires_at_ms, message.priority = delivery
-        if frame[at + 10]:
-            reader.at = at + 10
+        at += _DELIVERY.size
+        if frame[at]:
+            reader.at = at
             message.reply_to = destination_of(read_nested(reader, c.WireDestination))
             at = reader.at
         else:
-            at += 11
+            at += 1
         (message.timestamp_ms,) = LONG.unpack_from(frame, at)
-        reader.at = at + 9
+        reader.at = at + 9  # after the timestamp, and the byte that says whether a type follows
         if frame[at + 8]:
             message.type = reader.utf()
     except (struct.error, IndexError):
@@ -215,25 +225,24 @@ def dispatch_steps(
     count = INT.pack(redeliveries)
     original = message.original_destination
     reply_to = message.reply_to
-    group_id, correlation_id = message.group_id, message.correlation_id
     rest = b"".join(
         (
             consumer,
             destination,
             _WIRE_TYPES[message.body_type],
             _NO_COMMAND,
-            identity[:-8],
+            identity[:-8],  # the producer, without the sequence
             destination,
-            NULL,
+            NULL,  # the transaction
             NULL if original is None else destination_bytes(original),
             _ID_START,
             text,
             identity,
             LONG.pack(tag),
-            NULL,
-            NULL if group_id is None else write_text(group_id),
+            NULL,  # the original transaction
+            NULL if message.group_id is None else write_text(message.group_id),
             INT.pack(message.group_sequence),
-            NULL if correlation_id is None else write_text(correlation_id),
+            NULL if message.correlation_id is None else write_text(message.correlation_id),
             _DELIVERY.pack(message.is_persistent, message.expires_at_ms, message.priority),
             NULL if reply_to is None else destination_bytes(reply_to),
             LONG.pack(message.timestamp_ms),
@@ -241,9 +250,10 @@ def dispatch_steps(
             *content,
             *properties,
             structure,
+            # No target consumer, and then `is_compressed`.
             b"\0\1" if message.extra and is_compressed_body(message) else b"\0\0",
             count,
-            b"\0\0\0\0\0\0\0\0\0",
+            _NO_PATH_OR_ARRIVAL,
             NULL if message.user_id is None else write_text(message.user_id),
             _AFTER_USER,
             b"\1" if is_first_of_group else NULL,
@@ -299,10 +309,16 @@ def read_ack(frame: bytes, at: int) -> tuple[int, MessageRef | None, MessageRef 
 
 
 def _read_reference(frame: bytes, at: int) -> tuple[MessageRef | None, int]:
+    """Reads a nullable MessageId. Returns its tag and identity, and the offset after it."""
     if not frame[at]:
         return None, at + 1
-    start = at + 5 + (frame[at + 3] << 8 | frame[at + 4]) if frame[at + 2] else at + 3
+    start = at + 3  # after "not null", the type, and the byte that says whether a text follows
+    if frame[at + 2]:
+        text_size = frame[start] << 8 | frame[start + 1]
+        start += 2 + text_size
     if frame[at + 1] != c.MessageId.TYPE or not frame.startswith(_PRODUCER_START, start):
         raise MalformedFrame("an acknowledgement has an invalid message id")
-    end = start + 29 + (frame[start + 3] << 8 | frame[start + 4])
+    connection_size = frame[start + 3] << 8 | frame[start + 4]
+    # The identity is _PRODUCER_START, that size, the connection id, and three longs.
+    end = start + 5 + connection_size + 3 * 8
     return (LONG.unpack_from(frame, end)[0], frame[start:end]), end + 8

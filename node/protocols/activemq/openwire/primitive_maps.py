@@ -1,4 +1,8 @@
-"""Reads and writes the typed maps that hold message properties and the options of a wire format."""
+"""Reads and writes the typed maps that hold message properties and the options of a wire format.
+
+A map is a four-byte count followed by its entries. An entry is a name, a *tag* byte that gives the
+value's type, and the value. A list has the same form without names.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,7 @@ PROPERTIES_BYTES_MAX = 1 << 20
 VALUES_MAX = 10_000  # This includes the elements of nested maps and lists.
 NESTING_MAX = 16
 
+# The tags. `_NUMBERS` has the others, each with its layout and its Python type.
 _NULL = 0
 _CHAR = 3
 _STRING = 9
@@ -57,9 +62,9 @@ _NUMBERS: dict[int, tuple[Struct, type]] = {
 }
 _TAGS = {kind: (bytes([tag]), layout) for tag, (layout, kind) in _NUMBERS.items()}
 _SHORT_STRING_BYTES_MAX = 8_190
-_STEP_BYTES = 2_048
-_STEP_US = 500
-_VALUE_US_MAX = 30_000
+_STEP_BYTES = 2_048  # Reading yields after this much input.
+_STEP_US = 500  # Writing yields after this much estimated work.
+_VALUE_US_MAX = 30_000  # caps the estimate for a step with a very large value
 
 
 class _MapReader(WireReader):
@@ -82,7 +87,8 @@ class _MapReader(WireReader):
         if tag == _STRING:
             return self.utf()
         if (number := _NUMBERS.get(tag)) is not None:
-            value: PropertyValue = number[1](self.number(number[0]))
+            layout, number_type = number
+            value: PropertyValue = number_type(self.number(layout))
             return value
         if tag == _BIG_STRING:
             return self.utf(INT)
@@ -100,7 +106,8 @@ class _MapReader(WireReader):
         for _ in range(self.count()):
             if tag == _MAP:
                 self._skip_string(USHORT)
-            if (inner := self.take(1)[0]) in (_MAP, _LIST):
+            inner = self.take(1)[0]
+            if inner in (_MAP, _LIST):
                 self.skip_collection(inner, depth + 1)
             elif inner in (_STRING, _BIG_STRING):
                 self._skip_string(USHORT if inner == _STRING else INT)
@@ -112,6 +119,7 @@ class _MapReader(WireReader):
             raise MalformedFrame("a string is not in Java's UTF-8")
 
     def expanded(self, tag: int, depth: int = 0) -> object:
+        """Reads a value, and decodes nested maps and lists into dicts and lists."""
         if tag not in (_MAP, _LIST):
             return self.scalar(tag)
         if depth > NESTING_MAX:
@@ -168,8 +176,8 @@ def _stream_bytes(value: Any) -> bytes:
 
 def _string_bytes(data: bytes) -> bytes:
     if len(data) <= _SHORT_STRING_BYTES_MAX:
-        return b"\x09" + USHORT.pack(len(data)) + data
-    return b"\x0d" + INT.pack(len(data)) + data
+        return b"%c%b%b" % (_STRING, USHORT.pack(len(data)), data)
+    return b"%c%b%b" % (_BIG_STRING, INT.pack(len(data)), data)
 
 
 def read_map(data: bytes) -> dict[str, PropertyValue]:
@@ -178,11 +186,11 @@ def read_map(data: bytes) -> dict[str, PropertyValue]:
 
 
 def map_steps(data: bytes) -> Steps[dict[str, PropertyValue]]:
-    """Leaves a nested map or list encoded. Raises MalformedFrame."""
+    """Reads a map in steps, and leaves nested maps and lists encoded. Raises MalformedFrame."""
     if len(data) > PROPERTIES_BYTES_MAX:
         raise MalformedFrame(f"a map exceeds {PROPERTIES_BYTES_MAX} bytes")
     reader = _MapReader(data)
-    counted = 0
+    counted = 0  # the bytes whose cost has been yielded
     values: dict[str, PropertyValue] = {}
     for _ in range(reader.count()):
         name = reader.utf()
@@ -223,7 +231,8 @@ def map_pieces(values: Mapping[str, PropertyValue]) -> Steps[list[bytes]]:
         encoded = utf_bytes(name)
         data = _value_bytes(value)
         parts += USHORT.pack(len(encoded)), encoded, data
-        spent_us += 2 + len(encoded) // 16 + len(data) // (1 if type(value) is Nested else 200)
+        bytes_per_us = 1 if type(value) is Nested else 200  # A nested value has to be validated.
+        spent_us += 2 + len(encoded) // 16 + len(data) // bytes_per_us
         if spent_us >= _STEP_US:
             yield min(spent_us, _VALUE_US_MAX)
             spent_us = 0
@@ -231,7 +240,7 @@ def map_pieces(values: Mapping[str, PropertyValue]) -> Steps[list[bytes]]:
 
 
 def _is_collection(data: bytes) -> bool:
-    """Any producer may have written a stored value."""
+    """Returns whether `data` is a valid map or list, since any producer may have stored it."""
     reader = _MapReader(data)
     try:
         if (tag := reader.take(1)[0]) not in (_MAP, _LIST):
@@ -244,12 +253,13 @@ def _is_collection(data: bytes) -> bool:
 
 def _value_bytes(value: Any) -> bytes:
     if (number := _TAGS.get(type(value))) is not None:
-        return number[0] + number[1].pack(value)
+        tag, layout = number
+        return tag + layout.pack(value)
     if type(value) is JavaChar:
-        return b"\x03" + USHORT.pack(ord(value))
+        return b"%c%b" % (_CHAR, USHORT.pack(ord(value)))
     if isinstance(value, str):
         # Unlike every other string, the Java client decodes this one as standard UTF-8.
         return _string_bytes(value.encode(errors="surrogatepass"))
     if type(value) is Nested and len(value) <= PROPERTIES_BYTES_MAX and _is_collection(value):
         return value
-    return b"\0" if value is None else b"\x0a" + INT.pack(len(value)) + value
+    return b"\0" if value is None else b"%c%b%b" % (_BYTES, INT.pack(len(value)), value)

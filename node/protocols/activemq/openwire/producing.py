@@ -45,7 +45,7 @@ from node.protocols.connection.reservations import LARGE_BODY_BYTES
 WINDOWED_PRODUCERS_MAX = 10_000
 # In its window, the client counts this for a message in addition to the content and properties.
 _MESSAGE_OVERHEAD_BYTES = 1_024
-_SLOW_BYTES_PER_WORK = 16
+_SLOW_BYTES_PER_WORK = 16  # Properties and non-ASCII text cost one small frame per this many bytes.
 
 
 class Producing:
@@ -144,7 +144,7 @@ class Producing:
             message.body = None
 
     def refuse_large(self, beginning: bytes, size: int, asked: Asked) -> None:
-        """Raises MalformedFrame."""
+        """Fails a message that was skipped for its size. Raises MalformedFrame."""
         head, _ = self._heads.read(beginning)
         error = bad_message(f"the message has {size} bytes, more than {MESSAGE_FRAME_BYTES_MAX}")
         transaction = None

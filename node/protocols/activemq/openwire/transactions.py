@@ -1,4 +1,4 @@
-"""Runs the local transactions of a connection on those of the model.
+"""Maps the local (non-XA) transactions of a connection to those of its `destinations` client.
 
 After a rollback the client delivers its own copies again, so their messages stay with the consumer.
 """
@@ -26,11 +26,12 @@ _LOST_COMMANDS = "acknowledgements may have been lost in a failover"
 
 @dataclass(slots=True, eq=False)
 class OpenTransaction:
-    """Is also the key of the transaction in the model."""
+    """The OpenWire state of a transaction. It is also the key that `Client.begin` is given."""
 
     begun_by: int  # the id of the command
     failure: str = ""  # A transaction with a failure can only be rolled back.
     has_unmatched_acks: bool = False
+    # For each acknowledged message, its holder and the arguments of `HeldMessages.restore`.
     acknowledged: list[tuple[HeldMessages, int, bytes, bool]] = field(default_factory=list)
 
     def take(self, held: HeldMessages, tag: int) -> None:
@@ -52,10 +53,11 @@ class ReplayAudit:
 
     def __init__(self) -> None:
         self.is_replaying = True  # A transaction that begins now may be a repeated one.
-        self.suspects: dict[OpenTransaction, None] = {}
-        self.seen: set[int] = set()
+        self.suspects: dict[OpenTransaction, None] = {}  # These began during the replay.
+        self.seen: set[int] = set()  # the ids of the commands on this connection
 
     def check(self, transaction: OpenTransaction, command_id: int) -> None:
+        """Fails a suspect transaction if a command is missing between its start and this one."""
         if transaction in self.suspects:
             del self.suspects[transaction]
             between = range(transaction.begun_by + 1, command_id)
@@ -154,10 +156,10 @@ class Transactions:
             self._link.answer(asked)
 
     def _refuse(self, asked: Asked, error: JmsError, has_stale_copies: bool) -> None:
-        """Disconnects a client that would go on to process copies which it cannot acknowledge.
+        """Fails a commit, and disconnects a client that holds copies it can no longer acknowledge.
 
-        One that fails over drops them only if its commit stays unanswered. It then reports a
-        rollback by itself.
+        A `failover:` client drops such copies only if its commit stays unanswered. It then reports
+        a rollback by itself.
         """
         self._link.answer(None if has_stale_copies and self._peer.fails_over else asked, error)
         if has_stale_copies:

@@ -77,6 +77,7 @@ class Answers:
         self._connection = connection
         self._tasks = tasks
         self._waiting: deque[Answer] = deque()
+        # How many settling frames have started, and how many of them are known to be durable.
         self._settlements = 0
         self._durable_settlements = 0
         self._flushing: asyncio.Task[None] | None = None
@@ -106,9 +107,11 @@ class Answers:
             self._flushing.cancel()
 
     def send_finished(self) -> None:
+        """Answers the oldest frames, up to the first that is unfinished or needs a flush."""
         waiting = self._waiting
         connection = self._connection
-        while waiting and (answer := waiting[0]).is_done:
+        while waiting and waiting[0].is_done:
+            answer = waiting[0]
             if answer.error is None and answer.settlements > self._durable_settlements:
                 self._flushing = self._flushing or self._tasks.start(self._flush(), name="flush")
                 return
@@ -127,7 +130,7 @@ class Answers:
             asyncio.get_running_loop().call_soon(connection.advance)
 
     async def _flush(self) -> None:
-        """Serves all receipts that wait by now, so that acknowledgements overlap."""
+        """Waits until all settlements so far are durable. One flush serves many receipts."""
         settlements = self._settlements
         try:
             if (flushed := self._connection.flush_settlements()) is not None:

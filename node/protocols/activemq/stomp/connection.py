@@ -35,6 +35,7 @@ from quorumq.channel import CLUSTER_ID_HEADER
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
 UNREAD_BYTES_MAX = 1 << 20
+# This many headers, or items searched for an ACK, use up one step of the connection's turn.
 _HEADERS_PER_STEP = 8
 _SEARCHED_PER_STEP = 512
 
@@ -57,7 +58,7 @@ class StompConnection(PhasedConnection):
         self._session_closed = asyncio.Event()
         self._has_failed = False
 
-    # --- the layer below the frames
+    # --- the WebSocket subclass overrides these to wrap each frame in a message
 
     def _wrap(self, frame: bytes) -> bytes:
         return frame
@@ -124,7 +125,8 @@ class StompConnection(PhasedConnection):
     # --- frames
 
     def _awaits_answers(self, count: int) -> bool:
-        if is_waiting := len(self._answers) >= count:
+        is_waiting = len(self._answers) >= count
+        if is_waiting:
             self._answers.is_watched = True
         return is_waiting
 
@@ -152,8 +154,8 @@ class StompConnection(PhasedConnection):
             if blocking is not None:
                 self._block(blocking, frame.size, partial(self._reject, frame, answer))
         if self._session is not None:
-            searched, self._session.searched = self._session.searched, 0
-            self._steps_left -= searched // _SEARCHED_PER_STEP
+            self._steps_left -= self._session.searched // _SEARCHED_PER_STEP
+            self._session.searched = 0
         if frame.command == "DISCONNECT":
             self.end_input()
         return True
@@ -198,7 +200,8 @@ class StompConnection(PhasedConnection):
         answer.finish()
 
     def _begin_heartbeats(self, heartbeats: handshake.Heartbeats) -> None:
-        self._heartbeats, frame = heartbeats, self._wrap(HEARTBEAT)
+        self._heartbeats = heartbeats
+        frame = self._wrap(HEARTBEAT)
         if heartbeats.send_ms:
             HeartbeatTimer(self, frame, heartbeats.send_ms / 1000, watches=False).start()
         if heartbeats.receive_ms:

@@ -120,10 +120,11 @@ def _stream_options(frame: Frame) -> StreamOptions:
 
 
 def _stream_start(text: str) -> StreamStart:
-    if found := _NUMBERED_START.fullmatch(text):
-        if found[1] == "offset":
-            return StreamStart(StartKind.OFFSET, int(found[2]))
-        return StreamStart(StartKind.TIME_MS, 1_000 * int(found[2]))
+    if match := _NUMBERED_START.fullmatch(text):
+        kind, number = match.groups()
+        if kind == "offset":
+            return StreamStart(StartKind.OFFSET, int(number))
+        return StreamStart(StartKind.TIME_MS, 1_000 * int(number))
     if (start := streams.parse_start(text)) is None:
         forms = "first, last, next, offset=NUMBER, timestamp=SECONDS or an age such as 7D"
         raise StompError(f"{streams.STREAM_OFFSET} must be {forms}, not {quoted(text)}")
@@ -143,7 +144,7 @@ def _selector(text: str) -> str:
 
 
 class Consumer:
-    """Implements `Receiver`."""
+    """The `Receiver` of one SUBSCRIBE. Its `number` identifies it in the `ack` header."""
 
     subscription: Subscription
 

@@ -15,7 +15,8 @@ HEARTBEAT = b"\n"
 NAME_LENGTH_MAX = 1_000
 _QUOTED_LENGTH_MAX = 200
 # Headers with more characters are escaped in pieces of this length, which take up to this long.
-_PIECE_LENGTH, _PIECE_US = 4_095, 400  # Base64 needs a multiple of three.
+_PIECE_LENGTH = 4_095  # Base64 needs a multiple of three.
+_PIECE_US = 400
 _HEADER_WEIGHT = 32  # A header costs as much as this many characters.
 _is_integer = re.compile(r" *[+-]?[0-9]{1,19} *").fullmatch
 
@@ -65,7 +66,8 @@ class Frame:
         """Returns a header that must fit a signed integer of this size. Raises StompError."""
         if (text := self.headers.get(header)) is None:
             return default
-        if not (_is_integer(text) and -(1 << bits - 1) <= int(text) < 1 << bits - 1):
+        limit = 1 << (bits - 1)
+        if not (_is_integer(text) and -limit <= int(text) < limit):
             raise StompError(f"the header {header} is not a {bits}-bit integer: {quoted(text)}")
         return int(text)
 
@@ -101,7 +103,7 @@ def encode_frame(command: str, headers: SentHeaders, body: bytes, version: Versi
 
 
 def frame_steps(command: str, headers: SentHeaders, body: bytes, version: Version) -> Steps[bytes]:
-    """Does the same for headers of any size. It yields only if they are large."""
+    """Encodes like `encode_frame`, but in several steps if the headers are large."""
     length = sum(map(len, headers)) + sum(map(len, headers.values()))
     if length + _HEADER_WEIGHT * len(headers) <= _PIECE_LENGTH:
         return encode_frame(command, headers, body, version)
@@ -116,7 +118,8 @@ def frame_steps(command: str, headers: SentHeaders, body: bytes, version: Versio
                     pieces.append(b64encode(piece))
                 else:
                     pieces.append(piece.translate(tables[version]).encode(errors="replace"))
-                if (length := length + len(piece) + _HEADER_WEIGHT) >= _PIECE_LENGTH:
+                length += len(piece) + _HEADER_WEIGHT
+                if length >= _PIECE_LENGTH:
                     length = 0
                     yield _PIECE_US
     return b"".join([*pieces, b"\n\n", body, b"\0\n"])

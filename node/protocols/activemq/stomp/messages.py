@@ -111,8 +111,11 @@ def _rabbitmq_expiry_ms(headers: dict[str, str], now_ms: int) -> int:
 
 
 def _new_queue(frame: Frame, destination: Destination) -> QueueConfig | None:
-    """In ActiveMQ, these headers are properties that may mean anything. An invalid one therefore
-    raises StompError only if another shows that the sender means to configure a queue."""
+    """Returns the queue settings in the headers of a SEND, if any.
+
+    In ActiveMQ, these headers are ordinary properties. An invalid header therefore raises
+    StompError only if a valid one shows that the sender means to configure a queue.
+    """
     try:
         return queue_settings(frame)
     except StompError:

@@ -35,10 +35,10 @@ class DestinationNames:
         self._connection_id = connection_id
         self._temporaries: dict[str, Destination] = {}
         self._own_names: dict[Destination, str] = {}
-        self._last: tuple[str, Destination] | None = None
+        self._last: tuple[str, Destination] | None = None  # caches the latest call of `parse`
 
     def missing_temporaries(self, text: str) -> list[tuple[Kind, str]]:
-        """Returns what `create` must be given before the header can be parsed."""
+        """Returns the temporary destinations in a header that need `create` before `parse`."""
         if "/temp-" not in text:
             return []
         return [
@@ -70,7 +70,7 @@ class DestinationNames:
         """Returns None for a header that is no destination, and that only the clients interpret."""
         if not all(one.startswith(_ALL_PREFIXES) for one in _members(text)):
             return None
-        last = self._last
+        last = self._last  # The reply address must not evict the destination from the cache.
         try:
             return self.parse(text)
         finally:

@@ -1,4 +1,8 @@
-"""Splits the bytes that a client sends into STOMP frames."""
+"""Splits the bytes that a client sends into STOMP frames.
+
+A frame is a command line, header lines, an empty line, the body and a NUL byte. With a
+`content-length` header, the body may itself contain NUL.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +37,8 @@ class FrameParser:
         self.is_trusted = False
         self.body_end = b"\0"  # of a frame without content-length
         self._buffer = bytearray()
-        self._scanned = 0  # What is being looked for does not begin before this position.
-        self._frame: Frame | None = None  # Its head has left the buffer.
+        self._scanned = 0  # The search for the end of the head or body continues here.
+        self._frame: Frame | None = None  # the frame whose head is parsed and whose body is due
         self.body_length: int | None = None  # This is set if that frame has announced it.
 
     @property
@@ -65,7 +69,8 @@ class FrameParser:
         end = self.body_length
         if end is None:
             limit = self._body_bytes_max()
-            if (end := buffer.find(self.body_end, self._scanned, limit + len(self.body_end))) < 0:
+            end = buffer.find(self.body_end, self._scanned, limit + len(self.body_end))
+            if end < 0:
                 if len(buffer) > limit:
                     raise FatalError(f"the body of a frame exceeds the limit of {limit} bytes")
                 self._scanned = max(len(buffer) + 1 - len(self.body_end), 0)
@@ -74,6 +79,7 @@ class FrameParser:
             return None
         elif buffer[end]:
             raise FatalError("the body is not followed by NUL after content-length bytes")
+        # The memoryview saves one copy of a large body.
         frame.body = bytes(buffer[:end] if end < HEAD_BYTES_MAX else memoryview(buffer)[:end])
         frame.size += end + 1
         del buffer[: end + 1]
@@ -96,7 +102,7 @@ class FrameParser:
             self._scanned = max(len(buffer) - 2, 0)
             return None
         start, end = found.span()
-        if end - start == 1:
+        if end - start == 1:  # The match is a NUL.
             raise FatalError("a frame ends before the empty line that follows its headers")
         frame = self._parse_head(buffer[:start].decode(errors="replace"))
         frame.size = end
@@ -136,7 +142,9 @@ class FrameParser:
     def _parse_length(self, text: str) -> int:
         if (found := _LENGTH.fullmatch(text)) is None:
             raise FatalError(f"content-length is not a number of bytes: {quoted(text)}")
-        if (length := int(found[1])) > (limit := self._body_bytes_max()):
+        length = int(found[1])
+        limit = self._body_bytes_max()
+        if length > limit:
             raise FatalError(f"the body of a frame exceeds the limit of {limit} bytes")
         return length
 
@@ -145,4 +153,6 @@ def _unescaped(text: str, version: Version) -> str:
     """Keeps an undefined escape sequence as it is, like ActiveMQ."""
     # No head contains NUL, which can therefore stand for an escaped backslash meanwhile.
     text = text.replace("\\\\", "\0").replace("\\n", "\n").replace("\\c", ":")
-    return (text if version is Version.V1_1 else text.replace("\\r", "\r")).replace("\0", "\\")
+    if version is not Version.V1_1:
+        text = text.replace("\\r", "\r")
+    return text.replace("\0", "\\")

@@ -23,7 +23,7 @@ from node.protocols.activemq.stomp.frames import FatalError, Frame, StompError, 
 from node.protocols.activemq.stomp.messages import message_of
 from node.protocols.activemq.stomp.names import DestinationNames
 
-_ACK_ID = re.compile(r"([0-9]{1,19})-([0-9]{1,19})")
+_ACK_ID = re.compile(r"([0-9]{1,19})-([0-9]{1,19})")  # the consumer's number and the tag
 
 # No later frame may start until this has been awaited.
 Blocking = Awaitable[None] | None
@@ -39,16 +39,18 @@ class Session:
     wall_ms: Callable[[], int]
 
     def __post_init__(self) -> None:
-        # Before 1.2, an ACK has to be searched for. This bounds how many items that has examined.
+        # Before STOMP 1.2, an ACK needs a linear search for its message. This counts the items
+        # searched, which the connection charges to its turn and then resets.
         self.searched = 0
         self._names = DestinationNames(self.connection_id)
         self._consumers: dict[int, Consumer] = {}
         self._transactions: dict[str, bool] = {}  # whether all of its frames have succeeded
-        self._consumer_numbers, self._message_numbers = count(1), count(1)
+        self._consumer_numbers = count(1)
+        self._message_numbers = count(1)
 
     @property
     def held_messages(self) -> int:
-        return sum(one.subscription.unacknowledged for one in self._consumers.values())
+        return sum(consumer.subscription.unacknowledged for consumer in self._consumers.values())
 
     def execute(self, frame: Frame, answer: Answer) -> Blocking:
         """Finishes the answer, now or later, unless it raises StompError or DestinationError."""
@@ -61,7 +63,8 @@ class Session:
 
     async def close(self, *, counts_deliveries: bool) -> None:
         while self._consumers:
-            self._consumers.popitem()[1].close(counts_deliveries=counts_deliveries)
+            _, consumer = self._consumers.popitem()
+            consumer.close(counts_deliveries=counts_deliveries)
         await self.client.close()
 
     def _disconnect(self, _frame: Frame, answer: Answer) -> None:
@@ -73,7 +76,8 @@ class Session:
         names = self._names
         transaction = self._transaction_of(frame)
         missing = names.missing_temporaries(frame.require("destination"))
-        if missing := missing + names.missing_temporaries(frame.headers.get("reply-to", "")):
+        missing += names.missing_temporaries(frame.headers.get("reply-to", ""))
+        if missing:
             return self._create_and_send(frame, answer, missing)
         # ActiveMQ's JMS client parses the id as a connection, a session, a producer and a number.
         message_id = f"{self.connection_id}:-1:1:{next(self._message_numbers)}"
@@ -135,6 +139,7 @@ class Session:
         answer.finish()
 
     def _unsubscribed(self, frame: Frame) -> Consumer:
+        """Returns the newest consumer that an UNSUBSCRIBE names by its id or destination."""
         consumers = reversed(self._consumers.values())
         if (wanted := frame.headers.get("id")) is not None:
             found = (one for one in consumers if one.subscription_id == wanted)
@@ -175,6 +180,7 @@ class Session:
         answer.finish()
 
     def _delivery_of(self, frame: Frame) -> tuple[Consumer, int]:
+        """Returns the consumer and the tag that an ACK or NACK refers to. Raises StompError."""
         version = self.connection.version
         if version is Version.V1_2:
             found = _ACK_ID.fullmatch(frame.require("id"))
