@@ -2,6 +2,8 @@
 
 As in RabbitMQ, unknown arguments are stored and have no effect. The functions are pure, and take
 the values of an AMQP table or of JSON.
+
+Error texts such as `{value_negative,-1}` imitate the Erlang terms in RabbitMQ's errors.
 """
 
 from __future__ import annotations
@@ -119,6 +121,7 @@ def _age_ms(value: object) -> int:
 
 _Converters = dict[str, tuple[str, Callable[[object], object]]]
 
+# For each argument, its field in QueueConfig and the function that checks and converts its value.
 # An argument without a field is checked, but has no effect.
 _QUEUE_ARGUMENTS: _Converters = {
     "x-queue-type": ("", partial(_keyword, known=QUEUE_TYPES)),
@@ -212,9 +215,10 @@ def exchange_config(
     kind: str, arguments: Mapping[str, object], *, durable: bool, auto_delete: bool, internal: bool
 ) -> routing_pb2.ExchangeConfig:
     """Returns the settings of an exchange of one of DECLARABLE_TYPES. Raises InvalidArgument."""
-    if is_delayed := kind == DELAYED_EXCHANGE:
-        known = partial(_keyword, known=(*EXCHANGE_TYPES,))
-        kind = str(_converted(DELAYED_TYPE, known, arguments.get(DELAYED_TYPE, "")))
+    is_delayed = kind == DELAYED_EXCHANGE
+    if is_delayed:
+        check_type = partial(_keyword, known=(*EXCHANGE_TYPES,))
+        kind = str(_converted(DELAYED_TYPE, check_type, arguments.get(DELAYED_TYPE, "")))
     config = routing_pb2.ExchangeConfig(
         type=EXCHANGE_TYPES[kind],
         durable=durable,
@@ -231,13 +235,13 @@ def exchange_config(
 
 
 def exchange_declaration(config: routing_pb2.ExchangeConfig) -> tuple[str, dict[str, Any]]:
-    """Returns the type and the arguments of an exchange, as `declared_arguments` does."""
+    """Returns an exchange's type and its recorded arguments, or derived ones if those conflict."""
     kind, derived = derived_exchange_declaration(config)
     with suppress(ValueError, RecursionError):
         given = json.loads(config.arguments_json or "{}")
-        meant = exchange_config(kind, given, durable=True, auto_delete=False, internal=False)
-        if derived_exchange_declaration(meant) == (kind, derived):
-            return kind, json.loads(meant.arguments_json)
+        implied = exchange_config(kind, given, durable=True, auto_delete=False, internal=False)
+        if derived_exchange_declaration(implied) == (kind, derived):
+            return kind, json.loads(implied.arguments_json)
     return kind, derived
 
 
@@ -277,8 +281,8 @@ def declared_arguments(config: pb.QueueConfig) -> dict[str, Any]:
     if not config.HasField("arguments_json"):
         return derived
     with suppress(ValueError, RecursionError):
-        text, meant = _interpreted(config.arguments_json)
-        if _DEFAULTS | meant == _DEFAULTS | derived:
+        text, implied = _interpreted(config.arguments_json)
+        if _DEFAULTS | implied == _DEFAULTS | derived:
             return dict(json.loads(text))
     return derived
 
@@ -299,6 +303,7 @@ def policy_definition(policy: pb.QueueConfig) -> dict[str, Any]:
 
 
 def _arguments(config: pb.QueueConfig) -> dict[str, Any]:
+    """Returns the argument for each setting that `config` has."""
     values = {field.name: value for field, value in config.ListFields()}
     values.pop("stream", None)
     if "retention_ms" in values:

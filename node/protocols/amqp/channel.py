@@ -42,14 +42,16 @@ from node.protocols.connection.output import Output
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from quorumq.v1.connections_pb2 import ChannelInfo
 
+# A method frame's payload begins with its class id and method id.
 PUBLISH = struct.pack(">HH", *m.BasicPublish.IDS)
 _ACK, _NACK, _REJECT, _CLOSE = (
     struct.pack(">HH", *method.IDS)
     for method in (m.BasicAck, m.BasicNack, m.BasicReject, m.ChannelClose)
 )
 _CLOSE_OK = encode_method(m.ChannelCloseOk())
-_SETTLEMENT = struct.Struct(">4sQB")
+_SETTLEMENT = struct.Struct(">4sQB")  # basic.ack, nack or reject: the ids, the tag and the flags
 _COMMAND_OVERHEAD_BYTES = 160
+# The task yields after this many commands. Large tables count as additional commands.
 _COMMANDS_PER_TURN = 256
 _TABLE_BYTES_PER_COMMAND = 128
 _COSTLY_COMMAND_BYTES = 8 << 10  # Such a command takes turns with the input of all connections.
@@ -57,7 +59,8 @@ _COSTLY_COMMAND_BYTES = 8 << 10  # Such a command takes turns with the input of 
 _CONSUMING = (m.BasicQos, m.BasicConsume, m.BasicCancel, m.BasicRecover, m.BasicRecoverAsync)
 _PUBLISHING = (m.ConfirmSelect, m.TxSelect, m.TxCommit, m.TxRollback)
 
-# This is a method with properties and a body. A number stands for a body above the size limit.
+# The encoded method, properties and body. Only basic.publish has the last two. A body above the
+# size limit is replaced by its size.
 _Command = tuple[bytes, bytes, bytes | int]
 
 
@@ -99,13 +102,14 @@ _OPEN, _DRAINING, _FAILED, _RELEASED, _CLOSE_SENT = _ChannelPhase
 
 
 class AmqpChannel:
-    """Implements `ChannelLink`."""
+    """Assembles frames into commands, and passes them to the publishing, consuming or topology
+    handlers. It implements `ChannelLink`, through which those handlers reply."""
 
     def __init__(self, connection: ChannelHost, number: int) -> None:
         self.connection = connection
         self.number = number
         self._phase = _OPEN
-        # The channel takes `publish` calls, which bypass `take`.
+        # While this is true, nothing is pending, so a whole message may go straight to `publish`.
         self.is_direct = True
         self.last_queue = ""
         self.task: asyncio.Task[None] | None = None
@@ -115,8 +119,8 @@ class AmqpChannel:
         self._backlog: deque[_Command] | None = None
         self._current = b""  # This is the method for which the task waits.
         self._current_bytes = 0  # Its command counts as part of the backlog.
-        self._waiting: Waiting = None
-        self._failure: m.ChannelClose | None = None
+        self._waiting: Waiting = None  # the handler's awaitable, until the task takes it
+        self._failure: m.ChannelClose | None = None  # sent once the channel has been released
 
     @property
     def has_failed(self) -> bool:
@@ -159,13 +163,12 @@ class AmqpChannel:
 
     async def catch_up(self) -> None:
         """Waits until the earlier publishes and acknowledgements have taken effect."""
-        if self._publishing is not None and (waiting := self._publishing.stored()) is not None:
-            await waiting
-        if (
-            self.used_consuming is not None
-            and (waiting := self.used_consuming.settled()) is not None
-        ):
-            await waiting
+        storing = None if self._publishing is None else self._publishing.stored()
+        if storing is not None:
+            await storing
+        settling = None if self.used_consuming is None else self.used_consuming.settled()
+        if settling is not None:
+            await settling
 
     # --- input
 
@@ -229,9 +232,12 @@ class AmqpChannel:
         if self._backlog is not None:
             self._backlog.append(command)
             self.connection.intake.hold_command(_size_of(command))
-        elif self._phase < _RELEASED and (waiting := self._try(command)) is not None:
-            self._wait(waiting, command[0])
-            self._hold_current(_size_of(command))
+        elif self._phase < _RELEASED:
+            waiting = self._try(command)
+            if waiting is not None:
+                method, _, _ = command
+                self._wait(waiting, method)
+                self._hold_current(_size_of(command))
 
     def _hold_current(self, size: int) -> None:
         self._current_bytes = size
@@ -259,7 +265,7 @@ class AmqpChannel:
                 limit = f"configured max size {MESSAGE_BYTES_MAX}"
                 raise precondition_failed(f"message size {body} is larger than {limit}")
             return self.publishing.publish(payload, properties, body)
-        if len(payload) == _SETTLEMENT.size:
+        if len(payload) == _SETTLEMENT.size:  # These are too frequent for the general decoder.
             ids, tag, bits = _SETTLEMENT.unpack(payload)
             if ids == _ACK:
                 count("basic.ack")
@@ -301,10 +307,13 @@ class AmqpChannel:
         return waiting
 
     async def _get(self, method: m.BasicGet) -> None:
-        if self._publishing is not None and (waiting := self._publishing.stored()) is not None:
-            await waiting
-        if self._phase < _FAILED and (waiting := self.consuming.handle(method)) is not None:
-            await waiting
+        """Executes basic.get after the channel's own publishes, so that it can find them."""
+        storing = None if self._publishing is None else self._publishing.stored()
+        if storing is not None:
+            await storing
+        getting = self.consuming.handle(method) if self._phase < _FAILED else None
+        if getting is not None:
+            await getting
 
     def _wait(self, waiting: Waiting, method: bytes) -> None:
         """Starts the task. If the handler has called `fail`, the task exists already."""
@@ -332,9 +341,11 @@ class AmqpChannel:
                 await asyncio.sleep(0)
             if self._phase >= _FAILED or not backlog:
                 break
-            executed += 1 + (len(backlog[0][0]) + len(backlog[0][1])) // _TABLE_BYTES_PER_COMMAND
-            if (size := _size_of(backlog[0])) < _COSTLY_COMMAND_BYTES:
-                self._current = backlog[0][0]
+            method, properties = backlog[0][:2]
+            executed += 1 + (len(method) + len(properties)) // _TABLE_BYTES_PER_COMMAND
+            size = _size_of(backlog[0])
+            if size < _COSTLY_COMMAND_BYTES:
+                self._current = method
                 self._current_bytes = size
                 self._waiting = self._try(backlog.popleft())
             else:
@@ -344,12 +355,15 @@ class AmqpChannel:
         if self._failure is not None:
             self._send_failure(self._failure, backlog)
         self._drop_backlog()
-        self.task, self.is_direct = None, self._phase < _RELEASED and self._partial is None
+        self.task = None
+        self.is_direct = self._phase < _RELEASED and self._partial is None
 
     def _execute_costly(self) -> None:
-        if (backlog := self._backlog) and self._phase < _FAILED:
-            self._current, self._current_bytes = backlog[0][0], _size_of(backlog[0])
-            self._waiting = self._try(backlog.popleft())
+        if self._backlog and self._phase < _FAILED:
+            command = self._backlog.popleft()
+            self._current, _, _ = command
+            self._current_bytes = _size_of(command)
+            self._waiting = self._try(command)
 
     def _drop_backlog(self) -> None:
         backlog, self._backlog = self._backlog, None
@@ -367,7 +381,7 @@ class AmqpChannel:
         if self.has_failed:
             return
         self._phase = _FAILED
-        self._wait(self._waiting, self._current)
+        self._wait(self._waiting, self._current)  # The task releases the channel.
         if error.closes_connection:
             self.connection.fail(error, ids)
             return
@@ -378,7 +392,7 @@ class AmqpChannel:
         self._phase = _CLOSE_SENT
         self._drop_partial()
         self._send_last(close)
-        if any(command[0].startswith(_CLOSE) for command in backlog):
+        if any(method.startswith(_CLOSE) for method, _, _ in backlog):
             self._send_last(m.ChannelCloseOk())
 
     async def _close_for_client(self) -> None:

@@ -47,7 +47,7 @@ HANDSHAKE_S_MAX = 10.0
 _EVICTION_STEP_S = 1.0
 _TRANSPORT_BYTES_HIGH = 16 << 10
 _BLOCKED = m.ConnectionBlocked(reason="waiting for a leader, disk space or a quota")
-_CONTROL = "control"
+_CONTROL = "control"  # the reason for which `_run_control` pauses the intake
 # The second header is that of AMQP 0-9, which RabbitMQ accepts too.
 _PROTOCOL_HEADERS = (PROTOCOL_HEADER, b"AMQP\x01\x01\x00\x09")
 SHUTDOWN = "broker forced connection closure with reason 'shutdown'"
@@ -76,7 +76,7 @@ class _ConnectionPhase(Enum):
 
 
 class AmqpConnection(ClientConnection):
-    """Implements `ChannelHost`."""
+    """Runs the handshake and the methods of channel 0, and is the `ChannelHost` of the others."""
 
     def __init__(self, server: ProtocolServer, shared: SharedByConnections) -> None:
         self._input = FrameInput(self._take_other, server.counted)
@@ -93,7 +93,7 @@ class AmqpConnection(ClientConnection):
         self._channels: dict[int, AmqpChannel] = {}
         self._channels_max = 0
         self._heartbeat_s = 0
-        self._delivered_by_closed = 0
+        self._delivered_by_closed = 0  # the messages that closed channels have delivered
         self._blocked_channels = 0
         self._finishing: asyncio.Task[None] | None = None
         self._namespace = ""  # until it is open
@@ -130,8 +130,8 @@ class AmqpConnection(ClientConnection):
         self._input.channels.pop(channel.number, None)
         if self._channels.pop(channel.number, None) is not None:
             self._shared.channels.add(self.account, -1)
-            if (side := channel.used_consuming) is not None:
-                self._delivered_by_closed += side.delivered_messages
+            if (consuming := channel.used_consuming) is not None:
+                self._delivered_by_closed += consuming.delivered_messages
 
     def resume_output(self) -> None:
         """Starts with the channels that did not get a turn the last time."""
@@ -158,7 +158,7 @@ class AmqpConnection(ClientConnection):
 
     def traffic(self) -> TrafficCounts:
         """Derives the deliveries from the channels' tags, so that none has to be counted."""
-        delivered = sum(side.delivered_messages for side in self._consuming_sides())
+        delivered = sum(consuming.delivered_messages for consuming in self._consuming_sides())
         self.activity.delivered = self._delivered_by_closed + delivered
         return super().traffic()
 
@@ -175,12 +175,12 @@ class AmqpConnection(ClientConnection):
         return [self._channels[number].describe() for number in sorted(self._channels)]
 
     def held_messages(self) -> int:
-        return sum(side.held_messages for side in self._consuming_sides())
+        return sum(consuming.held_messages for consuming in self._consuming_sides())
 
     def consumers(self) -> Iterator[ConsumerState]:
         for number in sorted(self._channels):
-            if (side := self._channels[number].used_consuming) is not None:
-                yield from side.consumers()
+            if (consuming := self._channels[number].used_consuming) is not None:
+                yield from consuming.consumers()
 
     def _consuming_sides(self) -> Iterator[ChannelConsuming]:
         return filter(None, (channel.used_consuming for channel in self._channels.values()))
@@ -278,6 +278,8 @@ class AmqpConnection(ClientConnection):
             raise AmqpError(ReplyCode.CHANNEL_ERROR, text)
 
     def _run_control(self, serve: Callable[[Any], Awaitable[None]], method: AmqpMethod) -> None:
+        """Runs a method of channel 0 in a task, and takes no further frame until it has ended."""
+
         async def run() -> None:
             try:
                 await serve(method)
@@ -385,6 +387,7 @@ class AmqpConnection(ClientConnection):
         self._finishing = self.parts.tasks.start(self._finish(), name="closing")
 
     async def _finish(self) -> None:
+        """Finishes the channels' backlogs, releases everything, and sends close or close-ok."""
         if self._control is not None:
             self._control.cancel()
         channels = list(self._channels.values())

@@ -67,7 +67,7 @@ class ChannelConsuming:
         self._parts = parts
         self._consumers: dict[str, ChannelConsumer] = {}
         self._reply_consumer: ChannelConsumer | None = None
-        self._unflushed: dict[MessageSource, None] = {}
+        self._unflushed: dict[MessageSource, None] = {}  # The next flush must wait for these.
         self._departed: list[QueueHandle] = []  # Each has lost a consumer since the last flush.
         self._held: list[Settlement[Delivery]] | None = None  # in a transaction
         self._slices: deque[tuple[Tagged[Delivery], Disposition]] = deque()  # See `_settle`.
@@ -75,7 +75,8 @@ class ChannelConsuming:
         self._stall_watches = KeyedTasks(self._parts.tasks, "stall watch")
         self._ack_watch = AckWatch(self.ledger, self._timed_out)
         self._is_closed = False
-        self._has_new_prefetch = False
+        self._has_new_prefetch = False  # basic.qos has arrived since the last basic.consume.
+        # The queue name and the source of the latest basic.get.
         self._last_polled: tuple[str, MessageSource | None] = "", None
         self._head_starts = 0
         self._next_head_start_at = 0.0
@@ -137,20 +138,20 @@ class ChannelConsuming:
         """Also yields a poller for each queue whose messages the channel holds without a
         consumer, because they came from basic.get or their consumer was cancelled."""
         running = self._consumers.values()
-        for one in running:
-            state = self._state(pb.CONSUMER_KIND_PUSH, one.queue)
-            state.name = one.tag
-            state.is_exclusive = one.is_exclusive
-            state.priority = max(0, min(one.priority, 255))
-            if not one.is_auto_ack:
-                state.held_messages = one.unacknowledged
+        for consumer in running:
+            state = self._state(pb.CONSUMER_KIND_PUSH, consumer.queue)
+            state.name = consumer.tag
+            state.is_exclusive = consumer.is_exclusive
+            state.priority = max(0, min(consumer.priority, 255))
+            if not consumer.is_auto_ack:
+                state.held_messages = consumer.unacknowledged
                 state.prefetch = _limit(
-                    min(one.prefetch, self.ledger.channel_prefetch or one.prefetch)
+                    min(consumer.prefetch, self.ledger.channel_prefetch or consumer.prefetch)
                 )
             yield state
-        if self.held_messages > sum(one.unacknowledged for one in running):
+        if self.held_messages > sum(consumer.unacknowledged for consumer in running):
             pollers: dict[str, ConsumerState] = {}
-            held = Counter(one for one, _ in self.ledger.outstanding.values())
+            held = Counter(consumer for consumer, _ in self.ledger.outstanding.values())
             for holder, count in held.items():
                 if self._consumers.get(holder.tag) is not holder:
                     if (poller := pollers.get(holder.queue.key)) is None:
@@ -234,8 +235,9 @@ class ChannelConsuming:
     def _settle_slice(self) -> None:
         count = 0
         while self._slices and count < SETTLED_PER_TURN:
-            count += len(self._slices[0][0])
-            self._settle_now(*self._slices.popleft())
+            taken, disposition = self._slices.popleft()
+            count += len(taken)
+            self._settle_now(taken, disposition)
         if self._slices:
             asyncio.get_running_loop().call_soon(self._settle_slice)
         else:
@@ -422,7 +424,8 @@ class ChannelConsuming:
         connection = self.channel.connection
         name = self.channel.queue_name(method.queue)
         queue = await find_queue(self._parts.api, connection, name)
-        polled = {self._last_polled[1]} if self._last_polled[0] == name else set()
+        polled_name, polled_source = self._last_polled
+        polled = {polled_source} if polled_name == name else set()
         if self._slices or self._unflushed.keys() - polled:  # `take` flushes its own source.
             await self._flush()
         try:

@@ -1,4 +1,9 @@
-"""Writes the deliveries of a channel, and remembers those that await an acknowledgement."""
+"""Writes the deliveries of a channel, and remembers those that await an acknowledgement.
+
+A queue asks a consumer for its `room`, the number of messages that the prefetch limits and the
+socket allow now, and then calls `deliver`. The channel's *ledger* maps the delivery tags to the
+receipts with which the messages are settled.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +43,10 @@ NODE_UNACKNOWLEDGED_MAX = 1_000_000
 # A consumer that holds this many messages is watched; see `watch_for_stall`.
 WATCHED_FROM = 10_000
 
+# Above this size, converting a message's properties counts against the connection's turn.
 _CHEAP_BYTES_MAX = 1_024
 _BYTES_PER_CONVERTED_BYTE = 8
+# The class ids and method ids of basic.deliver and basic.get-ok.
 _DELIVER = b"\x00\x3c\x00\x3c"
 _GET_OK = b"\x00\x3c\x00\x47"
 _TAG = struct.Struct(">Q?")  # the delivery tag and `redelivered`
@@ -106,14 +113,15 @@ class ChannelConsumer:
         self.tag = tag
         self.is_auto_ack = is_auto_ack
         self.is_exclusive = False
-        self.own_timeout_ms: int | None = None
+        self.own_timeout_ms: int | None = None  # from the argument `x-consumer-timeout`
         self.priority = 0
         self.unacknowledged = 0
         self.settled = 0
-        self.prefetch = self.first_prefetch = ledger.consumer_prefetch
-        self.on_many_held: Callable[[ChannelConsumer], None] | None = None
+        self.prefetch = ledger.consumer_prefetch
+        self.first_prefetch = self.prefetch  # A later basic.qos changes only `prefetch`.
+        self.on_many_held: Callable[[ChannelConsumer], None] | None = None  # at WATCHED_FROM
         self.consumption: Consumption | None = None
-        self.ended: RequestRefused | None = None
+        self.ended: RequestRefused | None = None  # why the broker has cancelled it
         self.on_cancelled: Callable[[ChannelConsumer, RequestRefused], None] | None = None
         self._channel = channel
         self._connection = channel.connection
@@ -160,7 +168,8 @@ class ChannelConsumer:
         ledger = self._ledger
         number = self._channel.number
         size = len(body)
-        tag = ledger.last_tag = ledger.last_tag + 1
+        ledger.last_tag += 1
+        tag = ledger.last_tag
         if not self.is_auto_ack:
             ledger.outstanding[tag] = self, receipt
             ledger.unacknowledged += 1
@@ -172,7 +181,7 @@ class ChannelConsumer:
                 asyncio.get_running_loop().call_soon(ledger.end_favour)
         method = self._deliver + _TAG.pack(tag, count > 1) + address
         head = FRAME_HEAD.pack(METHOD_FRAME, number, len(method))
-        if 0 < size <= self._connection.frame_max - FRAME_OVERHEAD:
+        if 0 < size <= self._connection.frame_max - FRAME_OVERHEAD:  # the usual single body frame
             header = _TO_HEADER.pack(
                 FRAME_END, HEADER_FRAME, number, 12 + len(properties), BASIC_CLASS, 0, size
             )
@@ -194,7 +203,8 @@ class ChannelConsumer:
         )
         ledger = self._ledger
         number = self._channel.number
-        tag = ledger.last_tag = ledger.last_tag + 1
+        ledger.last_tag += 1
+        tag = ledger.last_tag
         if not self.is_auto_ack:
             ledger.outstanding[tag] = self, receipt
         method = _GET_OK + _TAG.pack(tag, count > 1) + address + min(ready, 2**32 - 1).to_bytes(4)

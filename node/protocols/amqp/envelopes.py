@@ -71,7 +71,8 @@ def open_envelope(
 ) -> PublishEnvelope:
     """Takes the payload of a basic.publish frame and the properties. Raises AmqpError.
 
-    Without `seal_keys`, the record does not keep the keys of BCC.
+    The headers CC and BCC list further routing keys, and consumers must not see BCC. Its keys are
+    stored only as the result of `seal_keys`, or not at all without that function.
     """
     exchange, routing_key, flags = _parse_method(method)
     try:
@@ -80,22 +81,25 @@ def open_envelope(
         table = decode_table(encoded_table) if encoded_table else {}
     except MalformedTable as error:
         raise frame_error(f"cannot decode the message properties: {error}") from error
-    if (claimed := values.get(BasicProperty.USER_ID)) not in (None, user.encode()):
+    claimed = values.get(BasicProperty.USER_ID)
+    if claimed not in (None, user.encode()):
         raise precondition_failed(
             f"user_id property set to '{_shown(claimed)}' but authenticated user was '{user}'"
         )
     routing_keys: tuple[str, ...] = (routing_key,)
     extra_keys = None
     if "CC" in table or "BCC" in table:
-        shown = _listed_keys(table, "CC")
-        blind = _listed_keys(table, "BCC")
-        extra_keys = ExtraKeys(shown, seal_keys(blind) if seal_keys else b"")
-        routing_keys += (*shown, *blind)
-    if asks_for_direct_reply := values.get(BasicProperty.REPLY_TO) == _DIRECT_REPLY_TO:
+        cc_keys = _listed_keys(table, "CC")
+        bcc_keys = _listed_keys(table, "BCC")
+        extra_keys = ExtraKeys(cc_keys, seal_keys(bcc_keys) if seal_keys else b"")
+        routing_keys += (*cc_keys, *bcc_keys)
+    asks_for_direct_reply = values.get(BasicProperty.REPLY_TO) == _DIRECT_REPLY_TO
+    if asks_for_direct_reply:
         if (address := reply_address()) is None:
             raise precondition_failed("fast reply consumer does not exist")
         values[BasicProperty.REPLY_TO] = address.encode()
-    if has_bcc := "BCC" in table:
+    has_bcc = "BCC" in table
+    if has_bcc:
         del table["BCC"]
         fields = raw_fields(values[BasicProperty.HEADERS])
         values[BasicProperty.HEADERS] = b"".join(raw for name, raw in fields if name != b"BCC")
@@ -119,6 +123,10 @@ def open_envelope(
 
 
 def _parse_method(method: bytes) -> tuple[str, str, int]:
+    """Returns the exchange, the routing key and the flags of basic.publish.
+
+    They follow six bytes of ids and ticket. Each string is preceded by its length in one byte.
+    """
     try:
         exchange_end = 7 + method[6]
         key_end = exchange_end + 1 + method[exchange_end]
@@ -134,7 +142,8 @@ def _parse_method(method: bytes) -> tuple[str, str, int]:
 
 
 def _listed_keys(table: FieldTable, name: str) -> list[str]:
-    if not isinstance(listed := table.get(name, []), list):
+    listed = table.get(name, [])
+    if not isinstance(listed, list):
         raise precondition_failed(f"invalid message: the header {name} must be an array")
     return [key for key in listed if isinstance(key, str) and len(key) < 256]
 
@@ -152,7 +161,8 @@ def _record_of(values: PropertyValues, table: FieldTable) -> pb.Record:
             if len(headers) == _TABLE_HEADERS_MAX:
                 break
     for flag, data in values.items():
-        if (header := PROPERTY_HEADERS.get(flag)) is not None and header not in table:
+        header = PROPERTY_HEADERS.get(flag)
+        if header is not None and header not in table:
             is_string = data.isascii() or isinstance(text_or_bytes(data), str)
             kind = pb.HEADER_TYPE_STRING if is_string else pb.HEADER_TYPE_BYTES
             headers.add(name=header, value=data, type=kind)
@@ -160,9 +170,10 @@ def _record_of(values: PropertyValues, table: FieldTable) -> pb.Record:
         record.priority = priority[0]
     if (expiration := values.get(BasicProperty.EXPIRATION)) is not None:
         record.ttl_ms = _ttl_ms(expiration)
-    timestamp = values.get(BasicProperty.TIMESTAMP)
-    if timestamp and (timestamp_ms := int.from_bytes(timestamp) * 1000) <= NUMBER_MAX:
-        record.timestamp_ms = timestamp_ms
+    if timestamp := values.get(BasicProperty.TIMESTAMP):
+        timestamp_ms = int.from_bytes(timestamp) * 1000
+        if timestamp_ms <= NUMBER_MAX:
+            record.timestamp_ms = timestamp_ms
     return record
 
 

@@ -1,4 +1,7 @@
-"""Splits the received bytes of a connection into frames, and hands them to their channels."""
+"""Splits the received bytes of a connection into frames, and hands them to their channels.
+
+A frame has a head with its type, channel and payload size, then the payload, then an end marker.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,9 @@ from node.protocols.amqp.channel import PUBLISH, AmqpChannel
 from node.protocols.amqp.errors import frame_error
 from node.protocols.amqp.frames import (
     BODY_FRAME,
+    END_MARKER,
     FRAME_HEAD,
+    FRAME_OVERHEAD,
     HEADER_FRAME,
     HEARTBEAT_FRAME,
     METHOD_FRAME,
@@ -57,37 +62,34 @@ class FrameInput(FrameBuffer):
         published = 0
         frames_left = self._frames_left
         while at < end and frames_left > 0 and not intake.is_stopped:
-            start = at + 7
+            start = at + FRAME_HEAD.size
             if start > end:
-                self._needed = 7
+                self._needed = FRAME_HEAD.size
                 break
             kind, number, size = unpack(data, at)
             size_max = self.payload_bytes_max
             stop = start + size
-            if size > size_max or kind not in _KINDS:
-                what = (
-                    f"frame_too_large, {size} > {size_max}" if kind in _KINDS else "unknown_frame"
-                )
-                raise frame_error(f"type {kind}: {what}")
+            if kind not in _KINDS:
+                raise frame_error(f"type {kind}: unknown_frame")
+            if size > size_max:
+                raise frame_error(f"type {kind}: frame_too_large, {size} > {size_max}")
             if stop >= end:
-                self._needed = size + 8
+                self._needed = size + FRAME_OVERHEAD
                 break
             frames_left -= 1
             payload = data[start:stop]
             channel = channels.get(number)
-            if (
-                channel is not None
-                and channel.is_direct
-                and kind == METHOD_FRAME
-                and payload.startswith(PUBLISH)
-                and (content := whole_content(data, stop, number, size_max)) is not None
-            ):
-                properties, body, at = content
-                published += 1
-                frames_left -= len(properties) // _TABLE_BYTES_PER_FRAME
-                channel.publish(payload, properties, body)
-                continue
-            if data[stop] != 0xCE:
+            is_publish = kind == METHOD_FRAME and payload.startswith(PUBLISH)
+            if is_publish and channel is not None and channel.is_direct:
+                # Usually, the header frame and the only body frame have arrived too.
+                content = whole_content(data, stop, number, size_max)
+                if content is not None:
+                    properties, body, at = content
+                    published += 1
+                    frames_left -= len(properties) // _TABLE_BYTES_PER_FRAME
+                    channel.publish(payload, properties, body)
+                    continue
+            if data[stop] != END_MARKER:
                 raise frame_error(f"type {kind}: invalid_frame_end_marker {data[stop]}")
             at = stop + 1
             if channel is None or kind == HEARTBEAT_FRAME:

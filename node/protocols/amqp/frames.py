@@ -9,7 +9,8 @@ METHOD_FRAME = 1
 HEADER_FRAME = 2
 BODY_FRAME = 3
 HEARTBEAT_FRAME = 8
-FRAME_END = b"\xce"
+END_MARKER = 0xCE
+FRAME_END = bytes([END_MARKER])
 FRAME_HEAD = struct.Struct(">BHI")  # type, channel and payload size
 FRAME_OVERHEAD = FRAME_HEAD.size + len(FRAME_END)
 CONTENT_HEAD = struct.Struct(">HHQ")  # class, weight and body size
@@ -19,28 +20,34 @@ HEARTBEAT = FRAME_HEAD.pack(HEARTBEAT_FRAME, 0, 0) + FRAME_END
 _NEXT_HEADER = struct.Struct(">BBHIIQ")
 _NEXT_BODY = struct.Struct(">BBHI")
 _BASIC_WITHOUT_WEIGHT = BASIC_CLASS << 16
+_HEADER_BYTES_MIN = CONTENT_HEAD.size + 2  # with the property flags
 
 
 def whole_content(
     data: bytes, at: int, channel: int, size_max: int
 ) -> tuple[bytes, bytes, int] | None:
-    """Returns properties, body and the end if a valid header frame and one body frame with the
-    whole body follow the end octet at `at`. This is only a shortcut for the usual case."""
+    """Reads a header frame and one frame with the whole body, after the end marker at `at`.
+
+    Returns the properties, the body and the offset of the next frame. For any other input it
+    returns None, and the caller takes the frames one by one.
+    """
     try:
         mark, kind, number, size, class_id, body_size = _NEXT_HEADER.unpack_from(data, at)
-        if not (mark == 0xCE and kind == HEADER_FRAME and number == channel):
+        if not (mark == END_MARKER and kind == HEADER_FRAME and number == channel):
             return None
-        if class_id != _BASIC_WITHOUT_WEIGHT or not 14 <= size <= size_max >= body_size > 0:
+        has_valid_sizes = _HEADER_BYTES_MIN <= size <= size_max and 0 < body_size <= size_max
+        if class_id != _BASIC_WITHOUT_WEIGHT or not has_valid_sizes:
             return None
-        middle = at + 8 + size
-        end = middle + 8 + body_size
-        if _NEXT_BODY.unpack_from(data, middle) != (0xCE, BODY_FRAME, channel, body_size):
+        header_end = at + FRAME_OVERHEAD + size
+        body_start = header_end + FRAME_OVERHEAD
+        body_end = body_start + body_size
+        if _NEXT_BODY.unpack_from(data, header_end) != (END_MARKER, BODY_FRAME, channel, body_size):
             return None
-        if data[end] != 0xCE:
+        if data[body_end] != END_MARKER:
             return None
     except (struct.error, IndexError):
         return None
-    return data[at + 20 : middle], data[middle + 8 : end], end + 1
+    return data[at + _NEXT_HEADER.size : header_end], data[body_start:body_end], body_end + 1
 
 
 def frame(kind: int, channel: int, payload: bytes) -> bytes:

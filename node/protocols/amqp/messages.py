@@ -72,13 +72,15 @@ def outgoing(
     history = None
     delay_ms = 0
     for header in record.headers:
-        if (name := header.name) == EXCHANGE_HEADER:
+        name = header.name
+        if name == EXCHANGE_HEADER:
             exchange = _fitted(header.value)
         elif name == DEATHS_HEADER:
             history = deaths_of(record)
         elif name == DELAY_HEADER and header.type == HEADER_TYPE_INT64:
             delay_ms = stated_delay_ms(header)
-    key = _fitted((record.subject or ("" if exchange else queue)).encode())
+    default_key = "" if exchange else queue
+    key = _fitted((record.subject or default_key).encode())
     properties = payload_of(record, WireProtocol.AMQP)
     if properties is not None and _is_valid(properties):
         body = record.value
@@ -95,6 +97,7 @@ def outgoing(
 
 
 def _fitted(text: bytes) -> bytes:
+    """Cuts the text to valid UTF-8 that fits a short string."""
     if len(text) <= SHORT_STRING_BYTES_MAX and text.isascii():
         return text
     return text[:SHORT_STRING_BYTES_MAX].decode(errors="ignore").encode()
@@ -119,6 +122,7 @@ _is_decodable_cached = lru_cache(maxsize=256)(_is_decodable)
 
 
 def _foreign_properties(record: Record) -> bytes:
+    """Builds AMQP properties from the key and headers of a record of another protocol."""
     values: PropertyValues = {BasicProperty.DELIVERY_MODE: _PERSISTENT}
     table: dict[str, FieldValue] = {}
     if record.HasField("key"):
@@ -145,6 +149,7 @@ def _foreign_properties(record: Record) -> bytes:
 def _annotated(
     properties: bytes, history: queues_pb2.DeathHistory | None, delivery_count: int, delay_ms: int
 ) -> bytes:
+    """Adds the broker's headers: the dead-letter history, the delivery count and the delay."""
     values = split_properties(properties)
     added: dict[str, FieldValue] = {}
     if history is not None:

@@ -47,7 +47,7 @@ def method_frame(channel: int, method: AmqpMethod) -> bytes:
 def encode_method(method: AmqpMethod) -> bytes:
     """Returns the payload of a method frame."""
     data = bytearray(_IDS.pack(*method.IDS))
-    bit = 0
+    bit = 0  # the position of the next `bool` in its octet
     for name, kind in method.FIELDS:
         value = getattr(method, name)
         if kind == "bool":
@@ -59,8 +59,10 @@ def encode_method(method: AmqpMethod) -> bytes:
             data += bytes([len(text)]) + text
         elif kind in _INTEGER_BYTES:
             data += value.to_bytes(_INTEGER_BYTES[kind])
+        elif kind == "Table":
+            data += encode_table(value)
         else:
-            data += encode_table(value) if kind == "Table" else len(value).to_bytes(4) + value
+            data += len(value).to_bytes(4) + value
         bit = bit + 1 if kind == "bool" else 0
     return bytes(data)
 
@@ -89,16 +91,19 @@ def _decode_fields(method: type[AmqpMethod], payload: bytes) -> dict[str, Any]:
     bit = 0
     for name, kind in method.FIELDS:
         if kind == "bool":
-            at += not bit
+            if bit == 0:
+                at += 1
             values[name] = bool(payload[at - 1] >> bit & 1)
             bit += 1
             continue
         start = at
         bit = 0
+        # Every other field begins with an integer, which is its value or the length of its value.
         at += _INTEGER_BYTES.get(kind) or (1 if kind == "str" else 4)
         values[name] = number = int.from_bytes(payload[start:at])
         if kind not in _INTEGER_BYTES:
-            start, at = at, at + number
+            start = at
+            at += number
         if at > len(payload):
             raise ValueError(f"the frame ends within {name}")
         if kind == "str":

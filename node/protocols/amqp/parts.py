@@ -28,7 +28,7 @@ Waiting = Awaitable[None] | None
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AmqpParts:
-    """Holds what modules are built from."""
+    """The services of the node that the handlers of all channels share."""
 
     api: BrokerApi
     node: ServerParts

@@ -40,15 +40,10 @@ FIXED_SIZES = {
     BasicProperty.PRIORITY: 1,
     BasicProperty.TIMESTAMP: 8,
 }
+# The other properties are short strings, whose length prefix has one byte.
+_PREFIX_SIZES = {BasicProperty.HEADERS: 4, **dict.fromkeys(FIXED_SIZES, 0)}
 # Lists the flag, the size of the length prefix and the fixed size of each property.
-_LAYOUT = [
-    (
-        flag,
-        0 if flag in FIXED_SIZES else 4 if flag is BasicProperty.HEADERS else 1,
-        FIXED_SIZES.get(flag, 0),
-    )
-    for flag in BasicProperty
-]
+_LAYOUT = [(flag, _PREFIX_SIZES.get(flag, 1), FIXED_SIZES.get(flag, 0)) for flag in BasicProperty]
 
 
 def split_properties(raw: bytes) -> PropertyValues:

@@ -60,7 +60,7 @@ class ChannelPublishing:
         self._confirms: ConfirmSequence | None = None
         self._confirm_number = 0  # of the latest message in confirm mode
         self._transaction: TransactionBuffer | None = None
-        self._returns: list[bytes] = []  # Its commit returns these unroutable messages.
+        self._returns: list[bytes] = []  # basic.return frames, sent when the transaction commits
         # Many publishers repeat their method and properties, so the last ones are kept parsed.
         self._last: tuple[bytes, bytes, PublishEnvelope] | None = None
 
@@ -136,6 +136,7 @@ class ChannelPublishing:
     async def _publish_after_waiting(
         self, envelope: PublishEnvelope, method: bytes, body: bytes
     ) -> None:
+        """The slow path of `publish`: waits for the publisher, for room and for the route."""
         connection = self._channel.connection
         publisher = await self._open_publisher()
         await self._room(publisher)
@@ -161,6 +162,7 @@ class ChannelPublishing:
             await _wait_as_blocked(self._channel.connection, publisher.room())
 
     def _accept(self, route: Route, envelope: PublishEnvelope, method: bytes, body: bytes) -> None:
+        """Encodes a routed message, and adds it to the transaction or the publisher's batch."""
         # Serialized messages merge by concatenation.
         if len(body) < JOINED_BYTES_MIN:
             data = Record(value=body).SerializeToString() + envelope.record_fields
@@ -194,9 +196,11 @@ class ChannelPublishing:
 
     def _answer(self, tags: list[_Tag], refusals: list[RequestRefused | None]) -> None:
         """Confirms or returns the messages of one batch, or closes the channel."""
-        first = tags[0] if isinstance(tags[0], int) else None
-        if first is not None and self._confirms is not None:
-            self._channel.send(self._confirms.frames(first, list(map(_confirmation, refusals))))
+        first_number = tags[0] if isinstance(tags[0], int) else None
+        if first_number is not None and self._confirms is not None:
+            self._channel.send(
+                self._confirms.frames(first_number, list(map(_confirmation, refusals)))
+            )
         if not any(refusals):
             return
         for tag, refusal in zip(tags, refusals, strict=True):
@@ -204,7 +208,9 @@ class ChannelPublishing:
                 self._channel.send(tag())
         for refused in _own_refusals(refusals):
             # Without confirms, only an error can show the publisher that a message was lost.
-            if refused.reason in _CLIENT_ERRORS or (first is None and not is_overflow(refused)):
+            if refused.reason in _CLIENT_ERRORS or (
+                first_number is None and not is_overflow(refused)
+            ):
                 self._channel.fail(refused, m.BasicPublish)
                 break
 
@@ -282,8 +288,10 @@ class ChannelPublishing:
 
 
 def _confirmation(refused: RequestRefused | None) -> bool | None:
-    """Returns None for an error that closes the channel. After a nack, a client that waits for
-    the message would report that alone, and not the reason."""
+    """Returns True for an ack, False for a nack, and None if the channel closes instead.
+
+    A client that got a nack first would report only that, and not the reason for the closing.
+    """
     if refused is None:
         return True
     closes_channel = refused.reason in _CLIENT_ERRORS and not isinstance(refused, RefusedByAll)
@@ -291,7 +299,7 @@ def _confirmation(refused: RequestRefused | None) -> bool | None:
 
 
 def _own_refusals(refusals: list[RequestRefused | None]) -> list[RequestRefused]:
-    """Leaves out those that subscribers have caused, which must not close the channel."""
+    """Returns the refusals except those caused by subscribers, which must not close the channel."""
     return [why for why in filter(None, refusals) if not isinstance(why, RefusedByAll)]
 
 

@@ -64,13 +64,12 @@ async def declare_queue(
     # A conflict with an exclusive queue takes precedence over invalid arguments.
     if await owns_queue(api, connection, name) and not method.exclusive:
         raise queue_locked(name, context.namespace)
+    default_type = "" if is_generated else api.virtual_hosts.default_queue_type(context.namespace)
     config = queue_config(
         {} if name == _NSERVICEBUS_PROBE else method.arguments,
         durable=method.durable and not method.exclusive,
         auto_delete=method.auto_delete,
-        default_type=""
-        if is_generated
-        else api.virtual_hosts.default_queue_type(context.namespace),
+        default_type=default_type,
     )
     if method.exclusive and config.dead_letter_strategy == pb.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE:
         raise InvalidArgument("x-dead-letter-strategy", "an exclusive queue does not support it")
@@ -104,8 +103,9 @@ class QueueMethods:
                 info = (await declare_queue(self._api, connection, method, name)).queue
                 counts = info.ready_messages, info.consumers
         channel.last_queue = name
+        ready_messages, consumers = counts
         return m.QueueDeclareOk(
-            queue=name, message_count=min(counts[0], _COUNT_MAX), consumer_count=counts[1]
+            queue=name, message_count=min(ready_messages, _COUNT_MAX), consumer_count=consumers
         )
 
     async def _describe(self, connection: Declarer, name: str) -> _Counts:

@@ -1,4 +1,8 @@
-"""Encodes and decodes AMQP field tables, with the field types of RabbitMQ's errata."""
+"""Encodes and decodes AMQP field tables, with the field types of RabbitMQ's errata.
+
+A table is a sequence of fields. Each has a name with a one-byte length, a letter for its type, and
+its value. Strings, tables and arrays begin with a four-byte length.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +37,7 @@ _LONG = struct.Struct(">q")
 _TIMESTAMP = struct.Struct(">Q")
 _DOUBLE = struct.Struct(">d")
 _DECIMAL = struct.Struct(">Bi")
+# The type letters of booleans and numbers, each paired with its `struct` format.
 _NUMBERS = {
     ord(kind): struct.Struct(">" + layout)
     for kind, layout in zip("tbBsuIilLfd", "?bBhHiIqqfd", strict=True)
@@ -43,7 +48,7 @@ _FIXED_BYTES |= {_VOID: 0, _TIME: _TIMESTAMP.size, _FRACTION: _DECIMAL.size}
 
 
 class _TableReader:
-    """Counts the values of one table, including those of nested tables and arrays."""
+    """Decodes one table, and limits its values, including those of nested tables and arrays."""
 
     __slots__ = ("_data", "_values_left", "_values_max")
 
@@ -63,6 +68,7 @@ class _TableReader:
         return table
 
     def value(self, at: int, end: int, depth: int) -> tuple[FieldValue, int]:
+        """Returns the value whose type letter is at `at`, and the offset after it."""
         self._values_left -= 1
         if self._values_left < 0:
             raise MalformedTable(f"a table has more than {self._values_max} values")

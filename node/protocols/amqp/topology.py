@@ -49,13 +49,15 @@ class TopologyMethods:
         await channel.catch_up()
         if channel.has_failed:
             return
-        more: list[Any] = []
+        extra_arguments: list[Any] = []
         if isinstance(method, m.QueueDeclare):  # Every attempt must use the same generated name.
             name = stripped(method.queue)
             if not name and not method.passive:
                 name = self._parts.new_queue_name(channel.connection.context)
-            more.append(name)
-        answer = await retrying(partial(self._handlers[type(method)], channel, method, *more))
+            extra_arguments.append(name)
+        answer = await retrying(
+            partial(self._handlers[type(method)], channel, method, *extra_arguments)
+        )
         if not getattr(method, "nowait", False):
             channel.send_method(answer)
 
