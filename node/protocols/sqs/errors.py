@@ -22,6 +22,7 @@ class ErrorKind(NamedTuple):
 
 
 def _modelled(name: str, status: int = 400, query_code: str = "") -> tuple[str, ErrorKind]:
+    """Defines an error of the SQS service model."""
     return name, ErrorKind(status, query_code or name, f"com.amazonaws.sqs#{name}")
 
 
@@ -30,6 +31,7 @@ def _prefixed(name: str, status: int = 400) -> tuple[str, ErrorKind]:
 
 
 def _common(code: str, status: int, name: str = "") -> tuple[str, ErrorKind]:
+    """Defines an error that all AWS services share."""
     return code, ErrorKind(status, code, f"com.amazon.coral.service#{name or code + 'Exception'}")
 
 

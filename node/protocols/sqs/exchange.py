@@ -69,7 +69,8 @@ def result_response(
             content_type = _QUERY_JSON
             document = query_format.json_document(operation, result, request_id)
         if is_large:
-            yield from append_parts(body := bytearray(), json_format.parts_of(document))
+            body = bytearray()
+            yield from append_parts(body, json_format.parts_of(document))
         else:
             body = orjson.dumps(document)
     else:

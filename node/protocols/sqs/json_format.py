@@ -1,4 +1,8 @@
-"""Parses requests of the JSON 1.0 protocol, and renders large responses in parts."""
+"""Parses requests of the JSON 1.0 protocol, and renders large responses in parts.
+
+Parsing runs as `Steps`: `pass_over` yields the cost of scanning that many bytes, so that a large
+request shares the event loop with others.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +50,7 @@ def parse_bounded(body: bytes) -> Steps[Any]:
 
 
 def _has_too_many_values(body: bytes) -> Steps[bool]:
+    """Estimates the number of values from the separators, without parsing the JSON."""
     if _separators(body) <= _VALUES_MAX:
         return False
     # Message bodies are often JSON themselves, so only what is outside of strings may count.
@@ -56,7 +61,8 @@ def _has_too_many_values(body: bytes) -> Steps[bool]:
     yield from pass_over(len(body))
     if unescaped.count(b'"') > 4 * _VALUES_MAX:
         return True
-    return _separators(b"".join(unescaped.split(b'"')[::2])) > _VALUES_MAX
+    outside_strings = b"".join(unescaped.split(b'"')[::2])
+    return _separators(outside_strings) > _VALUES_MAX
 
 
 def _separators(data: bytes) -> int:
@@ -82,10 +88,11 @@ def _checked(value: Any, shape: Shape, name: str) -> Any:
         if value == []:  # PHP encodes an empty map like this.
             return {}
     # Some SDKs pass on a number that the application gave as text, as from the environment.
-    if shape is int and kind is str and len(value) < 10 and value.isascii() and value.isdigit():
-        return int(value)
-    if shape is int and kind is float and abs(value) < 2**31 and value.is_integer():
-        return int(value)
+    if shape is int:
+        is_digits = kind is str and len(value) < 10 and value.isascii() and value.isdigit()
+        is_whole_float = kind is float and abs(value) < 2**31 and value.is_integer()
+        if is_digits or is_whole_float:
+            return int(value)
     raise _malformed(f"A value in {name} has the wrong type.")
 
 

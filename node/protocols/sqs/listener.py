@@ -43,7 +43,8 @@ from node.protocols.sqs.protocol import OPERATIONS, SqsProtocol
 from quorumq.channel import CLUSTER_ID_HEADER
 
 HEADER_BYTES_MAX = 8 << 10
-_QUICK_HEAD_BYTES = 2 << 10  # The signature of a longer request is checked in its turn.
+# With a longer URL and headers, the signature check queues behind the input of other connections.
+_QUICK_HEAD_BYTES = 2 << 10
 _WRITE_BYTES_MAX = 4 << 20  # aiohttp copies what it writes.
 _KEY_ID = re.compile(rf"{signature.ALGORITHM} +Credential=(\w+)/")
 _AUTHORITY = re.compile(r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9_.-]{1,253})(?::[0-9]{1,5})?")
@@ -119,9 +120,8 @@ class SqsServer(HttpServer):
                 if transfer.hold(len(answer.body)):
                     with transfer.waiting_for_client():
                         await response.prepare(request)
-                        for at in range(0, len(answer.body) if is_long else 0, _WRITE_BYTES_MAX):
-                            await response.write(answer.body[at : at + _WRITE_BYTES_MAX])
-                            await asyncio.sleep(0)
+                        if is_long:
+                            await _write_in_pieces(response, answer.body)
                         await response.write_eof()
                 return response
             except ConnectionError:
@@ -149,7 +149,8 @@ class SqsServer(HttpServer):
         except ConnectionError:
             raise
         except Exception as failure:
-            parts, operation = self._parts(request, transport, body), _operation(request)
+            parts = self._parts(request, transport, body)
+            operation = _operation(request)
             return error_response(parts, _as_error(failure), operation or UNKNOWN_OPERATION)
         finally:
             self._counters.calls_now -= 1
@@ -177,7 +178,8 @@ class SqsServer(HttpServer):
                 ignores_foreign_keys=mode is AuthMode.PERMISSIVE
                 or context.origin().certificate is not None,
             )
-            if len(request.raw_path) + sum(map(len, request.headers.values())) > _QUICK_HEAD_BYTES:
+            head_bytes = len(request.raw_path) + sum(map(len, request.headers.values()))
+            if head_bytes > _QUICK_HEAD_BYTES:
                 context.credentials = await connection.turns.call(partial(_evaluated, context))
             try:
                 await self._callers.authenticate(_operation(request) or "SQS", context)
@@ -233,6 +235,12 @@ def _http_response(answer: SqsResponse) -> web.Response:
 def _streamed_response(answer: SqsResponse) -> web.StreamResponse:
     headers = {**answer.headers, "Server": "quorumq", "Content-Length": str(len(answer.body))}
     return web.StreamResponse(status=answer.status, headers=headers)
+
+
+async def _write_in_pieces(response: web.StreamResponse, body: bytes | bytearray) -> None:
+    for at in range(0, len(body), _WRITE_BYTES_MAX):
+        await response.write(body[at : at + _WRITE_BYTES_MAX])
+        await asyncio.sleep(0)
 
 
 def _evaluated(context: RequestContext) -> Callable[[], Credentials | None]:

@@ -36,11 +36,15 @@ class QueueListings(QueueOperations):
         return await self._page("queueUrls", partial(self._resolver.sources_of, target, call), call)
 
     async def _page(
-        self, member: str, first: Callable[[str, int], Awaitable[Sequence[Queue]]], call: SqsCall
+        self,
+        member: str,
+        list_after: Callable[[str, int], Awaitable[Sequence[Queue]]],
+        call: SqsCall,
     ) -> Parameters:
+        """Builds a page of URLs under `member`. `list_after` takes a queue name and a count."""
         size = integer(call.parameters, "MaxResults", 1, PAGE_MAX, PAGE_MAX)
         after = _name_in(call.parameters.get("NextToken", ""))
-        queues = sorted(await first(after, size + 1), key=lambda queue: queue.key)
+        queues = sorted(await list_after(after, size + 1), key=lambda queue: queue.key)
         names = [queue.name for queue in queues]
         urls = [self._resolver.url(name, call) for name in sorted(names[:size])]
         page: Parameters = {member: urls}

@@ -119,9 +119,10 @@ def parse_attribute(name: str, given: Parameters) -> MessageAttribute:
 
 
 def is_number(text: str) -> bool:
-    if len(text) > _NUMBER_LENGTH_MAX or (found := _NUMBER.fullmatch(text)) is None:
+    match = _NUMBER.fullmatch(text) if len(text) <= _NUMBER_LENGTH_MAX else None
+    if match is None:
         return False
-    digits = found[1].replace(".", "").strip("0")
+    digits = match[1].replace(".", "").strip("0")
     if not digits:
         return True
     least, most = _MAGNITUDES
@@ -166,7 +167,7 @@ class NameFilter:
             for pattern in patterns
             if pattern in ("All", "*") or pattern.endswith(".*")
         )
-        # If no prefix begins with another, only the last one before a name can match it.
+        # Redundant prefixes are dropped, so a binary search finds the only one that can match.
         self._prefixes: list[str] = []
         for prefix in sorted(prefixes):
             if not self._has_prefix(prefix):
@@ -176,5 +177,5 @@ class NameFilter:
         return name in self._names or self._has_prefix(name)
 
     def _has_prefix(self, name: str) -> bool:
-        place = bisect_right(self._prefixes, name)
-        return place > 0 and name.startswith(self._prefixes[place - 1])
+        index = bisect_right(self._prefixes, name)
+        return index > 0 and name.startswith(self._prefixes[index - 1])

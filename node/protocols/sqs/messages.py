@@ -55,7 +55,7 @@ _FORMAT = b"\x01"
 _DETAILS_AT = len(_FORMAT) + UUID_BYTES
 _DETAILS_BYTES_MAX = 3 << 20  # Escaping can double the size of a message's attributes.
 _KEY_BYTES_MAX = 16 << 10
-_HEADER_US = 10
+_HEADER_US = 10  # the estimated time to convert one header
 _CONTROL_BYTES = bytes(byte for byte in range(32) if NOT_TEXT.match(chr(byte)))
 _BROKER_PREFIX = "quorumq-"
 _LETTER_PREFIX = "quorumq-dead-letter-"
@@ -125,7 +125,8 @@ def to_record(message: SqsMessage, *, sent_at_ms: int, is_fifo: bool) -> pb.Reco
 
 def base64_text(data: bytes) -> Steps[str]:
     pieces = (data[at : at + 3 * STEP_BYTES] for at in range(0, len(data), 3 * STEP_BYTES))
-    yield from append_parts(encoded := bytearray(), map(base64.b64encode, pieces))
+    encoded = bytearray()
+    yield from append_parts(encoded, map(base64.b64encode, pieces))
     text = encoded.decode()
     yield from pass_over(len(text))
     return text
@@ -170,9 +171,12 @@ def _header_of(attribute: MessageAttribute) -> tuple[pb.HeaderType, bytes, str]:
     if attribute.is_binary:
         return pb.HEADER_TYPE_BYTES, value, "Binary"
     if attribute.data_type.startswith("Number"):
-        if _INTEGER.fullmatch(value) and (integer := int(value)).bit_length() < 64:
-            return pb.HEADER_TYPE_INT64, integer.to_bytes(8, "big", signed=True), "Number"
-        if repr(real := float(value)).encode() == value:
+        if _INTEGER.fullmatch(value):
+            integer = int(value)
+            if integer.bit_length() < 64:
+                return pb.HEADER_TYPE_INT64, integer.to_bytes(8, "big", signed=True), "Number"
+        real = float(value)
+        if repr(real).encode() == value:
             return pb.HEADER_TYPE_DOUBLE, _DOUBLE.pack(real), "Number"
     return pb.HEADER_TYPE_STRING, value, "String"
 
@@ -203,7 +207,10 @@ def _attribute_of(header_type: pb.HeaderType, value: bytes, *, is_text: bool) ->
 
 
 def _read_details(data: bytes, message: SqsMessage) -> Steps[None]:
-    """Any producer can write this field, so a member that is not valid is ignored."""
+    """Applies the JSON object of `protocol_data` to the message.
+
+    Any producer can write that field, so invalid members are ignored.
+    """
     try:
         details = yield from parse_bounded(data)
     except SqsError:
@@ -215,9 +222,11 @@ def _read_details(data: bytes, message: SqsMessage) -> Steps[None]:
     message.trace_header = _member(details, "x")
     attributes = message.attributes
     given: dict[str, Any] = details["a"] if isinstance(details.get("a"), dict) else {}
-    if isinstance(types := details.get("t"), dict):
-        for name in filter(attributes.__contains__, islice(types, ATTRIBUTES_MAX)):
-            given[name] = attributes[name].on_wire() | {"DataType": types[name]}
+    types = details.get("t")
+    if isinstance(types, dict):
+        for name in islice(types, ATTRIBUTES_MAX):
+            if name in attributes:
+                given[name] = attributes[name].on_wire() | {"DataType": types[name]}
     for name, value in islice(given.items(), 2 * ATTRIBUTES_MAX):
         if isinstance(value, dict) and all(isinstance(one, str) for one in value.values()):
             with suppress(SqsError):

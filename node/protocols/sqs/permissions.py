@@ -36,7 +36,7 @@ class QueuePermissions(QueueOperations):
 
         def change(current: SqsQueue) -> QueueChange:
             policy, statements = _policy(current)
-            if any(_has_label(one, statement["Sid"]) for one in statements):
+            if any(_has_label(existing, statement["Sid"]) for existing in statements):
                 raise invalid_value("Label", statement["Sid"], "Already exists.")
             if len(statements) >= STATEMENTS_MAX:
                 message = f"A policy can have at most {STATEMENTS_MAX} statements."
@@ -54,7 +54,7 @@ class QueuePermissions(QueueOperations):
 
         def change(current: SqsQueue) -> QueueChange:
             policy, statements = _policy(current)
-            kept = [one for one in statements if not _has_label(one, label)]
+            kept = [existing for existing in statements if not _has_label(existing, label)]
             if len(kept) == len(statements):
                 where = "" if statements else " on existing policy"
                 raise invalid_value("Label", label, f"can't find label{where}.")

@@ -54,7 +54,7 @@ def fields_of(*forms: bytes) -> Steps[Fields]:
                 node = node.setdefault(part if part != _VALUE else "", {})
             node[_VALUE] = yield from _unquoted(value)
             if len(form) > STEP_BYTES:
-                yield len(field) // 64
+                yield len(field) // 64  # the estimated microseconds
     return root
 
 
@@ -78,7 +78,9 @@ def _unquoted(data: bytes) -> Steps[str]:
     try:
         while len(data) - at > STEP_BYTES:
             end = at + STEP_BYTES
-            end = max(data.find(b"%", end - 2, end), 0) or end  # An escape stays whole.
+            escape_at = data.find(b"%", end - 2, end)
+            if escape_at > 0:  # An escape must not be split.
+                end = escape_at
             parts.append(_unescaped(data[at:end]))
             at = end
             yield from pass_over(STEP_BYTES)
@@ -173,7 +175,8 @@ def _as_json(name: str, value: Any) -> Any:
     if isinstance(value, list):
         return [_as_json("", item) for item in value]
     if name in _MAP_ENTRIES:
-        return [{_MAP_ENTRIES[name][1]: key, "Value": item} for key, item in value.items()]
+        _, key_name = _MAP_ENTRIES[name]
+        return [{key_name: key, "Value": item} for key, item in value.items()]
     if isinstance(value, dict):
         return {_JSON_NAMES.get(key, key): _as_json(key, item) for key, item in value.items()}
     return value

@@ -173,8 +173,10 @@ class QueueAdministration(QueueOperations):
             return one == other
         first = orjson.loads(one)
         second = orjson.loads(other)
-        for policy in (first, second) if name == "RedrivePolicy" else ():
-            policy["deadLetterTargetArn"] = self._resolver.name_in(policy["deadLetterTargetArn"])
+        if name == "RedrivePolicy":  # ARNs of different regions name the same queue.
+            for policy in (first, second):
+                arn = policy["deadLetterTargetArn"]
+                policy["deadLetterTargetArn"] = self._resolver.name_in(arn)
         return bool(first == second)
 
     async def _counts(self, queue: SqsQueue, call: SqsCall, *, is_required: bool) -> dict[str, str]:
@@ -231,7 +233,7 @@ class QueueAdministration(QueueOperations):
 def report_without_effect(
     queue: SqsQueue, attributes: Mapping[str, str], call: SqsCall, *, is_change: bool
 ) -> None:
-    """Tells the caller of attributes that are only stored, and the operator if they were set."""
+    """Warns the caller of attributes that are stored but have no effect, and logs a change."""
     warnings = queue_attributes.without_effect(attributes)
     if "MessageRetentionPeriod" in attributes and not queue.queue.owns_topic:
         warnings.append("MessageRetentionPeriod has no effect: the topic keeps its own retention.")
@@ -248,7 +250,8 @@ def _trimmed(attributes: Mapping[str, str]) -> dict[str, str]:
 
 def _check_name(name: str, *, is_fifo: bool) -> None:
     stem = name.removesuffix(FIFO_SUFFIX) if is_fifo else name
-    if len(name) <= NAME_LENGTH_MAX and _NAME.fullmatch(stem) and (stem != name) == is_fifo:
+    lacks_suffix = is_fifo and stem == name
+    if len(name) <= NAME_LENGTH_MAX and _NAME.fullmatch(stem) and not lacks_suffix:
         return
     if is_fifo:
         raise invalid(

@@ -177,16 +177,16 @@ def _message(stored: StoredMessage, receipt: str, wanted: NameFilter) -> Steps[P
     if stored.is_base64:  # The body cannot be understood without this, so no filter removes it.
         attributes[messages.ENCODING_ATTRIBUTE] = messages.BASE64
     if attributes:
-        size = sum(len(one.value) for one in attributes.values())
+        size = sum(len(attribute.value) for attribute in attributes.values())
         yield from pass_over(size)
         result["MD5OfMessageAttributes"] = md5_of_attributes(attributes)
         yield from pass_over(size)
         result["MessageAttributes"] = shown = {}
-        for name, one in attributes.items():
-            if len(one.value) > STEP_BYTES and one.is_binary:
-                text = yield from messages.base64_text(one.value)
-                shown[name] = {"BinaryValue": text, "DataType": one.data_type}
+        for name, attribute in attributes.items():
+            if len(attribute.value) > STEP_BYTES and attribute.is_binary:
+                text = yield from messages.base64_text(attribute.value)
+                shown[name] = {"BinaryValue": text, "DataType": attribute.data_type}
             else:
-                shown[name] = one.on_wire()
+                shown[name] = attribute.on_wire()
     yield from pass_over(len(message.body))  # The response is rendered next.
     return result

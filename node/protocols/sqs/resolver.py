@@ -19,7 +19,7 @@ from node.protocols.sqs.sqs_queue import SqsQueue
 # They include the names of subscriptions, which have the form TOPIC::SUBSCRIPTION.
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,200}|(?=.*::)[A-Za-z0-9_.:-]{1,200}")
 _ACCOUNT = re.compile(r"[0-9]{12}")
-_ARN = re.compile(r"arn:aws[a-z-]*:sqs:([^:]*):([^:]*):([^:]+|(?=.*::).+)")
+_ARN = re.compile(r"arn:aws[a-z-]*:sqs:[^:]*:(?P<account>[^:]*):(?P<name>[^:]+|(?=.*::).+)")
 _CACHED_MAX = 4_096
 
 
@@ -47,7 +47,8 @@ class QueueResolver:
             raise missing("QueueUrl")
         rest, _, name = url.rstrip("/").rpartition("/")
         account = rest.rpartition("/")[2]
-        if (account != self.account and _ACCOUNT.fullmatch(account)) or not _NAME.fullmatch(name):
+        is_other_account = account != self.account and _ACCOUNT.fullmatch(account)
+        if is_other_account or not _NAME.fullmatch(name):
             raise no_such_queue()
         return name
 
@@ -59,7 +60,7 @@ class QueueResolver:
         except RequestRefused as refused:
             if refused.reason != "PERMISSION_DENIED":
                 raise
-            # The broker names `describe`, which suffices for few operations.
+            # The broker's error asks for `describe`, which is too little for most operations.
             raise SqsError(
                 "AccessDenied",
                 f"{call.context.principal.name} has no right on the queue {name}. Sending needs"
@@ -103,12 +104,12 @@ class QueueResolver:
         return self.parsed(updated)
 
     def parsed(self, queue: Queue) -> SqsQueue:
-        known = self._parsed.get(queue.subscription_id)
-        if known is None or known.queue is not queue:
+        cached = self._parsed.get(queue.subscription_id)
+        if cached is None or cached.queue is not queue:
             if len(self._parsed) >= _CACHED_MAX:
                 self._parsed.clear()
-            known = self._parsed[queue.subscription_id] = SqsQueue(queue)
-        return known
+            cached = self._parsed[queue.subscription_id] = SqsQueue(queue)
+        return cached
 
     def url(self, name: str, call: SqsCall) -> str:
         return f"{call.request.base_url}/{self.account}/{name}"
@@ -128,8 +129,8 @@ class QueueResolver:
 
         The region is ignored, because applications build ARNs from the region of their client.
         """
-        found = _ARN.fullmatch(arn)
-        return found[3] if found is not None and found[2] == self.account else None
+        match = _ARN.fullmatch(arn)
+        return match["name"] if match is not None and match["account"] == self.account else None
 
 
 def _is_named(queue: Queue) -> bool:

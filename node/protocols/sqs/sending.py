@@ -38,7 +38,7 @@ from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sqs_queue import SqsQueue
 from quorumq.v1 import records_pb2 as pb
 
-_ID_PERIOD_MS = 120_000
+_ID_PERIOD_MS = 120_000  # See `_fifo_message_id`.
 
 
 class _Outgoing(NamedTuple):

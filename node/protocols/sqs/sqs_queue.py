@@ -74,7 +74,7 @@ def encoded(attributes: Mapping[str, str], tags: Mapping[str, str]) -> dict[str,
 
 
 def decoded(data: bytes) -> tuple[dict[str, str], dict[str, str]]:
-    """Skips what this release does not understand, so that the queue stays usable."""
+    """Returns the stored attributes and tags. It skips invalid ones, so the queue stays usable."""
     document = None
     with suppress(orjson.JSONDecodeError):
         document = orjson.loads(data)
@@ -87,10 +87,12 @@ def decoded(data: bytes) -> tuple[dict[str, str], dict[str, str]]:
 
 
 def _texts(document: Any, member: str) -> dict[str, str]:
-    found = document.get(member) if isinstance(document, dict) else None
+    entries = document.get(member) if isinstance(document, dict) else None
+    if not isinstance(entries, dict):
+        return {}
     return {
         name: value
-        for name, value in (found.items() if isinstance(found, dict) else ())
+        for name, value in entries.items()
         if isinstance(value, str) and not NOT_TEXT.search(name + value)
     }
 
