@@ -2,6 +2,17 @@
 
 A value keeps its AMQP type. None, bool, bytes, str, UUID, list and dict stand for the obvious
 types, a plain int is a long, and a plain float is a double. The other types have classes here.
+
+An encoded value begins with a *format code*, whose high four bits give the layout of the rest:
+
+    0x00         a descriptor and the described value follow
+    0x4_         nothing follows; the code is the value
+    0x5_ - 0x9_  a value of 1, 2, 4, 8 or 16 bytes
+    0xA_, 0xB_   a size, then a binary, string or symbol
+    0xC_, 0xD_   a size, a count, then the elements of a list or map
+    0xE_, 0xF_   a size, a count, one format code, then the items of an array
+
+Sizes and counts have four bytes if the code has the bit 0x10, and otherwise one.
 """
 
 from __future__ import annotations
@@ -101,6 +112,7 @@ _WIDE_CODES: dict[type, int] = {
     **{Decimal32: 0x74, Decimal64: 0x84, Decimal128: 0x94, Char: 0x73, UUID: 0x98},
     **{bytes: 0xB0, str: 0xB1, Symbol: 0xB3, list: 0xD0, dict: 0xD1, Array: 0xF0},
 }
+# The type of each format code.
 _KINDS: dict[int, type] = {
     **{code: kind for kind, code in _WIDE_CODES.items()},
     **{code - 0x10: kind for kind, code in _WIDE_CODES.items() if code >= 0xB0},
@@ -118,6 +130,7 @@ _BUILDERS: dict[int, Callable[[Any], Any]] = {
     0x73: lambda raw: Char(raw.decode("utf-32-be", "surrogatepass")),
     0x98: lambda raw: UUID(bytes=raw),
 }
+# For each format code of a fixed width, its layout and the function that builds its value.
 _FIXED = {
     code: (struct.Struct(">" + layout), _BUILDERS.get(code, _KINDS[code]))
     for code, layout in _LAYOUTS.items()
@@ -138,8 +151,10 @@ _SIZE = struct.Struct(">I")
 
 
 class _Work:
-    """Counts the values of all decoders. A few bytes can hold thousands of them, so a loop that
-    calls termini watches this to learn what they have cost."""
+    """A running measure of CPU work, in decoded values. Other costly steps add estimates to it.
+
+    A few bytes can hold thousands of values, so loops watch its growth to decide when to yield.
+    """
 
     values = 0
 
@@ -191,7 +206,10 @@ class Decoder:
             raise DecoderLimit(f"values are nested more than {DEPTH_MAX} levels deep")
 
     def _values(self, count: int, depth: int, shared_code: int = 0) -> list[Any]:
-        """The items of an array share a format code. Scalars are read without a call each."""
+        """Reads `count` values. `shared_code` is the format code of an array's items.
+
+        Scalars are decoded inline, to save a call for each.
+        """
         # Only the items of an array can take no bytes, which the format codes 0x4_ do.
         if count > self._end and shared_code >> 4 != 4:
             raise DecodeError("a value is truncated")
@@ -200,7 +218,8 @@ class Decoder:
         at = self.at
         values: list[Any] = [None] * count
         for index in range(count):
-            if not (code := shared_code):
+            code = shared_code
+            if not code:
                 code = data[at]
                 at += 1
             if code in _CONSTANTS:

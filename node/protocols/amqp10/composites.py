@@ -1,4 +1,8 @@
-"""Converts between described lists and classes whose annotations name the type of each field."""
+"""Converts between described lists and classes whose annotations name the type of each field.
+
+AMQP 1.0 encodes a *composite* type, such as the body of a frame, as a descriptor that identifies
+the type and a list of its fields in order. `performatives` and `sections` declare those types.
+"""
 
 from __future__ import annotations
 
@@ -64,10 +68,13 @@ class Composite:
         cls._FIELDS = []
         cls._MANDATORY = []
         dataclass: Any = dataclasses.dataclass(kw_only=True)(cls)
-        for one in dataclasses.fields(dataclass):
-            cls._FIELDS.append(_Field(one.name, *_conversions(hints[one.name])))
-            if one.default is dataclasses.MISSING and one.default_factory is dataclasses.MISSING:
-                cls._MANDATORY.append(one.name)
+        for field in dataclasses.fields(dataclass):
+            cls._FIELDS.append(_Field(field.name, *_conversions(hints[field.name])))
+            if (
+                field.default is dataclasses.MISSING
+                and field.default_factory is dataclasses.MISSING
+            ):
+                cls._MANDATORY.append(field.name)
         _BY_DESCRIPTOR[code] = _BY_DESCRIPTOR[cls.DESCRIPTOR] = cls
 
     @classmethod
@@ -107,6 +114,7 @@ def composite_of(value: Any) -> Composite:
 
 
 def _conversions(hint: Any) -> tuple[_Conversion, _Conversion]:
+    """Returns the `read` and `write` functions for a field with this annotation."""
     choices = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
     kinds = tuple(one for one in choices if one is not NoneType)
     kind = kinds[0]

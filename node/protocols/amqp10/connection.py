@@ -52,6 +52,8 @@ logger = logging.getLogger(__name__)
 FRAME_VALUES_MAX = 2_000
 _VALUE_BYTES = 64  # A decoded value takes about this much memory.
 _EMPTY_FRAME = frame(0, b"")
+_DISPOSITION = bytes([p.Disposition.CODE])
+_TRANSFER = bytes([p.Transfer.CODE])
 _SESSIONS_PER_TURN = 10
 _CATCH_UP_S_MAX = 2.0
 
@@ -69,7 +71,10 @@ class Amqp10Shared:
 
 
 class Amqp10Connection(PhasedConnection):
-    """Implements `Host`."""
+    """Negotiates the connection, passes frames to its sessions, and closes it.
+
+    `Host` and `Peer` document the methods that sessions, links and termini call.
+    """
 
     answers_max = 1  # Link credit bounds the answers instead.
     unread_bytes_max = 4 << 20
@@ -93,12 +98,12 @@ class Amqp10Connection(PhasedConnection):
         self._sessions: dict[int, Session] = {}
         self._disposing: Session | None = None  # It has yet to apply its last dispositions.
         self._queue_owner: QueueOwner | None = None
-        self._partial_bytes = 0
-        self._has_reserved = False
-        self._has_close = False
+        self._partial_bytes = 0  # of incomplete messages on all links
+        self._has_reserved = False  # `hold_partial` has reserved MESSAGE_BYTES_MAX.
+        self._has_close = False  # The client has sent a close.
         self._work_left = WORK_PER_TURN
         self._error: Amqp10Error | None = None
-        self._step_s = FINISH_S_MAX
+        self._step_s = FINISH_S_MAX  # the timeout of each `closing_step`
         self._step_timeouts: dict[asyncio.Timeout, None] = {}
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -145,18 +150,21 @@ class Amqp10Connection(PhasedConnection):
 
     def _backlog_tasks(self) -> list[asyncio.Task[None]]:
         links = self._links.sizes
-        return [one.passing for one in links if isinstance(one, IncomingLink) and one.passing]
+        return [link.passing for link in links if isinstance(link, IncomingLink) and link.passing]
 
     def is_receiving(self, transaction: bytes) -> bool:
         links = self._links.sizes
-        return any(isinstance(one, IncomingLink) and one.is_receiving(transaction) for one in links)
+        return any(
+            isinstance(link, IncomingLink) and link.is_receiving(transaction) for link in links
+        )
 
     async def catch_up(self) -> None:
         """The wait is short, because a client must be able to delete the queue that blocks it."""
         with suppress(TimeoutError, RequestRefused, Amqp10Error, DestinationError):
             async with asyncio.timeout(_CATCH_UP_S_MAX):
                 for link in list(self._links.sizes):
-                    if link.phase is ATTACHED and (flushing := link.terminus.flush()) is not None:
+                    flushing = link.terminus.flush() if link.phase is ATTACHED else None
+                    if flushing is not None:
                         await flushing
 
     def resume_output(self) -> None:
@@ -229,19 +237,23 @@ class Amqp10Connection(PhasedConnection):
             self._block(waiting, 0, self.fail)
 
     def _take_frame(self, kind: int, channel: int, body: bytes) -> bool:
-        """Returns whether the next frame may follow at once."""
+        """Handles a frame, and returns whether the next one may follow at once.
+
+        The three frequent kinds have quick parsers. All other frames go to `_take_any`.
+        """
         work_before = WORK.values
         session = self._sessions.get(channel)
+        code = body[2:3]  # of the performative, if its descriptor has the usual encoding
         try:
-            if session is None or kind or not session.wire.is_open:
+            if session is None or kind != frames.AMQP_FRAME or not session.wire.is_open:
                 self._take_any(kind, channel, body)
-            elif (code := body[2:3]) == b"\x15" and (disposition := frames.quick_disposition(body)):
+            elif code == _DISPOSITION and (disposition := frames.quick_disposition(body)):
                 self._count(p.Disposition.NAME)
                 if self._disposing is not session:
                     self._apply_dispositions()
                     self._disposing = session
                 session.take_disposition(*disposition)
-            elif code == b"\x14" and (transfer := frames.quick_transfer(body)):
+            elif code == _TRANSFER and (transfer := frames.quick_transfer(body)):
                 self._count(p.Transfer.NAME)
                 if self._disposing is not None:
                     self._apply_dispositions()
@@ -319,8 +331,10 @@ class Amqp10Connection(PhasedConnection):
         self.resolvers = self._shared.new_resolvers(self)
         for resolver in self.resolvers:
             await resolver.open(reply)
-        while len(answer := frame(0, reply.encode())) > self.frame_bytes_max:
+        answer = frame(0, reply.encode())
+        while len(answer) > self.frame_bytes_max:
             reply.properties.popitem()
+            answer = frame(0, reply.encode())
         self._reply = reply
         self.output.send(answer)
         HeartbeatTimer(self, _EMPTY_FRAME, HEARTBEAT_S, sends=False).start()

@@ -1,4 +1,8 @@
-"""Sends the messages of a named queue on a link, and applies the client's outcomes to them."""
+"""Sends the messages of a named queue on a link, and applies the client's outcomes to them.
+
+A *presettled* link gets messages without sending outcomes. In a *drain*, the client asks for the
+messages that are available now, and gives up the rest of its credit.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND")
 
 
 class QueueSource(SourceTerminus):
-    """Implements `PushReceiver`."""
+    """Joins a link to a consumer of a queue. To the queue, it is a `PushReceiver`."""
 
     consumption: Consumption
 
@@ -41,7 +45,8 @@ class QueueSource(SourceTerminus):
         self, link: SourceLink, queue: QueueHandle, *, priority: int = 0, selector: str = ""
     ) -> None:
         self.priority = priority
-        # A message that is too large for the client must not be acknowledged.
+        # With a size limit, `deliver` acknowledges each presettled message itself, because one that
+        # is too large for the client must stay in its queue.
         self.is_auto_ack = link.is_presettled and not link.attach.max_message_size
         self._acknowledges = link.is_presettled and not self.is_auto_ack
         self._link = link
@@ -142,7 +147,7 @@ class QueueSource(SourceTerminus):
         if disposition is Disposition.RETURN and not is_unseen:
             disposition = Disposition.REQUEUE  # As in RabbitMQ, it counts toward a delivery limit.
             self._released.add(self._queue_id, map(source.place_of, receipts))
-        # A client that settles second is told when its outcome is in effect.
+        # With rcv-settle-mode `second`, the client is told when its outcome is in effect.
         is_final = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
         is_confirmed = is_final and self._link.reply.rcv_settle_mode == p.SETTLES_SECOND
         headers = b""

@@ -1,7 +1,15 @@
 """Splits input into frames, and reads and writes the frames that accompany every message.
 
 Transfers and dispositions begin with numbers that change, and end with fields that rarely do. A
-pattern reads the former, and the general decoder's result for the latter is cached.
+regular expression reads the former, and the general decoder's result for the latter is cached.
+
+The patterns and literals use these format codes (see `codec`):
+
+    00 53 NN     the descriptor of the performative with the code NN
+    c0, d0       a list, whose size and count have one byte or four bytes each
+    40, 41, 42   null, true and false
+    43, 52, 70   an unsigned integer of zero bytes, one byte or four bytes
+    a0           a binary with a size of one byte
 """
 
 from __future__ import annotations
@@ -49,6 +57,8 @@ _WHOLE_FLOW = re.compile(
     % (_OPTIONAL_UINT, _OPTIONAL_FLAG, _OPTIONAL_FLAG),
     re.DOTALL,
 ).fullmatch  # fmt: skip
+# By a list's format code, the bytes of a performative that precede those counted in its size.
+_LIST_HEAD_BYTES = {0xC0: 5, 0xD0: 8}
 _CACHED_BYTES_MAX = 64
 _CACHED_VALUES_MAX = 100
 _number = int.from_bytes
@@ -103,42 +113,47 @@ def serial_distance(start: int, end: int) -> int:
 
 def quick_transfer(body: bytes) -> tuple[int, int, bytes, p.Transfer, bytes] | None:
     """Returns the handle, the delivery's id and tag, the other fields, and the payload."""
-    if (found := _TRANSFER_START(body)) is None:
+    if (match := _TRANSFER_START(body)) is None:
         return None
-    sizes, handle, delivery = found.groups()
-    end = sizes[0] + (5 if body[3] == 0xC0 else 8)
-    tag_at = found.end() + 1
-    if not tag_at <= end <= len(body) or sizes[-1] < 3:
+    sizes, handle, delivery = match.groups()
+    field_count = sizes[-1]
+    end = _LIST_HEAD_BYTES[body[3]] + sizes[0]
+    tag_at = match.end() + 1
+    if not tag_at <= end <= len(body) or field_count < 3:
         return None
     rest_at = tag_at + body[tag_at - 1]
     if not 0 <= end - rest_at <= _CACHED_BYTES_MAX:
         return None
-    rest = _transfer_ending(sizes[-1], body[rest_at:end])
+    rest = _transfer_ending(field_count, body[rest_at:end])
     return _number(handle), _number(delivery), body[tag_at:rest_at], rest, body[end:]
 
 
 def quick_disposition(body: bytes) -> tuple[int, int, p.Disposition] | None:
     """Returns the first and the last id of a receiver's disposition, and the other fields."""
-    if (found := _DISPOSITION_START(body)) is None:
+    if (match := _DISPOSITION_START(body)) is None:
         return None
-    sizes, first, last = found.groups()
-    end = sizes[0] + (5 if body[3] == 0xC0 else 8)
-    if end != len(body) or end > _CACHED_BYTES_MAX or sizes[-1] < 3:
+    sizes, first, last = match.groups()
+    field_count = sizes[-1]
+    end = _LIST_HEAD_BYTES[body[3]] + sizes[0]
+    if end != len(body) or end > _CACHED_BYTES_MAX or field_count < 3:
         return None
-    rest = _disposition_ending(sizes[-1], body[found.end() :])
+    rest = _disposition_ending(field_count, body[match.end() :])
     return _number(first), _number(first if last is None else last), rest
 
 
 def quick_flow(body: bytes) -> p.Flow | None:
     """Reads a flow of a link that has no properties."""
-    if (found := _WHOLE_FLOW(body)) is None:
+    if (match := _WHOLE_FLOW(body)) is None:
         return None
-    sizes, *numbers = found.groups()[:8]
-    is_whole = len(body) == sizes[0] + (5 if body[3] == 0xC0 else 8)
-    # These groups are the last four fields, of which only trailing ones may be missing.
-    optional = found.group(9, 11, 13, 15)
-    if not is_whole or sizes[-1] != 11 - optional.count(None) or None in optional[: sizes[-1] - 7]:
+    sizes, *numbers = match.groups()[:8]
+    if len(body) != _LIST_HEAD_BYTES[body[3]] + sizes[0]:
         return None
+    # Four optional fields follow the seven numbers. Only trailing ones may be missing.
+    optional = match.group(9, 11, 13, 15)
+    optional_count = sizes[-1] - 7
+    if optional_count != 4 - optional.count(None) or None in optional[:optional_count]:
+        return None
+    available, drain, echo = match.group(10, 12, 14)
     return p.Flow(
         next_incoming_id=_number(numbers[0]),
         incoming_window=_number(numbers[1]),
@@ -147,14 +162,15 @@ def quick_flow(body: bytes) -> p.Flow | None:
         handle=_number(numbers[4]),
         delivery_count=_number(numbers[5]),
         link_credit=_number(numbers[6]),
-        available=None if found[10] is None else _number(found[10]),
-        drain=found[12] is not None,
-        echo=found[14] is not None,
+        available=None if available is None else _number(available),
+        drain=drain is not None,
+        echo=echo is not None,
     )
 
 
 @lru_cache(maxsize=256)
 def _transfer_ending(count: int, fields: bytes) -> p.Transfer:
+    """Decodes the last fields of a transfer, with placeholders for its handle, id and tag."""
     transfer = _decoded(p.Transfer.CODE, count, b"\x43\x40\x40" + fields)
     assert isinstance(transfer, p.Transfer)
     return transfer
@@ -162,6 +178,7 @@ def _transfer_ending(count: int, fields: bytes) -> p.Transfer:
 
 @lru_cache(maxsize=256)
 def _disposition_ending(count: int, fields: bytes) -> p.Disposition:
+    """Decodes the last fields of a receiver's disposition, with placeholders for its ids."""
     disposition = _decoded(p.Disposition.CODE, count, b"\x41\x43\x40" + fields)
     assert isinstance(disposition, p.Disposition)
     return disposition

@@ -1,4 +1,8 @@
-"""Runs a link on which the client sends: its credit, its transfers and their outcomes."""
+"""Runs a link on which the client sends: its credit, its transfers and their outcomes.
+
+*Credit* is the number of messages that the client may still send. A message arrives in one or more
+*transfer* frames, and goes to the link's target, which reports its outcome through `settle`.
+"""
 
 from __future__ import annotations
 
@@ -63,8 +67,9 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         self._partial: _Partial | None = None
         self._backlog: deque[_Postponed] = deque()
         self._backlog_bytes = 0
-        self._last_transaction = b""
-        # The client settles these unanswered deliveries first. Their tags must differ.
+        self._last_transaction = b""  # the id in the latest transactional transfer
+        # The tags of the unanswered deliveries with rcv-settle-mode `second`, by delivery id. Their
+        # outcome is sent unsettled. `_tags` has the same tags, to detect a repeated one.
         self._settled_second: dict[int, bytes] = {}
         self._tags: set[bytes] = set()
 
@@ -84,8 +89,10 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
 
     def _fail_transactions(self) -> None:
         """No transaction may commit without the messages that the link now drops."""
-        for used in {self._last_transaction, *(one.arguments[2] for one in self._backlog)}:
-            if used and (transaction := self.peer.transactions.get(used)) is not None:
+        waiting = [postponed.arguments for postponed in self._backlog]
+        for used in {self._last_transaction, *(txn_id for _, _, txn_id in waiting)}:
+            transaction = self.peer.transactions.get(used) if used else None
+            if transaction is not None:
                 transaction.fail("a link has failed while it sent in the transaction")
 
     def take_flow(self, flow: p.Flow) -> None:
@@ -160,11 +167,11 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
             self._partial = None
 
     def _complete(self, delivery: int, tag: bytes, transfer: p.Transfer, payload: bytes) -> None:
+        """Checks a whole message, and passes it to the target or to the backlog."""
         if not payload:
             raise Amqp10Error(Condition.NOT_IMPLEMENTED, "a message must have a section")
-        if self.attach.snd_settle_mode == (
-            p.SENDS_UNSETTLED if transfer.settled else p.SENDS_SETTLED
-        ):
+        conflicting_mode = p.SENDS_UNSETTLED if transfer.settled else p.SENDS_SETTLED
+        if self.attach.snd_settle_mode == conflicting_mode:
             raise _invalid("the settled flag of a transfer contradicts the link's snd-settle-mode")
         self._message_bytes = len(payload)
         if transfer.settled:
@@ -214,7 +221,10 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         self._host.intake.hold_command(-size, may_pause=may_pause)
 
     async def _pass(self, waiting: Awaitable[None] | None) -> None:
-        """The message for which the target waits stays in the backlog, so that it is counted."""
+        """Passes the backlog to the target, and then renews the credit.
+
+        `waiting` belongs to the first message, which stays in the backlog so that it is counted.
+        """
         try:
             while self._backlog and (waiting is not None or self.error is None):
                 if waiting is not None:
@@ -232,6 +242,7 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         self._renew_credit()
 
     def _pass_some(self) -> Awaitable[None] | None:
+        """Passes messages for one turn. Returns the awaitable of a message that has to wait."""
         end = WORK.values + WORK_PER_TURN
         while self._backlog and self.error is None and WORK.values < end:
             WORK.values += WORK_PER_FRAME

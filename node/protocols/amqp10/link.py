@@ -1,4 +1,7 @@
-"""Attaches and detaches a link, whichever way its messages go."""
+"""Attaches and detaches a link, whichever way its messages go.
+
+A *link* carries messages in one direction between the client and a *terminus*, such as a queue.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,10 @@ ATTACHED = LinkPhase.ATTACHED
 
 
 class LinkEndpoint(ABC, Generic[T]):
-    """Uses the client's handle as its own. One task ends the link, whatever the cause."""
+    """The base class of `IncomingLink` and `OutgoingLink`.
+
+    It uses the client's handle as its own. One task ends the link, whatever the cause.
+    """
 
     terminus: T  # A link that was refused has none.
 
@@ -82,14 +88,17 @@ class LinkEndpoint(ABC, Generic[T]):
 
     @abstractmethod
     def _start(self) -> None:
-        """Follows the node's attach."""
+        """Begins the link's work, after the node has sent its attach."""
 
     @abstractmethod
     async def _wind_down(self) -> None:
         """Finishes the link's own work before its terminus closes."""
 
     async def open(self, namesake: LinkEndpoint[Any] | None) -> None:
-        """Answers the attach. A refusal is an answer without a terminus, and then a detach."""
+        """Answers the attach. A refusal is an answer without a terminus, and then a detach.
+
+        `namesake` is an earlier link with the same name, which this one replaces.
+        """
         has_terminus = False
         try:
             _check(self.attach)

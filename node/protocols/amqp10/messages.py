@@ -1,4 +1,9 @@
-"""Stores a message as a record, and converts a record of any producer to a message."""
+"""Stores a message as a record, and converts a record of any producer to a message.
+
+`envelope_of` keeps a message's sections in the record's protocol data (see `conversion.stored`),
+and exposes some fields as headers. `outgoing` rebuilds the header and the annotations for each
+delivery. The sections after those are the *bare message*, which brokers pass on unchanged.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +76,8 @@ class Envelope(NamedTuple):
     message: Message
     record: pb.Record  # without value and subject
     value: bytes
-    # A payload that consists of this, a size and a content has the same record. It may be empty.
+    # The payload up to the size of the body. A later payload with this prefix can reuse `record`
+    # (see `value_after`). It is empty if the message has another layout.
     prefix: bytes
 
 
@@ -87,7 +93,7 @@ def envelope_of(payload: bytes) -> Envelope:
 
 
 def value_after(prefix: bytes, payload: bytes) -> bytes | None:
-    """Returns the value of a message that differs in nothing else from one with this prefix."""
+    """Returns the body's content if the payload is just `prefix`, a size and that content."""
     size_at = len(prefix)
     start = size_at + (4 if prefix[-1] & 0x10 else 1)
     is_whole = int.from_bytes(payload[size_at:start]) == len(payload) - start
@@ -119,11 +125,15 @@ def _record_of(message: Message) -> pb.Record:
         if isinstance(name, str) and name.startswith("x-"):
             fields[name] = value
     fields.update(message.application_properties)
-    if isinstance(key := fields.pop(KEY_HEADER, None), str | bytes):
+    key = fields.pop(KEY_HEADER, None)
+    if isinstance(key, str | bytes):
         record.key = key.encode(errors="replace") if isinstance(key, str) else bytes(key)
     for name, value in list(fields.items())[:_HEADERS_MAX]:
-        if is_ordinary_name(name) and name not in _OWN_HEADERS and (typed := _typed(value)):
-            record.headers.add(name=name, type=typed[0], value=typed[1])
+        if not is_ordinary_name(name) or name in _OWN_HEADERS:
+            continue
+        if typed := _typed(value):
+            kind, data = typed
+            record.headers.add(name=name, type=kind, value=data)
     if message.header.ttl is not None:
         record.ttl_ms = max(1, message.header.ttl)
     if properties.creation_time is not None and 0 <= properties.creation_time <= NUMBER_MAX:
@@ -135,7 +145,8 @@ def routing_headers(fields: Mapping[Any, Any]) -> Iterator[pb.Header]:
     """Converts annotations and application properties. Exchanges match no standard property."""
     for name, value in fields.items():
         if isinstance(name, str) and (typed := _typed(value)):
-            yield pb.Header(name=name, type=typed[0], value=typed[1])
+            kind, data = typed
+            yield pb.Header(name=name, type=kind, value=data)
 
 
 def _delay(record: pb.Record, message: Message) -> None:
@@ -146,7 +157,7 @@ def _delay(record: pb.Record, message: Message) -> None:
 
 
 def _typed(value: Any) -> tuple[pb.HeaderType, bytes | None] | None:
-    """Returns None for a value that is not scalar."""
+    """Returns the type and the bytes of a record header, or None for a value that is not scalar."""
     if type(value) in (str, Symbol):
         return pb.HEADER_TYPE_STRING, value.encode()
     if type(value) in (int, Int):
@@ -168,7 +179,8 @@ def annotation_headers(annotations: Mapping[str, Any]) -> bytes:
     headers = b""
     for name, value in islice(annotations.items(), _ADDED_MAX):
         if name.startswith("x-") and is_ordinary_name(name) and (typed := _typed(value)):
-            header = pb.Header(name=name, type=typed[0], value=typed[1])
+            kind, data = typed
+            header = pb.Header(name=name, type=kind, value=data)
             encoded = pb.Record(headers=[header]).SerializeToString()
             if len(headers) + len(encoded) <= ADDED_BYTES_MAX:
                 headers += encoded
@@ -209,7 +221,7 @@ def outgoing(
     was_acquired: bool = False,
     as_jms: model.Message | None = None,
 ) -> bytes:
-    """Returns the bare message of an AMQP 1.0 publisher unchanged.
+    """Encodes a record for delivery. An AMQP 1.0 publisher's bare message stays unchanged.
 
     `delivery_count` is 1 at first. With a `queue`, the annotations name the message's exchange and
     routing key. `was_acquired` marks a message that has been released, which does not count.
@@ -217,7 +229,8 @@ def outgoing(
     """
     exchange = ""
     for header in record.headers[:]:
-        if (name := header.name) == EXCHANGE_HEADER:
+        name = header.name
+        if name == EXCHANGE_HEADER:
             exchange = header.value.decode(errors="replace")
         elif name == DEATHS_HEADER and (history := deaths_of(record)) is not None:
             annotations = {
@@ -226,14 +239,17 @@ def outgoing(
                 **(annotations or {}),
             }
             was_acquired = True
-    route = (exchange, record.subject or ("" if exchange else queue)) if queue else None
+    default_key = "" if exchange else queue
+    route = (exchange, record.subject or default_key) if queue else None
     failures = delivery_count - 1 if delivery_count else 0
     data = record.protocol_data
-    if is_jms := data[:1] == _JMS:
+    is_jms = data[:1] == _JMS
+    if is_jms:
         as_jms = as_jms or message_of(record, Destination(Kind.QUEUE, queue))
         data = as_jms.extra[: -jms.ORIGIN_BYTES]
     expires = record.HasField("expires_at_ms" if is_jms else "expiry")
-    hop = failures, not (failures or was_acquired), expires, route
+    is_first_acquirer = not (failures or was_acquired)
+    hop = failures, is_first_acquirer, expires, route
     is_cached = not annotations and len(data) <= stored.CACHED_BYTES_MAX
     try:
         if data[:1] == stored.PROTOCOL:
@@ -250,8 +266,8 @@ def outgoing(
     except (DecodeError, MalformedTable):
         pass  # Any producer can write protocol data, and a body is not checked when it is sent.
     message, body = _converted(record, as_jms)
-    if queue and (reply_to := message.properties.reply_to):
-        message.properties.reply_to = stored.rabbitmq_reply_address(reply_to)
+    if queue and message.properties.reply_to:
+        message.properties.reply_to = stored.rabbitmq_reply_address(message.properties.reply_to)
     return _before_body(message, hop, annotations) + body
 
 
@@ -305,9 +321,11 @@ def _annotated(message: Message, hop: _Hop, added: Mapping[str, Any] | None) -> 
     header = _header(own.durable, own.priority, own.ttl if expires else None, is_first, failures)
     annotations = message.annotations
     if route is not None:
-        if not (annotations or added) and len(route[0]) <= stored.CACHED_BYTES_MAX:
-            return header + _route_annotations(*route)
-        annotations[_X_EXCHANGE], annotations[_X_ROUTING_KEY] = route
+        exchange, key = route
+        if not (annotations or added) and len(exchange) <= stored.CACHED_BYTES_MAX:
+            return header + _route_annotations(exchange, key)
+        annotations[_X_EXCHANGE] = exchange
+        annotations[_X_ROUTING_KEY] = key
     if added:
         annotations.update((Symbol(name), value) for name, value in added.items())
     return header + section(Section.MESSAGE_ANNOTATIONS, annotations) if annotations else header

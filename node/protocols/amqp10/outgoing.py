@@ -1,4 +1,9 @@
-"""Runs a link on which the client receives: its credit, drains, deliveries and their outcomes."""
+"""Runs a link on which the client receives: its credit, drains, deliveries and their outcomes.
+
+The client grants *credit*, a number of messages, in a flow frame. With `drain`, it asks the node to
+send what is available and discard the remaining credit. The node answers `drain` and `echo` with a
+flow of its own. Unsettled deliveries wait in the session's *ledger* until their outcome arrives.
+"""
 
 from __future__ import annotations
 
@@ -65,9 +70,9 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         self._oversized: list[Any] = []  # the receipt of a message that the client cannot take
         self._own_timeout_ms = 0
         self._is_draining = False
-        self._owes_flow = False
-        self._answering: asyncio.Task[None] | None = None
-        self._work_before = 0
+        self._owes_flow = False  # A `drain` or `echo` is unanswered.
+        self._answering: asyncio.Task[None] | None = None  # prepares that answer
+        self._work_before = 0  # `WORK.values` at the last `room`, to measure a delivery's cost
         # The client waits for the node to settle these, which it does once they are in effect.
         self._unconfirmed: list[tuple[Tagged[Delivery], p.Outcome]] = []
         self._confirming: asyncio.Task[None] | None = None
@@ -78,8 +83,11 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
 
     @property
     def default_outcome(self) -> p.Outcome:
-        """After a failure, the client's choice could discard messages that it never got, or spare
-        a message that crashes it from the delivery limit."""
+        """The outcome of deliveries for which the client gives none.
+
+        After a failure, the client's own default is ignored. It could discard messages that the
+        client never got, or spare a message that crashes it from the delivery limit.
+        """
         if self._has_failed:
             return p.DELIVERY_FAILED
         source = self.reply.source
@@ -91,8 +99,11 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
 
     @property
     def _last_outcome(self) -> p.Outcome:
-        """Qpid JMS settles what its application has seen before it ends a link. The rest was only
-        prefetched, and would reach the delivery limit if each receive used a new consumer."""
+        """The outcome of the deliveries that are unsettled when the link ends.
+
+        Qpid JMS first settles what its application has seen. The rest was only prefetched, and
+        would reach the delivery limit if each receive used a new consumer.
+        """
         is_unseen = self.peer.is_qpid_jms and not self._has_failed
         return UNSEEN if is_unseen else self.default_outcome
 
@@ -127,7 +138,8 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
 
     def send(self, payload: bytes, receipt: Any = None) -> None:
         is_settled = self.reply.snd_settle_mode == p.SENDS_SETTLED
-        if (size_max := self.attach.max_message_size) and len(payload) > size_max:
+        size_max = self.attach.max_message_size
+        if size_max and len(payload) > size_max:
             if not is_settled:
                 self._oversized.append(receipt)
             text = f"a message has {len(payload)} bytes, but the link takes only {size_max}"
@@ -174,7 +186,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         self._send_flow(drain=is_drained, properties=properties or {})
 
     def _answer_flow(self) -> None:
-        """Begins anew, because what has been found so far may predate the client's request."""
+        """Restarts `_answer`, because a running one may rely on counts from before the request."""
         if self._answering is not None:
             self._answering.cancel()
         if self.phase is ATTACHED:
@@ -198,7 +210,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
             self._send_flow(drain=self._is_draining, available=available)
 
     async def _drain(self) -> bool:
-        """Uses up the credit, unless messages wait for room."""
+        """Sends what is available and discards the credit. Returns False if it lacks room."""
         while True:
             await self.terminus.drain()
             if self.room() or await self._available() == 0:
@@ -229,7 +241,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
             del self._tags[tag]
         self.unsettled -= len(taken)
         self._node.unacknowledged -= len(taken)
-        receipts = [delivery[1] for _, delivery in taken]
+        receipts = [receipt for _, (_, receipt) in taken]
         if isinstance(state, p.TransactionalState):
             outcome = state.outcome or self.default_outcome
             retirement = _Retirement(state.txn_id, receipts, outcome, self, taken, is_settled)

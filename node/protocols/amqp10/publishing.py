@@ -59,8 +59,8 @@ class ExchangeTarget(TargetTerminus):
         self._link = link
         self._address_of = address_of
         self._activity = link.peer.context.client
-        # Many publishers change only the body, so the last prefix is kept with its routing and its
-        # serialized record.
+        # Many publishers change only the body. This caches the last message's `Envelope.prefix`,
+        # its routing, and its serialized record without the value.
         self._last: tuple[bytes, _Routing, bytes] | None = None
         self._priority: tuple[str, int] | None = None  # the last queue, and its default
 
@@ -71,10 +71,11 @@ class ExchangeTarget(TargetTerminus):
 
     def receive(self, delivery: int, payload: bytes, transaction: bytes | None) -> Waiting:
         within = None if transaction is None else transaction_of(self._link.peer, transaction)
-        last = self._last
-        if last is not None and (value := value_after(last[0], payload)) is not None:
-            _, routing, fields = last
-        else:
+        value = None
+        if self._last is not None:
+            prefix, routing, fields = self._last
+            value = value_after(prefix, payload)
+        if value is None:
             try:
                 routing, fields, value = self._open(payload)
             except Exception as failure:
@@ -86,7 +87,8 @@ class ExchangeTarget(TargetTerminus):
             return self._add_within(within, delivery, routing, data)
         publisher = self.publisher
         is_quick = len(data) < LARGE_BYTES and (publisher.batch or publisher.has_room)
-        if is_quick and (route := publisher.route(*routing)):
+        route = publisher.route(*routing) if is_quick else None
+        if route:
             self._add(delivery, route, data)
             return None
         return self._add_after_waiting(delivery, routing, data)
@@ -100,6 +102,7 @@ class ExchangeTarget(TargetTerminus):
         return None
 
     def _open(self, payload: bytes) -> tuple[_Routing, bytes, bytes]:
+        """Parses a message. Returns its routing, its serialized record fields, and its value."""
         message, record, value, prefix = envelope_of(payload)
         check_user_id(message.properties, self._link.peer.user)
         exchange, key = self._address_of(message.properties)
@@ -117,7 +120,10 @@ class ExchangeTarget(TargetTerminus):
         return routing, fields, value
 
     def _default_priority(self, queue: str) -> int:
-        """A queue of JMS would otherwise let messages overtake that have its other address."""
+        """Returns JMS's default priority for a JMS queue, and otherwise 0.
+
+        Messages sent to the queue's JMS address get that default, and would overtake these.
+        """
         peer = self._link.peer
         if self._priority is None or self._priority[0] != queue:
             is_jms = peer.parts.api.destinations.directory.is_jms_queue(
@@ -149,6 +155,8 @@ class ExchangeTarget(TargetTerminus):
     def _add_within(
         self, within: Transaction, delivery: int, routing: _Routing, data: bytes
     ) -> Waiting:
+        """Routes a message, and buffers it in the transaction."""
+
         def add(route: Route) -> None:
             try:
                 within.publish(RoutedMessage(route, data))
@@ -186,11 +194,11 @@ class ExchangeTarget(TargetTerminus):
             )
             if delivery != PRESETTLED or not is_dropped:
                 groups.setdefault(refused, []).append(delivery)
-        for refused, same in groups.items():
+        for refused, group in groups.items():
             if refused is None:
-                self._link.settle(same, p.ACCEPTED)
+                self._link.settle(group, p.ACCEPTED)
             elif refused.error.outcome_known:
-                self._reject(same, refused)
+                self._reject(group, refused)
             else:  # Any outcome could be false, so the deliveries stay in doubt.
                 self._link.fail(
                     ConnectionFailure(Condition.CONNECTION_FORCED, refused.error.message)

@@ -1,4 +1,8 @@
-"""Counts the releases of messages, because no queue stores that apart from failed deliveries."""
+"""Counts how often clients have released each message.
+
+A queue does not store releases apart from failed deliveries, but the AMQP 1.0 header of a
+redelivery must tell them apart.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,10 @@ _REMEMBERED_MIN = 50_000
 
 
 class ReleasedMessages:
-    """Keeps hashes of the latest ones. Only the header of a delivery depends on them."""
+    """Keeps the counts of recent messages by hash, in two generations that bound the memory.
+
+    A lost count or a collision affects only the header of a delivery.
+    """
 
     def __init__(self) -> None:
         self._newer: dict[int, int] = {}

@@ -35,6 +35,7 @@ _SECTIONS: dict[int | str, Section] = {
     **{one.value: one for one in Section},
     **{f"amqp:{name}": one for name, one in zip(_NAMES, Section, strict=True)},
 }
+# Most clients encode a descriptor in these three bytes, which need no decoder.
 _USUAL_DESCRIPTORS = {b"\x00\x53%c" % one: one for one in Section}
 _FIELDS = {
     Section.HEADER: "header",
@@ -118,7 +119,8 @@ def parse_message(payload: bytes) -> Message:
     spans: dict[Section, tuple[int, int]] = {}
     decoder = Decoder(payload)
     previous = 0
-    while (start := decoder.at) < len(payload):
+    while decoder.at < len(payload):
+        start = decoder.at
         kind = _USUAL_DESCRIPTORS.get(payload[start : start + 3])
         if kind is None:
             kind = _read_descriptor(decoder, payload)

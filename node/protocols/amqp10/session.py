@@ -1,4 +1,9 @@
-"""Passes the frames of a session to its links, and keeps the ledger of their deliveries."""
+"""Passes the frames of a session to its links, and keeps the ledger of their deliveries.
+
+A *disposition* frame gives the outcome for a range of delivery ids, which wrap at 32 bits. The
+ledger uses *tags* instead: the id plus one, without wrapping. A parameter `rest` holds the fields
+of a frame other than those that are passed separately.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +40,7 @@ LINKS_MAX = 10_000  # of a connection
 NODE_LINK_BYTES_MAX = 256 << 20
 _LINK_BYTES = 4 << 10
 _ENDED_PER_TURN = 50
-_ATTACH_HOLD_S = 0.5  # Later frames wait so long for an attach that they may overtake.
+_ATTACH_HOLD_S = 0.5  # After this long, later frames overtake an attach to a RabbitMQ address.
 _RETURNED = "a message had returned to its queue before its outcome arrived"
 
 AnyLink = IncomingLink | OutgoingLink
@@ -237,10 +242,11 @@ class Session:
     def take_disposition(self, first: int, last: int, rest: p.Disposition) -> None:
         """Takes a receiver's disposition. `apply_dispositions` must precede any other event."""
         count = (last - first) & p.UINT_MAX
-        if (run := self._run) is not None:
-            is_next = rest is run[2] and first == run[1] & p.UINT_MAX
-            if is_next and run[1] + count - run[0] < SETTLED_PER_TURN - 1:
-                self._run = run[0], run[1] + 1 + count, rest
+        if self._run is not None:
+            first_tag, last_tag, run_rest = self._run
+            is_next = rest is run_rest and first == last_tag & p.UINT_MAX
+            if is_next and last_tag + count - first_tag < SETTLED_PER_TURN - 1:
+                self._run = first_tag, last_tag + 1 + count, rest
                 return
             self.apply_dispositions()
         if serial_distance(first, last) < 0:
@@ -264,7 +270,9 @@ class Session:
             self._conclude(range(first, last + 1), rest)
 
     async def _conclude_many(self, first: int, last: int, rest: p.Disposition) -> None:
+        """Applies a disposition with a large range over several turns of the event loop."""
         tags = list(filter(range(first, last + 1).__contains__, self.ledger.outstanding))
+        # A missing tag up to `last_abandoned` may have been requeued when its link ended.
         checked_to = min(last, self.ledger.last_abandoned)
         if sum(tag <= checked_to for tag in tags) <= checked_to - first:
             fail_transaction(self._host, rest.state, _RETURNED)
@@ -278,7 +286,8 @@ class Session:
         for tag in tags:
             if tag in outstanding:
                 delivery = outstanding.pop(tag)
-                by_link[delivery[0]].append((tag, delivery))
+                link, _ = delivery
+                by_link[link].append((tag, delivery))
             elif tag <= self.ledger.last_abandoned:
                 fail_transaction(self._host, rest.state, _RETURNED)
         for link, taken in by_link.items():

@@ -35,6 +35,7 @@ _DESCRIPTORS: dict[int | str, str] = {
     **{0x120: _SQL, 0x173: _PROPERTIES, 0x174: _APPLICATION},
     **{name: name for name in (_OFFSET, _VALUES, _UNFILTERED, _SQL, _PROPERTIES, _APPLICATION)},
 }
+# Tests look up `p.NAME` for a standard property, and `a.NAME` for an application property.
 _FIELDS = {name.replace("_", "-"): f"p.{name}" for name in amqp_sql.PROPERTY_FIELDS}
 _HAS = "has"  # `has.NAME` tells whether an application property exists, even if it is null.
 _DEFAULT_PRIORITY = 4
@@ -73,6 +74,7 @@ class StreamFilters:
         return StreamOptions(self._start, value_filter, condition)
 
     def _examine(self, queue: str, wall_ms: Callable[[], int], record: Record) -> tuple[bool, int]:
+        """Returns whether the record passes all tests, and their cost in microseconds."""
         values = _values_of(queue, wall_ms, record)
         is_selected = all(test(values) for test in self._tests)
         return is_selected, values.spent_us

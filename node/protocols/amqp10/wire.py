@@ -46,7 +46,7 @@ class Host(Peer, Protocol):
         """Returns whether the connection is ending for another reason than the client's close."""
 
     def block(self, work: Awaitable[None], size: int, fail: Callable[[Exception], None]) -> None:
-        """Holds back later frames until the work for one of `size` bytes has ended."""
+        """Holds back later frames until `work`, for a frame of `size` bytes, has ended."""
 
     def hold_partial(self, size: int) -> None:
         """Counts bytes of incomplete messages, or releases them. Raises InputTooLarge."""
@@ -143,9 +143,13 @@ class SessionWire:
         self.continue_delivery()
 
     def continue_delivery(self) -> None:
-        """Goes on while the user is congested, because this delivery is part of the reason."""
+        """Sends further frames of `unsent`, while the client's window and the socket allow it.
+
+        A tight sending budget does not stop it, because only sending frees the message's memory.
+        """
         output = self.host.output
-        while (unsent := self.unsent) is not None and self._remote_window and output.has_room:
+        while self.unsent is not None and self._remote_window and output.has_room:
+            unsent = self.unsent
             start = unsent.at
             unsent.at += self.host.frame_bytes_max - TRANSFER_BYTES
             has_more = unsent.at < len(unsent.payload)

@@ -12,7 +12,8 @@ from node.protocols.amqp10.errors import Amqp10Error, Condition
 
 _PREFIX = "consumer."
 _QUERY_LENGTH_MAX = 1_000
-# A source has fields and filters for these, which its client relies on.
+# These options come from the fields and filters of the link's source. An address must not change
+# them, because the client relies on the values that it has sent there.
 _of_source = attrgetter("selector", "is_no_local", "is_browser", "durable_name")
 
 

@@ -1,4 +1,4 @@
-"""Connects one AMQP 1.0 connection to the destination model."""
+"""Connects one AMQP 1.0 connection to the destination model, `activemq.destinations`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ class JmsClient:
         self.model: Client = destinations.connect(
             self._connection_id, peer.new_context, lambda error: peer.close(error.text)
         )
-        # No-local also applies to a durable subscriber's earlier connections.
+        # `origin` marks the messages that no-local filters out. It derives from the container id,
+        # so that it also covers a durable subscriber's earlier connections.
         sender = peer.user, peer.open.container_id or self._connection_id
         self.origin = hashlib.sha256(repr(sender).encode()).digest()[:ORIGIN_BYTES]
         # The model reports a failed settlement only once, and perhaps to another link.

@@ -31,7 +31,10 @@ _UNSETTLED_STATE = 2  # the durability of a terminus
 
 
 class DestinationResolver(termini.Resolver):
-    """Follows RabbitMQ's resolver. The container id is the client id of JMS."""
+    """Resolves the addresses that `RabbitResolver` declines.
+
+    The connection's container id serves as its JMS client id.
+    """
 
     def __init__(self, peer: termini.Peer, destinations: Destinations) -> None:
         self._peer = peer
@@ -123,8 +126,8 @@ class DestinationResolver(termini.Resolver):
     async def _recover_durable(self, link: termini.SourceLink) -> SubscribeOptions:
         """Answers a link without a source with the durable subscription of the link's name."""
         name = link.attach.name
-        found = await self._client.model.find_durable(name, self._peer.open.container_id)
-        destination = Destination(Kind.TOPIC, ",".join(found.topics))
+        subscriber = await self._client.model.find_durable(name, self._peer.open.container_id)
+        destination = Destination(Kind.TOPIC, ",".join(subscriber.topics))
         reply = link.reply.source = p.Source(
             address=destination.name,
             durable=_UNSETTLED_STATE,
@@ -134,14 +137,14 @@ class DestinationResolver(termini.Resolver):
             outcomes=p.OUTCOMES,
             capabilities=("topic",),
         )
-        if found.selector:
-            reply.filter["jms-selector"] = Described(filters.SELECTOR[0], found.selector)
-        if found.is_no_local:
+        if subscriber.selector:
+            reply.filter["jms-selector"] = Described(filters.SELECTOR[0], subscriber.selector)
+        if subscriber.is_no_local:
             reply.filter["no-local"] = Described(filters.NO_LOCAL[0], [])
         return SubscribeOptions(
             destination=destination,
-            selector=found.selector,
-            is_no_local=found.is_no_local,
+            selector=subscriber.selector,
+            is_no_local=subscriber.is_no_local,
             durable_name=name,
         )
 
@@ -157,8 +160,8 @@ def _destination_of(terminus: p.Source | p.Target) -> Destination:
 def _options(
     link: termini.SourceLink, reply: p.Source, destination: Destination
 ) -> SubscribeOptions:
-    """Also makes the reply say what applies."""
-    has_topic = any(one.is_topic for one in destination.parts())
+    """Returns the consumer's options, and updates `reply` to state those that take effect."""
+    has_topic = any(member.is_topic for member in destination.parts())
     is_browser = reply.distribution_mode == "copy" and not has_topic
     reply.distribution_mode = "copy" if is_browser or has_topic else "move"
     is_durable = bool(reply.durable) and destination.kind is Kind.TOPIC
@@ -166,7 +169,7 @@ def _options(
         reply.expiry_policy = "never" if is_durable else "link-detach"
         reply.timeout = 0
     is_no_local = filters.apply_filter(link, filters.NO_LOCAL) is not None
-    if is_no_local and not all(one.is_topic for one in destination.parts()):
+    if is_no_local and not all(member.is_topic for member in destination.parts()):
         raise Amqp10Error(Condition.NOT_IMPLEMENTED, "no-local applies only to topics")
     options = SubscribeOptions(
         destination=destination,

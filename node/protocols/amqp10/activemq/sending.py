@@ -33,7 +33,7 @@ class DestinationTarget(TargetTerminus):
         self._link = link
         self._client = client
         self._destination = destination
-        self._accepted: list[int] = []  # One frame reports those of a turn.
+        self._accepted: list[int] = []  # delivery ids, reported together once per event loop turn
 
     def receive(self, delivery: int, payload: bytes, transaction: bytes | None) -> Waiting:
         within = None if transaction is None else transaction_of(self._link.peer, transaction)
@@ -103,15 +103,17 @@ class DestinationTarget(TargetTerminus):
 
 
 class RelayTarget(DestinationTarget):
-    """Is the anonymous terminus. It passes messages for RabbitMQ's addresses to `exchanges`.
+    """The anonymous terminus: a target without an address, whose messages each name their own.
 
-    Both kinds of address can reach one queue, so a message waits for those of the other kind.
+    Messages for RabbitMQ's addresses go to `exchanges`, and the others to ActiveMQ's destinations.
+    Both kinds can reach one queue, so a message waits for the earlier ones of the other kind.
     """
 
     def __init__(self, link: TargetLink, client: JmsClient, exchanges: ExchangeTarget) -> None:
         super().__init__(link, client, None)
         self._exchanges = exchanges
-        # The last such message began like this, up to the end of its properties.
+        # The bytes of the last message for `exchanges`, up to the end of its properties. A message
+        # that begins with them has the same address, and need not be parsed here.
         self._passed_start = b""
         self._has_unflushed_sends = False  # to destinations
 
@@ -156,5 +158,5 @@ async def _wait_and_send(earlier: Awaitable[None], send: Callable[[], Waiting]) 
 
 
 def is_destination(address: str | None) -> bool:
-    """A mistyped address of RabbitMQ must not create a queue, so a leading slash needs a prefix."""
+    """Excludes a leading slash, so that a mistyped RabbitMQ address does not create a queue."""
     return address is not None and address[:1] not in ("", "/")

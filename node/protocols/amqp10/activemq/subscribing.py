@@ -23,12 +23,16 @@ from node.protocols.amqp10.termini import Retirement, SourceLink, SourceTerminus
 
 
 class DestinationSource(SourceTerminus):
-    """Implements the model's `Receiver`. A receipt is a delivery's tag and the hash of its id."""
+    """Joins a link to a `Subscription` of `activemq.destinations`, whose `Receiver` it is.
+
+    The receipt of a delivery is the subscription's tag and the hash of the message id.
+    """
 
     _subscription: Subscription
 
     def __init__(self, link: SourceLink, client: JmsClient, options: SubscribeOptions) -> None:
-        # A message that is too large for the client must not be acknowledged.
+        # A presettled link sends no outcomes. If it has a size limit, `deliver` acknowledges each
+        # message itself, because one that is too large for the client must stay in its queue.
         is_auto_ack = link.is_presettled and not link.attach.max_message_size
         self._acknowledges = link.is_presettled and not is_auto_ack
         self._link = link
@@ -105,7 +109,7 @@ class DestinationSource(SourceTerminus):
         return self._subscription.settle_each(tags, disposition, transaction, cause)
 
     async def flush(self) -> None:
-        """Only a client that settles second is told whether its outcomes are in effect."""
+        """Waits for earlier outcomes. Raises their failure only with rcv-settle-mode `second`."""
         if (flushing := self._client.flush()) is not None:
             await flushing
         failure = self._client.last_failure

@@ -2,6 +2,9 @@
 
 The destination model buffers each transaction and commits it in one step. Until then nothing is
 stored, so the loss of the connection or of its node rolls the transaction back.
+
+A client begins a transaction by sending `declare` to a *coordinator*, and ends it with `discharge`.
+A *retirement* is an outcome, such as `accepted`, that it gives to deliveries in the transaction.
 """
 
 from __future__ import annotations
@@ -36,12 +39,13 @@ from node.protocols.amqp10.termini import (
 
 _CAPABILITIES = ("amqp:local-transactions", "amqp:multi-txns-per-ssn", "amqp:multi-ssns-per-txn")
 _WAITING_MAX = 16  # Further requests of a link make its connection wait.
+# The estimated times to end a retirement, and each of its deliveries.
 _RETIREMENT_US = 50
 _RECEIPT_US = 2
 
 
 class LocalTransaction:
-    """Implements `Transaction`."""
+    """A `Transaction` of the destination model, plus the outcomes from RabbitMQ's addresses."""
 
     def __init__(self, model: Client, transaction_id: bytes) -> None:
         self.id = transaction_id
@@ -80,8 +84,8 @@ class LocalTransaction:
             await self._end_retirements(is_committed=False)
             raise
         for taken, disposition, _ in afterwards:
-            _, (consumption, _) = taken[0]
-            consumption.source.settle([receipt_of(one) for _, one in taken], disposition)
+            _, (consumption, _) = taken[0]  # The deliveries of a settlement share it.
+            consumption.source.settle([receipt_of(delivery) for _, delivery in taken], disposition)
         await self._end_retirements(is_committed=True)
 
     async def roll_back(self) -> None:
@@ -109,7 +113,8 @@ class CoordinatorTarget(TargetTerminus):
         self._link = link
         self._client = client
         self._open: dict[bytes, LocalTransaction] = {}
-        # Each has its delivery, and either the transaction to end and whether to commit, or None.
+        # The unanswered requests: the delivery id, the transaction to discharge (None for a
+        # declare), and whether to commit.
         self._waiting: deque[tuple[int, LocalTransaction | None, bool]] = deque()
         self._answering: asyncio.Task[None] | None = None
 
@@ -141,8 +146,15 @@ class CoordinatorTarget(TargetTerminus):
             await asyncio.wait([self._answering])
 
     def close(self, is_closed: bool) -> Waiting:
-        """The rollbacks run in the task, because a timeout must not cut them short."""
-        self._waiting = deque(one for one in self._waiting if one[1] is not None)
+        """Drops waiting declares, and rolls back the open transactions.
+
+        The rollbacks run in the answering task, because a timeout must not cut them short.
+        """
+        self._waiting = deque(
+            (delivery, ended, commits)
+            for delivery, ended, commits in self._waiting
+            if ended is not None
+        )
         for transaction_id in list(self._open):
             self._enqueue(PRESETTLED, self._take(transaction_id))
         return self.flush()

@@ -1,4 +1,8 @@
-"""Converts messages to and from the basic class of AMQP 0-9-1, as RabbitMQ 4.2 does."""
+"""Converts messages to and from the basic class of AMQP 0-9-1, as RabbitMQ 4.2 does.
+
+`stored` describes the protocol data and its forms. Letters such as b"S" are the field types of
+AMQP 0-9-1 tables (see `amqp.tables`).
+"""
 
 from __future__ import annotations
 
@@ -72,6 +76,7 @@ def to_basic(record: Record) -> tuple[bytes, bytes] | None:
 
 
 def _body(form: bytes, value: bytes) -> tuple[bytes, bool]:
+    """Returns the AMQP 0-9-1 body, and whether it consists of encoded AMQP 1.0 sections."""
     if form in stored.DATA_FORMS:
         return value, False
     if form != stored.ENCODED_FORM:
@@ -83,7 +88,7 @@ def _body(form: bytes, value: bytes) -> tuple[bytes, bool]:
 
 
 def _properties(data: bytes, is_encoded: bool) -> tuple[bytes, bytes, tuple[bytes, ...]]:
-    """Also returns the footer and the reply addresses."""
+    """Returns the AMQP 0-9-1 properties, the footer and the reply addresses in protocol data."""
     message, _, footer = stored.parse_data(data)
     header = message.header
     properties = message.properties
@@ -143,6 +148,7 @@ def _is_short(text: Any) -> bool:
 
 
 def _named(fields: dict[Any, bytes]) -> list[bytes]:
+    """Prefixes each encoded value with its name. Omits the fields that a table cannot hold."""
     kept = [(name.encode(), field) for name, field in fields.items() if field and _is_short(name)]
     return [b"%c%b%b" % (len(name), name, field) for name, field in kept]
 
@@ -163,9 +169,9 @@ def _field(value: Any, depth: int = 1) -> bytes:
         return b"T" + _seconds(value)
     if kind in (list, Array) and depth < tables.NESTING_MAX:
         items = value if kind is list else value.items
-        return _sized(b"A", b"".join([_field(one, depth + 1) for one in items]))
+        return _sized(b"A", b"".join([_field(item, depth + 1) for item in items]))
     if kind is dict and depth < tables.NESTING_MAX:
-        fields = {key: _field(one, depth + 1) for key, one in value.items()}
+        fields = {key: _field(item, depth + 1) for key, item in value.items()}
         return _sized(b"F", b"".join(_named(fields)))
     return b"V" if value is None else b""
 
@@ -201,7 +207,7 @@ def from_basic(properties: bytes) -> Message:
 
 
 def is_encoded_body(body: bytes) -> bool:
-    """Returns whether a body of the ENCODED_TYPE is what that promises."""
+    """Returns whether a body that claims the ENCODED_TYPE consists of valid body sections."""
     with suppress(DecodeError):
         parsed = parse_message(body)
         parsed.check_body()
@@ -213,7 +219,8 @@ def _header_of(values: PropertyValues) -> Header:
     header = Header(durable=values.get(BasicProperty.DELIVERY_MODE) == b"\x02")
     if priority := values.get(BasicProperty.PRIORITY):
         header.priority = priority[0]
-    if (expiration := values.get(BasicProperty.EXPIRATION, b"").lstrip(b"+")).isdigit():
+    expiration = values.get(BasicProperty.EXPIRATION, b"").lstrip(b"+")
+    if expiration.isdigit():
         header.ttl = min(int(expiration), UINT_MAX)
     return header
 
@@ -261,7 +268,7 @@ def _value_of(raw: bytes) -> Any:
     if field in _NUMBER_FIELDS:
         kind, layout = _NUMBER_FIELDS[field]
         return kind(struct.unpack_from(layout, raw, 1)[0])
-    content = raw[5:]
+    content = raw[5:]  # after the type and the length
     match field:
         case b"S" if len(content) <= _TEXT_BYTES_MAX and 0 not in content:
             return text_or_bytes(content)

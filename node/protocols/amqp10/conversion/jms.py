@@ -107,15 +107,20 @@ def milliseconds(message: Message, annotation: str) -> int:
 
 
 def _java_properties(message: Message, now_ms: int) -> dict[str, java.PropertyValue]:
-    own = message.application_properties
-    WORK.values += 4 * len(own)
-    values = {name: _java(one) for name, one in own.items() if not isinstance(one, _COMPOUNDS)}
+    properties = message.application_properties
+    WORK.values += 4 * len(properties)
+    values = {
+        name: _java(value)
+        for name, value in properties.items()
+        if not isinstance(value, _COMPOUNDS)
+    }
     content_type = message.properties.content_type
     if content_type and content_type not in _CONTENT_TYPES.values():
         values.setdefault("content-type", content_type)
     if content_encoding := message.properties.content_encoding:
         values.setdefault("content-encoding", content_encoding)
-    if isinstance(filter_value := message.annotations.get(FILTER_VALUE_HEADER), str):
+    filter_value = message.annotations.get(FILTER_VALUE_HEADER)
+    if isinstance(filter_value, str):
         values[FILTER_VALUE_HEADER] = filter_value
     if timing := _timing(message, now_ms):
         values.update(timing)
@@ -143,8 +148,9 @@ def _timing(message: Message, now_ms: int) -> dict[str, java.PropertyValue]:
 def _stored_body(payload: bytes, message: Message) -> tuple[bytes, bytes | None, BodyType]:
     """Returns the protocol data, and the body as OpenWire and STOMP get it."""
     data, value, _ = stored.split(payload, message)
-    if data[1:3] != stored.ENCODED_FORM:
-        return data, value, _content_type(message, value, data[1:3] in stored.TEXT_FORMS)
+    form = data[1:3]
+    if form != stored.ENCODED_FORM:
+        return data, value, _content_type(message, value, is_string=form in stored.TEXT_FORMS)
     if len(value) <= CONVERTED_BYTES_MAX:
         with suppress(DecodeError, ValueError):
             return stored.data_with_body(payload, message), *_converted_body(message)
@@ -155,7 +161,7 @@ def _converted_body(message: Message) -> tuple[bytes | None, BodyType]:
     """Raises DecodeError or ValueError for a body that JMS does not have."""
     if message.body_kind is Section.DATA:
         content = stored.joined_data(message)
-        return content, _content_type(message, content, False)
+        return content, _content_type(message, content, is_string=False)
     if (value := message.value()) is None:
         return None, _stated_type(message) or BodyType.NONE
     if len(message.body) > 1 or not isinstance(value, (list, dict)):
@@ -177,7 +183,7 @@ def _stated_type(message: Message) -> BodyType | None:
 
 
 def _java(value: Any) -> Any:
-    """Raises ValueError for a described value."""
+    """Converts an AMQP value to the nearest Java type. Raises ValueError for a described value."""
     kind = type(value)
     if kind is dict:
         return {key: _java(one) for key, one in value.items()}
@@ -186,7 +192,7 @@ def _java(value: Any) -> Any:
     if kind is codec.Described:
         raise ValueError("JMS has no described values")
     if (kind is codec.ULong and value >= 1 << 63) or (kind is codec.Char and value > "\uffff"):
-        return str(value)
+        return str(value)  # It does not fit Java's long or char.
     return _JAVA_TYPES[kind](value) if kind in _JAVA_TYPES else value
 
 

@@ -1,6 +1,6 @@
 """Divides a message into a record's value and protocol data. This is a stored format.
 
-The protocol data begins with the *form*, two bytes that say what the value is:
+After the PROTOCOL byte, the protocol data has the *form*, two bytes that say what the value is:
 
     a descriptor and a format code   the content of the only data section, string or binary
     ENCODED_FORM                     the encoded body sections
@@ -26,14 +26,16 @@ from quorumq.v1.records_pb2 import Record
 PROTOCOL = WireProtocol.AMQP10.value
 ENCODED_FORM = b"\x00\x00"
 COPIED_FORM = b"\x00\x01"
-DATA_FORMS = (b"\x75\xa0", b"\x75\xb0")
-TEXT_FORMS = (b"\x77\xa1", b"\x77\xb1")
+DATA_FORMS = (b"\x75\xa0", b"\x75\xb0")  # a data section, with a short or a long binary
+TEXT_FORMS = (b"\x77\xa1", b"\x77\xb1")  # an amqp-value section, with a short or a long string
 CACHED_BYTES_MAX = 256
 # These annotations hold the position of a destination's kind in JMS_KINDS.
 TO_KIND = Symbol("x-opt-jms-dest")
 REPLY_KIND = Symbol("x-opt-jms-reply-to")
 JMS_KINDS = (Kind.QUEUE, Kind.TOPIC, Kind.TEMPORARY_QUEUE, Kind.TEMPORARY_TOPIC)
 
+_SMALL_ULONG = 0x53  # the usual format code of a section's descriptor
+_WIDE = 0x10  # With this bit in its format code, a value's size has four bytes instead of one.
 _CONTENT_FORMS = (*DATA_FORMS, *TEXT_FORMS, b"\x77\xa0", b"\x77\xb0")
 _REPLY_HEADERS = ("reply-to", "JMSReplyTo")
 _QUEUE_ADDRESS = re.compile(r"/queues/([^/,]{1,800})")
@@ -43,10 +45,13 @@ def split(payload: bytes, message: Message) -> tuple[bytes, bytes, bytes]:
     """Returns the protocol data, the value, and the prefix that `Envelope` describes."""
     spans = message.spans
     start, end = spans[message.body_kind] if message.body_kind else (len(payload), len(payload))
-    form = payload[start + 2 : start + 4]
-    if len(message.body) == 1 and payload[start + 1] == 0x53 and form in _CONTENT_FORMS:
-        value = payload[start + (8 if form[1] & 0x10 else 5) : end]
-        prefix = payload[: start + 4] if end == len(payload) else b""
+    # A section usually consists of 0x00, _SMALL_ULONG, the form, a size and the content.
+    size_at = start + 4
+    form = payload[start + 2 : size_at]
+    if len(message.body) == 1 and payload[start + 1] == _SMALL_ULONG and form in _CONTENT_FORMS:
+        content_at = size_at + (4 if form[1] & _WIDE else 1)
+        value = payload[content_at:end]
+        prefix = payload[:size_at] if end == len(payload) else b""
     else:
         form = ENCODED_FORM
         value = payload[start:end]
@@ -63,7 +68,7 @@ def data_with_body(payload: bytes, message: Message) -> bytes:
 
 
 def parse_data(data: bytes) -> tuple[Message, bytes, bytes]:
-    """Returns the message, its sections up to the footer, and that. Raises DecodeError."""
+    """Returns the message, its sections before the footer, and the footer. Raises DecodeError."""
     sections = data[3:]
     message = parse_message(sections)
     if data[1:3] == COPIED_FORM:
@@ -79,7 +84,7 @@ def encoded_body(form: bytes, value: bytes) -> bytes:
     if form in TEXT_FORMS and not is_text(value):
         raise DecodeError("a text is not valid Unicode")
     if form in _CONTENT_FORMS:
-        if form[1] & 0x10:
+        if form[1] & _WIDE:
             return b"".join((b"\x00\x53", form, len(value).to_bytes(4), value))
         if len(value) < 256:
             return b"\x00\x53%b%c%b" % (form, len(value), value)
@@ -99,7 +104,8 @@ def is_text(content: bytes) -> bool:
 
 def joined_data(message: Message) -> bytes:
     """Returns the content of a body that consists of data sections."""
-    return b"".join(one[5 if one[0] & 0x10 else 2 :] for one in message.body)
+    # Each value begins with its format code and its size.
+    return b"".join(value[5:] if value[0] & _WIDE else value[2:] for value in message.body)
 
 
 def annotated_destination(address: str, kind: object) -> Destination:
@@ -138,4 +144,4 @@ def unlisted(replies: tuple[bytes, ...], record: Record) -> list[bytes]:
     A producer's rights are checked only for headers, so protocol data with others is not trusted.
     """
     listed = {header.value for header in record.headers if header.name in _REPLY_HEADERS}
-    return [one for one in replies if one not in listed]
+    return [address for address in replies if address not in listed]

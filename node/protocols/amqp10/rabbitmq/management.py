@@ -24,7 +24,7 @@ PairKey = tuple[int, str]  # the channel of the session, and the name of both li
 
 
 class ResponseSource(SourceTerminus):
-    """Is listed in `attached` while its link lasts."""
+    """Sends responses. It registers in `attached`, where the paired `RequestTarget` finds it."""
 
     def __init__(self, link: SourceLink, attached: dict[PairKey, ResponseSource]) -> None:
         _confirm_pairing(link)

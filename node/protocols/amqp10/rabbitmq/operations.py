@@ -151,19 +151,19 @@ class Operations:
         peer = self._peer
         request = pb.DeleteQueueRequest(name=name, namespace=self._namespace)
         with rabbitmq_texts("queue", name, self._namespace):
-            done = await self._api.queues.delete_queue(
+            response = await self._api.queues.delete_queue(
                 request, peer.new_context(), peer.queue_owner()
             )
-        return Response(HTTPStatus.OK, {"message_count": ULong(done.deleted_messages)})
+        return Response(HTTPStatus.OK, {"message_count": ULong(response.deleted_messages)})
 
     async def _purge_queue(self, name: str) -> Response:
         peer = self._peer
         request = pb.PurgeQueueRequest(name=name, namespace=self._namespace)
         with rabbitmq_texts("queue", name, self._namespace):
-            done = await self._api.queues.purge_queue(
+            response = await self._api.queues.purge_queue(
                 request, peer.new_context(), peer.queue_owner()
             )
-        return Response(HTTPStatus.OK, {"message_count": ULong(done.purged_messages)})
+        return Response(HTTPStatus.OK, {"message_count": ULong(response.purged_messages)})
 
     async def _describe(self, info: pb.QueueInfo) -> dict[str, object]:
         """Clients require every field, with exactly these types."""
@@ -190,9 +190,10 @@ class Operations:
             topics = await topology.find_topics(
                 [info.topic], self._peer.new_context(), within_s=0, is_for_sending=False
             )
-            if isinstance(topic := topics.get(info.topic), Topic):
-                place = topology.places(topic)[0]
-                return place.leader or place.replicas[0], list(place.replicas)
+            topic = topics.get(info.topic)
+            if isinstance(topic, Topic):
+                placement = topology.places(topic)[0]
+                return placement.leader or placement.replicas[0], list(placement.replicas)
         node_id = info.exclusive_node_id or self._peer.parts.node.config.node_id
         return node_id, [node_id]
 

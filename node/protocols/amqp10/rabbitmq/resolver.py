@@ -50,7 +50,7 @@ _DELETE_ON_CLOSE = Described(ULong(0x2B), [])
 
 
 class RabbitResolver(Resolver):
-    """Leaves the anonymous terminus, and the temporary destinations of JMS, to a later one."""
+    """Declines the anonymous terminus and JMS's destinations, which `DestinationResolver` takes."""
 
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
@@ -172,7 +172,7 @@ class RabbitResolver(Resolver):
 
 
 class AddressedTarget(ExchangeTarget):
-    """Publishes to the address of its link, which ends when a message finds that deleted."""
+    """Publishes to its link's address, and fails the link if that queue or exchange is deleted."""
 
     def __init__(self, link: TargetLink, address: Address) -> None:
         super().__init__(link, partial(_exchange_and_key, address))
