@@ -9,13 +9,14 @@ from typing import Any
 from node.protocols.redis.handlers import OPTIONS_MAX, CommandError, Reply, check_options
 from node.protocols.redis.replies import quoted, status
 
-ALL_KEYS = (1, -1)
+ALL_KEYS = (1, -1)  # `Command.keys` if every argument is a key
 KEYS_PER_COMMAND_MAX = 10_000  # A cluster has no more topics than this.
 # These check their options themselves, because they also have any number of fields or ids.
 _WITH_LISTS = ("xadd", "xdel", "xdelex", "xack", "xackdel", "xnack", "xclaim")
 # A client that reconnects names all its channels in one command.
 CHANNELS_PER_COMMAND_MAX = 100_000
 
+# Redis commands that are refused with an explanation, by data type and then by reason.
 _OTHER_TYPES = {
     "strings": """append decr decrby delex digest get getdel getex getrange getset incr incrby
         incrbyfloat increx lcs mget mset msetex msetnx psetex set setex setnx setrange strlen
@@ -81,16 +82,18 @@ class Command:
         self.uses_keys = "write" in self.flags or "readonly" in self.flags
         self.needs_login = "no_auth" not in self.flags
         self.is_blocking = "blocking" in self.flags
-        self.subcommands = {one.name.partition("|")[2].encode(): one for one in subcommands}
+        self.subcommands = {sub.name.partition("|")[2].encode(): sub for sub in subcommands}
         if self.subcommands:
             self.subcommands[b"help"] = Command(f"{name}|help", 2, self._help)
 
     def keys_of(self, request: Sequence[bytes]) -> Sequence[bytes]:
-        if "movablekeys" in self.flags:
+        if "movablekeys" in self.flags:  # XREAD and XREADGROUP end with `STREAMS key... id...`.
+            # The group or the consumer could itself be named "streams".
             start = 4 if request[1].lower() == b"group" else 1
-            words = (n for n in range(start, len(request)) if request[n].lower() == b"streams")
-            first = next(words, len(request)) + 1
-            return request[first : first + (len(request) - first) // 2]
+            keywords = (n for n in range(start, len(request)) if request[n].lower() == b"streams")
+            first = next(keywords, len(request)) + 1
+            key_count = (len(request) - first) // 2
+            return request[first : first + key_count]
         first, last = self.keys
         return request[first : last + 1 or None] if first else ()
 

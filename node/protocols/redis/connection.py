@@ -3,6 +3,9 @@
 Replies leave in the order of the commands. Consecutive XADDs or PUBLISHes run together, and so do
 consecutive XACKs or XDELs of different ids. Any other command waits for all earlier replies, so it
 sees their effects. A reply also follows the Pub/Sub messages that arrived before its command.
+
+A "run" is a series of plain XADDs for one key, which share one future. An "exclusive" command keeps
+all later commands from starting. A "turn" is one callback of the event loop.
 """
 
 from __future__ import annotations
@@ -51,10 +54,10 @@ LISTED_SUBSCRIPTIONS_MAX = 1_000
 _OTHERS_IN_FLIGHT_MAX = 256
 _OVERLAPPING_IDS_MAX = 4_096
 _COMMANDS_PER_TURN = 1_024
-_SINGLE_WEIGHT = 3  # A command outside a run of plain XADDs counts as so many.
+_SINGLE_WEIGHT = 3  # the share of a turn that a command takes, where an XADD in a run takes 1
 _READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a blocked command, to notice a disconnect.
 _JOINED_BYTES_MAX = 4 << 20
-_FIRST_ID_AT = {"xack": 3, "xdel": 2}
+_FIRST_ID_AT = {"xack": 3, "xdel": 2}  # the index of the first entry id in a request
 _PUBLISHING_COMMANDS = ("exec", *pubsub.PUBLISHING)
 _XADD_NAMES = (b"XADD", b"xadd")
 _HTTP_WORDS = (b"post", b"host:")
@@ -77,9 +80,9 @@ class RedisConnection(ClientConnection):
         self._replies: deque[asyncio.Future[Reply]] = deque()
         self._running: Command | None = None  # All of `_replies` belong to this command.
         self._is_exclusive = False  # No other command may start.
-        self._running_ids: set[tuple[bytes, int]] = set()
-        self._further_adds = 0  # A run of XADDs has one place in `_replies`. These are the rest.
-        # It has the XADDs of each reply, which are repeated if their stream has expired.
+        self._running_ids: set[tuple[bytes, int]] = set()  # (key, id) of running XACKs or XDELs
+        self._further_adds = 0  # XADDs in flight beyond the first of each run
+        # The XADD requests of each pending reply, to be repeated if their stream has expired.
         self._adds: dict[asyncio.Future[Reply], list[list[bytes]]] = {}
         self._has_eof = False
         self.expect_login(LOGIN_S_MAX)
@@ -149,9 +152,9 @@ class RedisConnection(ClientConnection):
     def consumers(self) -> Iterator[ConsumerState]:
         yield from super().consumers()
         if (subscriber := self.session.subscriber) is not None:
-            for one in islice(subscriber.subscriptions(), LISTED_SUBSCRIPTIONS_MAX):
-                name = one.pattern.encode("latin-1").decode(errors="replace")
-                yield ConsumerState(CONSUMER_KIND_PUSH, name, one.space.namespace)
+            for subscription in islice(subscriber.subscriptions(), LISTED_SUBSCRIPTIONS_MAX):
+                name = subscription.pattern.encode("latin-1").decode(errors="replace")
+                yield ConsumerState(CONSUMER_KIND_PUSH, name, subscription.space.namespace)
 
     # --- the login
 
@@ -219,7 +222,8 @@ class RedisConnection(ClientConnection):
         )
 
     def _continues_xadds(self, request: list[bytes]) -> bool:
-        """A writer proves the login, so an XADD that follows another needs no further checks."""
+        """Returns whether the request is an XADD that follows another, outside MULTI. It needs no
+        login check, because only a logged-in session has cached writers."""
         return (
             self._running is self._xadd
             and request[0] in _XADD_NAMES
@@ -230,11 +234,12 @@ class RedisConnection(ClientConnection):
     def _start_run(self) -> int:
         """Starts several XADDs as one, and returns their number, or 0 if it cannot."""
         ready = self._commands.ready
-        if (
-            not self._continues_xadds(ready[0])
-            or len(self._replies) + self._further_adds + len(ready) > ADDS_IN_FLIGHT_MAX
-            or (run := start_run(self.session, ready)) is None
-        ):
+        if not self._continues_xadds(ready[0]):
+            return 0
+        if len(self._replies) + self._further_adds + len(ready) > ADDS_IN_FLIGHT_MAX:
+            return 0
+        run = start_run(self.session, ready)
+        if run is None:
             return 0
         count, future = run
         self._adds[future] = [ready.popleft() for _ in range(count)]
@@ -344,9 +349,10 @@ class RedisConnection(ClientConnection):
         self._send(command.label, reply)
 
     def _start_call(self, command: Command, request: list[bytes]) -> bool:
+        """Runs the command's handler in a task. Returns False if the command has to wait."""
         ready = self._commands.ready
-        is_in_run = self._replies or (ready and ready[0][0] == request[0])
-        ids = _ids_of(command, request) if is_in_run else None
+        may_overlap = self._replies or (ready and ready[0][0] == request[0])
+        ids = _ids_of(command, request) if may_overlap else None
         if self._replies and (
             ids is None
             or len(self._replies) >= _OTHERS_IN_FLIGHT_MAX
@@ -410,6 +416,7 @@ class RedisConnection(ClientConnection):
     # --- replies
 
     def _expect(self, command: Command, future: asyncio.Future[Reply]) -> None:
+        """Queues a pending reply. Only the oldest has a callback, as replies leave in order."""
         if not self._replies:
             self._running = command
             future.add_done_callback(self._send_finished)
@@ -421,7 +428,8 @@ class RedisConnection(ClientConnection):
         assert self._running is not None
         label = self._running.label
         while replies and replies[0].done():
-            adds = self._adds.pop(future := replies.popleft(), None)
+            future = replies.popleft()
+            adds = self._adds.pop(future, None)
             if future.cancelled():
                 self._cancel_running()
             elif adds and has_missed_stream(future.result()) and not self.server.is_stopping:
@@ -476,7 +484,7 @@ class RedisConnection(ClientConnection):
 
 
 def _ids_of(command: Command, request: list[bytes]) -> list[tuple[bytes, int]] | None:
-    """Returns the entries of a command whose order among its kind matters only for these."""
+    """Returns the (key, id) pairs of an XACK or XDEL, or None if the command must run alone."""
     first = _FIRST_ID_AT.get(command.name)
     if first is None or len(request) > _OVERLAPPING_IDS_MAX:
         return None

@@ -40,11 +40,11 @@ async def _hello(session: ClientSession, args: Sequence[bytes]) -> Reply:
     at = 1
     while at < len(args):
         option = args[at].lower()
-        left = len(args) - at - 1
-        if option == b"auth" and left >= 2:
+        args_left = len(args) - at - 1
+        if option == b"auth" and args_left >= 2:
             login = args[at + 1 : at + 3]
             at = at + 3
-        elif option == b"setname" and left:
+        elif option == b"setname" and args_left:
             name = _printable(args[at + 1], "Client names")
             at = at + 2
         else:
@@ -140,14 +140,14 @@ def _set_info(session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 
 def _printable(text: bytes, what: str) -> str:
-    text = text[:LINE_BYTES_MAX]  # Far less is kept.
+    text = text[:LINE_BYTES_MAX]  # This bounds the check; `client_text` truncates further.
     if not _PRINTABLE.fullmatch(text):
         raise CommandError(f"ERR {what} {_SPECIAL}")
     return client_text(text.decode())
 
 
 def _switch(_session: ClientSession, args: Sequence[bytes]) -> Reply:
-    """Accepts a switch that concerns the eviction of keys or clients."""
+    """Accepts and ignores CLIENT NO-EVICT and CLIENT NO-TOUCH."""
     if args[1].lower() not in (b"on", b"off"):
         raise CommandError(SYNTAX)
     return OK
@@ -157,19 +157,21 @@ async def _list(session: ClientSession, args: Sequence[bytes]) -> Reply:
     """Shows only the caller's own connections, because seeing others needs a cluster right."""
     user = session.client.login.context.principal.name
     sessions = session.shared.sessions
-    found = [one for one in sessions if one.client.login.context.principal.name == user]
+    listed = [other for other in sessions if other.client.login.context.principal.name == user]
     args = args[1:]
     option = args[0].lower() if args else b""
     if option == b"type" and len(args) == 2:
         if (kind := args[1].lower()) not in (b"normal", b"master", b"replica", b"slave", b"pubsub"):
             raise CommandError(f"ERR Unknown client type '{quoted(args[1])}'")
-        found = [one for one in found if kind == (b"pubsub" if one.is_subscribed else b"normal")]
+        listed = [
+            other for other in listed if kind == (b"pubsub" if other.is_subscribed else b"normal")
+        ]
     elif option == b"id" and len(args) > 1:
         ids = {parse_integer(text, "ERR Invalid client ID") for text in args[1:]}
-        found = [one for one in found if one.client_id in ids]
+        listed = [other for other in listed if other.client_id in ids]
     elif args:
         raise CommandError(SYNTAX)
-    return Text("".join(await session.api.work.run(mapped(_description, found, 10))))
+    return Text("".join(await session.api.work.run(mapped(_description, listed, 10))))
 
 
 def _description(session: ClientSession) -> str:
@@ -177,7 +179,8 @@ def _description(session: ClientSession) -> str:
     queued = session.queued
     host, port = client.peer
     tables = session.subscriber.tables if session.subscriber else {}
-    flags = "P" * session.is_subscribed + "x" * (queued is not None) + "b" * session.is_blocked
+    states = {"P": session.is_subscribed, "x": queued is not None, "b": session.is_blocked}
+    flags = "".join(flag for flag, is_set in states.items() if is_set)
     fields = {
         "id": session.client_id,
         "addr": f"[{host}]:{port}" if ":" in host else f"{host}:{port}",

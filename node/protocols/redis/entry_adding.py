@@ -55,15 +55,18 @@ class RunReplies(list[Reply]):
 def start_run(
     session: Session, requests: Sequence[list[bytes]]
 ) -> tuple[int, asyncio.Future[Reply]] | None:
-    """Queues the leading requests at once, as far as they are `XADD key * field value ...` for one
-    key. Returns their number and a future for RunReplies, or None if they need `start_xadd`."""
-    head = requests[0][:3]
+    """Queues the leading `XADD key * field value ...` requests for one key as one batch.
+
+    Returns their number and a future for RunReplies, or None if they need `start_xadd`.
+    """
+    head = requests[0][:3]  # XADD, the key and the id
     writer = session.writers.get(head[1]) if head[2:] == [b"*"] else None
     if writer is None or not writer.takes_runs:
         return None
     entries = []
     for request in requests:
-        if request[:3] != head or len(request) < 5 or not len(request) % 2:
+        has_field_pairs = len(request) >= 5 and len(request) % 2 == 1
+        if request[:3] != head or not has_field_pairs:
             break
         entries.append(request[3:])
     if len(entries) < 2:
@@ -80,7 +83,8 @@ def start_xadd(session: Session, args: Sequence[bytes]) -> asyncio.Future[Reply]
         return None
     if is_plain(args):
         return writer.offer(NewEntry(record_of(args[2:])), _only_reply)
-    return writer.offer(completed(parse_xadd(args).completed(writer.record_bytes_max)), _only_reply)
+    building = parse_xadd(args).completed(writer.record_bytes_max)
+    return writer.offer(completed(building), _only_reply)
 
 
 def must_follow_replies(session: Session, key: bytes) -> bool:
@@ -92,13 +96,14 @@ def must_follow_replies(session: Session, key: bytes) -> bool:
 async def queue_xadd(
     session: Session, args: Sequence[bytes], *, overlaps: bool = False
 ) -> asyncio.Future[Reply]:
-    """Queues any XADD. No later command of the connection may start meanwhile. It `overlaps` if
-    earlier XADDs are unanswered."""
+    """Queues any XADD, and caches its writer. No later command of the connection may start
+    meanwhile. `overlaps` means that earlier XADDs are still unanswered."""
     key = args[0]
-    wanted = parse_xadd(args)
+    parsed = parse_xadd(args)
     if len(session.writers) >= _WRITERS_MAX:
         session.writers.clear()
-    if (opened := await _open(session, key, [wanted], creates=wanted.creates)) is None:
+    opened = await _open(session, key, [parsed], creates=parsed.creates)
+    if opened is None:
         missing: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         missing.set_result(None)
         return missing
@@ -115,9 +120,12 @@ def has_missed_stream(reply: Reply) -> bool:
 
 
 async def add_again(session: Session, requests: Sequence[list[bytes]]) -> Reply:
-    """Adds such entries to the successor of their stream. Raises what `queue_xadd` does."""
-    wanted = await session.api.work.run(mapped(lambda one: parse_xadd(one[1:]), requests, 5))
-    opened = await _open(session, requests[0][1], wanted, creates=wanted[0].creates)
+    """Repeats XADDs for one key after their stream was deleted, which normally creates it anew.
+
+    Raises CommandError or RequestRefused.
+    """
+    xadds = await session.api.work.run(mapped(lambda request: parse_xadd(request[1:]), requests, 5))
+    opened = await _open(session, requests[0][1], xadds, creates=xadds[0].creates)
     if opened is None:
         return None
     futures = [opened.writer.queue(entry, _only_reply) for entry in opened.entries]
@@ -143,29 +151,32 @@ async def add_atomically(
     replies: list[Reply] = [None] * len(commands)
     by_key: dict[bytes, tuple[list[int], list[Xadd]]] = {}
 
-    def parse(place: int) -> None:
+    def parse(index: int) -> None:
+        args = commands[index]
         try:
-            parsed = parse_xadd(args := commands[place])
+            parsed = parse_xadd(args)
         except CommandError as error:
-            replies[place] = error.with_traceback(None)
+            replies[index] = error.with_traceback(None)
         else:
-            places, wanted = by_key.setdefault(args[0], ([], []))
-            places.append(place)
-            wanted.append(parsed)
+            indexes, xadds = by_key.setdefault(args[0], ([], []))
+            indexes.append(index)
+            xadds.append(parsed)
 
     await work.run(
         weighed(parse, range(len(commands)), lambda n: 3 + min(len(commands[n]), OPTIONS_MAX))
     )
     additions: list[AdmittedEntries] = []
-    added_places: list[int] = []
-    for key, (places, wanted) in by_key.items():
-        opened = await _open(session, key, wanted, creates=wanted[0].creates)
-        if opened is None and (first := next((n for n, x in enumerate(wanted) if x.creates), 0)):
-            del wanted[:first], places[:first]  # These had NOMKSTREAM, and preceded the creation.
-            opened = await _open(session, key, wanted, creates=True)
+    added_indexes: list[int] = []
+    for key, (indexes, xadds) in by_key.items():
+        opened = await _open(session, key, xadds, creates=xadds[0].creates)
+        if opened is None:
+            first_creating = next((n for n, parsed in enumerate(xadds) if parsed.creates), 0)
+            if first_creating:  # The XADDs before it have NOMKSTREAM, so their reply stays null.
+                del xadds[:first_creating], indexes[:first_creating]
+                opened = await _open(session, key, xadds, creates=True)
         if opened is not None:
             additions.append(opened)
-            added_places += places
+            added_indexes += indexes
         if len(by_key) > _KEYS_PER_TURN:
             await asyncio.sleep(0)
     expiries = () if admit_expiries is None else await admit_expiries()
@@ -176,35 +187,43 @@ async def add_atomically(
             additions, acks, api.transactions, context, expiries
         )
         outcomes = await work.run(mapped(_reply, chain.from_iterable(added), ID_US))
-        for place, outcome in zip(added_places, outcomes, strict=True):
-            replies[place] = outcome
+        for index, outcome in zip(added_indexes, outcomes, strict=True):
+            replies[index] = outcome
     return replies
 
 
 async def _open(
-    session: Session, key: bytes, wanted: Sequence[Xadd], *, creates: bool
+    session: Session, key: bytes, xadds: Sequence[Xadd], *, creates: bool
 ) -> AdmittedEntries | None:
+    """Returns the stream's writer with the finished entries. A missing stream is created if
+    `creates`, and otherwise the result is None."""
+
     def complete(bytes_max: int) -> Awaitable[list[NewEntry]]:
-        return session.api.work.run(_completed(wanted, bytes_max))
+        return session.api.work.run(_completed(xadds, bytes_max))
 
     def open_writer(*, creates: bool = False) -> Awaitable[AdmittedEntries]:
         context = session.new_context()
         return api.open_writer(*session.stream(key), drafts, complete, context, creates=creates)
 
-    api, drafts = session.api.stream_entries, [one.entry for one in wanted]
-    if (opened := await unless_missing(open_writer(creates=creates))) is not None or not creates:
+    api = session.api.stream_entries
+    drafts = [parsed.entry for parsed in xadds]
+    opened = await unless_missing(open_writer(creates=creates))
+    if opened is not None or not creates:
         return opened
     await session.create_stream(key)
     return await open_writer()
 
 
-def _completed(wanted: Sequence[Xadd], bytes_max: int) -> Steps[list[NewEntry]]:
-    """Ends with the first entry that is too large, because that refuses them all."""
+def _completed(xadds: Sequence[Xadd], bytes_max: int) -> Steps[list[NewEntry]]:
+    """Builds the entries' records, and yields estimated costs in microseconds.
+
+    Stops after the first record that is too large, because all are then refused.
+    """
     entries: list[NewEntry] = []
-    for one in wanted:
+    for parsed in xadds:
         if entries:
-            yield 5 + min(len(one.fields), OPTIONS_MAX) + len(entries[-1].record) // 200
-        entries.append((yield from one.completed(bytes_max)))
+            yield 5 + min(len(parsed.fields), OPTIONS_MAX) + len(entries[-1].record) // 200
+        entries.append((yield from parsed.completed(bytes_max)))
         if len(entries[-1].record) > bytes_max:
             break
     return entries

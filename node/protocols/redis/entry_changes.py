@@ -27,6 +27,7 @@ _DELETION_CODES: dict[int, int] = {
     DeleteOutcome.DELETED: 1,
     DeleteOutcome.REFERENCED: 2,
 }
+# For each option of XCFGSET: its field in `IdempotenceSettings`, its maximum and its unit.
 _SETTINGS = {
     b"IDMP-DURATION": ("duration_s", 86_400, "seconds"),
     b"IDMP-MAXSIZE": ("size_max", 10_000, "entries"),
@@ -88,20 +89,21 @@ def parse_deletion(args: Sequence[bytes]) -> tuple[RefPolicy, Sequence[bytes]]:
 
 async def xsetid(session: Session, args: Sequence[bytes]) -> Reply:
     last_id = parse_id(args[1])
-    wanted = pb.LastEntryId(id=pack_id(last_id))
+    set_id = pb.LastEntryId(id=pack_id(last_id))
     for at in range(2, len(args), 2):
         word = args[at].lower() if at + 1 < len(args) else b""
         if word == b"entriesadded":
             if (added := parse_integer(args[at + 1])) < 0:
                 raise CommandError("ERR entries_added must be positive")
-            wanted.entries_added = added
+            set_id.entries_added = added
         elif word == b"maxdeletedid":
-            if last_id < (deleted_id := parse_id(args[at + 1])):
+            deleted_id = parse_id(args[at + 1])
+            if last_id < deleted_id:
                 raise CommandError(f"{_SMALLER} the provided max_deleted_entry_id")
-            wanted.max_deleted_id = pack_id(deleted_id)
+            set_id.max_deleted_id = pack_id(deleted_id)
         else:
             raise CommandError(SYNTAX)
-    return await _confirm(session, args[0], pb.EntryChange(set_id=wanted))
+    return await _confirm(session, args[0], pb.EntryChange(set_id=set_id))
 
 
 async def xcfgset(session: Session, args: Sequence[bytes]) -> Reply:
@@ -128,12 +130,12 @@ def _parse_settings(args: Sequence[bytes]) -> pb.IdempotenceSettings:
         word = args[at].upper()
         if word not in _SETTINGS or at + 1 == len(args):
             raise CommandError(SYNTAX)
-        field, most, unit = _SETTINGS[word]
+        field, maximum, unit = _SETTINGS[word]
         if field in values:
             raise CommandError(f"ERR {word.decode()} specified multiple times")
         values[field] = parse_integer(args[at + 1])
-        if not 1 <= values[field] <= most:
-            raise CommandError(f"ERR {word.decode()} must be between 1 and {most} {unit}")
+        if not 1 <= values[field] <= maximum:
+            raise CommandError(f"ERR {word.decode()} must be between 1 and {maximum} {unit}")
     if not values:
         raise CommandError("ERR At least one parameter must be specified")
     return pb.IdempotenceSettings(**values)
@@ -143,10 +145,10 @@ async def _delete(
     session: Session, key: bytes, texts: Sequence[bytes], policy: RefPolicy
 ) -> bytearray:
     """Returns a DeleteOutcome for each id."""
-    size = session.api.stream_entries.deleted_at_once(session.stream(key)[0])
+    ids_per_change = session.api.stream_entries.deleted_at_once(session.stream(key)[0])
     try:
         packed = await session.api.work.run(
-            weighed(_packed_ids, slices(texts, size), lambda some: len(some) * ID_US)
+            weighed(_packed_ids, slices(texts, ids_per_change), lambda chunk: len(chunk) * ID_US)
         )
     except CommandError:
         if await describe(session, key) is not None:  # Redis reports a missing key first.
@@ -154,8 +156,8 @@ async def _delete(
         packed = []
     outcomes = bytearray()
     for ids in packed:
-        some = pb.EntryDeletions(ids=ids, policy=policy)
-        if (result := await _change(session, key, pb.EntryChange(delete=some))) is None:
+        deletions = pb.EntryDeletions(ids=ids, policy=policy)
+        if (result := await _change(session, key, pb.EntryChange(delete=deletions))) is None:
             break
         outcomes += result.outcomes
     return outcomes.ljust(len(texts), bytes([DeleteOutcome.NOT_FOUND]))
@@ -166,6 +168,7 @@ def _packed_ids(texts: Sequence[bytes]) -> bytes:
 
 
 async def _confirm(session: Session, key: bytes, change: pb.EntryChange) -> Reply:
+    """Applies the change and replies OK. Unlike for `_change`, a missing key is an error."""
     if (result := await _change(session, key, change)) is None:
         raise CommandError(NO_SUCH_KEY)
     if result.failure:

@@ -10,6 +10,10 @@
 Text without the field `value` becomes JSON, unless that is larger than the topic allows.
 Headers that remain, such as those of a dead letter, follow as further fields. Any producer may have
 written `protocol_data`, so a record that contradicts it is read as if it had none.
+
+Small entries are converted by `record_of` and `fields_of`, or in bulk by `records_of` and
+`uniform_fields`. For large ones, `fitting_record` and `converted_fields` work in steps and yield
+the estimated cost of each in microseconds. A "run" is the list of fields that one step produces.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ _JSON = WireProtocol.REDIS.value + b"J"
 _LAYOUT = WireProtocol.REDIS.value + b"L"
 _KEY, _VALUE, _HEADER, _INLINE = b"kvhx"
 _LENGTHS = struct.Struct(">II")
-_HEADERS_MAX = HEADERS_MAX - 100  # A dead letter gains some.
+_HEADERS_MAX = HEADERS_MAX - 100  # This leaves room for the headers of dead-lettering.
 _ESCAPED = b'"\\' + bytes(range(0x20))
 _NUMBERS = {
     pb.HEADER_TYPE_INT64: struct.Struct(">q"),
@@ -43,7 +47,10 @@ _quoted = json.JSONEncoder(ensure_ascii=False).encode
 _parse_json = json.JSONDecoder().decode
 # A record may lack a field or repeat it, so these empty ones show where each record ends.
 _RECORD_END = MergedEntries(value=[b""], protocol_data=[b""]).SerializeToString()
-_RUN_FIELDS, _RUN_BYTES, _TEXT_BYTES = 1_024, 16 << 10, 512 << 10  # of one step
+# Limits of one step.
+_RUN_FIELDS = 1_024
+_RUN_BYTES = 16 << 10
+_TEXT_BYTES = 512 << 10  # checked for being UTF-8
 _ESCAPE_BYTES = len(b"\\u0000")
 
 
@@ -64,39 +71,43 @@ def record_of(fields: Sequence[bytes]) -> bytes:
 
 
 def fitting_record(fields: Sequence[bytes], bytes_max: int) -> Steps[bytes]:
-    """Returns the same record for fields of any size, but avoids JSON that exceeds `bytes_max`."""
+    """Like `record_of`, for fields of any size. Avoids JSON that would exceed `bytes_max`."""
     body = bytearray(b"{")
     key = None
-    for place, field in enumerate(fields):
-        if place % 2 == 0 and field == b"value":
+    for index, field in enumerate(fields):
+        is_name = index % 2 == 0
+        if is_name and field == b"value":
             return (yield from _laid_out(fields))
-        if place % 2 == 0 and field == b"key" and key is None:
-            key = fields[place + 1]
+        if is_name and field == b"key" and key is None:
+            key = fields[index + 1]
         body += b'"'
         for at in range(0, len(field), _RUN_BYTES):
-            body += _escaped(piece := field[at : at + _RUN_BYTES])
+            piece = field[at : at + _RUN_BYTES]
+            body += _escaped(piece)
             if len(body) > bytes_max:
                 return (yield from _laid_out(fields))
             if len(piece) > 100:
                 yield len(piece) // 100
-        body += b'",' if place % 2 else b'":'
-        if place % 64 == 63:
+        body += b'":' if is_name else b'",'
+        if index % 64 == 63:
             yield 100
     body[-1:] = b"}"
     if (yield from is_utf8(body, _TEXT_BYTES)):
         record = pb.Record(key=key, value=bytes(body), protocol_data=_JSON)
         yield len(body) // 500
-        if len(data := record.SerializeToString()) <= bytes_max:
+        data = record.SerializeToString()
+        if len(data) <= bytes_max:
             return data
     return (yield from _laid_out(fields))
 
 
 def records_of(entries: Sequence[Sequence[bytes]]) -> list[bytes]:
-    """Does the same for several entries, and faster if they are plain text under the same names."""
+    """Returns `record_of` each entry, with a fast path for ASCII entries with equal names."""
     names = entries[0][::2]
     if b"value" in names or b"key" in names or any(one[::2] != names for one in entries):
         return list(map(record_of, entries))
-    if not (text := b"".join(chain.from_iterable(entries))).isascii() or _needs_escape(text):
+    text = b"".join(chain.from_iterable(entries))
+    if not text.isascii() or _needs_escape(text):
         return list(map(record_of, entries))
     template = _template(2 * len(names))
     record = pb.Record(protocol_data=_JSON)
@@ -114,7 +125,7 @@ def fields_of(data: bytes) -> list[bytes]:
     if not form:
         return _plain_fields(record)
     if form == _JSON and b"\\" not in (body := record.value) and not record.headers:
-        fields = body.split(b'"')[1::2]
+        fields = body.split(b'"')[1::2]  # Without escapes, every other piece is a string.
         return fields if fields and not len(fields) % 2 else _plain_fields(record)
     try:
         return list(chain.from_iterable(_field_runs(record)))
@@ -129,20 +140,24 @@ def uniform_fields(records: Sequence[bytes]) -> list[bytes] | None:
     count = len(records)
     if merged.HasField("key") or merged.headers or len(merged.value) != 2 * count:
         return None
-    values = merged.value[::2]
+    values = merged.value[::2]  # The odd positions come from `_RECORD_END`.
     forms = merged.protocol_data[:]
     if not all(values) or any(merged.value[1::2]):
         return None
     if forms == [b""] * count:
         return list(chain.from_iterable(zip(repeat(b"value"), values)))
-    quotes = set(map(bytes.count, values, repeat(b'"')))
-    if forms != [_JSON, b""] * count or len(quotes) > 1 or b"\\" in (text := b"".join(values)):
+    quote_counts = set(map(bytes.count, values, repeat(b'"')))
+    if forms != [_JSON, b""] * count or len(quote_counts) > 1:
         return None
-    return None if not (each := quotes.pop()) or each % 4 else text.split(b'"')[1::2]
+    text = b"".join(values)
+    quotes = quote_counts.pop()
+    if b"\\" in text or not quotes or quotes % 4:  # A name and its value have four quotes.
+        return None
+    return text.split(b'"')[1::2]
 
 
 def converted_fields(data: bytes, convert: Callable[[list[bytes]], T]) -> Steps[list[T]]:
-    """Converts the same fields of a record of any size in runs, and never holds all of them."""
+    """Applies `convert` to each run of a record's fields, so as never to hold all fields."""
     record = pb.Record.FromString(data)
     converted = []
     try:
@@ -202,7 +217,7 @@ def _needs_escape(text: bytes) -> bool:
 
 
 def _escaped(text: bytes) -> bytes:
-    """JSON escapes only ASCII characters, so the text may end within any other."""
+    """Escapes for JSON. Only ASCII changes, so `text` may end inside a multi-byte character."""
     return _quoted(text.decode("latin-1"))[1:-1].encode("latin-1")
 
 
@@ -218,15 +233,19 @@ def _json_runs(body: bytes) -> Iterator[list[bytes]]:
     while at < len(body):
         window = body[at : at + _RUN_BYTES]
         at += len(window)
-        if has_escapes := b"\\" in window:
-            window = window.replace(b"\\\\", b"\0")  # JSON has neither of these two bytes.
-            if at < len(body) and (cut := window.rfind(b"\\", 1 - _ESCAPE_BYTES)) >= 0:
+        has_escapes = b"\\" in window
+        if has_escapes:
+            # The bytes 0 and 1, which JSON never has, stand in for escaped backslashes and quotes.
+            window = window.replace(b"\\\\", b"\0")
+            cut = window.rfind(b"\\", 1 - _ESCAPE_BYTES)
+            if at < len(body) and cut >= 0:  # The next window takes an escape that may be cut off.
                 at -= len(window) - cut + window.count(b"\0", cut)
                 window = window[:cut]
             window = window.replace(b'\\"', b"\1")
         pieces = window.split(b'"')
-        texts = pieces[not begun :: 2]
-        is_open = len(pieces) % 2 == bool(begun)
+        first_text = 0 if begun else 1
+        texts = pieces[first_text::2]
+        is_open = (len(pieces) - first_text) % 2 == 1  # The window ends inside a string.
         if has_escapes and texts:
             texts = _unescaped(texts)
         rest = [texts.pop()] if is_open else []
@@ -251,7 +270,8 @@ def _unescaped(texts: list[bytes]) -> list[bytes]:
 
 def _laid_out(fields: Sequence[bytes]) -> Steps[bytes]:
     """Returns a record with the layout form `L`, or without a form if the plain order fits."""
-    record, layout = pb.Record(value=b""), bytearray()  # A null value would be a tombstone.
+    record = pb.Record(value=b"")  # A null value would be a tombstone.
+    layout = bytearray()
     has_key = False
     has_value = False
     headers = record.headers

@@ -1,4 +1,8 @@
-"""Implements XREAD. A blocked one waits at the leader of each of its streams."""
+"""Implements XREAD.
+
+It first reads a page of entries from each stream. If all are empty and the command has BLOCK, it
+long-polls the leaders of all streams until one of them has entries.
+"""
 
 from __future__ import annotations
 
@@ -34,12 +38,12 @@ _TIMEOUT_MS_MAX = INTEGER_MAX - (1 << 41)  # Redis adds the present time.
 
 @dataclass(slots=True)
 class _Followed:
-    """`position` is `$` or `+` until that has been resolved to the id `after`."""
+    """The progress of an XREAD in one of its streams."""
 
     key: bytes
-    position: bytes
-    after: int = 0
-    page: pb.EntryPage | None = None
+    position: bytes  # `$` (new entries) or `+` (the last entry) for the first read, or empty
+    after: int = 0  # Only entries with a higher id are read.
+    page: pb.EntryPage | None = None  # read, but not yet added to the reply
 
     @property
     def has_entries(self) -> bool:
@@ -49,34 +53,35 @@ class _Followed:
         if self.position == b"+":
             return between(0, ID_MAX, 1, is_reverse=True)
         if self.after == ID_MAX:
-            return between(1, 0, count)
+            return between(1, 0, count)  # an empty range
         return between(self.after + 1, ID_MAX, count)
 
 
 async def xread(session: Session, args: Sequence[bytes]) -> Reply:
     count, block_ms, streams = _parse(args)
     pairs: list[tuple[bytes, object]] = []
-    room = REPLY_BYTES_MAX
+    bytes_left = REPLY_BYTES_MAX
     for at in range(0, len(streams), _PARALLEL_READS):
-        some = streams[at : at + _PARALLEL_READS]
-        if len(some) == 1:
-            await _begin(session, some[0], count)
+        batch = streams[at : at + _PARALLEL_READS]
+        if len(batch) == 1:
+            await _begin(session, batch[0], count)
         else:
             async with TaskGroup("xread") as tasks:
-                for stream in some:
+                for stream in batch:
                     tasks.start(_begin(session, stream, count), name="stream")
-        if (room := await _collect(session, some, count, room, pairs)) <= 0:
+        bytes_left = await _collect(session, batch, count, bytes_left, pairs)
+        if bytes_left <= 0:
             break
-    until = asyncio.get_running_loop().time() + block_ms / 1000 if block_ms else None
+    deadline = asyncio.get_running_loop().time() + block_ms / 1000 if block_ms else None
     while not pairs and block_ms is not None and session.may_block:
-        if session.has_room:  # The entries were deleted while this waited for the reservation.
+        if session.has_room:  # Memory was reserved for entries that have since been deleted.
             await session.release_room()
         try:
-            async with asyncio.timeout_at(until):
+            async with asyncio.timeout_at(deadline):
                 await _await_any(session, streams, count)
         except TimeoutError:
             block_ms = None
-        await _collect(session, streams, count, room, pairs)
+        await _collect(session, streams, count, bytes_left, pairs)
     return Pairs(pairs) if pairs else NULL_ARRAY
 
 
@@ -90,18 +95,19 @@ def parse_timeout_ms(text: bytes) -> int:
 
 
 def _parse(args: Sequence[bytes]) -> tuple[int, int | None, list[_Followed]]:
+    """Returns COUNT (0 for no limit), BLOCK (None if absent, 0 for ever) and the streams."""
     count = 0
     block_ms = None
     for at in range(0, len(args), 2):
         word = args[at].lower()
-        left = len(args) - at - 1
-        if word == b"streams" and left:
+        args_left = len(args) - at - 1
+        if word == b"streams" and args_left:
             return count, block_ms, _parse_streams(args[at + 1 :])
-        if word == b"count" and left:
+        if word == b"count" and args_left:
             count = max(0, parse_integer(args[at + 1]))
-        elif word == b"block" and left:
+        elif word == b"block" and args_left:
             block_ms = parse_timeout_ms(args[at + 1])
-        elif word in _GROUP_OPTIONS and left >= _GROUP_OPTIONS[word]:
+        elif word in _GROUP_OPTIONS and args_left >= _GROUP_OPTIONS[word]:
             raise CommandError(
                 f"ERR The {word.decode().upper()} option is only supported by XREADGROUP."
                 " You called XREAD instead."
@@ -133,7 +139,7 @@ def _parse_streams(args: Sequence[bytes]) -> list[_Followed]:
 
 
 async def _begin(session: Session, stream: _Followed, count: int) -> None:
-    """Reads the first page. A later read continues after `after` instead of resolving it again."""
+    """Resolves `$` to the stream's last id, or else reads the first page."""
     if stream.position == b"$":
         described = await describe(session, stream.key)
         stream.after = 0 if described is None else unpack_id(described.last_id)
@@ -145,19 +151,20 @@ async def _collect(
     session: Session,
     streams: Sequence[_Followed],
     count: int,
-    room: int,
+    bytes_left: int,
     pairs: list[tuple[bytes, object]],
 ) -> int:
     """Adds the streams that have a page to `pairs`, and returns the bytes that are left."""
     for stream in streams:
-        if stream.has_entries and room > 0:
+        if stream.has_entries and bytes_left > 0:
             request = stream.request(count)
-            entries = await EntryList(room).read(session, stream.key, request, stream.page)
-            pairs += [(stream.key, entries.reply())] if entries.count else []
-            room -= entries.size
+            entries = await EntryList(bytes_left).read(session, stream.key, request, stream.page)
+            if entries.count:
+                pairs.append((stream.key, entries.reply()))
+            bytes_left -= entries.size
         stream.page = None
         stream.position = b""
-    return room
+    return bytes_left
 
 
 async def _await_any(session: Session, streams: Sequence[_Followed], count: int) -> None:
@@ -176,9 +183,10 @@ async def _await_any(session: Session, streams: Sequence[_Followed], count: int)
 
 
 async def _await_page(session: Session, stream: _Followed, count: int) -> None:
-    """Outlasts elections, and the deletion, the renaming and the creation of the stream."""
+    """Waits for entries, also across elections and while the stream is missing or renamed."""
     request = stream.request(count)
-    request.wait_ms, names = _WAIT_MS, session.possible_topics(stream.key)
+    request.wait_ms = _WAIT_MS
+    names = session.possible_topics(stream.key)
     while not stream.has_entries:
         with session.api.stream_entries.watching(names) as changed:
             try:

@@ -1,4 +1,8 @@
-"""Reads and writes entry ids as Redis does."""
+"""Parses and formats the ids of stream entries.
+
+Clients write an id as `MILLISECONDS-SEQUENCE`. Here it is one integer, with the milliseconds in
+the upper 64 bits.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from node.protocols.redis.handlers import CommandError
 
 INVALID_ID = "ERR Invalid stream ID specified as stream command argument"
 
-ID_US = 2  # to parse or format one
+ID_US = 2  # the estimated cost of parsing or formatting an id
 
 _ID_BYTES_MAX = 127
 # Redis uses strtoull, which accepts a sign and leading space. It refuses only plain negatives.
@@ -27,11 +31,15 @@ def format_ids(ids: Sequence[int]) -> Iterable[bytes]:
     if type(ids) is not range or ids.step != 1 or ids.start >> 64 != ids.stop >> 64:
         return map(format_id, ids)
     sequences = range(ids.start & SEQUENCE_MAX, ids.stop & SEQUENCE_MAX)
-    return map((b"%d-%%d" % (ids.start >> 64)).__mod__, sequences)
+    template = b"%d-%%d" % (ids.start >> 64)
+    return map(template.__mod__, sequences)
 
 
 def parse_id(text: bytes, missing_seq: int = 0, *, strict: bool = True) -> int:
-    """Unless it is `strict`, it also accepts `-` and `+`. Raises CommandError."""
+    """Parses an id, whose sequence defaults to `missing_seq`. Raises CommandError.
+
+    Without `strict`, `-` and `+` stand for the lowest and the highest id.
+    """
     if not strict and text in (b"-", b"+"):
         return 0 if text == b"-" else ID_MAX
     if len(text) > _ID_BYTES_MAX:
@@ -50,6 +58,7 @@ def parse_range(start: bytes, end: bytes) -> tuple[int, int]:
 
 
 def _bound(text: bytes, missing_seq: int, step: int) -> int:
+    """Parses one end of an interval. An exclusive end, `(ID`, is moved inwards by `step`."""
     if len(text) > 1 and text.startswith(b"("):
         return parse_id(text[1:], missing_seq) + step
     return parse_id(text, missing_seq, strict=False)
@@ -58,6 +67,7 @@ def _bound(text: bytes, missing_seq: int, step: int) -> int:
 def _number(text: bytes) -> int:
     if not text.isdigit() and (not _NUMBER.fullmatch(text) or _NEGATIVE.fullmatch(text)):
         raise CommandError(INVALID_ID)
-    if abs(value := int(text)) > SEQUENCE_MAX:
+    value = int(text)
+    if abs(value) > SEQUENCE_MAX:
         raise CommandError(INVALID_ID)
     return value & SEQUENCE_MAX

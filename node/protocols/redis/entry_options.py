@@ -1,4 +1,10 @@
-"""Parses the arguments of XADD and XTRIM, which share most of their options."""
+"""Parses the arguments of XADD and XTRIM, which share most of their options.
+
+    XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]
+    XADD key [NOMKSTREAM] [IDMP producer message | IDMPAUTO producer] [XTRIM's options] id fields
+
+IDMP makes an XADD idempotent under the given ids. IDMPAUTO uses the fields as the message's id.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +40,7 @@ _XADD_ARITY = "ERR wrong number of arguments for 'xadd' command"
 
 
 class _Options:
-    """Reads the options after the key. For XADD, `at` is then the place of the id."""
+    """Reads the options after the key. For XADD, `at` is then the index of the id."""
 
     def __init__(self, args: Sequence[bytes], *, is_xadd: bool) -> None:
         self.at = 1
@@ -50,8 +56,10 @@ class _Options:
         while self.at < len(args):
             check_options(self.at)
             word = args[self.at].lower()
-            left = len(args) - self.at - 1
-            if self._trim_option(word, left) or (is_xadd and self._add_option(word, left)):
+            args_left = len(args) - self.at - 1
+            if self._trim_option(word, args_left) or (
+                is_xadd and self._add_option(word, args_left)
+            ):
                 self.at += 1
             elif is_xadd:
                 break
@@ -67,7 +75,8 @@ class _Options:
             raise _syntax("LIMIT cannot be used without the special ~ option")
         if self.threshold is None:
             return None
-        limit = _DEFAULT_LIMIT * self._is_approximate if self._limit is None else self._limit
+        default_limit = _DEFAULT_LIMIT if self._is_approximate else 0
+        limit = default_limit if self._limit is None else self._limit
         policy = self._policy or RefPolicy.KEEP
         return TrimRule(self.threshold, self._is_by_id, self._is_approximate, limit, policy)
 
@@ -75,17 +84,18 @@ class _Options:
         self.at += 1
         return self._args[self.at]
 
-    def _trim_option(self, word: bytes, left: int) -> bool:
-        if word in (b"maxlen", b"minid") and left:
+    def _trim_option(self, word: bytes, args_left: int) -> bool:
+        """Consumes the values of a trimming option. Returns False if `word` is not one."""
+        if word in (b"maxlen", b"minid") and args_left:
             if self.threshold is not None:
                 raise _syntax("MAXLEN and MINID options at the same time are not compatible")
-            if left > 1 and self._args[self.at + 1] in (b"~", b"="):
+            if args_left > 1 and self._args[self.at + 1] in (b"~", b"="):
                 self._is_approximate = self._next() == b"~"
             self._is_by_id = word == b"minid"
             self.threshold = (parse_id if self._is_by_id else parse_integer)(self._next())
             if self.threshold < 0:
                 raise CommandError("ERR The MAXLEN argument must be >= 0.")
-        elif word == b"limit" and left:
+        elif word == b"limit" and args_left:
             self._limit = parse_integer(self._next())
             if self._limit < 0:
                 raise CommandError("ERR The LIMIT argument must be >= 0.")
@@ -95,11 +105,12 @@ class _Options:
             return False
         return True
 
-    def _add_option(self, word: bytes, left: int) -> bool:
+    def _add_option(self, word: bytes, args_left: int) -> bool:
+        """Consumes the values of an option of XADD alone. Returns False if `word` is not one."""
         if word == b"nomkstream":
             self.creates = False
             return True
-        if not ((word == b"idmpauto" and left) or (word == b"idmp" and left > 1)):
+        if not ((word == b"idmpauto" and args_left) or (word == b"idmp" and args_left > 1)):
             return False
         if self.producer:
             raise _syntax("IDMP/IDMPAUTO specified multiple times")
@@ -114,7 +125,8 @@ class _Options:
 
 
 class Xadd(NamedTuple):
-    """Holds a valid XADD. Its `entry` lacks the record, and the operand if it is idempotent."""
+    """A valid XADD. Building its record and its IDMP digests can be slow, so `entry` lacks them
+    until `completed` is called."""
 
     entry: NewEntry
     fields: Sequence[bytes]
@@ -134,7 +146,7 @@ class Xadd(NamedTuple):
 
 
 def is_small(args: Sequence[bytes]) -> bool:
-    """Returns whether an XADD can be converted without steps."""
+    """Returns whether an XADD can be converted without yielding to the event loop."""
     return len(args) <= _SMALL_ARGUMENTS_MAX and sum(map(len, args)) <= _SMALL_BYTES_MAX
 
 
@@ -184,23 +196,25 @@ def digests(producer: bytes, message: bytes | Iterable[bytes]) -> Steps[bytes]:
         for piece in (text,) if isinstance(text, bytes) else text:
             for at in range(0, len(piece) or 1, _HASHED_BYTES):
                 digest.update(piece[at : at + _HASHED_BYTES])
-                if not 0 < len(piece) < 4 * _PAIRS_PER_STEP:
+                if not piece or len(piece) >= 4 * _PAIRS_PER_STEP:
                     yield STEP_US
         both += digest.digest()
     return both
 
 
 def _content(fields: Sequence[bytes]) -> Iterator[bytes]:
-    """Yields what IDMPAUTO compares, which ignores the order of the fields. An empty piece stands
-    for a step of sorting."""
+    """Yields the sorted fields in pieces, because IDMPAUTO ignores their order. An empty piece
+    tells the caller to pause between two steps of sorting."""
     runs: list[list[tuple[bytes, bytes]]] = []
-    for some in slices(fields, 2 * _PAIRS_PER_STEP):
+    for chunk in slices(fields, 2 * _PAIRS_PER_STEP):
         if runs:
             yield b""
-        runs.append(sorted(zip(some[::2], some[1::2], strict=True)))
+        runs.append(sorted(zip(chunk[::2], chunk[1::2], strict=True)))
     pairs = iter(runs[0]) if len(runs) == 1 else merge(*runs)
     while some_pairs := list(islice(pairs, _PAIRS_PER_STEP)):
-        yield b"".join([b"%d,%d,%b%b" % (len(a), len(b), a, b) for a, b in some_pairs])
+        yield b"".join(
+            [b"%d,%d,%b%b" % (len(name), len(value), name, value) for name, value in some_pairs]
+        )
 
 
 def _syntax(text: str) -> CommandError:

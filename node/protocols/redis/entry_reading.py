@@ -1,4 +1,8 @@
-"""Implements XLEN, XRANGE, XREVRANGE and XINFO STREAM."""
+"""Implements XLEN, XRANGE, XREVRANGE and XINFO STREAM.
+
+Entries are read in pages; a page with `is_full` may be followed by more. Before a reply grows
+large, `Session.await_room` reserves memory for it.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,8 @@ from node.protocols.redis.handlers import (
 )
 from node.v1 import entries_pb2 as pb
 
-_FULL_COUNT = 10
+_FULL_COUNT = 10  # the default COUNT of XINFO STREAM FULL
+_UNLIMITED = 1 << 63
 
 
 class EntryList:
@@ -51,10 +56,10 @@ class EntryList:
         request: pb.ReadEntriesRequest,
         page: pb.EntryPage | None = None,
     ) -> EntryList:
-        """Reads what the request asks for, and modifies it. `page` is its first page, if known."""
+        """Reads all pages, and advances `request` meanwhile. `page` is the first, if known."""
         count_max = request.count_max
         page = page or await read_page(session, key, request)
-        if page is not None and page.is_full and not page.records:
+        if page is not None and page.is_full and not page.records:  # See `read_page`.
             await session.await_room()
             page = await read_page(session, key, request)
         if page is not None and not session.has_room and page.ByteSize() > UNRESERVED_BYTES_MAX:
@@ -75,7 +80,7 @@ class EntryList:
             else:
                 request.first_id = pack_id(last_id + 1)
             await session.await_room()
-            request.count_max = count_max and count_max - self.count
+            request.count_max = count_max - self.count if count_max else 0
             request.wait_ms = 0
             page = await read_page(session, key, request)
         return self
@@ -157,7 +162,8 @@ async def xinfo_stream(session: Session, args: Sequence[bytes]) -> Reply:
     key = args[1]
     async with key_checked_first(session, key):
         count = _full_count(args)
-    described = await describe(session, key, 1 if count is None else count or 1 << 63)
+    entries_max = 1 if count is None else (count or _UNLIMITED)
+    described = await describe(session, key, entries_max)
     if described is None:
         raise CommandError(NO_SUCH_KEY)
     reply = _summary(described)
@@ -165,7 +171,8 @@ async def xinfo_stream(session: Session, args: Sequence[bytes]) -> Reply:
         reply[b"groups"] = described.groups
         for name, page in (b"first", described.first_entries), (b"last", described.last_entry):
             request = between(0, unpack_id(described.last_id), 1, is_reverse=name == b"last")
-            _, *entry = (await EntryList().read(session, key, request, page)).reply()
+            entries = await EntryList().read(session, key, request, page)
+            _array_head, *entry = entries.reply()
             reply[name + b"-entry"] = EncodedParts(entry) if entry else None
     else:
         request = between(0, unpack_id(described.last_id), count)

@@ -31,9 +31,11 @@ def entry_replies(page: EntryPage) -> Steps[list[bytes]]:
         run = slice(at, at + _RUN_ENTRIES_MAX)
         ids = all_ids[run]
         records = page.records[run]
-        size = sum(sizes := list(map(len, records)))
+        sizes = list(map(len, records))
+        size = sum(sizes)
         fits = size <= _RUN_BYTES_MAX and max(sizes) <= _SMALL_BYTES
-        if fits and len(ids) >= _RUN_ENTRIES_MIN and (fields := uniform_fields(records)):
+        fields = uniform_fields(records) if fits and len(ids) >= _RUN_ENTRIES_MIN else None
+        if fields:
             replies += _uniform_replies(ids, fields)
             yield len(ids) + (len(fields) >> 3) + (size >> 8)
         else:
@@ -44,14 +46,23 @@ def entry_replies(page: EntryPage) -> Steps[list[bytes]]:
 def _uniform_replies(ids: Sequence[int], fields: list[bytes]) -> list[bytes]:
     """Encodes entries with equally many fields. Each reply joins four lines for its head and id,
     and two for each field: its length and its text."""
-    count = len(fields) // len(ids)
-    texts = list(format_ids(ids))
+    fields_per_entry = len(fields) // len(ids)
+    id_texts = list(format_ids(ids))
     length_line = LENGTH_LINES.__getitem__
-    lines = fields * 2
-    lines[::2] = map(length_line, map(len, fields))
-    lines[1::2] = fields
-    heads = repeat(b"*2"), map(length_line, map(len, texts)), texts, repeat(b"*%d" % count)
-    entries = zip(*heads, *[iter(lines)] * (2 * count), repeat(b""), strict=False)
+    field_lines = fields * 2  # Only the length matters, as all items are overwritten.
+    field_lines[::2] = map(length_line, map(len, fields))
+    field_lines[1::2] = fields
+    # Because it is the same iterator repeated, `zip` takes consecutive lines for each entry.
+    field_columns = [iter(field_lines)] * (2 * fields_per_entry)
+    entries = zip(
+        repeat(b"*2"),
+        map(length_line, map(len, id_texts)),
+        id_texts,
+        repeat(b"*%d" % fields_per_entry),
+        *field_columns,
+        repeat(b""),  # for the final line end
+        strict=False,
+    )
     return list(map(b"\r\n".join, entries))
 
 
@@ -60,14 +71,16 @@ def _mixed_replies(ids: Sequence[int], records: Sequence[bytes]) -> Steps[list[b
     cost_us = 0
     for entry_id, record in zip(ids, records, strict=True):
         if len(record) <= _SMALL_BYTES:
-            count, parts = len(fields := fields_of(record)), [b""]
+            fields = fields_of(record)
+            count = len(fields)
+            parts = [b""]  # The head is filled in below.
             for field in fields:
                 parts.append(b"$%d\r\n%b\r\n" % (len(field), field))
             cost_us += 1 + (count >> 1) + (len(record) >> 8)
         else:
             runs = yield from converted_fields(record, _encoded)
-            count = sum(run[0] for run in runs)
-            parts = [b"", *(run[1] for run in runs)]
+            count = sum(field_count for field_count, _ in runs)
+            parts = [b"", *(data for _, data in runs)]
             cost_us += 10 + len(record) // 500
         text = format_id(entry_id)
         parts[0] = b"*2\r\n$%d\r\n%b\r\n*%d\r\n" % (len(text), text, count)

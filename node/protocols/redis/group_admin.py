@@ -1,4 +1,4 @@
-"""Implements the subcommands of XGROUP. Their `args` begin with the subcommand."""
+"""Implements the subcommands of XGROUP. Their `args` are `SUBCOMMAND key group ...`."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def xgroup_consumer(session: Session, args: Sequence[bytes]) -> Reply:
 
 
 def _parse_options(args: Sequence[bytes], step: GroupStep) -> bool:
-    """Returns whether MKSTREAM is among them."""
+    """Stores ENTRIESREAD in `step`, and returns whether MKSTREAM was given."""
     makes_stream = False
     words = iter(args[4:])
     for word in words:
@@ -100,6 +100,7 @@ def _parse_options(args: Sequence[bytes], step: GroupStep) -> bool:
 
 
 def _parse_position(args: Sequence[bytes], step: GroupStep, *, is_complete: bool) -> None:
+    """Stores the group's last delivered id in `step`. It stays unset for `$`, the stream's end."""
     if not is_complete:
         raise bad_subcommand("XGROUP", args[0])
     if args[3] != b"$":

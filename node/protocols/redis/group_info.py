@@ -1,4 +1,8 @@
-"""Implements XPENDING, XINFO GROUPS, XINFO CONSUMERS and the groups of XINFO STREAM FULL."""
+"""Implements XPENDING, XINFO GROUPS, XINFO CONSUMERS and the groups of XINFO STREAM FULL.
+
+A pending entry is delivered but not yet acknowledged. Before a reply grows large,
+`Session.await_room` reserves memory for it.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ _UNRESERVED_ROWS_MAX = UNRESERVED_BYTES_MAX // CONSUMER_NAME_BYTES_MAX
 
 
 class _Listed(NamedTuple):
-    """`delivered_at_ms` and `idle_ms` are -1 for an entry without a consumer."""
+    """A pending entry. `delivered_at_ms` and `idle_ms` are -1 if it has no consumer."""
 
     id: bytes
     consumer: bytes
@@ -63,6 +67,7 @@ class _Listed(NamedTuple):
 
 
 async def xpending(session: Session, args: Sequence[bytes]) -> Reply:
+    """Implements `XPENDING key group [[IDLE ms] start end count [consumer]]`."""
     if len(args) == 2:
         return await _summary(session, args[0], args[1])
     query = pb.PendingQuery()
@@ -70,7 +75,8 @@ async def xpending(session: Session, args: Sequence[bytes]) -> Reply:
     if not 3 <= len(rest) <= 6:
         raise CommandError(SYNTAX)
     if rest[0].lower() == b"idle":
-        query.min_idle_ms, rest = max(0, parse_integer(rest[1])), rest[2:]
+        query.min_idle_ms = max(0, parse_integer(rest[1]))
+        rest = rest[2:]
         if len(rest) < 3:
             raise CommandError(SYNTAX)
     count = max(0, parse_integer(rest[2]))
@@ -78,8 +84,8 @@ async def xpending(session: Session, args: Sequence[bytes]) -> Reply:
     if len(rest) > 3:
         query.consumer = rest[3][: CONSUMER_NAME_BYTES_MAX + 1]
     with requiring_group(args[0], args[1]):
-        found = _list(session, group_ref(session, args[0], args[1]), query, count, first, last)
-        return encoded_array([one.row(one.idle_ms) async for one in found])
+        pending = _list(session, group_ref(session, args[0], args[1]), query, count, first, last)
+        return encoded_array([entry.row(entry.idle_ms) async for entry in pending])
 
 
 async def _summary(session: Session, key: bytes, group: bytes) -> Reply:
@@ -91,15 +97,24 @@ async def _summary(session: Session, key: bytes, group: bytes) -> Reply:
         info.pending,
         format_id(id_of(info.first_pending)),
         format_id(id_of(info.last_pending)),
-        [[one.name, b"%d" % one.pending] for one in info.consumers if one.pending],
+        [
+            [consumer.name, b"%d" % consumer.pending]
+            for consumer in info.consumers
+            if consumer.pending
+        ],
     ]
 
 
 async def xinfo_groups(session: Session, args: Sequence[bytes]) -> Reply:
     """`args` begins with the subcommand."""
     return [
-        {b"name": name, b"consumers": one.consumer_count, b"pending": one.pending, **_position(one)}
-        for name, _, one in await _all_groups(session, args[1])
+        {
+            b"name": name,
+            b"consumers": info.consumer_count,
+            b"pending": info.pending,
+            **_position(info),
+        }
+        for name, _, info in await _all_groups(session, args[1])
     ]
 
 
@@ -109,12 +124,12 @@ async def xinfo_consumers(session: Session, args: Sequence[bytes]) -> Reply:
         info, now_ms = await _one_group(session, group_ref(session, args[1], args[2]))
     return [
         {
-            b"name": one.name,
-            b"pending": one.pending,
-            b"idle": max(0, now_ms - one.seen_at_ms),
-            b"inactive": _since(one.active_at_ms, now_ms),
+            b"name": consumer.name,
+            b"pending": consumer.pending,
+            b"idle": max(0, now_ms - consumer.seen_at_ms),
+            b"inactive": _since(consumer.active_at_ms, now_ms),
         }
-        for one in info.consumers
+        for consumer in info.consumers
     ]
 
 
@@ -126,7 +141,7 @@ async def full_groups(session: Session, key: bytes, count: int) -> Reply:
     for name, ref, _ in await _all_groups(session, key):
         with requiring_group(key, name):
             info, _ = await _one_group(session, ref)
-            entries += sum(min(count, one.pending) for one in info.consumers)
+            entries += sum(min(count, consumer.pending) for consumer in info.consumers)
             entries += min(count, info.pending)
             consumers += info.consumer_count
             if entries > 2 * LISTED_MAX:
@@ -142,6 +157,7 @@ async def full_groups(session: Session, key: bytes, count: int) -> Reply:
 async def _full_group(
     session: Session, ref: GroupRef, info: pb.GroupInfo, count: int
 ) -> dict[bytes, Reply]:
+    # Reading a short list whole saves a query for each consumer.
     wanted = max(count, READ_ENTRIES_MAX) if info.pending <= READ_ENTRIES_MAX else count
     rows = list[bytes]()
     by_consumer = dict[bytes, list[bytes]]()
@@ -151,18 +167,19 @@ async def _full_group(
             by_consumer.setdefault(entry.consumer, []).append(entry.consumer_row())
     consumers = list[Reply]()
     pace = WorkPace()
-    for one in info.consumers:
+    for consumer in info.consumers:
         await pace.spend(5)
-        if len(own := by_consumer.get(one.name, [])[:count]) < min(count, one.pending):
-            found = _list(session, ref, pb.PendingQuery(consumer=one.name), count)
-            own = [entry.consumer_row() async for entry in found]
+        own_rows = by_consumer.get(consumer.name, [])[:count]
+        if len(own_rows) < min(count, consumer.pending):
+            pending = _list(session, ref, pb.PendingQuery(consumer=consumer.name), count)
+            own_rows = [entry.consumer_row() async for entry in pending]
         consumers.append(
             {
-                b"name": one.name,
-                b"seen-time": one.seen_at_ms,
-                b"active-time": one.active_at_ms,
-                b"pel-count": one.pending,
-                b"pending": encoded_array(own),
+                b"name": consumer.name,
+                b"seen-time": consumer.seen_at_ms,
+                b"active-time": consumer.active_at_ms,
+                b"pel-count": consumer.pending,
+                b"pending": encoded_array(own_rows),
             }
         )
     return {
@@ -188,11 +205,12 @@ def _since(at_ms: int, now_ms: int) -> int:
 
 
 async def _one_group(session: Session, ref: GroupRef) -> tuple[pb.GroupInfo, int]:
+    """Returns the group with its consumers, and the time of that description in milliseconds."""
     api = session.api.stream_groups
     groups, now_ms = await api.info(ref, session.new_context(), with_consumers=True)
     if session.has_room or groups[ref.name].ByteSize() <= UNRESERVED_BYTES_MAX:
         return groups[ref.name], now_ms
-    del groups  # Any number of commands may be waiting.
+    del groups  # Waiting commands must not hold large results, so it is read again afterwards.
     await session.await_room()
     return await _one_group(session, ref)
 
@@ -216,23 +234,24 @@ async def _list(
     last: int = ID_MAX,
 ) -> AsyncIterator[_Listed]:
     """Yields up to `count` pending entries, which it reads page by page."""
-    found = 0
+    listed = 0
     query.last.CopyFrom(id_message(last))
     while True:
         query.first.CopyFrom(id_message(first))
-        query.count = min(count - found, _PAGE_ENTRIES)
+        query.count = min(count - listed, _PAGE_ENTRIES)
         page = await session.api.stream_groups.pending(ref, query, session.new_context())
         ids = list(ids_of(page.entries))
         names = list(page.names)
         now_ms = page.now_ms
         rows = zip(ids, page.consumers, page.delivered_at_ms, page.delivery_counts, strict=True)
-        if (found := found + len(ids)) > LISTED_MAX:
+        listed += len(ids)
+        if listed > LISTED_MAX:
             raise CommandError(_TOO_LONG)
-        if found > _UNRESERVED_ROWS_MAX:
+        if listed > _UNRESERVED_ROWS_MAX:
             await session.await_room()
         for entry_id, owner, at_ms, deliveries in rows:
             idle_ms = _since(at_ms, now_ms)
             yield _Listed(format_id(entry_id), names[owner], at_ms, idle_ms, deliveries)
-        if found == count or len(ids) < query.count or ids[-1] == last:
+        if listed == count or len(ids) < query.count or ids[-1] == last:
             return
         first = ids[-1] + 1

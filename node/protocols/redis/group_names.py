@@ -1,4 +1,7 @@
-"""Finds the group that a command names, and reports a missing one as Redis does."""
+"""Parses the groups, consumers and entry ids that the commands of consumer groups name.
+
+A missing key or group is reported with Redis's texts, and before errors in other arguments.
+"""
 
 from __future__ import annotations
 
@@ -42,21 +45,23 @@ def consumer_name(name: bytes) -> bytes:
 
 
 def parse_entries(texts: Sequence[bytes]) -> Steps[pb.EntryColumns]:
-    """Converts ids in their usual form many at a time, because XACK may have thousands."""
+    """Parses entry ids, with two fast paths, because an XACK may have thousands."""
     check_id_count(len(texts))
     entries = pb.EntryColumns()
-    for some in slices(texts, _IDS_PER_STEP):
+    for chunk in slices(texts, _IDS_PER_STEP):
         if entries.ms:
             yield STEP_US
-        run = range(parse_id(some[0]), parse_id(some[-1]) + 1)
-        if run.stop - run.start == len(some) and list(format_ids(run)) == list(some):
+        # Consecutive ids need only their ends parsed.
+        run = range(parse_id(chunk[0]), parse_id(chunk[-1]) + 1)
+        if run.stop - run.start == len(chunk) and list(format_ids(run)) == list(chunk):
             add_ids(entries, run)
             continue
-        joined = b" ".join(some)
-        is_usual = len(joined) < _ID_BYTES * len(some) and _USUAL_IDS.fullmatch(joined)
+        # Ids of the form `digits-digits` are checked and split together.
+        joined = b" ".join(chunk)
+        is_usual = len(joined) < _ID_BYTES * len(chunk) and _USUAL_IDS.fullmatch(joined)
         numbers = list(map(int, joined.replace(b"-", b" ").split())) if is_usual else []
-        if len(numbers) != 2 * len(some):
-            numbers = [part for text in some for part in divmod(parse_id(text), 1 << 64)]
+        if len(numbers) != 2 * len(chunk):
+            numbers = [part for text in chunk for part in divmod(parse_id(text), 1 << 64)]
         entries.ms.extend(numbers[::2])
         entries.seq.extend(numbers[1::2])
     return entries
@@ -73,7 +78,10 @@ def quoted(name: bytes) -> str:
 
 @contextmanager
 def requiring_group(key: bytes, group: bytes, no_key: str = "", where: str = "") -> Iterator[None]:
-    """Converts the refusal for a missing key or group. With `no_key`, each has its own error."""
+    """Turns the refusal for a missing key or group into NOGROUP, whose text ends with `where`.
+
+    Commands that tell the two cases apart pass `no_key`, their error for a missing key.
+    """
     try:
         yield
     except RequestRefused as refused:
@@ -89,11 +97,12 @@ def requiring_group(key: bytes, group: bytes, no_key: str = "", where: str = "")
 
 
 async def check_group(session: Session, ref: GroupRef) -> None:
-    """Redis checks the group before it parses most arguments, so their errors come second."""
+    """Raises RequestRefused if the key or the group does not exist."""
     await session.api.stream_groups.check(ref, session.new_context())
 
 
 async def parse_for_group(session: Session, ref: GroupRef, parsing: Steps[T]) -> T:
+    """Runs `parsing`. If that fails and the group is missing too, the group is reported."""
     try:
         return await session.api.work.run(parsing)
     except CommandError:

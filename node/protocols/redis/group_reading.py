@@ -65,13 +65,14 @@ class _Options:
         self.positions = args[at + 1 + count :]
 
     def _option(self, args: Sequence[bytes]) -> int:
-        """Returns the number of values that the first argument has taken."""
+        """Applies the option in `args[0]`, and returns the number of its values."""
         match [word.lower() for word in args[:1]] + list(args[1:]):
             case [b"noack", *_]:
                 self.step.no_ack = True
                 return 0
             case [b"group", group, consumer]:
-                self.group, self.step.consumer = group, consumer_name(consumer)
+                self.group = group
+                self.step.consumer = consumer_name(consumer)
                 return 2
             case [b"count", value, *_]:
                 count = parse_integer(value)
@@ -106,7 +107,7 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
             _parse_position(position, reads[-1].step)
             if not len(reads) % _STREAMS_PER_TURN:
                 await asyncio.sleep(0)
-    except CommandError:
+    except CommandError:  # Redis reports a missing group before a bad position.
         for key, read in zip(options.keys, reads, strict=False):
             with requiring_group(key, group, where=_WHERE):
                 await check_group(session, read.ref)
@@ -125,11 +126,16 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
 
 
 def delivered_entries(outcome: StepReply, step: GroupStep) -> Steps[Reply]:
-    """Returns the entries of a read or a claim. Only a history lists deleted ones."""
+    """Returns the reply for the entries of a read or a claim.
+
+    With the CLAIM option, each entry also has its idle time and its delivery count. Deleted entries
+    are left out, except in a history, which lists them without fields.
+    """
     result = outcome.result
     replies = outcome.encoded or []
-    for page in () if outcome.encoded else outcome.pages:
-        replies += yield from entry_replies(page)
+    if not replies:
+        for page in outcome.pages:
+            replies += yield from entry_replies(page)
     has_claims = step.kind == GroupStep.KIND_READ_NEW and step.HasField("min_idle_ms")
     if len(replies) == outcome.done and not has_claims:
         return encoded_array(replies)

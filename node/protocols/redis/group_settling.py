@@ -62,7 +62,7 @@ _DELETION_MODES = {
     RefPolicy.ACKED: GroupStep.MODE_ACKED,
 }
 
-_COUNT = 100
+_AUTOCLAIM_COUNT = 100  # the default
 _COUNT_MAX = INTEGER_MAX // 16
 _BAD_COUNT = "ERR COUNT must be > 0"
 
@@ -84,7 +84,8 @@ async def _settle(
 ) -> StepResult | None:
     """Returns None if the key or the group does not exist, which is no error here."""
     ref = group_ref(session, args[0], args[1])
-    if (entries := await unless_missing(parse_for_group(session, ref, parse_entries(ids)))) is None:
+    entries = await unless_missing(parse_for_group(session, ref, parse_entries(ids)))
+    if entries is None:
         return None
     step.entries.CopyFrom(entries)
     reply = await unless_missing(session.api.stream_groups.step(ref, step, session.new_context()))
@@ -102,29 +103,31 @@ async def prepare_xacks(
     counts = [0] * len(commands)
     errors = dict[int, Reply]()
     pace = WorkPace()
-    named: dict[GroupRef, dict[int, int]] = {}  # Each id counts for the first command that has it.
-    for place, args in enumerate(commands):
+    # Maps each id to the index of the first command that names it, in whose reply it counts.
+    by_group: dict[GroupRef, dict[int, int]] = {}
+    for index, args in enumerate(commands):
         await pace.spend(NAME_US)
         try:
             ref = group_ref(session, args[0], args[1])
             entries = await unless_missing(parse_for_group(session, ref, parse_entries(args[2:])))
         except CommandError as error:
-            errors[place] = error.with_traceback(None)
+            errors[index] = error.with_traceback(None)
             continue
-        places = named.setdefault(ref, {})
+        command_of = by_group.setdefault(ref, {})
         for entry_id in ids_of(entries) if entries else ():
-            places.setdefault(entry_id, place)
+            command_of.setdefault(entry_id, index)
             await pace.spend(1)
     api = session.api.stream_groups
     requests = list[AckRequest]()
-    for ref, places in named.items():
-        for ids in slices(list(places), _PREPARED_AT_ONCE):
+    for ref, command_of in by_group.items():
+        for ids in slices(list(command_of), _PREPARED_AT_ONCE):
             if prepared := await unless_missing(api.prepare_ack(ref, ids, session.new_context())):
-                requests.append(prepared[1])
-                for entry_id in prepared[0]:
-                    counts[places[entry_id]] += 1
+                pending_ids, request = prepared
+                requests.append(request)
+                for entry_id in pending_ids:
+                    counts[command_of[entry_id]] += 1
             await pace.spend(NAME_US + 10 * len(ids))
-    return [errors.get(place, count) for place, count in enumerate(counts)], requests
+    return [errors.get(index, count) for index, count in enumerate(counts)], requests
 
 
 async def xnack(session: Session, args: Sequence[bytes]) -> Reply:
@@ -135,6 +138,7 @@ async def xnack(session: Session, args: Sequence[bytes]) -> Reply:
 
 
 def _parse_nack(args: Sequence[bytes]) -> Steps[GroupStep]:
+    """Parses `SILENT|FAIL|FATAL IDS numids id... [RETRYCOUNT count] [FORCE]`."""
     if (mode := _NACK_MODES.get(args[0].lower())) is None:
         raise CommandError("ERR mode must be SILENT, FAIL, or FATAL")
     step = GroupStep(kind=GroupStep.KIND_NACK, mode=mode)
@@ -155,7 +159,8 @@ def _parse_nack(args: Sequence[bytes]) -> Steps[GroupStep]:
         elif word == b"ids" and has_value:
             if (count := parse_integer(args[at + 1], _NUMIDS)) < 1:
                 raise CommandError(_NUMIDS)
-            if len(ids := args[at + 2 : at + 2 + count]) < count:
+            ids = args[at + 2 : at + 2 + count]
+            if len(ids) < count:
                 raise CommandError("ERR number of IDs doesn't match numids")
             at += 2 + count
         else:
@@ -175,10 +180,11 @@ async def xclaim(session: Session, args: Sequence[bytes]) -> Reply:
 
 
 async def xautoclaim(session: Session, args: Sequence[bytes]) -> Reply:
+    """Implements `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`."""
     step = _new_step(GroupStep.KIND_AUTO_CLAIM, args, "XAUTOCLAIM")
     words = iter(args[5:])
     step.id.CopyFrom(id_message(parse_range(args[4], b"+")[0]))
-    step.count = _COUNT
+    step.count = _AUTOCLAIM_COUNT
     for word in words:
         if word.lower() == b"justid":
             step.just_id = True
@@ -210,13 +216,15 @@ def _new_step(kind: GroupStep.Kind, args: Sequence[bytes], command: str) -> Grou
 
 
 def _parse_claim(args: Sequence[bytes]) -> Steps[GroupStep]:
+    """Parses `key group consumer min-idle-time id... option...`."""
     step = _new_step(GroupStep.KIND_CLAIM, args, "XCLAIM")
     count = 0
     with suppress(CommandError):  # The options begin with the first argument that is no id.
         for entry_id in map(parse_id, islice(args, 4, 4 + IDS_MAX + 1)):
             step.entries.ms.append(entry_id >> 64)
             step.entries.seq.append(entry_id & SEQUENCE_MAX)
-            if not (count := count + 1) % 500:
+            count += 1
+            if count % 500 == 0:
                 yield 500 * ID_US
     check_id_count(count)
     check_options(len(args) - count)
@@ -224,9 +232,10 @@ def _parse_claim(args: Sequence[bytes]) -> Steps[GroupStep]:
     for word in words:
         option = word.lower()
         has_value = option in (b"idle", b"time", b"retrycount", b"lastid")
-        if option in (b"force", b"justid"):
-            step.force |= option == b"force"
-            step.just_id |= option == b"justid"
+        if option == b"force":
+            step.force = True
+        elif option == b"justid":
+            step.just_id = True
         elif not has_value or (value := next(words, None)) is None:
             raise CommandError(f"ERR Unrecognized XCLAIM option {quoted(word)}")
         elif option == b"lastid":
@@ -239,6 +248,7 @@ def _parse_claim(args: Sequence[bytes]) -> Steps[GroupStep]:
 
 
 def _set_option(step: GroupStep, option: bytes, value: int) -> None:
+    """Applies IDLE, TIME or RETRYCOUNT."""
     if option == b"idle":
         step.ClearField("time_ms")  # The last of the two wins.
         step.idle_ms = value

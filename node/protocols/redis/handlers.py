@@ -32,22 +32,22 @@ class CommandError(Exception):
 
 
 class Encoded(bytes):
-    """Is a complete reply that is the same in RESP2 and RESP3."""
+    """A complete reply that is the same in RESP2 and RESP3."""
 
     __slots__ = ()
 
 
 class EncodedParts(list[bytes]):
-    """Is a complete reply in pieces, because copying a long one whole would take too long."""
+    """A complete reply in pieces, because copying a long one whole would take too long."""
 
 
 class NullArray:
-    """Is the null that RESP2 writes as an array. None is the one that it writes as a string."""
+    """RESP2's null array. A reply of None is its null string."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pairs:
-    """Is a map in RESP3, and an array of pairs in RESP2. A dict is a flat array in RESP2."""
+    """A map in RESP3, and an array of pairs in RESP2. A dict is a flat array in RESP2."""
 
     pairs: list[tuple[bytes, object]]
 
@@ -69,7 +69,8 @@ class Session(ReplyRoom, Protocol):
 
     def new_context(self) -> RequestContext: ...
 
-    async def release_room(self) -> None: ...
+    async def release_room(self) -> None:
+        """Returns the memory that `await_room` has reserved for a large reply."""
 
     def stream(self, key: bytes) -> tuple[str, int]:
         """Returns the topic and the partition that a key names, whether or not they exist."""
@@ -106,7 +107,7 @@ def bad_subcommand(command: str, name: bytes) -> CommandError:
 
 
 def check_options(count: int) -> None:
-    """Redis accepts most options any number of times."""
+    """Limits the number of options, which Redis's syntax allows to repeat without end."""
     if count > OPTIONS_MAX:
         raise CommandError(
             f"ERR a command may have {OPTIONS_MAX} arguments besides its fields, IDs or keys"
@@ -114,6 +115,9 @@ def check_options(count: int) -> None:
 
 
 def parse_integer(text: bytes, error: str = "ERR value is not an integer or out of range") -> int:
-    if not _INTEGER.fullmatch(text) or not -INTEGER_MAX - 1 <= (value := int(text)) <= INTEGER_MAX:
+    if not _INTEGER.fullmatch(text):
+        raise CommandError(error)
+    value = int(text)
+    if not -INTEGER_MAX - 1 <= value <= INTEGER_MAX:
         raise CommandError(error)
     return value

@@ -51,7 +51,8 @@ async def deadline_of(session: ClientSession, topic: Topic) -> StreamDeadline | 
 
 
 async def _unexpired(session: ClientSession, topics: Iterable[Topic | None]) -> set[str]:
-    """Returns their names. A stream without a leader counts, so that it can be deleted."""
+    """Returns the names of the topics that have not expired. A stream without a leader is
+    included, so that it can be deleted."""
 
     async def remains(topic: Topic) -> bool:
         with suppress(TimeoutError), ignoring("NO_LEADER"):
@@ -77,8 +78,10 @@ async def _type(session: ClientSession, args: Sequence[bytes]) -> Reply:
 def check_deletable(
     session: ClientSession, key: bytes, topic: Topic, action: str, advice: str = ""
 ) -> None:
-    """Raises CommandError, which says that the key cannot do the `action`. The `advice` is for the
-    topics of other protocols."""
+    """Raises CommandError unless the key names a whole stream that was created through Redis.
+
+    The error says "cannot ACTION", and adds `advice` for a topic of another protocol.
+    """
     if key_of_stream(topic) is None:
         text = f"ERR '{quoted(key)}' was not created through Redis, and cannot {action}"
         raise CommandError(f"{text}; {advice}" if advice else text)
@@ -98,7 +101,7 @@ async def _del(session: ClientSession, args: Sequence[bytes]) -> Reply:
     given = set(args)
     for key, topic in zip(args, await find_topics(session, args), strict=True):
         if topic is not None:
-            # The reply of KEYS has a stream's added partitions beside its own key.
+            # KEYS lists `KEY` and its partitions `KEY#N`, so DEL accepts them together.
             if key_of_stream(topic) is None or _stream_of(key) not in given:
                 check_deletable(session, key, topic, "be deleted", "use 'quorumq topic delete'")
             topics[topic.name] = topic
@@ -109,8 +112,10 @@ async def _del(session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 async def _delete(session: ClientSession, topics: Iterable[Topic]) -> int:
     count = 0
-    for some in slices(list(topics), _PARALLEL_DELETIONS):
-        deleted = await ask_each(some, lambda one: session.keys.delete(one, session.new_context()))
+    for batch in slices(list(topics), _PARALLEL_DELETIONS):
+        deleted = await ask_each(
+            batch, lambda topic: session.keys.delete(topic, session.new_context())
+        )
         count += sum(deleted)
     return count
 
@@ -142,7 +147,7 @@ async def _flushall(session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 
 async def _move(session: ClientSession, args: Sequence[bytes], *, replaces: bool) -> bool:
-    """Returns whether the stream has got another name."""
+    """Implements RENAME and RENAMENX. Returns whether the stream was renamed."""
     key, new_key = args
     source, target = await find_topics(session, args)
     # Asking for the deadline also waits for the deletion of a key that has expired.

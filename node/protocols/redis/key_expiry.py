@@ -1,7 +1,7 @@
 """Implements EXPIRE, TTL, their variants and PERSIST, alone and within MULTI.
 
 Each change becomes an `ExpiryRule`: a deadline with the conditions NX, XX, GT or LT, which the
-partition evaluates. A place is the index of a command among those of its transaction.
+partition evaluates. A rule whose `ms` is 0 stands for PERSIST.
 """
 
 from __future__ import annotations
@@ -27,10 +27,21 @@ from node.protocols.redis.replies import quoted
 from node.protocols.redis.session import ClientSession
 from node.v1.entries_pb2 import ExpiryRule
 
-# A form of time has a unit in milliseconds, and says whether it counts from the present.
-_TIME_FORMS = (1000, True), (1, True), (1000, False), (1, False)
-_SETTERS = dict(zip(("expire", "pexpire", "expireat", "pexpireat"), _TIME_FORMS, strict=True))
-_GETTERS = dict(zip(("ttl", "pttl", "expiretime", "pexpiretime"), _TIME_FORMS, strict=True))
+# For each command: its unit of time in milliseconds, and whether the time is relative to now.
+_SETTERS = {
+    "expire": (1000, True),
+    "pexpire": (1, True),
+    "expireat": (1000, False),
+    "pexpireat": (1, False),
+}
+_GETTERS = {
+    "ttl": (1000, True),
+    "pttl": (1, True),
+    "expiretime": (1000, False),
+    "pexpiretime": (1, False),
+}
+_TTL_NO_KEY = -2
+_TTL_NO_DEADLINE = -1
 EXPIRY_CHANGES = (*_SETTERS, "persist")
 EXPIRY_CHANGES_MAX = 1_000  # in one transaction
 _CONDITIONS = {
@@ -44,7 +55,11 @@ _RETENTION_ADVICE = "'quorumq topic alter --retention' limits the age of its ent
 
 
 class ExpiryChanges:
-    """Takes commands, each as its name and its arguments, through one attempt of a transaction."""
+    """The EXPIRE and PERSIST commands of one attempt at a transaction, as (name, arguments).
+
+    The caller runs `prepare`, and `admit` again if XADDs may have created streams. It then commits
+    the admitted changes, which have passed all checks, and collects the `replies`.
+    """
 
     def __init__(
         self, session: ClientSession, commands: Sequence[tuple[str, Sequence[bytes]]]
@@ -52,8 +67,8 @@ class ExpiryChanges:
         self._session = session
         self._commands = commands
         self._replies: list[Reply] = [0] * len(commands)
-        self._rules: dict[bytes, dict[int, ExpiryRule]] = {}  # by key and place
-        self._admitted: dict[bytes, AdmittedExpiry | None] = {}
+        self._rules: dict[bytes, dict[int, ExpiryRule]] = {}  # by key and index in `commands`
+        self._admitted: dict[bytes, AdmittedExpiry | None] = {}  # None: nothing to commit
 
     async def prepare(self) -> None:
         """Checks the rights, before an XADD creates a stream that would then never expire."""
@@ -73,27 +88,28 @@ class ExpiryChanges:
 
     @property
     def admitted(self) -> list[AdmittedExpiry]:
-        return [one for one in self._admitted.values() if one is not None]
+        return [expiry for expiry in self._admitted.values() if expiry is not None]
 
     async def replies(self) -> list[Reply]:
-        """Follows the commit. It waits for any deletion, so that KEYS no longer lists the key."""
+        """Returns the replies after the commit. If a deadline has already passed, this waits for
+        the deletion, so that KEYS no longer lists the key."""
         for key, admitted in self._admitted.items():
             if admitted is not None:
-                for place, held in zip(self._rules[key], admitted.outcomes, strict=True):
-                    self._replies[place] = held
+                for index, outcome in zip(self._rules[key], admitted.outcomes, strict=True):
+                    self._replies[index] = outcome
                 if any(rule.ms and not rule.is_relative for rule in admitted.rules):
                     with ignoring("NO_LEADER", "PERMISSION_DENIED"):
                         await deadline_of(self._session, admitted.topic)
         return self._replies
 
-    def _parse(self, place: int) -> None:
-        name, args = self._commands[place]
+    def _parse(self, index: int) -> None:
+        name, args = self._commands[index]
         try:
             rule = _rule(name, args, self._session.api.wall_ms())
         except CommandError as error:
-            self._replies[place] = error.with_traceback(None)
+            self._replies[index] = error.with_traceback(None)
         else:
-            self._rules.setdefault(args[0], {})[place] = rule
+            self._rules.setdefault(args[0], {})[index] = rule
 
     async def _admit(self, key: bytes, rules: dict[int, ExpiryRule]) -> None:
         session = self._session
@@ -103,15 +119,15 @@ class ExpiryChanges:
             self._admitted[key] = None
             return
         try:
-            found = api.find_expirable(*session.stream(key), session.new_context())
-            topic: Topic | None = await unless_missing(found)
+            lookup = api.find_expirable(*session.stream(key), session.new_context())
+            topic: Topic | None = await unless_missing(lookup)
             if topic is not None:
                 check_deletable(session, key, topic, "expire", _RETENTION_ADVICE)
                 self._admitted[key] = AdmittedExpiry(topic, list(rules.values()), [])
         except CommandError as error:
             self._admitted[key] = None
-            for place, rule in rules.items():
-                self._replies[place] = error.with_traceback(None) if rule.ms else 0
+            for index, rule in rules.items():
+                self._replies[index] = error.with_traceback(None) if rule.ms else 0
 
 
 async def require_expiry(session: ClientSession, name: str) -> None:
@@ -129,15 +145,20 @@ async def require_expiry(session: ClientSession, name: str) -> None:
 
 def may_delete(name: str, request: Sequence[bytes]) -> bool:
     """Returns whether a change of the deadline may remove the key at once."""
-    return name != "persist" and (not _SETTERS[name][1] or request[2][:1] in (b"-", b"0"))
+    if name == "persist":
+        return False
+    _, is_relative = _SETTERS[name]
+    return not is_relative or request[2][:1] in (b"-", b"0")
 
 
 def _rule(name: str, args: Sequence[bytes], now_ms: int) -> ExpiryRule:
     if name == "persist":
         return ExpiryRule(conditions=Condition.SET)
-    conditions, (unit_ms, is_relative) = _conditions(args[2:]), _SETTERS[name]
+    conditions = _conditions(args[2:])
+    unit_ms, is_relative = _SETTERS[name]
     ms = parse_integer(args[1]) * unit_ms
-    if not -INTEGER_MAX - 1 <= ms <= INTEGER_MAX - now_ms * is_relative:
+    base_ms = now_ms if is_relative else 0
+    if not -INTEGER_MAX - 1 <= ms <= INTEGER_MAX - base_ms:
         raise CommandError(f"ERR invalid expire time in '{name}' command")
     if ms <= 0:
         return ExpiryRule(ms=EXPIRED, conditions=conditions)
@@ -168,18 +189,23 @@ async def _change(name: str, session: ClientSession, args: Sequence[bytes]) -> R
         return (await changes.replies())[0]
 
     await require_expiry(session, name)
-    # If the stream has expired meanwhile, the key may already name its successor.
     reply = await unless_missing(attempt())
-    return (await unless_missing(attempt()) or 0) if reply is None else reply
+    if reply is None:  # The stream has expired meanwhile, and the key may name a new one.
+        reply = await unless_missing(attempt()) or 0
+    return reply
 
 
 async def _ttl(name: str, session: ClientSession, args: Sequence[bytes]) -> int:
-    (topic,), (unit_ms, is_relative) = await find_topics(session, args), _GETTERS[name]
-    if topic is None or (found := await deadline_of(session, topic)) is None:
-        return -2
-    if not found.deadline_ms:
-        return -1
-    return (max(0, found.deadline_ms - found.now_ms * is_relative) + unit_ms // 2) // unit_ms
+    (topic,) = await find_topics(session, args)
+    expiry = None if topic is None else await deadline_of(session, topic)
+    if expiry is None:
+        return _TTL_NO_KEY
+    if not expiry.deadline_ms:
+        return _TTL_NO_DEADLINE
+    unit_ms, is_relative = _GETTERS[name]
+    base_ms = expiry.now_ms if is_relative else 0
+    time_ms = max(0, expiry.deadline_ms - base_ms)
+    return (time_ms + unit_ms // 2) // unit_ms  # rounded to the nearest unit
 
 
 COMMANDS = (

@@ -40,7 +40,10 @@ def _keys_of_topic(topic: Topic, matches: Callable[[bytes], object] | None = Non
 
 
 async def _begin_listing(session: ClientSession) -> RequestContext:
-    """The catalog has no deadlines, so an expired key is listed until its topic is deleted."""
+    """Waits for the deletions of expired streams, and admits the listing.
+
+    The catalog has no deadlines, so an expired key is listed until its topic is deleted.
+    """
     context = session.new_context()
     await session.api.stream_entries.await_removals()
     await session.keys.admit_listing(context)
@@ -54,23 +57,26 @@ async def _matching(
     context = await _begin_listing(session)
     pace = WorkPace()
     matches = compile_pattern(pattern).fullmatch
-    found = dict[bytes, None]()
+    keys = dict[bytes, None]()  # an ordered set, as `KEY#1` may be both a stream and a partition
     starts = text_starts(literal_start(pattern))
     async for rows in session.keys.topics(session.namespace, starts, after):
-        if (count := count - 1) < 0 or len(found) > KEYS_MAX:
-            return list(found), rows.topic
-        for key in _keys_of_topic(rows.topic, matches) if context.may_list(rows.topic.name) else ():
+        count -= 1
+        if count < 0 or len(keys) > KEYS_MAX:
+            return list(keys), rows.topic
+        if not context.may_list(rows.topic.name):
+            continue
+        for key in _keys_of_topic(rows.topic, matches):
             if matches(key):
-                found[key] = None  # An older stream may have the name of a partition.
+                keys[key] = None
             await pace.spend(10 + len(key) + len(key) * len(pattern) // 200)
-    return list(found), None
+    return list(keys), None
 
 
 async def count_keys(session: ClientSession, namespace: str, context: RequestContext) -> int:
     """Counts the keys that an admitted caller may see, without waiting for recent changes."""
     count = session.keys.uncounted(namespace) if context.may_list_all() else 0
     pace = WorkPace()
-    numbered: set[bytes] = set()  # An older stream may have the name of a partition.
+    numbered: set[bytes] = set()  # `KEY#1` counts once, even if both a stream and a partition.
 
     async def add(topic: Topic) -> int:
         keys = _keys_of_topic(topic) if context.may_list(topic.name) else []
@@ -78,7 +84,7 @@ async def count_keys(session: ClientSession, namespace: str, context: RequestCon
         await pace.spend(len(topic.name) + topic.partitions)
         return sum(b"#" not in key for key in keys)
 
-    if count:
+    if count:  # The shared topics are too many to visit, so each has counted as one key.
         for topic in session.keys.dedicated_topics(namespace):
             count += await add(topic)
     else:
@@ -112,7 +118,8 @@ async def _randomkey(session: ClientSession, _args: Sequence[bytes]) -> Reply:
 async def _scan(session: ClientSession, args: Sequence[bytes]) -> Reply:
     """The cursor stands for the next topic, so any node can continue a scan. If that topic is
     deleted between two calls, the scan starts over and repeats keys, as Redis may."""
-    if not _CURSOR.fullmatch(args[0]) or (cursor := int(args[0])) >> 64:
+    cursor = int(args[0]) if _CURSOR.fullmatch(args[0]) else None
+    if cursor is None or cursor >= 1 << 64:
         raise CommandError("ERR invalid cursor")
     pattern = b"*"
     count = 1
@@ -123,11 +130,16 @@ async def _scan(session: ClientSession, args: Sequence[bytes]) -> Reply:
             pattern = args[at + 1]
         elif option == b"type":
             kind = args[at + 1].lower()
-        elif option != b"count" or (count := parse_integer(args[at + 1])) < 1:
+        elif option == b"count":
+            count = parse_integer(args[at + 1])
+            if count < 1:
+                raise CommandError(SYNTAX)
+        else:
             raise CommandError(SYNTAX)
-    if cursor:  # Another node may have returned it.
+    if cursor:  # The cursor may come from a node with a newer catalog.
         await session.keys.admit_listing(session.new_context())
-    if kind != b"stream" or (after := session.keys.resume(cursor)) is None:
+    after = session.keys.resume(cursor) if kind == b"stream" else None
+    if after is None:
         return [b"0", []]
     count = min(max(count, SCANNED_TOPICS_MIN), SCANNED_TOPICS_MAX)
     keys, following = await _matching(session, pattern, after, count)

@@ -10,10 +10,10 @@ from node.api.names import NAME_BYTES_MAX, escape, unescape
 from node.protocols.redis.handlers import CommandError
 
 KEY_BYTES_MAX = 1_024
-NAME_US = 100  # Escaping a short name takes far less, and the longest about eight times as much.
-# A name that `escape` would refuse follows one of these marks, as Latin-1 or with its hash.
-_BINARY = "\0b"
-_LONG = "\0h"
+NAME_US = 100  # The estimated cost of `name_of`. The longest key takes about eight times as much.
+# Prefixes for the keys that `escape` would refuse.
+_BINARY = "\0b"  # followed by the key, decoded as Latin-1
+_LONG = "\0h"  # followed by the key's SHA-256
 
 
 def name_of(key: bytes) -> str:
@@ -30,7 +30,7 @@ def name_of(key: bytes) -> str:
 
 
 def text_starts(start: bytes) -> list[str]:
-    """Returns how the unescaped names of the keys with this beginning can begin."""
+    """Returns the prefixes of unescaped topic names to search for keys that begin with `start`."""
     # What follows `#` may be the number of a partition.
     return [re.split(rb"[\0#\x80-\xff]", start, maxsplit=1)[0].decode(), "\0"]
 

@@ -1,7 +1,9 @@
 """Cuts the bytes of a connection into commands, and limits their size before they arrive.
 
-Small commands are split at line ends many at a time, and accepted if every announced length
-matches. Everything else takes the exact path, which is the only one that reports errors.
+A command is `*COUNT`, and then `$LENGTH` and the data for each argument, all ending in CRLF.
+
+The fast path (`_split`) splits many small commands at line ends, and accepts them if each length
+matches. All other input takes the exact path (`_parse_exactly`), which alone reports errors.
 """
 
 from __future__ import annotations
@@ -15,9 +17,9 @@ ARGUMENTS_MAX = 1 << 20
 LOGIN_ARGUMENT_BYTES_MAX = 16 << 10
 LOGIN_ARGUMENTS_MAX = 10
 LINE_BYTES_MAX = 64 << 10
-_ARGUMENT_OVERHEAD_BYTES = 48  # This is about what Python adds to each.
+_ARGUMENT_OVERHEAD_BYTES = 48  # Python's memory for an argument, besides its data
 
-# A turn of the event loop parses about this many arguments. Other input counts as what it costs.
+# The work for one turn of the event loop. Its unit is one argument on the fast path.
 _TURN_ARGUMENTS = 8_192
 _WINDOW_BYTES = 16 << 10
 _SMALL_CHUNK_BYTES = 4_096
@@ -25,6 +27,7 @@ _COUNTS = {b"*%d" % count: count for count in range(1, 1_025)}
 LENGTH_LINES = [b"$%d" % length for length in range(_WINDOW_BYTES + 1)]
 _NUMBER = re.compile(rb"0|-?[1-9][0-9]{0,17}")
 
+# A word of an inline command: unquoted text, and then optionally a double- or single-quoted part.
 _WORD = re.compile(
     rb"""([^ \t\r\n"']*+)(?:"((?:\\.|[^"\\])*+)"(?!\S)|'((?:\\'|[^'])*+)'(?!\S)|(?!["']))\s*""",
     re.DOTALL,
@@ -44,7 +47,7 @@ class _Header(NamedTuple):
 
 
 class _MeasuredCommand(list[bytes]):
-    """Knows its `size_of`, which takes long to add up for a million arguments."""
+    """A command that caches its `size_of`, which is slow to add up for a million arguments."""
 
     size = 0
 
@@ -54,8 +57,8 @@ class CommandParser:
 
     def __init__(self) -> None:
         self.ready: deque[list[bytes]] = deque()
-        self.held_bytes = 0  # The connection counts the commands that it has taken here.
-        self._work = 0
+        self.held_bytes = 0  # the size of running commands, which the connection maintains
+        self._work = 0  # done in this turn, up to `_TURN_ARGUMENTS`
         self.clear()
 
     def clear(self) -> None:
@@ -65,7 +68,7 @@ class CommandParser:
         self._chunks: list[bytes] = []  # These follow `_data`.
         self._chunk_bytes = 0
         self._wanted = 0  # No progress is possible with fewer bytes than this.
-        self._exact_bytes = 0  # The exact path keeps this much input, as splitting has failed.
+        self._exact_bytes = 0  # input to parse exactly before the fast path is tried again
         self._ready_bytes = 0
         # The incomplete command has these arguments of this size, and lacks `_missing` more.
         self._arguments = _MeasuredCommand()
@@ -84,7 +87,7 @@ class CommandParser:
 
     def feed(self, data: bytes) -> None:
         self._chunk_bytes += len(data)
-        # A chunk of one byte would otherwise take forty.
+        # Small chunks are joined, because each bytes object has about 40 bytes of overhead.
         if self._chunks and len(self._chunks[-1]) + len(data) <= _SMALL_CHUNK_BYTES:
             data = self._chunks.pop() + data
         self._chunks.append(data)
@@ -97,21 +100,24 @@ class CommandParser:
         return self._work >= _TURN_ARGUMENTS
 
     def parse(self, *, is_trusted: bool) -> bool:
-        """Refills the empty `ready`, and returns whether it could, which it cannot once it
-        `has_used_turn`. Raises ProtocolError."""
+        """Refills the empty `ready`. Returns False if more input or a new turn is needed.
+
+        `is_trusted` lifts the limits that apply before the login. Raises ProtocolError.
+        """
         while not self.ready and self._work < _TURN_ARGUMENTS:
-            left = len(self._data) - self._at
-            if left + self._chunk_bytes < max(1, self._wanted):
+            unparsed = len(self._data) - self._at
+            if unparsed + self._chunk_bytes < max(1, self._wanted):
                 break
-            if self._chunks and (self._wanted or left < _WINDOW_BYTES):
-                rest = [self._data[self._at :]] if left else []
+            if self._chunks and (self._wanted or unparsed < _WINDOW_BYTES):
+                rest = [self._data[self._at :]] if unparsed else []
                 self._data = b"".join(rest + self._chunks)
                 self._at = 0
                 self._work += self._chunk_bytes >> 9
                 self._chunks = []
                 self._chunk_bytes = 0
             self._wanted = 0
-            if self._missing or self._exact_bytes > 0 or not (is_trusted and self._split()):
+            may_split = is_trusted and not self._missing and self._exact_bytes <= 0
+            if not (may_split and self._split()):
                 start = self._at
                 self._parse_exactly(is_trusted)
                 self._exact_bytes -= self._at - start
@@ -125,10 +131,13 @@ class CommandParser:
         window = self._data[self._at : self._at + _WINDOW_BYTES]
         lines = window.split(b"\r\n")
         at = 0
-        complete = len(lines) - 1
+        complete_lines = len(lines) - 1
         add = self.ready.append
         length_line = LENGTH_LINES.__getitem__
-        while (count := _COUNTS.get(lines[at])) and (end := at + 2 * count + 1) <= complete:
+        while count := _COUNTS.get(lines[at]):
+            end = at + 2 * count + 1
+            if end > complete_lines:
+                break
             arguments = lines[at + 2 : end : 2]
             if lines[at + 1 : end : 2] != [*map(length_line, map(len, arguments))]:
                 break
@@ -137,14 +146,14 @@ class CommandParser:
         if not at:
             self._exact_bytes = len(window)
             return False
-        used = len(window) - sum(map(len, lines[at:])) - 2 * (complete - at)
+        used = len(window) - sum(map(len, lines[at:])) - 2 * (complete_lines - at)
         self._at += used
         self._work += at // 2
         self._ready_bytes = used + at * _ARGUMENT_OVERHEAD_BYTES // 2
         return True
 
     def _parse_exactly(self, is_trusted: bool) -> None:
-        """Ends with a command, an empty line, `_wanted` or the turn."""
+        """Parses at most one command, and stops early if the input or the turn runs out."""
         self._work += 1
         if not self._missing:
             if self._data[self._at] != ord("*"):
@@ -212,10 +221,10 @@ class CommandParser:
     def _line_end(self, ending: bytes, error: str) -> int:
         end = self._data.find(ending, self._at, self._at + LINE_BYTES_MAX)
         if end < 0:
-            left = len(self._data) - self._at
-            if left >= LINE_BYTES_MAX:
+            unparsed = len(self._data) - self._at
+            if unparsed >= LINE_BYTES_MAX:
                 raise ProtocolError(error)
-            self._wanted = left + 1
+            self._wanted = unparsed + 1
         return end
 
 

@@ -21,6 +21,7 @@ SUBSCRIBING = frozenset(
 )
 # In RESP2, a subscribed client could not tell the replies to other commands from messages.
 _WHILE_SUBSCRIBED = SUBSCRIBING | {"ping", "quit", "reset"}
+# Estimated costs, by which long commands are paced.
 _NAME_US = 5
 _PATTERN_US = 50
 _PATTERN_BYTE_US = 10
@@ -65,7 +66,7 @@ async def _publish(kind: SpaceKind, session: ClientSession, args: Sequence[bytes
 async def publish_all(
     session: ClientSession, requests: Sequence[tuple[Command, Sequence[bytes]]]
 ) -> list[Reply]:
-    """Returns the replies to some PUBLISHes of an EXEC, which travel together."""
+    """Queues several PUBLISHes of an EXEC before it awaits any, and returns their replies."""
     started: list[asyncio.Future[int] | Exception] = []
     for command, request in requests:
         message = _message(session, PUBLISHING[command.name], request[1:])

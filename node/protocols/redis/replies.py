@@ -30,11 +30,11 @@ _CODES = {
 
 
 class Members(list[Reply]):
-    """Is a set in RESP3, and an array in RESP2."""
+    """A set in RESP3, and an array in RESP2."""
 
 
 class Text(str):
-    """Is a verbatim string in RESP3, which redis-cli prints without quotes."""
+    """A verbatim string in RESP3, which redis-cli prints without quotes."""
 
     __slots__ = ()
 
@@ -71,34 +71,34 @@ def encode(reply: Reply, version: int) -> Sequence[bytes]:
 
 
 def encoding(reply: Reply, version: int) -> Steps[EncodedParts]:
-    """Encodes a reply of any length."""
-    done = EncodedParts()
+    """Encodes a reply of any length in steps, depth first, with a stack of iterators."""
+    encoded = EncodedParts()
     parts = list[bytes]()
     is_resp3 = version == 3
     open_containers: list[Iterator[Any]] = [iter((reply,))]
     while open_containers:
-        for one in open_containers[-1]:
+        for element in open_containers[-1]:
             if len(parts) >= _PARTS_PER_STEP:
-                done.append(b"".join(parts))
+                encoded.append(b"".join(parts))
                 parts.clear()
                 yield STEP_US
-            if type(one) is EncodedParts:
-                if sum(map(len, one)) < _COPIED_BYTES_MAX:
-                    parts += one
+            if type(element) is EncodedParts:
+                if sum(map(len, element)) < _COPIED_BYTES_MAX:
+                    parts += element
                 else:
-                    done += (b"".join(parts), *one)
+                    encoded += (b"".join(parts), *element)
                     parts.clear()
-            elif isinstance(one, CONTAINERS):
-                head, elements = _opened(one, is_resp3)
+            elif isinstance(element, CONTAINERS):
+                head, elements = _opened(element, is_resp3)
                 parts.append(head)
                 open_containers.append(elements)
                 break
             else:
-                parts.append(_scalar(one, is_resp3))
+                parts.append(_scalar(element, is_resp3))
         else:
             open_containers.pop()
-    done.append(b"".join(parts))
-    return done
+    encoded.append(b"".join(parts))
+    return encoded
 
 
 def _opened(container: Any, is_resp3: bool) -> tuple[bytes, Iterator[Any]]:

@@ -78,7 +78,7 @@ _SECTIONS: dict[str, Callable[[ClientSession], Iterable[tuple[str, object]]] | N
     "Replication": lambda _: (("role", "master"), ("connected_slaves", 0)),
     "Modules": lambda _: (),
     "Cluster": lambda _: (("cluster_enabled", 0),),
-    "Keyspace": None,  # It is counted in steps.
+    "Keyspace": None,  # `_info` awaits `_keyspace` instead.
 }
 
 
@@ -140,34 +140,43 @@ def _waitaof(session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 
 def _described(command: Command) -> Reply:
-    first, last = command.keys
-    categories = ["@" + one.removesuffix("only") for one in _CATEGORY_FLAGS if one in command.flags]
-    categories += ["@stream"] if command.name.startswith("x") else []
+    """Returns the command's entry in the reply to COMMAND INFO."""
+    first_key, last_key = command.keys
+    flags = [flag for flag in _CATEGORY_FLAGS if flag in command.flags]
+    categories = ["@" + flag.removesuffix("only") for flag in flags]
+    if command.name.startswith("x"):
+        categories.append("@stream")
     return [
         command.name,
         command.arity,
         Members(map(status, command.flags)),
-        first,
-        last,
-        min(first, 1),
+        first_key,
+        last_key,
+        min(first_key, 1),  # the step between keys
         Members(map(status, categories)),
-        Members(),
-        Members(),
-        [_described(one) for one in command.subcommands.values()],
+        Members(),  # tips
+        Members(),  # key specifications
+        [_described(subcommand) for subcommand in command.subcommands.values()],
     ]
 
 
 def _by_name(session: ClientSession) -> dict[bytes, Command]:
     commands = session.shared.table.values()
-    return {one.name.encode(): one for top in commands for one in (top, *top.subcommands.values())}
+    return {
+        command.name.encode(): command
+        for top in commands
+        for command in (top, *top.subcommands.values())
+    }
 
 
 async def _command_info(session: ClientSession, args: Sequence[bytes]) -> Reply:
-    known = _by_name(session)
+    by_name = _by_name(session)
     if len(args) > 1_000:
         raise CommandError("ERR COMMAND INFO takes 1000 names at most")
-    found = [known.get(name.lower()) for name in args[1:]] or session.shared.table.values()
-    return await session.api.work.run(mapped(lambda one: one and _described(one), found, 50))
+    requested = [by_name.get(name.lower()) for name in args[1:]] or session.shared.table.values()
+    return await session.api.work.run(
+        mapped(lambda command: command and _described(command), requested, 50)
+    )
 
 
 async def _command_list(session: ClientSession, args: Sequence[bytes]) -> Reply:

@@ -86,12 +86,12 @@ class ClientSession:
         self.api = self.node.api
         self.keys = self.api.admin.stream_keys
         self.writers: dict[bytes, EntryWriter] = {}
-        self.may_block = True
+        self.may_block = True  # False during EXEC
         self.version = 2  # of RESP
-        self.queued: QueuedCommands | None = None
+        self.queued: QueuedCommands | None = None  # None outside MULTI
         self.library = {b"lib-name": "", b"lib-ver": ""}
         self.last_command = "NULL"
-        self.is_blocked = False
+        self.is_blocked = False  # A command with BLOCK is running.
         self.output_resumed = asyncio.Event()
         self.is_bulk_client = False  # A command has needed `await_room`.
         self.has_room = False
@@ -110,7 +110,7 @@ class ClientSession:
         return self.subscriber is not None and self.subscriber.is_subscribed
 
     def open_subscriber(self) -> ChannelSubscriber:
-        """Its messages wait for the reply to the running command."""
+        """Returns the Pub/Sub subscriber, which holds messages until the command has replied."""
         if self.subscriber is None:
             api = self.api
             backlogs = self.shared.backlogs
@@ -129,7 +129,8 @@ class ClientSession:
         return named[database] if database < len(named) else f"db{database}"
 
     def select(self, database: int) -> None:
-        self.database, self.namespace = database, self.namespace_of(database)
+        self.database = database
+        self.namespace = self.namespace_of(database)
         self.writers.clear()
 
     async def run(self, command: Command, request: Sequence[bytes]) -> Reply:
@@ -155,8 +156,8 @@ class ClientSession:
         await self._room.aclose()
 
     async def await_room(self) -> None:
-        """Lets few commands at a time build large records or replies, and none while much is
-        unread."""
+        """Waits for a reservation of memory for a large record or reply. It is not granted while
+        the client is congested with unread output."""
         client = self.client
         self.is_bulk_client = True
         while not self.has_room:
@@ -176,18 +177,22 @@ class ClientSession:
         """Learns of new partitions that the keys may name. Raises RequestRefused, also while
         the cluster has nodes that do not support streams."""
         await self.keys.ensure_version()
-        marked = [key for key in keys if b"#" in key]
-        if marked and any(
-            await self.api.work.run(mapped(self._may_be_new_partition, marked, NAME_US))
-        ):
+        numbered = [key for key in keys if b"#" in key]
+        if not numbered:
+            return
+        may_be_new = await self.api.work.run(mapped(self._may_be_new_partition, numbered, NAME_US))
+        if any(may_be_new):
             await self.keys.catch_up(self.new_context())
 
     def topic_name(self, key: bytes) -> str:
         return f"{self.namespace}/{name_of(key)}"
 
     def stream(self, key: bytes) -> tuple[str, int]:
-        """Raises CommandError for a topic with several partitions, which is not one stream.
-        The key that has created a topic keeps naming its first partition."""
+        """Returns the topic and the partition that a key names, whether or not they exist.
+
+        The plain name of a topic with several partitions raises CommandError, unless the topic was
+        created through Redis. Then it keeps naming the first partition.
+        """
         name = self.topic_name(key)
         partitions = self._partitions(name)
         if partitions > 1 and not self.keys.is_stream(name):
@@ -195,10 +200,12 @@ class ClientSession:
                 f"WRONGTYPE the topic has {partitions} partitions, whose keys are"
                 f" '{quoted(key)}#0' to '{quoted(key)}#{partitions - 1}'"
             )
-        return (None if partitions else self.partition_of(key)) or (name, 0)
+        if partitions:
+            return name, 0
+        return self.partition_of(key) or (name, 0)
 
     def partition_of(self, key: bytes) -> tuple[str, int] | None:
-        """Returns what a key like `orders#1` names, unless a topic has that very name."""
+        """Returns the existing partition that a key like `orders#1` names, or None."""
         if (match := _PARTITION_KEY.fullmatch(key)) is None:
             return None
         name = self.topic_name(match[1])
@@ -221,7 +228,7 @@ class ClientSession:
                 await self.keys.create(name, key, self.new_context())
 
     def refuse_future_partition(self, key: bytes) -> None:
-        """A stream of such a name would hide the partition once that is added."""
+        """Refuses `KEY#N` as a new name if KEY is partitioned. It would hide a later partition."""
         match = _PARTITION_KEY.fullmatch(key)
         if match and (count := self._partitions(self.topic_name(match[1]))) > 1:
             raise CommandError(f"ERR the topic '{quoted(match[1])}' has only {count} partitions")
@@ -236,6 +243,6 @@ class ClientSession:
 
 
 def as_reply(failure: BaseException) -> CommandError | RequestRefused:
-    """Logs a bug, and drops the frames that an exception would keep in memory."""
+    """Returns the error without its traceback, which holds memory. Unexpected ones are logged."""
     error = failure if isinstance(failure, CommandError) else refused_of(failure)
     return error.with_traceback(None)

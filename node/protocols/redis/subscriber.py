@@ -25,7 +25,7 @@ _UNSUBSCRIBE_US = 5
 
 
 class Form(Enum):
-    """Is a kind of subscription. The value begins the names of its commands and messages."""
+    """A kind of subscription. The value is the prefix of its commands, as in PSUBSCRIBE."""
 
     CHANNEL = b""
     PATTERN = b"p"
@@ -57,11 +57,14 @@ class SubscribedSession(Protocol):
 
 
 class Backlogs:
-    """Bounds the waiting messages of all subscribers. `derived` counts the holders of a message."""
+    """Bounds the memory of the messages that wait for all subscribers of the node.
+
+    `LiveMessage.derived` serves as a reference count, so that a shared message is charged once.
+    """
 
     def __init__(self) -> None:
         self.used_bytes = 0
-        self.behind: dict[ChannelSubscriber, None] = {}
+        self.behind: dict[ChannelSubscriber, None] = {}  # the subscribers that have a backlog
 
     def hold(self, message: LiveMessage) -> None:
         self.used_bytes += _ENTRY_BYTES + (0 if message.derived else _size(message))
@@ -72,7 +75,7 @@ class Backlogs:
         self.used_bytes -= _ENTRY_BYTES + (0 if message.derived else _size(message))
 
     def make_room(self) -> None:
-        """Frees more than it must, because sorting the subscribers has a cost."""
+        """Evicts the slowest subscribers, down to 7/8 of the limit so that sorting is rare."""
         if self.used_bytes > NODE_BACKLOG_BYTES_MAX:
             for subscriber in sorted(self.behind, key=lambda one: -one.backlog_bytes):
                 if self.used_bytes > NODE_BACKLOG_BYTES_MAX * 7 // 8:
@@ -183,7 +186,8 @@ class ChannelSubscriber:
         return True
 
     def _check_rights(self, matches: Sequence[LiveSubscription], rights: ChannelRights) -> None:
-        """A deny entry may exclude a part of a pattern. Otherwise, the right has been revoked."""
+        """Evicts the client if it may no longer subscribe. A channel that is denied within an
+        allowed pattern is no reason for that."""
         if not all(rights.may_subscribe(one.pattern, is_glob=one.has_wildcards) for one in matches):
             self.evict("it has lost the right to one of its subscriptions")
 
@@ -194,7 +198,7 @@ class ChannelSubscriber:
         if self.is_holding or self._quota_timer is not None or not self._client.is_writable:
             return False
         if pause_s := self._api.delivery_pause_s(self._session.channel_rights.context):
-            # A short pause at most lets a raised quota take effect soon.
+            # The pause is capped, so that a raised quota takes effect soon.
             pause_s = min(max(pause_s, 0.001), 1.0)
             self._quota_timer = asyncio.get_running_loop().call_later(pause_s, self._quota_passed)
         return not pause_s
@@ -235,7 +239,8 @@ class ChannelSubscriber:
 def push(version: int, words: Sequence[bytes | None], count: int | None = None) -> bytes:
     """Encodes a message, or with a `count` a confirmation. RESP2 has only arrays for these."""
     is_resp3 = version == 3
-    parts = [(b">%d\r\n" if is_resp3 else b"*%d\r\n") % (len(words) + (count is not None))]
+    length = len(words) if count is None else len(words) + 1
+    parts = [(b">%d\r\n" if is_resp3 else b"*%d\r\n") % length]
     for word in words:
         if word is None:
             parts.append(b"_\r\n" if is_resp3 else b"$-1\r\n")

@@ -1,7 +1,9 @@
 """Implements MULTI, EXEC and DISCARD.
 
-EXEC runs its commands in order. The first XADD, XACK or EXPIRE takes all later ones along into one
-broker transaction, as far as they can overtake the commands in between and change no reply.
+EXEC runs its commands in order. XADD, XACK and the EXPIRE family are the "atomic" commands: when
+EXEC reaches one, it commits it together with the later ones in one broker transaction. A later one
+joins only if running it early, before the commands in between, changes no reply.
+
 PUBLISHes come last, so that a subscriber finds what the transaction has written.
 """
 
@@ -36,7 +38,9 @@ NOT_QUEUED = ("multi", "exec", "discard", "watch", "quit", "reset")
 # These return entries, so their replies can be large.
 READS = ("xrange", "xrevrange", "xread", "xreadgroup", "xclaim", "xautoclaim", "xinfo|stream")
 
-_ATOMIC = {"xadd": "xadd", "xack": "xack", **dict.fromkeys(EXPIRY_CHANGES, "expire")}  # kinds
+# The kind of each atomic command.
+_ATOMIC = {"xadd": "xadd", "xack": "xack", **dict.fromkeys(EXPIRY_CHANGES, "expire")}
+# The only commands without keys that an atomic command may overtake.
 _NEUTRAL = ("ping", "echo", "time", "unwatch", "wait", "waitaof", *PUBLISHING)
 # Neither the replies to these nor their effects depend on the pending lists.
 _IGNORING_ACKS = ("xadd", "xdel", "xlen", "xrange", "xrevrange", "xread", "exists", "type", "ttl")
@@ -125,12 +129,12 @@ async def _exec(session: ClientSession, _args: Sequence[bytes]) -> Reply:
 
 
 async def _run_all(session: ClientSession, requests: Requests) -> Reply:
-    done: Iterator[Reply] = iter(())  # for the atomic commands up to `last_done`
-    last_done = -1
+    committed: Iterator[Reply] = iter(())  # replies to the atomic commands up to `last_committed`
+    last_committed = -1
     replies: list[Reply] = []
-    room = EXEC_REPLY_BYTES_MAX
+    bytes_left = EXEC_REPLY_BYTES_MAX
     has_written = False
-    unpublished: list[int] = []  # places
+    unpublished: list[int] = []  # the indexes of deferred PUBLISHes
     for at, (command, request) in enumerate(requests):
         if at % _COMMANDS_PER_TURN == _COMMANDS_PER_TURN - 1:
             await asyncio.sleep(0)
@@ -141,27 +145,28 @@ async def _run_all(session: ClientSession, requests: Requests) -> Reply:
         if command.name in SUBSCRIBING and unpublished:
             await _publish(session, requests, unpublished, replies)
             has_written = True
-        if at > last_done and command.name in _ATOMIC:
-            places = await session.api.work.run(_atomic_places(requests, at))
+        if at > last_committed and command.name in _ATOMIC:
+            indexes = await session.api.work.run(_atomic_places(requests, at))
             try:
-                done = await _commit(session, [requests[place] for place in places])
+                committed = await _commit(session, [requests[index] for index in indexes])
             except (CommandError, RequestRefused) as failure:
-                for place in unpublished:
-                    replies[place] = as_reply(failure)
+                for index in unpublished:
+                    replies[index] = as_reply(failure)
                 return _after_failure(failure, replies, len(requests), has_written=has_written)
-            last_done = places[-1]
+            last_committed = indexes[-1]
         if command.name in _ATOMIC:
-            reply = next(done)
-        elif room <= 0 and (command.name in READS or "write" not in command.flags):
+            reply = next(committed)
+        elif bytes_left <= 0 and (command.name in READS or "write" not in command.flags):
             reply = CommandError(f"ERR the reply to EXEC exceeds {EXEC_REPLY_BYTES_MAX} bytes")
         else:
             reply = await session.run(command, request)
-            if not command.is_local:  # It may have ended without waiting, but not without work.
+            if not command.is_local:  # A handler may finish without yielding to the event loop.
                 await asyncio.sleep(0)
         has_written |= "write" in command.flags
-        replies.append(encoded := EncodedParts(encode(reply, session.version)))
-        room -= sum(map(len, encoded))
-        if EXEC_REPLY_BYTES_MAX - room > UNRESERVED_BYTES_MAX:
+        encoded = EncodedParts(encode(reply, session.version))
+        replies.append(encoded)
+        bytes_left -= sum(map(len, encoded))
+        if EXEC_REPLY_BYTES_MAX - bytes_left > UNRESERVED_BYTES_MAX:
             await session.await_room()
         session.client.server.counted.count(command.label)
     await _publish(session, requests, unpublished, replies)
@@ -169,22 +174,23 @@ async def _run_all(session: ClientSession, requests: Requests) -> Reply:
 
 
 async def _publish(
-    session: ClientSession, requests: Requests, places: list[int], replies: list[Reply]
+    session: ClientSession, requests: Requests, indexes: list[int], replies: list[Reply]
 ) -> None:
-    """Runs the PUBLISHes at these places, fills in their replies, and empties `places`."""
-    for some in slices(places, _COMMANDS_PER_TURN):
-        counts = await publish_all(session, [requests[place] for place in some])
-        for place, count in zip(some, counts, strict=True):
-            replies[place] = count
-            session.client.server.counted.count(requests[place][0].label)
+    """Runs the PUBLISHes at `indexes`, fills in their replies, and empties `indexes`."""
+    for batch in slices(indexes, _COMMANDS_PER_TURN):
+        counts = await publish_all(session, [requests[index] for index in batch])
+        for index, count in zip(batch, counts, strict=True):
+            replies[index] = count
+            session.client.server.counted.count(requests[index][0].label)
         await asyncio.sleep(0)
-    places.clear()
+    indexes.clear()
 
 
 def _after_failure(
     failure: Exception, replies: list[Reply], count: int, *, has_written: bool
 ) -> Reply:
-    """Skips the remaining commands, because an XDEL may rely on the XADD before it."""
+    """Returns EXEC's reply after a failed commit. All remaining commands fail too, because an XDEL
+    may rely on the XADD before it."""
     error = as_reply(failure)
     if has_written:
         return replies + [error] * (count - len(replies))
@@ -198,9 +204,10 @@ def _atomic_places(requests: Requests, first: int) -> Steps[list[int]]:
 
     It stops at one that would overtake a command on the same key which could notice that.
     """
-    places = []
-    passed = {kind: set[bytes]() for kind in _ATOMIC.values()}  # keys that each cannot pass
-    created = set[bytes]()
+    indexes = []
+    # For each kind, the keys of earlier commands that it must not overtake.
+    barriers = {kind: set[bytes]() for kind in _ATOMIC.values()}
+    created = set[bytes]()  # keys that exist for certain after the XADDs so far
     expiries = 0
     for at in range(first, len(requests)):
         command, request = requests[at]
@@ -209,15 +216,16 @@ def _atomic_places(requests: Requests, first: int) -> Steps[list[int]]:
             yield _COMMANDS_PER_TURN + len(request)
         if kind := _ATOMIC.get(command.name):
             deletes = kind == "expire" and may_delete(command.name, request)
-            expiries += kind == "expire"
-            if keys[0] in passed["xadd" if deletes else kind] or expiries > EXPIRY_CHANGES_MAX:
+            if kind == "expire":
+                expiries += 1
+            if keys[0] in barriers["xadd" if deletes else kind] or expiries > EXPIRY_CHANGES_MAX:
                 break
-            places.append(at)
+            indexes.append(at)
             if deletes:
-                for blocked in passed.values():
+                for blocked in barriers.values():
                     blocked.add(keys[0])
             elif kind == "expire" and keys[0] not in created:
-                passed["xadd"].add(keys[0])  # It must not find the stream of a later XADD.
+                barriers["xadd"].add(keys[0])  # It must not find the stream of a later XADD.
             elif kind == "xadd" and all(
                 word[:11].lower() != b"nomkstream" for word in request[2:9]
             ):
@@ -225,16 +233,17 @@ def _atomic_places(requests: Requests, first: int) -> Steps[list[int]]:
         elif not keys and command.name not in _NEUTRAL:
             break
         else:
-            passed["xadd"].update(keys)
+            barriers["xadd"].update(keys)
             if command.name not in _IGNORING_ACKS:
-                passed["xack"].update(keys)
+                barriers["xack"].update(keys)
             if command.name not in _IGNORING_EXPIRY:
-                passed["expire"].update(keys)
-    return places
+                barriers["expire"].update(keys)
+    return indexes
 
 
 async def _commit(session: ClientSession, requests: Requests) -> Iterator[Reply]:
-    """Tries again after an abort, as when somebody else has acknowledged an entry meanwhile."""
+    """Commits atomic commands, and returns their replies. Retries after a conflict, as when another
+    client has acknowledged one of the entries meanwhile."""
     await session.prepare(list(dict.fromkeys(request[1] for _, request in requests)))
     for _ in range(_ATTEMPTS_MAX - 1):
         with ignoring("LEASE_LOST", "TRANSACTION_ABORTED", "TOPIC_NOT_FOUND"):
@@ -244,9 +253,12 @@ async def _commit(session: ClientSession, requests: Requests) -> Iterator[Reply]
 
 async def _try_commit(session: ClientSession, requests: Requests) -> Iterator[Reply]:
     args: dict[str, list[list[bytes]]] = {kind: [] for kind in _ATOMIC.values()}
-    await session.api.work.run(
-        mapped(lambda one: args[_ATOMIC[one[0].name]].append(one[1][1:]), requests, 1)
-    )
+
+    def sort_by_kind(queued: tuple[Command, list[bytes]]) -> None:
+        command, request = queued
+        args[_ATOMIC[command.name]].append(request[1:])
+
+    await session.api.work.run(mapped(sort_by_kind, requests, 1))
     names = [command.name for command, _ in requests if command.name in EXPIRY_CHANGES]
     expiries = ExpiryChanges(session, list(zip(names, args["expire"], strict=True)))
     await expiries.prepare()
