@@ -1,4 +1,8 @@
-"""Drains the queues of one virtual host of RabbitMQ."""
+"""Drains the queues of one virtual host of RabbitMQ. model.py defines the interfaces.
+
+Queues and topology are read from the management API. Each queue is consumed over an AMQP 0-9-1
+connection of its own.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +46,8 @@ from node.protocols.sources.drains.transport import HEARTBEAT_S, SourceConnectio
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 from quorumq.v1.records_pb2 import Record
 
-_TOPOLOGY_S = 30.0
-_COUNTING_S = 1.0
+_TOPOLOGY_INTERVAL_S = 30.0
+_COUNT_INTERVAL_S = 1.0
 # Quorum queues add these to a message that has returned, even if only a drain has held it.
 _DELIVERY_COUNTS = (b"x-delivery-count", b"x-acquired-count")
 M = TypeVar("M", bound=AmqpMethod)
@@ -53,8 +57,8 @@ _CAPABILITIES = ("authentication_failure_close", "consumer_cancel_notify")
 
 
 class AmqpConnection(SourceConnection[AmqpMethod | PartialMessage]):
-    """Has one channel, and returns only complete messages. It uses the listener's codec, which
-    leaves properties as they were sent."""
+    """A client connection with one channel, which receives methods and complete messages. It uses
+    the listener's codec, which leaves properties as they were sent."""
 
     HEARTBEAT = HEARTBEAT
     _message: PartialMessage | None = None
@@ -68,9 +72,10 @@ class AmqpConnection(SourceConnection[AmqpMethod | PartialMessage]):
         return await self._expect(reply)
 
     async def _expect(self, reply: type[M]) -> M:
-        while not isinstance(frame := await self.answer(), reply):
-            pass
-        return frame
+        while True:
+            frame = await self.answer()
+            if isinstance(frame, reply):
+                return frame
 
     async def _log_in(self) -> None:
         run = self.broker.run
@@ -80,9 +85,9 @@ class AmqpConnection(SourceConnection[AmqpMethod | PartialMessage]):
         secret = run.secrets.password or run.secrets.token
         mechanism = "PLAIN"
         response = f"\0{run.config.user}\0{secret}".encode()
-        wanted = "EXTERNAL" if run.config.certificate_pem else "ANONYMOUS"
-        if not secret and wanted.encode() in start.mechanisms.split():
-            mechanism = wanted
+        passwordless = "EXTERNAL" if run.config.certificate_pem else "ANONYMOUS"
+        if not secret and passwordless.encode() in start.mechanisms.split():
+            mechanism = passwordless
             response = b""
         properties = {
             "product": "quorumq",
@@ -114,15 +119,20 @@ class AmqpConnection(SourceConnection[AmqpMethod | PartialMessage]):
                 break
             payload = bytes(buffer[FRAME_HEAD.size : FRAME_HEAD.size + size])
             del buffer[: size + FRAME_OVERHEAD]
+            if kind == HEARTBEAT_FRAME:
+                continue
             try:
-                if kind != HEARTBEAT_FRAME and (found := self._take(kind, payload)) is not None:
-                    return found
+                complete = self._assemble(kind, payload)
+                if complete is not None:
+                    return complete
             except AmqpError as error:
                 raise SourceError(f"the source has sent an invalid frame: {error.text}") from None
         return None
 
-    def _take(self, kind: int, payload: bytes) -> AmqpMethod | PartialMessage | None:
-        if kind != METHOD_FRAME and (message := self._message) is not None:
+    def _assemble(self, kind: int, payload: bytes) -> AmqpMethod | PartialMessage | None:
+        """Returns the method or the message that this frame completes, if any."""
+        message = self._message
+        if kind != METHOD_FRAME and message is not None:
             message.add(kind, payload)
             if message.missing_bytes:
                 return None
@@ -149,8 +159,9 @@ class _Rabbitmq(SourceBroker):
             raise bad_request("config.source", "has a virtual host of more than 255 bytes")
         self._has_unique_ids = self.option("message_ids", "arbitrary", "unique") == "unique"
         self._management = RabbitmqManagement(self)
-        self._imported: tuple[bytes, set[str]] | None = None  # the digest and the queues
-        self._compare_at = 0.0
+        # The digest of the definitions and the names of the queues, as last imported.
+        self._imported: tuple[bytes, set[str]] | None = None
+        self._compare_at = 0.0  # when to look for changed definitions again
         self._notices: list[str] = []
 
     async def log_in(self) -> None:
@@ -167,9 +178,9 @@ class _Rabbitmq(SourceBroker):
             definitions, self._imported_names(queues), is_dry_run=True
         )
         lacking: dict[tuple[str, str], str] = {}
-        for one in report.findings:
-            if one.level == "missing":
-                lacking.setdefault((one.kind, one.name), one.problem)
+        for finding in report.findings:
+            if finding.level == "missing":
+                lacking.setdefault((finding.kind, finding.name), finding.problem)
         for queue in queues:
             problem = lacking.pop(("queue", queue.name), "")
             yield queue._replace(blocker=queue.blocker or problem).plan_item()
@@ -185,16 +196,20 @@ class _Rabbitmq(SourceBroker):
         now = asyncio.get_running_loop().time()
         if self._imported is None or names != self._imported[1] or now >= self._compare_at:
             definitions = await self._management.definitions()
-            if (state := (hashlib.sha256(definitions).digest(), names)) != self._imported:
+            state = hashlib.sha256(definitions).digest(), names
+            if state != self._imported:
                 _, report = await self._management.load(definitions, names, is_dry_run=False)
-                lacking = (one for one in report.findings if one.level == "missing")
-                self._notices = [f"{one.kind} {one.name}: {one.problem}" for one in lacking]
+                lacking = (finding for finding in report.findings if finding.level == "missing")
+                self._notices = [
+                    f"{finding.kind} {finding.name}: {finding.problem}" for finding in lacking
+                ]
             self._imported = state
-            self._compare_at = now + _TOPOLOGY_S
+            self._compare_at = now + _TOPOLOGY_INTERVAL_S
         return self._notices.copy()
 
     def _imported_names(self, queues: Sequence[SourceQueue]) -> set[str]:
-        """A stream is not drained, but must exist when its publishers move here."""
+        """Returns the queues to create here. Streams are not drained, but their publishers will
+        need them."""
         names = {queue.name for queue in queues if not queue.blocker}
         if supports_streams(self.run):
             names.update(queue.name for queue in queues if queue.config and queue.config.stream)
@@ -222,12 +237,14 @@ class _Rabbitmq(SourceBroker):
 
 
 class _AmqpReader(QueueReader):
+    """Consumes a queue, and learns its length from passive declarations."""
+
     def __init__(
         self, connection: AmqpConnection, name: str, waiting: int, has_unique_ids: bool
     ) -> None:
         self.waiting = waiting
         self._connection = connection
-        self._count = m.QueueDeclare(queue=name, passive=True)
+        self._count_request = m.QueueDeclare(queue=name, passive=True)
         self._has_unique_ids = has_unique_ids
         self._early: deque[PartialMessage] = deque()  # These arrived during `is_empty`.
         self._unanswered_counts = 0
@@ -238,7 +255,7 @@ class _AmqpReader(QueueReader):
             if (frame := await self._connection.receive(wait_s)) is None:
                 self.waiting = 0 if wait_s else self.waiting
                 return None
-            self._note(frame)
+            self._handle_frame(frame)
         self.waiting = max(0, self.waiting - 1)
         return _taken(self._early.popleft(), self._has_unique_ids)
 
@@ -248,25 +265,26 @@ class _AmqpReader(QueueReader):
     async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
         tag = cast("int", messages[-1].receipt)
         self._connection.tell(m.BasicAck(delivery_tag=tag, multiple=True))
-        if (now := asyncio.get_running_loop().time()) >= self._count_at:
-            self._count_at = now + _COUNTING_S
+        now = asyncio.get_running_loop().time()
+        if now >= self._count_at:
+            self._count_at = now + _COUNT_INTERVAL_S
             self._ask_for_count()
 
     async def is_empty(self) -> bool:
-        """A count omits the messages on their way to this consumer. They precede the next count."""
+        """Counts twice. A count omits messages in transit, but those arrive before the second."""
         for _ in range(2):
             self._ask_for_count()
             while self._unanswered_counts and not self._early:
-                self._note(await self._connection.answer())
+                self._handle_frame(await self._connection.answer())
             if self.waiting or self._early:
                 return False
         return True
 
     def _ask_for_count(self) -> None:
-        self._connection.tell(self._count)
+        self._connection.tell(self._count_request)
         self._unanswered_counts += 1
 
-    def _note(self, frame: object) -> None:
+    def _handle_frame(self, frame: object) -> None:
         if isinstance(frame, PartialMessage):
             self._early.append(frame)
         elif isinstance(frame, m.QueueDeclareOk):
@@ -275,11 +293,13 @@ class _AmqpReader(QueueReader):
 
 
 def _taken(message: PartialMessage, has_unique_ids: bool) -> TakenMessage:
+    """Converts a delivery to a record, as if its message had been published here."""
     method = message.method
-    at = 5 + method[4]  # The tag follows the ids of the method and the consumer's name.
-    tag = int.from_bytes(method[at : at + 8])
-    is_redelivered = method[at + 8]
-    address = method[at + 9 :]
+    # basic.deliver begins with 4 bytes of ids, and the consumer tag with 1 byte for its length.
+    tag_at = 5 + method[4]
+    tag = int.from_bytes(method[tag_at : tag_at + 8])
+    is_redelivered = method[tag_at + 8]
+    address = method[tag_at + 9 :]  # the exchange and the routing key
     if message.is_too_large:
         text = f"its {message.body_size} bytes exceed the limit of {MESSAGE_BYTES_MAX}"
         return TakenMessage(tag, blocker=text)

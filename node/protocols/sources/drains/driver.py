@@ -1,4 +1,8 @@
-"""Runs one drain for each queue that a mirror selects."""
+"""Drives a mirror that drains queues: it moves their messages out of another broker.
+
+The driver lists the source's queues every few seconds, and runs a `QueueDrain` for each selected
+one. `MirrorRun.is_draining` is unrelated: it means that a planned promotion waits for the driver.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +23,8 @@ from quorumq.v1.policies_pb2 import PolicyImpact
 
 QUEUES_MAX = 1_000  # Each has a connection to the source.
 _OPENING_MAX = 8
-_LISTING_S = 5.0
-_PROMOTING_LISTING_S = 1.0
+_LISTING_INTERVAL_S = 5.0
+_URGENT_LISTING_INTERVAL_S = 1.0
 
 
 class DrainDriver:
@@ -67,7 +71,7 @@ class DrainDriver:
             tasks.cancel()
 
     async def forget(self, run: MirrorRun) -> None:
-        """A drain creates nothing at its source."""
+        """Lets the queues in this cluster expire again. The source has nothing to clean up."""
         await run.context.resume_expiry(run.row)
 
 
@@ -90,7 +94,7 @@ class _Drains:
                 notices = await broker.copy_topology(queues)
                 notices += (f"{q.name} is left out: {q.blocker}" for q in queues if q.blocker)
                 run.whole.notice = _summary(notices if queues else [NOTHING_MATCHES, *notices])
-                self._follow([queue for queue in queues if not queue.blocker])
+                self._update_drains([queue for queue in queues if not queue.blocker])
                 await asyncio.sleep(0)  # The new drains now show their lag.
                 run.whole.is_copying = False
             except FAILURES as error:
@@ -98,17 +102,19 @@ class _Drains:
             else:
                 run.whole.problem = ""
                 run.whole.behind_since_ms = None
-                if run.is_draining and all(one.is_done for one, _ in self._running.values()):
+                if run.is_draining and all(drain.is_done for drain, _ in self._running.values()):
                     return
             is_urgent = run.is_draining or run.whole.problem
-            await asyncio.sleep(_PROMOTING_LISTING_S if is_urgent else _LISTING_S)
+            await asyncio.sleep(_URGENT_LISTING_INTERVAL_S if is_urgent else _LISTING_INTERVAL_S)
 
-    def _follow(self, queues: Sequence[SourceQueue]) -> None:
+    def _update_drains(self, queues: Sequence[SourceQueue]) -> None:
         for name in self._running.keys() - {queue.name for queue in queues}:
-            self._running.pop(name)[1].cancel()
+            _, task = self._running.pop(name)
+            task.cancel()
         for queue in queues:
             if queue.name in self._running:
-                self._running[queue.name][0].listed(queue)
+                drain, _ = self._running[queue.name]
+                drain.listed(queue)
             elif len(self._running) < QUEUES_MAX:
                 drain = QueueDrain(self._broker, queue, self._opening)
                 self._running[queue.name] = drain, self._tasks.start(drain.run(), name="queue")
@@ -120,5 +126,7 @@ class _Drains:
 
 
 def _summary(notices: Sequence[str], shown: int = 5) -> str:
-    more = [f"a dry run lists {len(notices) - shown} more"] * (len(notices) > shown)
-    return "; ".join([*(notice.rstrip(".") for notice in notices[:shown]), *more])
+    parts = [notice.rstrip(".") for notice in notices[:shown]]
+    if len(notices) > shown:
+        parts.append(f"a dry run lists {len(notices) - shown} more")
+    return "; ".join(parts)

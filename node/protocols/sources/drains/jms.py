@@ -1,4 +1,8 @@
-"""Drains the queues of ActiveMQ, in the ways that OpenWire and STOMP have in common."""
+"""The parts of draining ActiveMQ's queues that OpenWire and STOMP share.
+
+Queues are discovered through advisory topics, on which ActiveMQ announces its destinations. A
+blocker is the reason why a queue or a message cannot be moved; see model.py.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +39,12 @@ _GENERATED_ID = re.compile(r"ID:.+:-?[0-9]+:-?[0-9]+:[0-9]+")
 
 
 class JmsConnection(SourceConnection[F], QueueReader):
-    """Is opened for one purpose: to list destinations, to browse a queue, or to consume it.
+    """A connection for one purpose: to list destinations, to browse a queue, or to consume it.
 
     `waiting` stays 0, because ActiveMQ does not tell its clients the length of a queue.
     """
 
-    _queue = ""  # the one that it consumes
+    _queue = ""  # the name of the consumed queue
 
     @cached_property
     def _early(self) -> deque[F]:
@@ -89,7 +93,8 @@ class Activemq(SourceBroker):
 
     async def queues(self) -> list[SourceQueue]:
         names = [name.strip() for name in self.option("queues").split(",") if name.strip()]
-        if not (names := names or await self._announced("Queue")):
+        names = names or await self._announced("Queue")
+        if not names:
             raise SourceError("the source announces no queues; name them in the option `queues`")
         selected = filter(self.run.selection.has_name, sorted(set(names)))
         return [SourceQueue(name, blocker=_name_blocker(name)) for name in selected]
@@ -98,7 +103,8 @@ class Activemq(SourceBroker):
         for queue in await ask_all(await self.queues(), self._examined, at_once=_BROWSERS_MAX):
             assert not isinstance(queue, RequestRefused)
             yield queue.plan_item()
-        for name in [] if self.option("queues") else await self._announced("Topic"):
+        topics = [] if self.option("queues") else await self._announced("Topic")
+        for name in topics:
             if self.run.selection.has_name(name) and not name.startswith(ADVISORY_PREFIX):
                 blocker = "only queues are drained; let its durable subscribers finish there"
                 yield MirrorPlanItem(kind="topic", name=name, obstacle=blocker)
@@ -128,12 +134,16 @@ class Activemq(SourceBroker):
             return queue
         try:
             async with self.CONNECTION.opened(self) as connection:
-                found = await connection.browse(queue.name, BROWSED_MAX)
+                browsed = await connection.browse(queue.name, BROWSED_MAX)
         except UnstorableMessage as error:
             return queue._replace(blocker=f"it would stop at a message, because {error}")
-        detail = f"{'at least ' * (len(found) == BROWSED_MAX)}{len(found)} messages"
+        detail = f"{len(browsed)} messages"
+        if len(browsed) == BROWSED_MAX:
+            detail = f"at least {detail}"
         blockers = (
-            f"it would stop at message {n}, because {why}" for n, why in enumerate(found, 1) if why
+            f"it would stop at message {n}, because {why}"
+            for n, why in enumerate(browsed, 1)
+            if why
         )
         return queue._replace(detail=detail, blocker=next(blockers, ""))
 

@@ -28,11 +28,11 @@ class SourceQueue(NamedTuple):
     """Describes a queue at the source. One with a `blocker` is left alone."""
 
     name: str
-    messages: int = 0  # if the listing tells
-    detail: str = ""
+    messages: int = 0  # 0 if the source's listing has no counts
+    detail: str = ""  # shown in a dry run
     blocker: str = ""
-    size: int = 0  # of the messages, if the listing tells
-    config: QueueConfig | None = None  # See Backlog.
+    size: int = 0  # the bytes of the messages, or 0 if unknown
+    config: QueueConfig | None = None  # the source's settings that a drain must allow for
 
     def plan_item(self) -> MirrorPlanItem:
         """Describes the queue for a dry run."""
@@ -43,7 +43,7 @@ class SourceQueue(NamedTuple):
 
 @dataclass(slots=True)
 class TakenMessage:
-    """Holds a message that the source still has. With a `blocker`, its record is empty.
+    """A message that is received but not acknowledged. With a `blocker`, its record is empty.
 
     The record has a dedup id only if the source never gives that id to another message.
     """
@@ -67,7 +67,7 @@ class QueueReader(ABC):
 
     @abstractmethod
     async def keep(self) -> None:
-        """Is called while messages cannot be stored. It fails if the source has taken them back."""
+        """Keeps the taken messages while they wait. Fails if the source has taken them back."""
 
     @abstractmethod
     async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
@@ -75,11 +75,11 @@ class QueueReader(ABC):
 
     @abstractmethod
     async def is_empty(self) -> bool:
-        """Asks the source, when all messages that were taken have been acknowledged."""
+        """Asks the source. All taken messages must have been acknowledged."""
 
 
 class SourceBroker(ABC):
-    """Serves one run of a mirror. Its methods raise SourceError and RequestRefused."""
+    """The source of one run of a mirror. Its methods raise SourceError and RequestRefused."""
 
     PORTS: ClassVar[tuple[int, int]]  # the defaults without and with TLS
     OPTIONS: ClassVar[tuple[str, ...]]
@@ -89,8 +89,9 @@ class SourceBroker(ABC):
         self.run = run
         self.tls = run.ssl_context()
         address = urlsplit(run.config.source)
+        plain_port, tls_port = self.PORTS
         try:
-            self.port = address.port or self.PORTS[self.tls is not None]
+            self.port = address.port or (plain_port if self.tls is None else tls_port)
         except ValueError:
             self.port = 0
         if not (address.hostname and self.port) or "," in address.netloc or address.query:
@@ -102,7 +103,7 @@ class SourceBroker(ABC):
             raise bad_request("config.options", f"has {name[:100]!r}; this source knows {known}")
 
     def option(self, name: str, *choices: str) -> str:
-        """The first of the choices is the default."""
+        """Returns an option of the mirror. The first of the `choices`, if any, is the default."""
         value = self.run.config.options.get(name, choices[0] if choices else "")
         if choices and value not in choices:
             raise bad_request("config.options", f"{name} must be {' or '.join(choices)}")
@@ -129,14 +130,14 @@ class SourceBroker(ABC):
 
     @abstractmethod
     def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
-        """See SourceDriver."""
+        """Yields what a dry run shows."""
 
     async def backlog(self, queue: SourceQueue) -> Backlog:
-        """Is called before each batch. A subclass adds what its listing does not tell."""
+        """Returns the queue's length and settings. It is called before each batch."""
         return Backlog(queue.name, queue.messages, queue.size, queue.config or QueueConfig())
 
     async def copy_topology(self, _queues: Sequence[SourceQueue]) -> list[str]:
-        """Follows each listing. Returns what the operator should know about the topology."""
+        """Copies exchanges and the like after each listing. Returns notices for the operator."""
         return []
 
     @abstractmethod

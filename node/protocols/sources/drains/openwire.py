@@ -1,4 +1,7 @@
-"""Drains ActiveMQ over OpenWire, which carries every part of a JMS message."""
+"""Drains ActiveMQ over OpenWire, which carries every part of a JMS message.
+
+`JmsConnection` in jms.py and `QueueReader` in model.py describe the methods implemented here.
+"""
 
 from __future__ import annotations
 
@@ -57,9 +60,10 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
     async def announced(self, topic: str) -> list[str]:
         consumer = c.OpenConsumer(None, False, c.WireTopic(topic), _ADVISORY_PREFETCH)
         await self._subscribe(consumer)
+        # The first advisory for a second consumer marks the end of the list.
         await self._call(replace(consumer, consumer=c.ConsumerId(self._id, 1, 2)))
         names: dict[str, bool] = {}
-        while dispatch := await self._dispatch(ANSWER_S if names else ADVISORY_WAIT_S):
+        while dispatch := await self._next_dispatch(ANSWER_S if names else ADVISORY_WAIT_S):
             if dispatch.consumer != self._consumer:
                 break
             info = dispatch.message and dispatch.message.structure
@@ -69,14 +73,14 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
 
     async def browse(self, queue: str, count: int) -> list[str]:
         await self._subscribe(c.OpenConsumer(None, True, c.WireQueue(queue), count + 1))
-        found = list[str]()
-        while len(found) < count:
+        blockers = list[str]()
+        while len(blockers) < count:
             frame = self._early.popleft() if self._early else await self.answer()
             if isinstance(frame, c.MessageDispatch):
-                if frame.message is None:
+                if frame.message is None:  # the end of the queue
                     break
-                found.append((await self._taken(frame.message, queue)).blocker)
-        return found
+                blockers.append((await self._taken(frame.message, queue)).blocker)
+        return blockers
 
     async def consume(self, queue: str, window: int) -> None:
         self._queue = queue
@@ -85,7 +89,7 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
 
     async def take(self, wait_s: float) -> TakenMessage | None:
         try:
-            dispatch = await self._dispatch(wait_s)
+            dispatch = await self._next_dispatch(wait_s)
         except UnstorableMessage as error:  # The messages before it are still moved.
             return TakenMessage(None, blocker=str(error))
         if dispatch is None or dispatch.message is None:
@@ -95,15 +99,21 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
     async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
         head = c.WireQueue(self._queue), None, self._consumer, c.AckType.INDIVIDUAL
         ids = (cast("c.MessageId", message.receipt) for message in messages)
-        self.send(b"".join(encode_frame(c.MessageAck(*head, one, one, 1)) for one in ids))
+        self.send(
+            b"".join(
+                encode_frame(c.MessageAck(*head, message_id, message_id, 1)) for message_id in ids
+            )
+        )
 
     async def _taken(self, wire: c.WireMessage, queue: str) -> TakenMessage:
+        """Converts a message by encoding it again and decoding it with the listener's codec."""
         receipt = wire.message_id
         if isinstance(wire, c.BlobMessage):
             return TakenMessage(receipt, blocker="it is a blob message, which is not supported")
         frame = encode_frame(wire)[INT.size :]
         try:
-            head = read_message_head(reader := WireReader(frame, COMMAND_HEAD.size))
+            reader = WireReader(frame, COMMAND_HEAD.size)
+            head = read_message_head(reader)
             parts = read_message(frame, head, reader.at, Destination(Kind.QUEUE, queue))
             await self.broker.api.work.run(filling(*parts))
         except (MalformedFrame, JmsError) as error:
@@ -113,7 +123,7 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
             message.message_id = receipt.text
         return taken_message(receipt, message)
 
-    async def _dispatch(self, wait_s: float) -> c.MessageDispatch | None:
+    async def _next_dispatch(self, wait_s: float) -> c.MessageDispatch | None:
         until = self._loop.time() + wait_s
         while (frame := await self._next(until - self._loop.time())) is not None:
             if isinstance(frame, c.MessageDispatch):
@@ -126,7 +136,10 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
 
     async def _call(self, command: c.WireCommand) -> None:
         self.send(encode_frame(replace(command, wants_response=True)))
-        while not isinstance(frame := await self.answer(), c.Response):
+        while True:
+            frame = await self.answer()
+            if isinstance(frame, c.Response):
+                return
             if isinstance(frame, c.MessageDispatch) and isinstance(command, c.OpenConsumer):
                 self._early.append(frame)
 

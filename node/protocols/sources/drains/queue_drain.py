@@ -3,6 +3,9 @@
 A source may drop a message that has returned to it too often: RabbitMQ's quorum queues do so after
 20 returns. So a drain holds its messages while the queue here refuses them, reconnects only when
 there is room, and does not take an unstorable message again by itself.
+
+"Here" is this cluster. The window is the number of messages held without an acknowledgement.
+`MirrorRun.is_draining` means that a planned promotion waits for the source to become empty.
 """
 
 from __future__ import annotations
@@ -33,9 +36,9 @@ BATCH_MAX = 200
 LIMITED_WINDOW = 10
 _IDLE_S = 20.0
 _PROMOTING_IDLE_S = 1.0
-_FINISH_S = 3.0
+_FINISH_TIMEOUT_S = 3.0
 _RECONNECT_S_MAX = 5.0
-_QUIET_FAILURES = 4  # So many refusals in a row are not reported yet.
+_QUIET_FAILURES = 4  # refusals in a row before the mirror's status shows them
 
 
 class _State(Enum):
@@ -54,7 +57,7 @@ class QueueDrain:
         self._run = broker.run
         self._queue = queue
         self._opening = opening
-        self._part = Progress(queue.name, self._run.context.now_ms(), queue.messages)
+        self._progress = Progress(queue.name, self._run.context.now_ms(), queue.messages)
         self._sink: QueueSink | None = None
         self._state = _State.DISCONNECTED
         self._was_refused = False  # The queue here has refused the last batch.
@@ -66,31 +69,32 @@ class QueueDrain:
         return self._state is _State.EMPTY and not self._queue.messages
 
     def listed(self, queue: SourceQueue) -> None:
+        """Takes the queue's entry in the latest listing of the source."""
         self._queue = queue
         if queue.messages and self._state is _State.DISCONNECTED:
-            self._part.lag_records = queue.messages
+            self._progress.lag_records = queue.messages
 
     async def run(self) -> None:
-        with self._run.showing(self._part):
+        with self._run.showing(self._progress):
             while True:
                 try:
                     await self._connect_and_drain()
                 except UnstorableMessage as error:
-                    self._part.lag_records = max(1, self._part.lag_records)
+                    self._progress.lag_records = max(1, self._progress.lag_records)
                     self._fail(
                         f"a message stays at the source and stops the queue, because {error};"
                         " remove it or the cause, and resume the mirror"
                     )
-                    await asyncio.Event().wait()
+                    await asyncio.Event().wait()  # until the drain is cancelled
                 except FAILURES as error:
                     self._failures += 1
                     self._fail(self._broker.problem_of(error))
                     await asyncio.sleep(backoff_s(self._failures, QUICK_RETRY_S, _RECONNECT_S_MAX))
 
     def _fail(self, problem: str) -> None:
-        if problem != self._part.problem:
+        if problem != self._progress.problem:
             logger.warning("mirror %s, queue %r: %s", self._run.row.name, self._queue.name, problem)
-        self._part.fail(problem, self._run.context.now_ms())
+        self._progress.fail(problem, self._run.context.now_ms())
 
     async def _connect_and_drain(self) -> None:
         broker = self._broker
@@ -98,11 +102,12 @@ class QueueDrain:
         async with AsyncExitStack() as stack:
             async with self._opening:
                 name_here = await broker.create(name)
-                self._sink = sink = self._sink or QueueSink(broker.api, self._run, name_here)
+                sink = self._sink or QueueSink(broker.api, self._run, name_here)
+                self._sink = sink
                 window = await self._window(sink)
                 reader = await stack.enter_async_context(broker.reader(self._queue, window))
             self._state = _State.READING
-            self._part.problem = ""
+            self._progress.problem = ""
             try:
                 while True:
                     await self._move_batch(reader, sink)
@@ -129,42 +134,45 @@ class QueueDrain:
         return LIMITED_WINDOW
 
     async def _move_batch(self, reader: QueueReader, sink: QueueSink) -> None:
-        part = self._part
-        if not (batch := await _take_batch(reader, 0)):
+        progress = self._progress
+        batch = await _take_batch(reader, wait_s=0)
+        if not batch:
             if not reader.waiting:
-                part.behind_since_ms = None
-                part.lag_records = 0
+                progress.behind_since_ms = None
+                progress.lag_records = 0
             wait_s = _PROMOTING_IDLE_S if self._run.is_draining else _IDLE_S
             batch = await _take_batch(reader, wait_s)
         if not batch:
             await self._note_idle(reader)
             return
         self._state = _State.READING
-        part.notice = ""
+        progress.notice = ""
         now_ms = self._run.context.now_ms()
-        part.behind_since_ms = min(now_ms, batch[0].sent_at_ms or part.behind_since_ms or now_ms)
+        progress.behind_since_ms = min(
+            now_ms, batch[0].sent_at_ms or progress.behind_since_ms or now_ms
+        )
         storable = batch[:-1] if batch[-1].blocker else batch
         moved = 0
         while moved < len(storable):
-            part.lag_records = reader.waiting + len(batch) - moved
+            progress.lag_records = reader.waiting + len(batch) - moved
             moved += await self._move_some(reader, sink, storable[moved:])
-        part.lag_records = reader.waiting + len(batch) - moved
+        progress.lag_records = reader.waiting + len(batch) - moved
         if batch[-1].blocker:
             raise UnstorableMessage(batch[-1].blocker)
         self._failures = 0
-        # Waiting afterwards keeps the messages from being held meanwhile.
-        await self._run.spend(sum(one.record.ByteSize() for one in batch))
+        # The rate limit is applied after the batch, so that its messages are not held meanwhile.
+        await self._run.spend(sum(taken.record.ByteSize() for taken in batch))
         if self._run.config.bytes_per_s:
             await reader.keep()
 
     async def _note_idle(self, reader: QueueReader) -> None:
         self._failures = 0
-        self._part.lag_records = reader.waiting
+        self._progress.lag_records = reader.waiting
         if self._run.is_draining and self._state is _State.READING:
             if await reader.is_empty():
                 self._state = _State.EMPTY
             held = "the source has messages that are delayed, or that other consumers hold"
-            self._part.notice = "" if self._state is _State.EMPTY else held
+            self._progress.notice = "" if self._state is _State.EMPTY else held
 
     async def _move_some(
         self, reader: QueueReader, sink: QueueSink, messages: Sequence[TakenMessage]
@@ -174,22 +182,23 @@ class QueueDrain:
         while True:
             try:
                 await sink.require_no_loss(await self._broker.backlog(self._queue))
-                fitting = await sink.fitting([one.record for one in messages])
+                fitting = await sink.fitting([taken.record for taken in messages])
                 moved = await _commit(reader, sink, messages[:fitting])
             except RequestRefused as refused:
                 self._was_refused = True
-                if (failures := failures + 1) > _QUIET_FAILURES:
+                failures += 1
+                if failures > _QUIET_FAILURES:
                     self._fail(refused.error.message)
                 await asyncio.sleep(backoff_s(failures, QUICK_RETRY_S, SLOW_RETRY_S))
                 await reader.keep()
             else:
                 self._was_refused = False
-                self._part.problem = ""
+                self._progress.problem = ""
                 return moved
 
 
 async def _take_batch(reader: QueueReader, wait_s: float) -> list[TakenMessage]:
-    """Only the last message can have a blocker."""
+    """Waits for one message and adds those that are ready. A message with a blocker ends it."""
     batch = list[TakenMessage]()
     size = 0
     while len(batch) < BATCH_MAX and size < reader.batch_bytes_max:
@@ -207,7 +216,7 @@ async def _commit(reader: QueueReader, sink: QueueSink, messages: Sequence[Taken
 
     async def attempt() -> int:
         stored = await sink.store(
-            [one.record for one in messages], [one.history for one in messages]
+            [taken.record for taken in messages], [taken.history for taken in messages]
         )
         await reader.acknowledge(messages[:stored])
         return stored
@@ -218,5 +227,5 @@ async def _commit(reader: QueueReader, sink: QueueSink, messages: Sequence[Taken
         # Each pause, promotion or other change of the mirror gets here. It must not leave messages
         # on both sides.
         with suppress(*FAILURES, UnstorableMessage):
-            await wait_at_most(_FINISH_S, attempt())
+            await wait_at_most(_FINISH_TIMEOUT_S, attempt())
         raise

@@ -1,4 +1,4 @@
-"""Reads the queues and the definitions of a virtual host, and imports the latter."""
+"""Lists a RabbitMQ source's queues for a drain, and imports its topology into this cluster."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ from node.protocols.sources.drains.transport import HttpAnswer, http_request, ht
 from quorumq.errors import QuorumqError
 from quorumq.v1.queues_pb2 import QueueConfig
 
-_PORTS = (15672, 15671)
+_HTTP_PORT = 15672
+_HTTPS_PORT = 15671
 _COLUMNS = (
     "name,type,exclusive,auto_delete,messages,message_bytes,consumers,arguments,"
     "effective_policy_definition"
@@ -33,13 +34,14 @@ _SECTIONS = ("queues", "exchanges", "bindings", "policies", "parameters")
 
 
 class RabbitmqManagement:
-    """Is a client of RabbitMQ's management API. Its methods raise SourceError."""
+    """A client of the management API for one virtual host. Its methods raise SourceError."""
 
     def __init__(self, broker: SourceBroker) -> None:
         self._broker = broker
         self._run = broker.run
         self._vhost = quote(broker.path or "/", safe="")
-        url = broker.option("management") or broker.url(_PORTS[broker.tls is not None])
+        default_port = _HTTP_PORT if broker.tls is None else _HTTPS_PORT
+        url = broker.option("management") or broker.url(default_port)
         if not url.startswith(("http://", "https://")) or "@" in urlsplit(url).netloc:
             raise bad_request("config.options", "management must be a URL without a login")
         self._url = url.rstrip("/")
@@ -79,7 +81,7 @@ class RabbitmqManagement:
         async with http_session(self._broker.tls) as session:
             answer = await http_request(session, f"{self._url}/api/{path}", headers)
         if answer.status != 200:
-            advice = "; the user needs the tag administrator" * (answer.status in (401, 403))
+            advice = "; the user needs the tag administrator" if answer.status in (401, 403) else ""
             url = f"{self._url}/api/{path.partition('?')[0]}"
             raise SourceError(f"{url} answers with status {answer.status}{advice}")
         return answer
@@ -96,7 +98,7 @@ def _queue(item: dict[str, Any]) -> SourceQueue:
         blocker = "it is a stream, from which consumers remove nothing"
     elif kind not in ("classic", "quorum"):
         blocker = f"its type {kind} does not exist here"
-    elif 0 in _given(item, "max-length", int):
+    elif 0 in _setting_values(item, "max-length", int):
         blocker = "its length limit is 0, so it has no backlog and could take none here"
     elif item.get("auto_delete"):
         blocker = "it is auto-delete, and would vanish with its messages if the mirror disconnected"
@@ -117,20 +119,20 @@ def _queue(item: dict[str, Any]) -> SourceQueue:
 
 def _config(item: dict[str, Any]) -> QueueConfig:
     """Returns the settings of a queue at the source that a drain must allow for."""
-    exchanges = _given(item, "dead-letter-exchange", str)
-    limits = [one for one in _given(item, "delivery-limit", int) if 0 <= one < 1 << 31]
+    exchanges = _setting_values(item, "dead-letter-exchange", str)
+    limits = [one for one in _setting_values(item, "delivery-limit", int) if 0 <= one < 1 << 31]
     return QueueConfig(
-        single_active_consumer=any(_given(item, "single-active-consumer", bool)),
+        single_active_consumer=any(_setting_values(item, "single-active-consumer", bool)),
         delivery_limit=min(limits, default=None),
-        idle_expiry_ms=min(_given(item, "expires", int), default=None),
+        idle_expiry_ms=min(_setting_values(item, "expires", int), default=None),
         stream=item.get("type") == "stream" or None,
         shows_delivery_count=item.get("type") == "quorum",
-        message_ttl_ms=min(_given(item, "message-ttl", int), default=None),
+        message_ttl_ms=min(_setting_values(item, "message-ttl", int), default=None),
         dead_letter_exchange=exchanges[0] if exchanges else None,
     )
 
 
-def _given(item: dict[str, Any], key: str, kind: type) -> list[Any]:
+def _setting_values(item: dict[str, Any], key: str, kind: type) -> list[Any]:
     """Returns the values of a queue's argument and of its policy, as far as they are set."""
     arguments = item.get("arguments") or {}
     policy = item.get("effective_policy_definition") or {}
@@ -138,18 +140,18 @@ def _given(item: dict[str, Any], key: str, kind: type) -> list[Any]:
 
 
 def _plan(data: bytes, queues: Collection[str], namespace: str, report: ImportReport) -> ImportPlan:
-    """The items lose their virtual host, so that they belong to the mirror's namespace."""
+    """Plans the import. Items lose their virtual host, so they go to the mirror's namespace."""
     try:
         given = json.loads(data)
         document = {
             name: [{k: v for k, v in item.items() if k != "vhost"} for item in given.get(name, ())]
             for name in _SECTIONS
         }
-        document["queues"] = [one for one in document["queues"] if one["name"] in queues]
+        document["queues"] = [queue for queue in document["queues"] if queue["name"] in queues]
         document["bindings"] = [
-            one
-            for one in document["bindings"]
-            if one["destination_type"] != "queue" or one["destination"] in queues
+            binding
+            for binding in document["bindings"]
+            if binding["destination_type"] != "queue" or binding["destination"] in queues
         ]
     except (ValueError, AttributeError, KeyError, TypeError) as error:
         raise InvalidDefinitions(f"the definitions are malformed: {error!r}") from None
@@ -162,5 +164,5 @@ def _plan(data: bytes, queues: Collection[str], namespace: str, report: ImportRe
 
 
 def _refuse_pattern(pattern: str) -> Callable[[str], object]:
-    """The import reports such a policy. Its pattern has no step limit, and could stall the node."""
+    """Makes the import report a pattern that has no step limit, which could stall the node."""
     raise ValueError(pattern)

@@ -57,8 +57,8 @@ logging.getLogger("botocore.auth").setLevel(logging.INFO)
 
 VISIBILITY_S = 30
 _MESSAGES_MAX = 10
-_COUNTING_S = 5.0
-_RELEASE_S = 2.0
+_COUNT_INTERVAL_S = 5.0
+_RELEASE_TIMEOUT_S = 2.0
 _REGION = re.compile(r"(?:^|\.)sqs(?:-fips)?\.([a-z]{2,}(?:-[a-z]+)+-[0-9]+)\.")
 _COPIED = {*DEFAULTS, *FIFO_DEFAULTS, "RedrivePolicy"} - {"SqsManagedSseEnabled"}
 _NOT_COPIED = ("Policy", "KmsMasterKeyId", "RedriveAllowPolicy")
@@ -72,10 +72,10 @@ class _Sqs(SourceBroker):
 
     def __init__(self, api: BrokerApi, run: MirrorRun) -> None:
         super().__init__(api, run)
-        named = _REGION.search(self.host)
-        if named and not self.tls:
+        amazon_host = _REGION.search(self.host)
+        if amazon_host and not self.tls:
             raise bad_request("config.tls", "is required for Amazon SQS")
-        self._region = self.option("region") or (named[1] if named else "us-east-1")
+        self._region = self.option("region") or (amazon_host[1] if amazon_host else "us-east-1")
         self._urls: dict[str, str] = {}  # of all queues, by name
         self._backlogs: dict[str, Backlog] = {}  # as first seen
 
@@ -114,7 +114,7 @@ class _Sqs(SourceBroker):
         return cast("dict[str, str]", result.get("Attributes", {}))
 
     async def log_in(self) -> None:
-        """Does nothing, because the listing that follows checks as much."""
+        """Does nothing. Every request is signed, so the listing that follows checks the login."""
 
     async def queues(self) -> list[SourceQueue]:
         urls = list[str]()
@@ -153,7 +153,8 @@ class _Sqs(SourceBroker):
         return self._backlogs[queue.name]
 
     async def create(self, name: str, dependents: tuple[str, ...] = ()) -> str:
-        """Also creates its dead-letter queue, even if the mirror does not select that."""
+        """Creates the queue and its dead-letter queue, even if the mirror does not select that.
+        `dependents` are the queues that wait for this one, by which cycles are detected."""
         context = own_context(self.run)
         if await self.api.queues.find(name, context) is not None:
             return name
@@ -180,33 +181,33 @@ class _Sqs(SourceBroker):
     @asynccontextmanager
     async def reader(self, queue: SourceQueue, window: int) -> AsyncIterator[QueueReader]:
         name = queue.name
-        if (here := await self.api.queues.find(name, own_context(self.run))) is None:
+        if (local_queue := await self.api.queues.find(name, own_context(self.run))) is None:
             raise SourceError("the queue was deleted here")
         async with http_session(self.tls) as session:
             waiting = _count(await self.attributes(session, name))
             reader = _SqsReader(
-                self, session, SqsQueue(here), self._urls[name], min(window, _MESSAGES_MAX)
+                self, session, SqsQueue(local_queue), self._urls[name], min(window, _MESSAGES_MAX)
             )
             reader.waiting = waiting
             try:
                 yield reader
             finally:
                 with suppress(SourceError):
-                    await wait_at_most(_RELEASE_S, reader.set_visibility(0))
+                    await wait_at_most(_RELEASE_TIMEOUT_S, reader.set_visibility(0))
 
 
 class _SqsReader(QueueReader):
-    """Has one receive at a time, and none while it holds messages, which keeps their order."""
+    """Receives the next messages only after the previous ones are deleted, to keep their order."""
 
     batch_bytes_max = 2 * _MESSAGES_MAX * MESSAGE_BYTES_MAX
 
     def __init__(
-        self, sqs: _Sqs, session: ClientSession, here: SqsQueue, url: str, window: int
+        self, sqs: _Sqs, session: ClientSession, local_queue: SqsQueue, url: str, window: int
     ) -> None:
         self._sqs = sqs
         self._session = session
-        self._here = here
-        self._name = here.queue.name
+        self._local_queue = local_queue
+        self._name = local_queue.queue.name
         self._url = url
         self._window = window
         self._received: deque[dict[str, Any]] = deque()
@@ -220,14 +221,14 @@ class _SqsReader(QueueReader):
         if not self._received:
             return None
         self.waiting = max(0, self.waiting - 1)
-        return _taken(self._received.popleft(), self._here, self._sqs.run.context.now_ms())
+        return _taken(self._received.popleft(), self._local_queue, self._sqs.run.context.now_ms())
 
     async def keep(self) -> None:
         if self._now() - self._hidden_at > VISIBILITY_S / 3:
             await self.set_visibility(VISIBILITY_S)
 
     async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
-        await self._change("DeleteMessageBatch", [cast("str", one.receipt) for one in messages])
+        await self._call_batch("DeleteMessageBatch", [cast("str", one.receipt) for one in messages])
         del self._held[: len(messages)]
         await self.keep()
 
@@ -238,7 +239,7 @@ class _SqsReader(QueueReader):
     async def set_visibility(self, seconds: int) -> None:
         self._hidden_at = self._now()
         if self._held:
-            await self._change(
+            await self._call_batch(
                 "ChangeMessageVisibilityBatch", self._held, VisibilityTimeout=seconds
             )
 
@@ -247,7 +248,7 @@ class _SqsReader(QueueReader):
         self._counted_at = self._now()
 
     async def _receive(self, wait_s: int) -> None:
-        if self._now() - self._counted_at > _COUNTING_S:
+        if self._now() - self._counted_at > _COUNT_INTERVAL_S:
             await self._count()
         result = await self._sqs.call(
             self._session,
@@ -263,7 +264,7 @@ class _SqsReader(QueueReader):
         self._received.extend(result.get("Messages", ()))
         self._held = [message["ReceiptHandle"] for message in self._received]
 
-    async def _change(self, operation: str, receipts: Sequence[str], **more: object) -> None:
+    async def _call_batch(self, operation: str, receipts: Sequence[str], **more: object) -> None:
         entries = [{"Id": str(n), "ReceiptHandle": one, **more} for n, one in enumerate(receipts)]
         result = await self._sqs.call(self._session, operation, QueueUrl=self._url, Entries=entries)
         for failed in result.get("Failed", ()):
@@ -276,8 +277,8 @@ def _count(attributes: dict[str, str]) -> int:
     return sum(int(attributes.get(name, 0)) for name in _COUNTS)
 
 
-def _taken(received: dict[str, Any], here: SqsQueue, now_ms: int) -> TakenMessage:
-    is_fifo = here.queue.name.endswith(FIFO_SUFFIX)
+def _taken(received: dict[str, Any], local_queue: SqsQueue, now_ms: int) -> TakenMessage:
+    is_fifo = local_queue.queue.name.endswith(FIFO_SUFFIX)
     receipt = received["ReceiptHandle"]
     message_id = received["MessageId"]
     system = received.get("Attributes", {})
@@ -296,13 +297,14 @@ def _taken(received: dict[str, Any], here: SqsQueue, now_ms: int) -> TakenMessag
     message.message_id = digest.digest()
     with suppress(ValueError):
         message.message_id = UUID(message_id).bytes
-    message.sender, message.trace_header = system.get("SenderId", ""), system.get(TRACE_HEADER, "")
+    message.sender = system.get("SenderId", "")
+    message.trace_header = system.get(TRACE_HEADER, "")
     sent_at_ms = int(system.get("SentTimestamp", 0))
     record = to_record(message, sent_at_ms=sent_at_ms, is_fifo=is_fifo)
     record.dedup_id = digest.hexdigest()
     may_be_repeated = is_fifo and now_ms - sent_at_ms < DEDUPLICATION_WINDOW_MS
     history = SourceHistory(
-        dedup_id=fifo_dedup_id(message, here) if may_be_repeated else "",
+        dedup_id=fifo_dedup_id(message, local_queue) if may_be_repeated else "",
         dead_letter_source=system.get("DeadLetterQueueSourceArn", "").rpartition(":")[2],
     )
     return TakenMessage(receipt, record, sent_at_ms, history=history)

@@ -54,7 +54,7 @@ class _StompConnection(JmsConnection[Frame]):
     """Acts as a client of ActiveMQ, with one request at a time."""
 
     HEARTBEAT = HEARTBEAT
-    _avoids_loss = False  # The source omits bodies and groups, and that is not accepted.
+    _avoids_loss = False  # The source is not quorumq, and the option `allow_loss` is off.
 
     @cached_property
     def _parser(self) -> FrameParser:
@@ -69,15 +69,17 @@ class _StompConnection(JmsConnection[Frame]):
             while frame := await self._next(ANSWER_S if names else ADVISORY_WAIT_S):
                 if frame.headers.get("subscription") == "second":
                     break
-                if (found := _ADVISORY.search(frame.body.decode(errors="replace"))) is None:
+                advisory = _ADVISORY.search(frame.body.decode(errors="replace"))
+                if advisory is None:
                     raise SourceError("the source's advisories are unreadable")
-                names[html.unescape(found["name"])] = found["operation"] == "0"
+                is_added = advisory["operation"] == "0"
+                names[html.unescape(advisory["name"])] = is_added
         except SourceError as error:
             raise SourceError(f"{error}; name the queues in the option `queues`") from None
         return [name for name, exists in names.items() if exists]
 
     async def browse(self, queue: str, count: int) -> list[str]:
-        if count > 1:
+        if count > 1:  # `is_empty` asks for one message, and groups do not matter to it.
             await self._refuse_groups(queue)
         return await self._browse(queue, count, {})
 
@@ -105,24 +107,25 @@ class _StompConnection(JmsConnection[Frame]):
         self.send(b"".join(encode_frame("ACK", one, b"", Version.V1_2) for one in ids))
 
     async def _refuse_groups(self, queue: str) -> None:
-        if self._avoids_loss and await self._browse(
-            queue, 1, {"selector": "JMSXGroupID IS NOT NULL"}
-        ):
+        """Raises UnstorableMessage if the queue has a message that would lose its JMSXGroupID."""
+        grouped = {"selector": "JMSXGroupID IS NOT NULL"}
+        if self._avoids_loss and await self._browse(queue, 1, grouped):
             raise UnstorableMessage(_GROUPED)
 
     async def _browse(self, queue: str, count: int, headers: dict[str, str]) -> list[str]:
-        """After a full result, further messages may arrive, so the connection has no other use."""
+        """Returns the blockers of up to `count` messages. If it finds that many, more may still
+        arrive, so the connection cannot be used again."""
         name = f"browser{len(headers)}"
-        found = list[str]()
+        blockers = list[str]()
         headers = {"id": name, "destination": f"/queue/{queue}", "browser": "true", **headers}
         self.send(encode_frame("SUBSCRIBE", headers, b"", Version.V1_2))
-        while len(found) < count:
+        while len(blockers) < count:
             frame = await self.answer()
             if frame.headers.get("browser") == "end" and frame.headers.get("message-id") == "0":
                 await self._call("UNSUBSCRIBE", {"id": name})
                 break
-            found.append(self._taken(frame, queue).blocker)
-        return found
+            blockers.append(self._taken(frame, queue).blocker)
+        return blockers
 
     def _taken(self, frame: Frame, queue: str) -> TakenMessage:
         headers = frame.headers
@@ -131,7 +134,7 @@ class _StompConnection(JmsConnection[Frame]):
         original = headers.pop("original-destination", None)
         has_length = "content-length" in headers
         may_lack_body = self._avoids_loss and not (frame.body or has_length)
-        # quorumq marks such a body, and sends it in OpenWire's encoding.
+        # A quorumq source marks a body that STOMP cannot carry, and sends it as OpenWire would.
         is_marked = has_length and "transformation-error" in headers
         if may_lack_body or (is_marked and "transformation" not in headers):
             return TakenMessage(receipt, blocker=_OPAQUE)
@@ -159,14 +162,16 @@ class _StompConnection(JmsConnection[Frame]):
         interval_ms = 1000 * HEARTBEAT_S
         headers = {"accept-version": "1.2", "host": broker.path or broker.host}
         headers["heart-beat"] = f"{4 * interval_ms},{2 * interval_ms}"
-        if (secret := run.secrets.password or run.secrets.token) or run.config.user:
+        secret = run.secrets.password or run.secrets.token
+        if secret or run.config.user:
             headers |= {"login": run.config.user, "passcode": secret}
         allows_loss = broker.option("allow_loss", "false", "true") == "true"
         self.send(encode_frame("CONNECT", headers, b"", Version.V1_0))
         server = (await self.answer()).headers
-        refuse_own_cluster(run, cluster_id := server.get(CLUSTER_ID_HEADER))
+        cluster_id = server.get(CLUSTER_ID_HEADER)
+        refuse_own_cluster(run, cluster_id)
         if server.get("server", "").startswith("ActiveMQ/"):
-            # It gives a text no content-length, even if that contains NUL.
+            # ActiveMQ sends text without a content-length, even if the text contains NUL.
             self._parser.body_end = b"\0\n"
         self._avoids_loss = cluster_id is None and not allows_loss
         self._parser.version = Version.V1_2

@@ -1,4 +1,4 @@
-"""Carries the frames and the HTTP requests of a drain to its source."""
+"""The TCP connections and HTTP requests by which drains reach the brokers that they empty."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from node.protocols.sources.drains.model import SourceBroker
 
 HEARTBEAT_S = 5
 ANSWER_S = 30.0
-_CONNECT_S = 10.0
-_GOODBYE_S = 2.0
+_CONNECT_TIMEOUT_S = 10.0
+_LOGOUT_TIMEOUT_S = 2.0
 _SILENCE_S_MAX = 45.0
 _READ_BYTES = 256 << 10
 _AHEAD_BYTES_MAX = 16 << 20
@@ -48,15 +48,15 @@ class SourceConnection(ABC, Generic[F]):
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._buffer = bytearray()  # received and not yet parsed
-        self._silent_s = 0.0
-        self._ahead: deque[F | UnstorableMessage] = deque()
-        self._ahead_bytes = 0  # read since that was last empty
+        self._silent_s = 0.0  # the time spent waiting since the last data
+        self._ahead: deque[F | UnstorableMessage] = deque()  # parsed by `read_ahead`
+        self._ahead_bytes = 0  # read since `_ahead` was last empty
 
     @classmethod
     @asynccontextmanager
     async def opened(cls, broker: SourceBroker) -> AsyncIterator[Self]:
         try:
-            async with asyncio.timeout(_CONNECT_S):
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                 reader, writer = await asyncio.open_connection(
                     broker.host, broker.port, ssl=broker.tls, limit=_READ_BYTES
                 )
@@ -65,7 +65,7 @@ class SourceConnection(ABC, Generic[F]):
         connection = cls(broker, reader, writer)
         try:
             await connection._log_in()
-            connection._timer = connection._loop.call_later(HEARTBEAT_S, connection._beat)
+            connection._timer = connection._loop.call_later(HEARTBEAT_S, connection._send_heartbeat)
             yield connection
         finally:
             await connection._close()
@@ -93,8 +93,11 @@ class SourceConnection(ABC, Generic[F]):
             raise SourceError("the connection to the source was lost")
 
     async def read_ahead(self) -> None:
-        """Raises SourceError if the source has ended the consumer, as it does when acknowledgements
-        take too long. That notice follows the messages that have not been taken yet."""
+        """Buffers the frames that have arrived, to notice an error behind the unread messages.
+
+        Raises SourceError if the source has ended the consumer, as it does when acknowledgements
+        take too long.
+        """
         self.check_open()
         if not self._ahead:
             self._ahead_bytes = 0
@@ -112,7 +115,8 @@ class SourceConnection(ABC, Generic[F]):
     async def receive(self, wait_s: float) -> F | None:
         if not self._ahead:
             return await self._read_frame(wait_s)
-        if isinstance(frame := self._ahead.popleft(), UnstorableMessage):
+        frame = self._ahead.popleft()
+        if isinstance(frame, UnstorableMessage):
             raise frame
         return frame
 
@@ -123,7 +127,7 @@ class SourceConnection(ABC, Generic[F]):
             try:
                 async with asyncio.timeout_at(until) as limit:
                     data = await self._reader.read(_READ_BYTES)
-            except OSError as error:
+            except OSError as error:  # This includes TimeoutError.
                 if not limit.expired():
                     text = f"the connection to the source was lost: {_reason(error)}"
                     raise SourceError(text) from None
@@ -143,17 +147,17 @@ class SourceConnection(ABC, Generic[F]):
             raise SourceError("the source does not answer; check its port and whether it uses TLS")
         return frame
 
-    def _beat(self) -> None:
+    def _send_heartbeat(self) -> None:
         if not self._writer.is_closing():
             self._writer.write(self.HEARTBEAT)
-            self._timer = self._loop.call_later(HEARTBEAT_S, self._beat)
+            self._timer = self._loop.call_later(HEARTBEAT_S, self._send_heartbeat)
 
     async def _close(self) -> None:
         try:
             if self._timer is not None:
                 self._timer.cancel()
                 with suppress(SourceError, UnstorableMessage):
-                    await wait_at_most(_GOODBYE_S, self._log_out())
+                    await wait_at_most(_LOGOUT_TIMEOUT_S, self._log_out())
         finally:
             self._writer.transport.abort()
 
@@ -174,7 +178,7 @@ class HttpAnswer(NamedTuple):
 
 def http_session(tls: ssl.SSLContext | None) -> aiohttp.ClientSession:
     """The session takes no proxy and no login from the environment."""
-    timeout = aiohttp.ClientTimeout(total=ANSWER_S, connect=_CONNECT_S)
+    timeout = aiohttp.ClientTimeout(total=ANSWER_S, connect=_CONNECT_TIMEOUT_S)
     connector = aiohttp.TCPConnector(ssl=tls or True)
     return aiohttp.ClientSession(connector=connector, timeout=timeout, trust_env=False)
 

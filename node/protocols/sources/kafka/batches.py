@@ -25,11 +25,14 @@ from node.v1.wire_pb2 import OpaqueRecordList
 DECOMPRESSED_BYTES_MAX = 64 << 20  # of one batch of the source
 _MERGED_BYTES = 128 << 10
 _MERGED_MS = 1_000  # All records of a stored batch have one append time.
-_SPAN_MAX, _GAP_MAX = 16_384, 1 << 22  # offsets in a batch with records, and in one without
+_SPAN_MAX = 16_384  # offsets in a stored batch with records
+_GAP_MAX = 1 << 22  # offsets in a stored batch without records
 _SMALL_BYTES = 2_048
 _BATCHES_PER_STEP = 128
-_Steps = Iterator[tuple[list[int], list[bytes]]]
-_BATCH_BYTES, _RECORD_BYTES = 500, 32  # Their fixed costs equal those of so many bytes.
+_Steps = Iterator[tuple[list[int], list[bytes]]]  # offset deltas and their records
+# The fixed work for a batch and for a record, expressed in bytes of input.
+_BATCH_COST = 500
+_RECORD_COST = 32
 
 
 class BatchConverter:
@@ -44,6 +47,7 @@ class BatchConverter:
         self.batches: list[tuple[int, CopiedBatch]] = []
         self._base = position  # of the batch that is being built
         self._end = position  # All offsets below it have been read.
+        # The unfinished batch.
         self._offsets: list[int] = []
         self._records: list[bytes] = []
         self._size = 0
@@ -53,18 +57,20 @@ class BatchConverter:
         self._epoch = -1
         self._has_append_times = False
         self._small: list[bytes] = []  # batches that are listed but not decoded yet
-        self._listed_end = 0
+        self._listed_end = 0  # `_end` once `_small` has been decoded
         self._small_first_ms = 0
         self._small_last_ms = 0
 
     def steps(self, data: bytes, aborted: Iterable[Any]) -> Iterator[int]:
-        """Yields the cost of each step in bytes. Raises KafkaRefused, but keeps earlier records."""
-        upcoming = sorted(((one.first_offset, one.producer_id) for one in aborted), reverse=True)
-        aborting: set[int] = set()
+        """Converts `data` except for the `aborted` transactions. Raises KafkaRefused at a bad
+        batch, but keeps the earlier records."""
+        upcoming = sorted(((txn.first_offset, txn.producer_id) for txn in aborted), reverse=True)
+        aborting: set[int] = set()  # producers whose current transaction is aborted
         for number, (base_offset, epoch, header, batch) in enumerate(fetched_batches(data), 1):
             end = base_offset + header.last_offset_delta + 1
             while upcoming and upcoming[-1][0] < end:
-                aborting.add(upcoming.pop()[1])
+                _, producer_id = upcoming.pop()
+                aborting.add(producer_id)
             has_append_times = bool(header.attributes & LOG_APPEND_TIME)
             if header.attributes & CONTROL:
                 has_append_times = self._has_append_times
@@ -94,11 +100,11 @@ class BatchConverter:
             self._listed_end = end
             if number % _BATCHES_PER_STEP == 0:
                 yield from self._decode_small()
-                yield _BATCHES_PER_STEP * _BATCH_BYTES
+                yield _BATCHES_PER_STEP * _BATCH_COST
         yield from self._decode_small()
 
     def _decode_small(self) -> Iterator[int]:
-        """Catches up with the batches that have been listed."""
+        """Decodes the listed small batches, and adds their records."""
         if self._small:
             small, self._small = self._small, []
             steps = FetchedBatchDecoder().small_batch_steps(small)
@@ -121,7 +127,7 @@ class BatchConverter:
             yield len(listed)
         while self._base < self._end:
             self._emit(CopiedBatch(self._base, min(self._end, self._base + _GAP_MAX)))
-            yield _BATCH_BYTES
+            yield _BATCH_COST
 
     def _emit(self, batch: CopiedBatch) -> None:
         self.batches.append((self._epoch, batch))
@@ -137,10 +143,10 @@ class BatchConverter:
             if not records:  # The step has only decompressed.
                 yield RUN_BYTES // 4
                 continue
-            yield 4 * _BATCH_BYTES + _RECORD_BYTES * len(records) + size
+            yield 4 * _BATCH_COST + _RECORD_COST * len(records) + size
             if self._records and self._size + size > _MERGED_BYTES:
                 yield from self.flush()
-            yield from self._add([base_offset + one for one in deltas], records, time_ms)
+            yield from self._add([base_offset + delta for delta in deltas], records, time_ms)
             self._size += size
 
     def _add(self, offsets: list[int], records: list[bytes], time_ms: int) -> Iterator[int]:

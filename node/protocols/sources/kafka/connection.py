@@ -29,12 +29,13 @@ _ADDRESS = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+))(?::([0-9]{1,5
 _DEFAULT_PORT = 9092
 _CLOSED_HINT = "; it may have stopped, or require TLS or a login"
 _CLIENT_ID = "quorumq-mirror"
-_CONNECT_S = 5.0
-_ANSWER_S = 30.0
+_CONNECT_TIMEOUT_S = 5.0
+_ANSWER_TIMEOUT_S = 30.0
 _FRAME_BYTES_MAX = 128 << 20
 _READ_BYTES = 1 << 20
 _QUICK_BYTES = 32 << 10  # A longer response is decoded in a thread, unless it is mostly records.
-_HEAD = struct.Struct(">ii")
+_HEAD = struct.Struct(">ii")  # a response's size and correlation id
+_NO_VERSIONS = (0, -1)  # an empty range
 # For each request: its response, and the versions that the driver can use. Kafka 2.6 has all but
 # the last two.
 _APIS = {
@@ -70,16 +71,18 @@ class Login:
         self.user = config.user
         self.password = run.secrets.password
         self.token = run.secrets.token
-        # PLAIN would show the password to the network.
-        default = "PLAIN" if config.tls else "SCRAM-SHA-256"
-        default = "OAUTHBEARER" if self.token else default if self.user else ""
+        default = ""
+        if self.token:
+            default = "OAUTHBEARER"
+        elif self.user:  # Without TLS, PLAIN would show the password to the network.
+            default = "PLAIN" if config.tls else "SCRAM-SHA-256"
         self.mechanism = config.options.get("sasl_mechanism", default).upper()
         if self.mechanism not in ("", *MECHANISMS):
             text = f"sasl_mechanism must be one of {', '.join(MECHANISMS)}"
             raise bad_request("config.options", text)
         if self.mechanism == "OAUTHBEARER" and not self.token:
             raise bad_request("secrets.token", "is required for OAUTHBEARER")
-        if self.mechanism in MECHANISMS[:3] and not (self.user and self.password):
+        if self.mechanism not in ("", "OAUTHBEARER") and not (self.user and self.password):
             raise bad_request("config.user", f"and a password are required for {self.mechanism}")
 
 
@@ -90,23 +93,25 @@ class BrokerConnection:
         self.address = address
         self._login = login
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
-        self._versions: dict[int, tuple[int, int]] = {}
+        self._versions: dict[int, tuple[int, int]] = {}  # the broker's range, by API key
         self._renew_at = math.inf  # The broker closes a connection whose login has expired.
         self._correlation_id = 0
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     def close(self) -> None:
         if self._streams is not None:
-            self._streams[1].transport.abort()
+            _, writer = self._streams
+            writer.transport.abort()
             self._streams = None
 
     def serves(self, kind: Any, version: int) -> bool:
         """Returns whether the broker has offered a request in this or a later version."""
-        return self._versions.get(kind.API_KEY, (0, -1))[1] >= version
+        _, broker_max = self._versions.get(kind.API_KEY, _NO_VERSIONS)
+        return broker_max >= version
 
     async def ask(self, request: Any, version_max: int = 1_000) -> Any:
         """Returns the response. Raises SourceError."""
-        async with self._turn:
+        async with self._lock:
             try:
                 return await self._ask(request, version_max)
             except (SourceError, OSError, EOFError) as error:
@@ -125,9 +130,9 @@ class BrokerConnection:
         try:
             if self._streams is None or asyncio.get_running_loop().time() > self._renew_at:
                 self.close()
-                async with asyncio.timeout(_CONNECT_S):
+                async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                     await self._connect()
-            async with asyncio.timeout(_ANSWER_S):
+            async with asyncio.timeout(_ANSWER_TIMEOUT_S):
                 return await self._exchange(request, version_max)
         except BaseException:
             self.close()
@@ -140,7 +145,7 @@ class BrokerConnection:
             *self.address, ssl=self._login.tls, limit=_READ_BYTES
         )
         served = (await self._exchange(metadata.ApiVersionsRequest())).api_keys
-        self._versions = {one.api_key: (one.min_version, one.max_version) for one in served}
+        self._versions = {api.api_key: (api.min_version, api.max_version) for api in served}
         if self._login.mechanism:
             await self._log_in(self._login)
 
@@ -175,10 +180,11 @@ class BrokerConnection:
     async def _exchange(self, request: Any, version_max: int = 1_000) -> Any:
         assert self._streams is not None
         reader, writer = self._streams
-        kind, least, most = _APIS[type(request)]
-        first, last = self._versions.get(request.API_KEY, (0, -1))
-        request.API_VERSION = version = max(least, min(most, last, version_max))
-        if not first <= version <= last:
+        kind, own_min, own_max = _APIS[type(request)]
+        broker_min, broker_max = self._versions.get(request.API_KEY, _NO_VERSIONS)
+        version = max(own_min, min(own_max, broker_max, version_max))
+        request.API_VERSION = version
+        if not broker_min <= version <= broker_max:
             raise SourceError(f"it lacks version {version} of {request.name}; Kafka 2.6 has it")
         self._correlation_id = (self._correlation_id + 1) % 2**31
         request.with_header(self._correlation_id, _CLIENT_ID)
@@ -188,7 +194,8 @@ class BrokerConnection:
             raise SourceError("its answer is not Kafka's protocol; does it require TLS?")
         body = memoryview(await reader.readexactly(size - 4))
         # No response header has tagged fields, so their count is one byte.
-        decode = partial(kind.decode, body[kind.flexible_version_q(version) :], version=version)
+        header_bytes = 1 if kind.flexible_version_q(version) else 0
+        decode = partial(kind.decode, body[header_bytes:], version=version)
         try:
             is_quick = size < _QUICK_BYTES or kind is consumer.FetchResponse
             return decode() if is_quick else await asyncio.to_thread(decode)

@@ -1,4 +1,8 @@
-"""Keeps a mirror's topics and groups equal to those of its Kafka source."""
+"""Keeps a mirror's topics and groups equal to those of its Kafka source.
+
+`KafkaCopier` polls the source's metadata and group offsets. It gives each partition a
+`PartitionCopy`, which stores records, and assigns it to a `Fetcher` at the partition's leader.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +33,9 @@ from node.protocols.sources.kafka.partition import PartitionCopy, QueuedBytes
 from node.protocols.sources.kafka.topics import SourceTopic, SourceTopics
 
 _POLL_S = 2.0
-_HURRIED_S = 0.25
+_POLL_S_MIN = 0.25
 _IDLE_FACTOR = 4  # A large source is polled less often, so that polling takes a fifth of the time.
-_DELETED_S = 2.0  # A broker that has just started may not know a topic yet.
+_DELETION_GRACE_S = 2.0  # A broker that has just started may not know a topic yet.
 _NOTES_MAX = 100
 _PARTITION_US = 5
 _OPENED_US = 200
@@ -43,7 +47,8 @@ _QUEUED_BYTES_MAX = 32 << 20
 _IDLE_MS = 1_000
 _RETRY_MS = 200
 _BUSY_MS = 10
-_LAST_VERSION_BY_NAME = 12
+_LAST_VERSION_BY_NAME = 12  # of Fetch
+_FIRST_VERSION_BY_ID = 13
 _FETCHED_US = 15
 _Topic = FetchRequest.FetchTopic
 
@@ -99,9 +104,10 @@ class Fetcher:
             entry = copy, copy.position or 0
             asked[copy.topic.name, copy.index] = asked[copy.topic.uuid, copy.index] = entry
         has_ids = all(copy.topic.uuid for copy in ready)
+        version_max = _FIRST_VERSION_BY_ID if has_ids else _LAST_VERSION_BY_NAME
         try:
             request = self._request(ready)
-            response = await self._connection.ask(request, _LAST_VERSION_BY_NAME + has_ids)
+            response = await self._connection.ask(request, version_max)
             if response.error_code:
                 raise SourceError(
                     f"the source refuses to be read, with error {response.error_code}"
@@ -117,7 +123,7 @@ class Fetcher:
                 if fetched.error_code:
                     self._suspect_leaders()
                 if fetched.records and copy in self._copies:
-                    self._copies[copy] = self._copies.pop(copy)
+                    self._copies[copy] = self._copies.pop(copy)  # to the end, for fairness
                     await self._run.spend(len(fetched.records))
                 if copy in self._copies:
                     await copy.receive(fetched, position, asked_ms, self._brokers, self._pace)
@@ -128,7 +134,11 @@ class Fetcher:
         if any(copy.is_busy for copy in self._copies):
             wait_ms = _BUSY_MS
         topics = [
-            _Topic(topic=topic.name, topic_id=topic.uuid, partitions=list(map(_wanted, copies)))
+            _Topic(
+                topic=topic.name,
+                topic_id=topic.uuid,
+                partitions=list(map(_partition_request, copies)),
+            )
             for topic, copies in groupby(ready, lambda copy: copy.topic)
         ]
         return FetchRequest(
@@ -141,11 +151,12 @@ class Fetcher:
         )
 
 
-def _wanted(copy: PartitionCopy) -> Any:
+def _partition_request(copy: PartitionCopy) -> Any:
     """Returns one partition's part of a fetch request."""
+    _, leader_epoch = copy.topic.leaders[copy.index]
     return _Topic.FetchPartition(
         partition=copy.index,
-        current_leader_epoch=copy.topic.leaders[copy.index][1],
+        current_leader_epoch=leader_epoch,
         fetch_offset=copy.position,
         last_fetched_epoch=copy.note.epoch,
         partition_max_bytes=_PARTITION_BYTES_MAX,
@@ -153,7 +164,7 @@ def _wanted(copy: PartitionCopy) -> Any:
 
 
 class Notes(ExitStack):
-    """Shows a changing set of problems or notices, by subject."""
+    """Shows problems and notices in the mirror's status. Each `show` replaces the previous ones."""
 
     def __init__(self, run: MirrorRun) -> None:
         super().__init__()
@@ -185,7 +196,7 @@ class KafkaCopier:
         self._tasks = tasks
         self._groups = GroupSink(run, self.sink)
         self._survey = GroupSurvey(run, brokers, self._groups, self.topics.prefix)
-        self._stores: dict[PartitionCopy, asyncio.Task[None]] = {}
+        self._store_tasks: dict[PartitionCopy, asyncio.Task[None]] = {}
         self._fetchers: dict[tuple[Address, int], tuple[Fetcher, asyncio.Task[None]]] = {}
         self._missing_since: dict[str, float] = {}
         self._is_outdated = asyncio.Event()
@@ -199,7 +210,7 @@ class KafkaCopier:
         now = asyncio.get_running_loop().time
         took_s = 0.0
         while True:
-            await asyncio.sleep(max(_HURRIED_S, took_s))
+            await asyncio.sleep(max(_POLL_S_MIN, took_s))
             await wait_at_most(max(_POLL_S, _IDLE_FACTOR * took_s), self._is_outdated.wait())
             self._is_outdated.clear()
             began = now()
@@ -242,7 +253,10 @@ class KafkaCopier:
         run.whole.is_copying = False
 
     async def _check_position(self) -> None:
-        """The mirror's position names the source's cluster, and the last rescan that was seen."""
+        """Refuses a changed source cluster, and notices a rescan that an operator has requested.
+
+        The mirror's stored position is `RESCANS CLUSTER_ID`.
+        """
         run = self._run
         cluster_id = self.topics.cluster_id
         rescans, _, known = run.current.position.decode().partition(" ")
@@ -272,7 +286,9 @@ class KafkaCopier:
         for name, code in codes.items():
             if code != KafkaCode.UNKNOWN_TOPIC_OR_PARTITION:
                 problems[name] = f"the source no longer lists it: {code_name(code)}"
-            elif self._missing_since.setdefault(name, before.get(name, now)) + _DELETED_S <= now:
+                continue
+            self._missing_since[name] = before.get(name, now)
+            if self._missing_since[name] + _DELETION_GRACE_S <= now:
                 deleted.append(missing[name])
             else:
                 problems[name] = "the source seems to have deleted it"
@@ -281,7 +297,7 @@ class KafkaCopier:
     async def _assign(self, listed: Iterable[SourceTopic]) -> None:
         """Gives each partition a task that stores it, and a fetcher at its leader."""
         copies = {}
-        led = defaultdict[Address, list[PartitionCopy]](list)
+        by_leader = defaultdict[Address, list[PartitionCopy]](list)
         for topic in listed:
             if (row := self._run.copy_of(topic.topic_id)) is None:
                 continue
@@ -290,39 +306,49 @@ class KafkaCopier:
                 if copy is None or copy.topic is not topic or copy.sink.topic.number != row.number:
                     sink = PartitionSink(self._run, row, index)
                     copy = PartitionCopy(self._run, topic, index, sink, self._queued)
-                    self._stores[copy] = self._tasks.start(copy.store(), name=copy.progress.subject)
+                    self._store_tasks[copy] = self._tasks.start(
+                        copy.store(), name=copy.progress.subject
+                    )
                     await self._pace.spend(_OPENED_US)
                 copies[topic.topic_id, index] = copy
                 if (address := self._brokers.addresses.get(node_id)) is None:
                     copy.fail("it has no leader at the source")
                 else:
-                    led[address].append(copy)
+                    by_leader[address].append(copy)
                 await self._pace.spend(_PARTITION_US)
         self.copies = copies
-        for copy in self._stores.keys() - set(copies.values()):
-            self._stores.pop(copy).cancel()
+        for copy in self._store_tasks.keys() - set(copies.values()):
+            self._store_tasks.pop(copy).cancel()
+        self._assign_fetchers(by_leader)
+
+    def _assign_fetchers(self, by_leader: Mapping[Address, list[PartitionCopy]]) -> None:
         shares = {
             (address, number): share
-            for address, some in led.items()
-            for number, share in enumerate(slices(some, PARTITIONS_MAX))
+            for address, copies in by_leader.items()
+            for number, share in enumerate(slices(copies, PARTITIONS_MAX))
         }
         for key in self._fetchers.keys() - shares.keys():
-            self._fetchers.pop(key)[1].cancel()
+            _, task = self._fetchers.pop(key)
+            task.cancel()
         for key, share in shares.items():
             if key not in self._fetchers:
-                new = Fetcher(self._run, self._brokers, key[0], self._queued, self._is_outdated.set)
+                address, _ = key
+                new = Fetcher(
+                    self._run, self._brokers, address, self._queued, self._is_outdated.set
+                )
                 self._fetchers[key] = new, self._tasks.start(new.run(), name="fetcher")
-            self._fetchers[key][0].assign(share)
+            fetcher, _ = self._fetchers[key]
+            fetcher.assign(share)
 
     async def copy_groups(self) -> list[SourceGroup]:
-        """Returns the groups that have offsets in the copied topics."""
+        """Copies the groups' configs and offsets. Returns those with offsets in copied topics."""
         mark = self.sink.mark()
         copies = list(self.copies.values())
         ends = {copy: copy.sink.stored.next_offset for copy in copies}
-        ids = {copy.topic.name: copy.topic.topic_id for copy in copies}
-        found = await self._survey.read(ids, _POLL_S if self._run.is_draining else CONFIGS_S)
-        groups = found.groups
-        problem = found.problem
+        topic_ids = {copy.topic.name: copy.topic.topic_id for copy in copies}
+        survey = await self._survey.read(topic_ids, _POLL_S if self._run.is_draining else CONFIGS_S)
+        groups = survey.groups
+        problem = survey.problem
         problems = {f"group {one.name[:200]}": one.problem for one in groups if one.problem}
         if not self.topics.has_all_coordinators:
             problem = problem or "some consumer groups have no coordinator at the source"
@@ -335,8 +361,8 @@ class KafkaCopier:
                 readers[topic_id][key] = None
         for key, group in answered.items():
             for name in group.offsets:
-                readers[ids[name]][key] = group
-        await self._groups.put_configs(found.configs, found.unread)
+                readers[topic_ids[name]][key] = group
+        await self._groups.put_configs(survey.configs, survey.unread)
         await self._groups.put_groups(
             [(topic_id, key) for topic_id, keys in readers.items() for key in keys],
             {key: CopiedGroup(one.name, one.is_share_group) for key, one in answered.items()},
@@ -345,19 +371,19 @@ class KafkaCopier:
         async def commit(copy: PartitionCopy) -> None:
             of_topic = readers[copy.topic.topic_id]
             await self._pace.spend(_PARTITION_US * (1 + len(of_topic)))
-            given = {
+            offsets = {
                 key: group.offset_in(copy.topic.name, copy.index, ends[copy]) if group else None
                 for key, group in of_topic.items()
             }
             if copy.position is not None:
-                await copy.sink.commit(given, mark)
+                await copy.sink.commit(offsets, mark)
 
         await ask_each(copies, commit)
-        notices = {f"group {name[:200]}": "; ".join(one) for name, one in found.omissions.items()}
+        notices = {f"group {name[:200]}": "; ".join(one) for name, one in survey.omissions.items()}
         self.group_notes.show(problems | ({"": problem} if problem else {}), notices)
         return [group for group in groups if group.offsets]
 
 
 def _named(subject: str, text: str) -> str:
-    """A note with a subject of its own would be listed among the partitions."""
+    """Puts the subject into the text, as a `Progress` with a subject is shown as a partition."""
     return f"{subject}: {text}" if subject else text

@@ -1,4 +1,8 @@
-"""Drives the mirrors whose source is `kafka://HOST:PORT`."""
+"""Drives the mirrors whose source is `kafka://HOST:PORT`.
+
+This module checks the settings, answers dry runs and finishes a planned promotion, which is what
+`MirrorRun.is_draining` indicates. `KafkaCopier` does the copying.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ class KafkaSource:
     """Implements SourceDriver. It only reads at the source, and joins no group there."""
 
     def __init__(self, api: BrokerApi) -> None:
-        del api  # Clients cannot write read-only topics, so the run's sink does.
+        del api  # Copies are read-only for the API, so all writes go through the run's sink.
 
     async def check(self, run: MirrorRun) -> str:
         config = run.config
@@ -73,20 +77,24 @@ class KafkaSource:
 async def _topic_items(
     run: MirrorRun, brokers: Brokers, topics: SourceTopics
 ) -> AsyncIterator[MirrorPlanItem]:
-    places = [
+    readable = [
         (topic, index)
         for topic in topics.by_name.values()
         for index, (node_id, _) in enumerate(topic.leaders)
         if not topic.blocker and node_id in brokers.addresses
     ]
-    firsts = await list_offsets(brokers, places, EARLIEST)
-    ends = await list_offsets(brokers, places, LATEST)
+    firsts = await list_offsets(brokers, readable, EARLIEST)
+    ends = await list_offsets(brokers, readable, LATEST)
     for name, topic in sorted(topics.by_name.items()):
         item = MirrorPlanItem(kind="topic", name=name, obstacle=topic.blocker)
         if not topic.blocker:
-            own = [(topic, index) for index in range(len(topic.leaders))]
-            count = sum(ends[place] - firsts[place] for place in own if place in ends)
-            item.detail = f"{len(own)} partitions, up to {count} records, as {topic.local_name}"
+            partitions = [(topic, index) for index in range(len(topic.leaders))]
+            count = sum(
+                ends[partition] - firsts[partition] for partition in partitions if partition in ends
+            )
+            item.detail = (
+                f"{len(partitions)} partitions, up to {count} records, as {topic.local_name}"
+            )
             if run.is_name_taken(topic.local_name):
                 item.obstacle = "this cluster has another topic of that name"
         yield item
@@ -94,10 +102,10 @@ async def _topic_items(
             yield MirrorPlanItem(kind="config", name=name, obstacle=omission)
 
 
-def _group_items(found: SurveyedGroups) -> Iterator[MirrorPlanItem]:
-    if found.problem:
-        raise SourceError(found.problem)
-    for group in sorted(found.groups, key=lambda one: one.name):
+def _group_items(survey: SurveyedGroups) -> Iterator[MirrorPlanItem]:
+    if survey.problem:
+        raise SourceError(survey.problem)
+    for group in sorted(survey.groups, key=lambda one: one.name):
         item = MirrorPlanItem(kind="group", name=group.name, obstacle=group.problem)
         if count := sum(map(len, group.offsets.values())):
             what = "a share group with start offsets" if group.is_share_group else "offsets"
@@ -105,10 +113,10 @@ def _group_items(found: SurveyedGroups) -> Iterator[MirrorPlanItem]:
             item.detail = f"{what} in {count} partitions{members}"
         if item.detail or item.obstacle:
             yield item
-    for configs in found.configs.values():
+    for configs in survey.configs.values():
         detail = ", ".join(f"{name}={value}" for name, value in sorted(configs.values.items()))
         yield MirrorPlanItem(kind="group config", name=configs.name, detail=detail)
-    for name, omissions in sorted(found.omissions.items()):
+    for name, omissions in sorted(survey.omissions.items()):
         yield from (MirrorPlanItem(kind="group", name=name, obstacle=one) for one in omissions)
 
 
@@ -130,6 +138,7 @@ class _FinalCopy:
         self._run = run
         self._brokers = brokers
         self._copier = copier
+        # The source's end offsets and group offsets in the previous round.
         self._ends: dict[tuple[str, int], int] | None = None
         self._offsets: dict[str, object] | None = None
         self._changed_at = 0.0
@@ -160,54 +169,62 @@ class _FinalCopy:
                 await asyncio.sleep(max(_POLL_S, now() - began))
 
     async def _round(self) -> tuple[list[str], bool]:
-        """Returns what an operator has to solve, and whether all records are stored. It checks the
-        records before it copies the offsets, which never pass them."""
+        """Copies once. Returns what an operator has to solve, and whether all records are stored.
+
+        Records are checked first, because a group's copied offset never passes the stored records.
+        """
         copier = self._copier
         await copier.copy_topics()
-        places = {key: (copy.topic, copy.index) for key, copy in copier.copies.items()}
-        found = await list_offsets(self._brokers, places.values(), LATEST)
-        ends = {key: found[place] for key, place in places.items()}
-        firsts = await list_offsets(self._brokers, places.values(), EARLIEST)
+        partitions = {key: (copy.topic, copy.index) for key, copy in copier.copies.items()}
+        latest = await list_offsets(self._brokers, partitions.values(), LATEST)
+        ends = {key: latest[partition] for key, partition in partitions.items()}
+        firsts = await list_offsets(self._brokers, partitions.values(), EARLIEST)
         behind = [
             copy
             for key, copy in copier.copies.items()
-            if not copy.has_reached(firsts[places[key]], ends[key])
+            if not copy.has_reached(firsts[partitions[key]], ends[key])
         ]
         if ends != self._ends:
             before = ends if self._ends is None else self._ends
-            written = (places[key][0].name for key in ends if ends[key] != before.get(key, 0))
-            self._changed("producers still write to {}; stop them", written)
+            written = (partitions[key][0].name for key in ends if ends[key] != before.get(key, 0))
+            self._record_change("producers still write to {}; stop them", written)
         self._ends = ends
         groups = await copier.copy_groups()
         offsets: dict[str, object] = {group.name: group.offsets for group in groups}
         if offsets != self._offsets:
             former = offsets if self._offsets is None else self._offsets
             moved = (name for name in offsets if offsets[name] != former.get(name))
-            self._changed("the groups {} still commit offsets; stop their consumers", moved)
+            self._record_change("the groups {} still commit offsets; stop their consumers", moved)
         self._offsets = offsets
-        staged = (g.name for g in groups if any(None in one.values() for one in g.offsets.values()))
+        uncommitted = (
+            source_group.name
+            for source_group in groups
+            if any(None in by_partition.values() for by_partition in source_group.offsets.values())
+        )
         blockers = [
-            _about(
+            _with_names(
                 "the groups {} have active members; stop their consumers",
                 (group.name for group in groups if group.has_members),
             ),
-            _about(
+            _with_names(
                 "transactions are still open at the source in {}",
                 (copy.progress.subject for copy in behind if copy.awaits_transaction),
             ),
-            _about("transactions have not committed the offsets of the groups {}", staged),
-            _about("the topics {} have problems", copier.topic_notes.problems),
+            _with_names(
+                "transactions have not committed the offsets of the groups {}", uncommitted
+            ),
+            _with_names("the topics {} have problems", copier.topic_notes.problems),
             "some group offsets are not copied" if copier.group_notes.problems else "",
             copier.sink.first_refusal(),
         ]
         return list(filter(None, blockers)), not behind
 
-    def _changed(self, text: str, names: Iterable[str]) -> None:
+    def _record_change(self, text: str, names: Iterable[str]) -> None:
         self._changed_at = asyncio.get_running_loop().time()
-        self._change = _about(text, names) or self._change
+        self._change = _with_names(text, names) or self._change
 
 
-def _about(text: str, names: Iterable[str]) -> str:
+def _with_names(text: str, names: Iterable[str]) -> str:
     """Puts the first names into the text. Returns an empty string if there are none."""
     listed = sorted(set(names))
     more = f" and {len(listed) - _NAMED_MAX} more" if len(listed) > _NAMED_MAX else ""

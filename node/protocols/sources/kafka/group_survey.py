@@ -40,12 +40,11 @@ _INHERITED = (
 
 
 class ReadConfigs(NamedTuple):
-    """Has the configs as the Kafka listener would accept them, and what it would refuse. With an
-    `error`, they are not known."""
+    """One group's configs, as read from the source."""
 
-    configs: GroupConfigs
-    omissions: list[str]
-    error: str = ""
+    configs: GroupConfigs  # those that this cluster's Kafka listener would accept
+    omissions: list[str]  # why each of the others is not copied
+    error: str = ""  # why the configs could not be read
 
 
 class SourceConfigs:
@@ -61,32 +60,32 @@ class SourceConfigs:
         self._read_at = -math.inf
 
     async def read(self, groups: Mapping[str, bool], max_age_s: float) -> None:
-        """Reads the configs that are missing or older than this. `groups` says which of the copied
-        groups are share groups. Raises SourceError."""
+        """Reads the configs that are missing or older than `max_age_s`. `groups` maps each copied
+        group to whether it is a share group. Raises SourceError."""
         now = asyncio.get_running_loop().time()
         is_old = self._read_at + max_age_s <= now
         # Group configs came with this version, in Kafka 4.0.
         has_configs = self._brokers.serves(ConsumerGroupHeartbeatRequest, 1)
         if not has_configs or (not is_old and groups.items() <= self._groups.items()):
             return
-        listed = await self._listed()
+        listed = await self._groups_with_configs()
         names = {n for n, is_shared in groups.items() if is_shared or listed is None or n in listed}
         if listed and self._takes_all:
             names |= listed
-        found = {} if is_old else dict(self.by_name)
-        for some in slices(sorted(names.difference(found)), _GROUPS_PER_REQUEST):
-            for one in await self._brokers.describe_configs(_GROUP_RESOURCE, some):
-                name = one.resource_name
-                found[name] = (
-                    ReadConfigs(GroupConfigs(), [], code_name(one.error_code))
-                    if one.error_code
-                    else self._translated(name, one.configs, groups.get(name, False))
+        by_name = {} if is_old else dict(self.by_name)
+        for batch in slices(sorted(names.difference(by_name)), _GROUPS_PER_REQUEST):
+            for result in await self._brokers.describe_configs(_GROUP_RESOURCE, batch):
+                name = result.resource_name
+                by_name[name] = (
+                    ReadConfigs(GroupConfigs(), [], code_name(result.error_code))
+                    if result.error_code
+                    else self._translated(name, result.configs, groups.get(name, False))
                 )
-        self.by_name = found
+        self.by_name = by_name
         self._groups = groups
         self._read_at = now if is_old else self._read_at
 
-    async def _listed(self) -> set[str] | None:
+    async def _groups_with_configs(self) -> set[str] | None:
         """Returns the groups that have configs, unless the source cannot or will not say."""
         if not self._brokers.serves(ListConfigResourcesRequest, 1):
             return None
@@ -109,25 +108,27 @@ class SourceConfigs:
                 given[name] = checked_config(name, value)
             except KafkaRefused as refused:
                 omissions.append(f"the config {name}={value[:100]} is not copied: {refused}")
+        configs = GroupConfigs()
         try:
-            edit_configs(group, given, configs := GroupConfigs())
+            edit_configs(group, given, configs)
         except KafkaRefused as refused:  # Only these configs can contradict others.
             timing = (".session.timeout.ms", ".heartbeat.interval.ms")
             given = {name: value for name, value in given.items() if not name.endswith(timing)}
             omissions.append(f"the configs of sessions and heartbeats are not copied: {refused}")
-            edit_configs(group, given, configs := GroupConfigs())
+            configs = GroupConfigs()
+            edit_configs(group, given, configs)
         return ReadConfigs(configs, omissions)
 
 
 @dataclass
 class SurveyedGroups:
-    """`problem` says why groups may be missing. `configs` can be copied, and those of the `unread`
-    groups are not known; both have escaped names. `omissions` are by the name of the group."""
+    """The groups of the source, and what can be copied of them."""
 
     groups: list[SourceGroup]
-    problem: str
-    configs: dict[str, GroupConfigs] = field(default_factory=dict)
-    unread: set[str] = field(default_factory=set)
+    problem: str  # why groups may be missing
+    configs: dict[str, GroupConfigs] = field(default_factory=dict)  # to copy, by escaped name
+    unread: set[str] = field(default_factory=set)  # escaped names whose configs are unknown
+    # What is not copied and why, by the name of the group.
     omissions: defaultdict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
 
 
@@ -140,33 +141,33 @@ class GroupSurvey:
         self._configs = SourceConfigs(brokers, prefix, takes_all=not run.config.pattern)
 
     async def read(self, topics: Collection[str], configs_s: float = CONFIGS_S) -> SurveyedGroups:
-        """Reads the configs again once they are `configs_s` old. Raises SourceError."""
+        """Reads the groups, and their configs if older than `configs_s`. Raises SourceError."""
         copied = {key: is_shared for (_, key), is_shared in sorted(self._sink.groups().items())}
         known = {name: is_shared for key, is_shared in copied.items() if (name := unescape(key))}
-        found = SurveyedGroups(*await read_groups(self._brokers, topics, known))
-        used = [group for group in found.groups if group.offsets and group.key]
+        survey = SurveyedGroups(*await read_groups(self._brokers, topics, known))
+        used = [group for group in survey.groups if group.offsets and group.key]
         # A group that cannot be read at the moment keeps its configs.
         wanted = known | {group.name: group.is_share_group for group in used}
         await self._configs.read(wanted, configs_s)
-        read = self._configs.by_name
-        async for name in PacedItems(sorted(read), _GROUPS_PER_TURN):
-            self._add_configs(found, name, read[name])
-        if unread := sorted(name for name in read if read[name].error):
+        configs = self._configs.by_name
+        async for name in PacedItems(sorted(configs), _GROUPS_PER_TURN):
+            self._add_configs(survey, name, configs[name])
+        if unread := sorted(name for name in configs if configs[name].error):
             others = f", like those of {len(unread) - 1} other groups" if unread[1:] else ""
-            text = f"its configs cannot be read{others}: {read[unread[0]].error}"
-            found.omissions[unread[0]].append(text)
+            text = f"its configs cannot be read{others}: {configs[unread[0]].error}"
+            survey.omissions[unread[0]].append(text)
         async for group in PacedItems(used, _GROUPS_PER_TURN):
             is_shared = group.is_share_group
-            own = read.get(group.name)
+            group_configs = configs.get(group.name)
             group.problem = group.problem or self._sink.blocker(group.key, is_shared=is_shared)
-            if is_shared and own is not None and _begins_at_end(own):
+            if is_shared and group_configs is not None and _begins_at_end(group_configs):
                 group.begin_at_end()
-        for group in found.groups:
+        for group in survey.groups:
             if group.omission:
-                found.omissions[group.name].append(group.omission)
-        return found
+                survey.omissions[group.name].append(group.omission)
+        return survey
 
-    def _add_configs(self, found: SurveyedGroups, name: str, read: ReadConfigs) -> None:
+    def _add_configs(self, survey: SurveyedGroups, name: str, read: ReadConfigs) -> None:
         omissions = list(read.omissions)
         try:
             key = escape(name)
@@ -177,11 +178,11 @@ class GroupSurvey:
         if blocker:
             omissions.append(f"its configs are not copied: {blocker}")
         elif read.error:
-            found.unread.add(key)
+            survey.unread.add(key)
         elif read.configs.values:
-            found.configs[key] = read.configs
+            survey.configs[key] = read.configs
         if omissions:
-            found.omissions[name] += omissions
+            survey.omissions[name] += omissions
 
 
 def _begins_at_end(read: ReadConfigs) -> bool:

@@ -26,40 +26,47 @@ _UNSETTLED = "delivery counts, and acknowledgements above its start offsets, are
 
 @dataclass(eq=False)
 class SourceGroup:
-    """`offsets` are by topic and partition, and None while a transaction is changing them. `key`
-    is the name of its subscriptions. `problem` says why its offsets are not known, and `omission`
-    what else is not copied. A share group has nothing left to do in its `finished` partitions."""
+    """A consumer group or share group of the source."""
 
     name: str
-    key: str = ""
+    key: str = ""  # the name of its subscriptions in this cluster
     has_members: bool = False
     is_share_group: bool = False
+    # By topic and partition. An offset is None while a transaction is changing it.
     offsets: dict[str, dict[int, CopiedOffset | None]] = field(default_factory=dict)
+    # The partitions in which a share group has nothing left to consume.
     finished: set[tuple[str, int]] = field(default_factory=set)
-    problem: str = ""
-    omission: str = ""
+    problem: str = ""  # why its offsets are unknown
+    omission: str = ""  # what else is not copied
 
     def offset_in(self, topic: str, index: int, end: int) -> CopiedOffset | None:
-        """Takes an offset that the partition had reached before the group was read. Kafka stores a
-        start offset only with a later acknowledgement, so the last one stays behind."""
-        found = self.offsets[topic].get(index, CopiedOffset(is_shared=self.is_share_group))
-        if found is not None and (topic, index) in self.finished:
-            return found._replace(offset=max(found.offset, end))
-        return found
+        """Returns the offset to copy for a partition.
+
+        Kafka stores a share group's start offset only with a later acknowledgement. A finished
+        partition is therefore advanced to `end`, which it had reached before the group was read.
+        """
+        stored = self.offsets[topic].get(index, CopiedOffset(is_shared=self.is_share_group))
+        if stored is not None and (topic, index) in self.finished:
+            return stored._replace(offset=max(stored.offset, end))
+        return stored
 
     def begin_at_end(self) -> None:
         """Applies `share.auto.offset.reset=latest` to the partitions without a start offset."""
         for topic, offsets in self.offsets.items():
-            self.finished.update((topic, n) for n, one in offsets.items() if one and one.offset < 0)
+            self.finished.update(
+                (topic, n) for n, start in offsets.items() if start and start.offset < 0
+            )
 
 
 async def read_groups(
     brokers: Brokers, topics: Collection[str], known: Mapping[str, bool]
 ) -> tuple[list[SourceGroup], str]:
-    """Returns the groups, and why some may be missing. A broker lists only the groups that it
-    coordinates at the moment, so the `known` ones are looked up if none does. That says which of
-    them are share groups."""
-    found: dict[str, SourceGroup] = {}
+    """Returns the groups, and why some may be missing.
+
+    `known` maps the groups copied earlier to whether they are share groups. No broker lists a group
+    whose coordinator is moving, so these are looked up by name if they are missing.
+    """
+    groups: dict[str, SourceGroup] = {}
     problem = ""
     for connection in map(brokers.at, list(brokers.addresses.values())):
         try:
@@ -71,23 +78,23 @@ async def read_groups(
                 group.has_members = listed.group_state not in _IDLE_STATES
                 group.is_share_group = listed.protocol_type == "share"
                 await _read_offsets(connection, group, topics)
-                found[group.name] = group
+                groups[group.name] = group
         except SourceError as error:
             problem = f"the consumer groups cannot be read: {error}"
     for name, is_shared in known.items():
-        if name not in found and not problem:
+        if name not in groups and not problem:
             group = SourceGroup(name, is_share_group=is_shared)
-            found[name] = await _look_up(brokers, group, topics)
-    return list(found.values()), problem
+            groups[name] = await _look_up(brokers, group, topics)
+    return list(groups.values()), problem
 
 
 async def _look_up(brokers: Brokers, group: SourceGroup, topics: Collection[str]) -> SourceGroup:
-    found = await brokers.ask_any(FindCoordinatorRequest(key=group.name, key_type=0))
-    if found.error_code:
+    coordinator = await brokers.ask_any(FindCoordinatorRequest(key=group.name, key_type=0))
+    if coordinator.error_code:
         group.key = escape(group.name)
-        group.problem = f"its coordinator cannot be found: {code_name(found.error_code)}"
+        group.problem = f"its coordinator cannot be found: {code_name(coordinator.error_code)}"
     else:
-        await _read_offsets(brokers.at((found.host, found.port)), group, topics)
+        await _read_offsets(brokers.at((coordinator.host, coordinator.port)), group, topics)
         group.has_members = bool(group.offsets)  # Only a listing can rule that out.
     return group
 
@@ -95,7 +102,8 @@ async def _look_up(brokers: Brokers, group: SourceGroup, topics: Collection[str]
 async def _read_offsets(
     connection: BrokerConnection, group: SourceGroup, topics: Collection[str]
 ) -> None:
-    await (_read_starts if group.is_share_group else _read_commits)(connection, group, topics)
+    read = _read_starts if group.is_share_group else _read_commits
+    await read(connection, group, topics)
     try:
         group.key = escape(group.name)
     except RequestRefused as refused:
@@ -128,14 +136,16 @@ async def _read_starts(
             group.problem = _unreadable(described.error_code)
         for topic in described.topics:
             name = topic.topic_name
-            for one in topic.partitions if name in topics else ():
-                start = CopiedOffset(one.start_offset, is_shared=True)
-                group.offsets.setdefault(name, {})[one.partition_index] = start
-                if one.error_code:
-                    group.problem = _unreadable(one.error_code)
-                elif one.start_offset >= 0 and one.lag == 0:
-                    group.finished.add((name, one.partition_index))
-                elif one.start_offset >= 0:
+            if name not in topics:
+                continue
+            for partition in topic.partitions:
+                start = CopiedOffset(partition.start_offset, is_shared=True)
+                group.offsets.setdefault(name, {})[partition.partition_index] = start
+                if partition.error_code:
+                    group.problem = _unreadable(partition.error_code)
+                elif partition.start_offset >= 0 and partition.lag == 0:
+                    group.finished.add((name, partition.partition_index))
+                elif partition.start_offset >= 0:
                     group.omission = _UNSETTLED
 
 
@@ -145,15 +155,17 @@ def _unreadable(code: int) -> str:
 
 def _offsets_of(group: SourceGroup, partitions: Iterable[Any]) -> dict[int, CopiedOffset | None]:
     offsets: dict[int, CopiedOffset | None] = {}
-    for one in partitions:
-        metadata = one.metadata or ""
-        if one.error_code == KafkaCode.UNSTABLE_OFFSET_COMMIT:
-            offsets[one.partition_index] = None
-        elif one.error_code:
-            group.problem = _unreadable(one.error_code)
+    for partition in partitions:
+        metadata = partition.metadata or ""
+        if partition.error_code == KafkaCode.UNSTABLE_OFFSET_COMMIT:
+            offsets[partition.partition_index] = None
+        elif partition.error_code:
+            group.problem = _unreadable(partition.error_code)
         elif len(metadata.encode()) > _METADATA_BYTES_MAX:
             group.problem = f"an offset has more than {_METADATA_BYTES_MAX} bytes of metadata"
-        elif one.committed_offset >= 0:
-            epoch = one.committed_leader_epoch
-            offsets[one.partition_index] = CopiedOffset(one.committed_offset, metadata, epoch)
+        elif partition.committed_offset >= 0:
+            epoch = partition.committed_leader_epoch
+            offsets[partition.partition_index] = CopiedOffset(
+                partition.committed_offset, metadata, epoch
+            )
     return offsets

@@ -65,9 +65,10 @@ class _LagEstimator:
         self._samples.append((end, at_ms))
 
     def update(self, progress: Progress, next_offset: int, time_ms: int) -> None:
-        """Until the copy has reached a sample, its last timestamp `time_ms` tells its age."""
+        """Sets the lag in `progress`. Until the copy has reached a sampled end, its age is taken
+        from `time_ms`, the timestamp of its last record."""
         while self._samples and self._samples[0][0] <= next_offset:
-            self.complete_ms = self._samples.popleft()[1]
+            _, self.complete_ms = self._samples.popleft()
         progress.next_offset = next_offset
         progress.lag_records = max(0, self._source_end - next_offset)
         if self.complete_ms:
@@ -85,8 +86,8 @@ class _Note:
     exists: bool = False
     epoch: int = NO_EPOCH
     is_truncated: bool = False  # The source has lost records that were copied.
-    missed: int = 0  # The source deleted so many offsets before they were copied,
-    missed_until: int = 0  # all of them below this one.
+    missed: int = 0  # offsets that the source deleted before they were copied
+    missed_until: int = 0  # All missed offsets are below this.
 
 
 @dataclass(slots=True)
@@ -178,6 +179,7 @@ class PartitionCopy:
                 await asyncio.sleep(backoff_s(self._retry.failures, RETRY_S, _RETRY_S_MAX))
 
     def _resume(self) -> None:
+        """Takes the position and the note from the local partition."""
         stored = self.sink.stored
         self.position = stored.next_offset
         self._first_offset = stored.first_offset
@@ -190,7 +192,7 @@ class PartitionCopy:
         )
         if self.was_truncated is None:
             self.was_truncated = self.note.is_truncated
-        self._show()
+        self._update_progress()
         self.changed()
 
     async def _write_queued(self) -> None:
@@ -205,7 +207,7 @@ class PartitionCopy:
                 self._writes.popleft()
                 self.queued.count -= write.size
                 self._retry.is_unwritable = False
-                self._show(write.time_ms)
+                self._update_progress(write.time_ms)
                 self.changed()
 
     def _queue(self, write: _Write) -> None:
@@ -214,11 +216,12 @@ class PartitionCopy:
         self.queued.count += write.size
         self._has_writes.set()
 
-    def _write_note(self, lineage: object) -> Command:
+    def _note_command(self, lineage: object) -> Command:
+        """Returns the command that stores the note. `lineage` is an epoch or `_TRUNCATED`."""
         self.note.exists = True
         return self.sink.note(str(lineage), self.note.missed_until, self.note.missed)
 
-    def _show(self, time_ms: int = 0) -> None:
+    def _update_progress(self, time_ms: int = 0) -> None:
         """Updates the partition's part of the mirror's status."""
         progress = self.progress
         stored = self.sink.stored
@@ -245,16 +248,17 @@ class PartitionCopy:
             if self.position != position:
                 return
             if fetched.error_code == KafkaCode.OFFSET_OUT_OF_RANGE:
-                await self._find_range(position, brokers)
+                await self._handle_out_of_range(position, brokers)
             elif fetched.error_code:
                 raise SourceError(f"it cannot be fetched: {code_name(fetched.error_code)}")
             elif (diverging := fetched.diverging_epoch) and diverging.end_offset >= 0:
                 if diverging.end_offset < position:
-                    self._stop(position)
+                    self._stop_as_truncated(position)
                 self.note.epoch = diverging.epoch
             else:
                 stable_offset = fetched.last_stable_offset
-                self.awaits_transaction = position >= stable_offset < fetched.high_watermark
+                has_open_transaction = stable_offset < fetched.high_watermark
+                self.awaits_transaction = has_open_transaction and position >= stable_offset
                 self._sample(fetched.high_watermark, asked_ms)
                 await self._accept(fetched, position, pace)
         except SourceError as error:
@@ -265,27 +269,28 @@ class PartitionCopy:
         if not self._retry.is_unwritable or self.sink.stored.next_offset == end:
             self._retry.failures = 0
             self.progress.problem = ""
-        self._show()
+        self._update_progress()
 
     async def _accept(self, fetched: Any, position: int, pace: WorkPace) -> None:
+        """Queues the writes for the fetched records, for a new epoch and for deleted records."""
         writes: list[_Write] = []
         if fetched.records:
             for cost_us in self._convert(fetched, position, writes):
                 await pace.spend(cost_us)
-        if self.position != position:
+        if self.position != position:  # `store` has started over meanwhile.
             return
         for write in writes:
             if write.epoch != self.note.epoch or not self.note.exists:
                 self.note.epoch = write.epoch
-                write.commands.insert(0, self._write_note(self.note.epoch))
+                write.commands.insert(0, self._note_command(self.note.epoch))
             self._queue(write)
         if not self.note.exists:
-            self._queue(_Write([self._write_note(self.note.epoch)], position))
+            self._queue(_Write([self._note_command(self.note.epoch)], position))
         if self._first_offset < fetched.log_start_offset <= self.position:
             self._first_offset = fetched.log_start_offset
             self._queue(_Write([self.sink.trim(self._first_offset)], self.position))
 
-    def _convert(self, fetched: Any, position: int, into: list[_Write]) -> Iterator[int]:
+    def _convert(self, fetched: Any, position: int, writes: list[_Write]) -> Iterator[int]:
         """Adds writes up to the first record that cannot be stored. Yields the cost of each
         step."""
         converter = BatchConverter(position)
@@ -299,9 +304,9 @@ class PartitionCopy:
         try:
             for epoch, batch in converter.batches:
                 command = yield from self.sink.append(batch)
-                if not into or into[-1].epoch != epoch or into[-1].size > _WRITE_BYTES:
-                    into.append(_Write([], position, epoch=epoch))
-                write = into[-1]
+                if not writes or writes[-1].epoch != epoch or writes[-1].size > _WRITE_BYTES:
+                    writes.append(_Write([], position, epoch=epoch))
+                write = writes[-1]
                 write.commands.append(command)
                 write.next_offset = position = batch.next_offset
                 write.size += len(batch.batch)
@@ -312,15 +317,15 @@ class PartitionCopy:
             text = f"a batch from offset {position} on cannot be stored: {why}"
             self.fail(text, _UNSTORABLE_RETRY_S)
 
-    async def _find_range(self, position: int, brokers: Brokers) -> None:
+    async def _handle_out_of_range(self, position: int, brokers: Brokers) -> None:
         """Handles OFFSET_OUT_OF_RANGE: stops after a truncation, and skips deleted records."""
-        place = self.topic, self.index
-        first = (await list_offsets(brokers, [place], EARLIEST))[place]
-        end = (await list_offsets(brokers, [place], LATEST))[place]
+        partition = self.topic, self.index
+        first = (await list_offsets(brokers, [partition], EARLIEST))[partition]
+        end = (await list_offsets(brokers, [partition], LATEST))[partition]
         if self.position != position:
             return
         if end < position:
-            self._stop(position)
+            self._stop_as_truncated(position)
         elif first <= position:
             raise SourceError(f"the source refuses offset {position}, although it has it")
         else:
@@ -331,10 +336,10 @@ class PartitionCopy:
             self.note.missed_until = self._first_offset = first
             self.note.epoch = NO_EPOCH
             self._queue(
-                _Write([self._write_note(NO_EPOCH), *self.sink.skip(position, first)], first)
+                _Write([self._note_command(NO_EPOCH), *self.sink.skip(position, first)], first)
             )
 
-    def _stop(self, position: int) -> None:
+    def _stop_as_truncated(self, position: int) -> None:
         logger.warning("%s: the source was truncated below %d", self.progress.subject, position)
         self.note.is_truncated = True
-        self._queue(_Write([self._write_note(_TRUNCATED)], position))
+        self._queue(_Write([self._note_command(_TRUNCATED)], position))

@@ -32,7 +32,7 @@ from node.protocols.sources.kafka.connection import Brokers, code_name
 
 _TOPIC_RESOURCE = 2
 _TOPICS_PER_REQUEST = 10
-_CONFIGS_S = 30.0
+_CONFIGS_AGE_S_MAX = 30.0
 _TOPIC_US = 20
 _OFFSETS_TOPIC = "__consumer_offsets"
 _MESSAGE_BYTES = "max.message.bytes"
@@ -74,7 +74,7 @@ class SourceTopic:
         return CopiedTopic(self.local_name, len(self.leaders), settings, stored)
 
 
-Place = tuple[SourceTopic, int]  # with the number of a partition
+Place = tuple[SourceTopic, int]  # a partition: its topic and its index
 
 
 class SourceTopics:
@@ -96,18 +96,22 @@ class SourceTopics:
     async def read(self) -> None:
         response = await self._metadata(None)
         self.cluster_id = response.cluster_id or ""
-        self._brokers.addresses = {one.node_id: (one.host, one.port) for one in response.brokers}
-        found = {}
+        self._brokers.addresses = {
+            broker.node_id: (broker.host, broker.port) for broker in response.brokers
+        }
+        selected = {}
         for listed in response.topics:
             if listed.name == _OFFSETS_TOPIC:
-                self.has_all_coordinators = all(one.leader_id >= 0 for one in listed.partitions)
+                self.has_all_coordinators = all(
+                    partition.leader_id >= 0 for partition in listed.partitions
+                )
             if not listed.is_internal and self._run.selection.has_name(listed.name):
-                found[listed.name] = self._updated(listed)
+                selected[listed.name] = self._updated(listed)
             await self._pace.spend(_TOPIC_US + len(listed.partitions))
-        self.by_name = found
+        self.by_name = selected
 
-    async def describe(self, max_age_s: float = _CONFIGS_S) -> None:
-        """Reads the configs that are missing or older than this."""
+    async def describe(self, max_age_s: float = _CONFIGS_AGE_S_MAX) -> None:
+        """Reads the topics' configs where they are missing or older than `max_age_s`."""
         now = asyncio.get_running_loop().time()
         due = [
             topic
@@ -153,13 +157,15 @@ class SourceTopics:
         elif len(listed.partitions) > PARTITIONS_PER_TOPIC_MAX:
             topic.blocker = f"it has more than {PARTITIONS_PER_TOPIC_MAX} partitions"
         else:
-            partitions = sorted(listed.partitions, key=lambda one: one.partition_index)
-            topic.leaders = [(one.leader_id, one.leader_epoch) for one in partitions]
+            partitions = sorted(listed.partitions, key=lambda partition: partition.partition_index)
+            topic.leaders = [
+                (partition.leader_id, partition.leader_epoch) for partition in partitions
+            ]
         return topic
 
 
 def _translated(described: Iterable[Any]) -> tuple[TopicConfigs, list[str]]:
-    """Returns the configs as the Kafka listener would accept them, and what it would refuse."""
+    """Returns the configs that this cluster accepts, and a reason for each that it does not."""
     given = {}
     omissions = []
     for config in described:
@@ -188,24 +194,25 @@ def _translated(described: Iterable[Any]) -> tuple[TopicConfigs, list[str]]:
 
 
 async def list_offsets(brokers: Brokers, places: Iterable[Place], which: int) -> dict[Place, int]:
-    """Returns the EARLIEST or LATEST offsets, with open transactions. Raises SourceError."""
+    """Returns the EARLIEST or LATEST offsets, counting uncommitted records. Raises SourceError."""
     by_leader = defaultdict[int, list[Place]](list)
-    found = {}
+    offsets = {}
     for topic, index in places:
-        by_leader[topic.leaders[index][0]].append((topic, index))
+        node_id, _ = topic.leaders[index]
+        by_leader[node_id].append((topic, index))
     for node_id, led in by_leader.items():
-        for part in slices(led, _PARTITIONS_PER_REQUEST):
-            asked = {(topic.name, index): (topic, index) for topic, index in part}
+        for batch in slices(led, _PARTITIONS_PER_REQUEST):
+            asked = {(topic.name, index): (topic, index) for topic, index in batch}
             partitions = defaultdict(list)
             for name, index in asked:
-                one = _Topic.ListOffsetsPartition(partition_index=index, timestamp=which)
-                partitions[name].append(one)
-            topics = [_Topic(name=name, partitions=some) for name, some in partitions.items()]
+                partition = _Topic.ListOffsetsPartition(partition_index=index, timestamp=which)
+                partitions[name].append(partition)
+            topics = [_Topic(name=name, partitions=queries) for name, queries in partitions.items()]
             request = ListOffsetsRequest(replica_id=-1, isolation_level=0, topics=topics)
             for listed in (await brokers.node(node_id).ask(request)).topics:
-                for one in listed.partitions:
-                    if one.error_code:
-                        why = code_name(one.error_code)
+                for partition in listed.partitions:
+                    if partition.error_code:
+                        why = code_name(partition.error_code)
                         raise SourceError(f"the offsets of {listed.name} cannot be read: {why}")
-                    found[asked[listed.name, one.partition_index]] = one.offset
-    return found
+                    offsets[asked[listed.name, partition.partition_index]] = partition.offset
+    return offsets

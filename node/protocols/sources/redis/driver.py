@@ -1,4 +1,7 @@
-"""Implements the source `redis://` of mirrors, which it only reads."""
+"""Drives the mirrors whose source is `redis://`, without ever writing to that server.
+
+This module checks the settings and answers dry runs. `SourceWatch` does the copying.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +34,17 @@ from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 
 _SIZE_OPTION = "record_bytes_max"
 _RECORD_BYTES_MIN = 1 << 20
-_LISTING_S, _VIEWING_S, _READING_S = 2.0, 4.0, 2.0  # The call has a deadline.
+# A dry run must answer within the deadline of its call, so each of its phases is limited.
+_LISTING_TIMEOUT_S = 2.0  # for scanning the keys
+_VIEWING_TIMEOUT_S = 4.0  # for describing the streams
+_READING_TIMEOUT_S = 2.0  # for checking the sizes of entries
+_FIELD_OVERHEAD_BYTES_MAX = 32  # what a record needs around a name or a value
 _OTHER_KEYS_MAX = 20
 _NO_STREAM = "only streams can be copied"
 
 
 class RedisSource:
-    """Is the SourceDriver for the streams in one database of a Redis server."""
+    """The SourceDriver for the streams in one database of a Redis server."""
 
     def __init__(self, api: BrokerApi) -> None:
         self._api = api
@@ -75,21 +82,21 @@ def _record_bytes_max(config: pb.MirrorConfig) -> int | None:
         raise bad_request("config.options", text)
     if (value := config.options.get(_SIZE_OPTION)) is None:
         return None
-    if not (
-        value.isdecimal() and len(value) < 10 and _RECORD_BYTES_MIN <= int(value) <= BYTES_LIMIT
-    ):
+    is_number = value.isdecimal() and len(value) < 10
+    if not (is_number and _RECORD_BYTES_MIN <= int(value) <= BYTES_LIMIT):
         text = f"{_SIZE_OPTION} must be a number from {_RECORD_BYTES_MIN} to {BYTES_LIMIT}"
         raise bad_request("config.options", text)
     return int(value)
 
 
 async def plan_items(mirror: RedisMirror) -> AsyncGenerator[MirrorPlanItem, None]:
-    """Yields the keys of other types first, because the list may be cut."""
+    """Yields the items of a dry run. A long plan is cut off, so keys that cannot be copied because
+    of their type come first."""
     link = mirror.link
     selection = mirror.run.selection
     streams = dict[bytes, None]()
     others = Counter[str]()
-    listing = Deadline(_LISTING_S)
+    listing = Deadline(_LISTING_TIMEOUT_S)
     async for page in scanned(link):
         keys = [key for key in page if selection.has_name(key.decode(errors="replace"))]
         kinds = await link.ask(*(("TYPE", key) for key in keys)) if keys else []
@@ -97,18 +104,21 @@ async def plan_items(mirror: RedisMirror) -> AsyncGenerator[MirrorPlanItem, None
             if kind == b"stream" or not isinstance(kind, bytes):
                 streams[key] = None
             elif kind != b"none":
-                others[text := replies.shown(kind)] += 1
-                if others[text] <= _OTHER_KEYS_MAX:
-                    yield MirrorPlanItem(kind=text, name=replies.shown(key), obstacle=_NO_STREAM)
+                type_name = replies.shown(kind)
+                others[type_name] += 1
+                if others[type_name] <= _OTHER_KEYS_MAX:
+                    yield MirrorPlanItem(
+                        kind=type_name, name=replies.shown(key), obstacle=_NO_STREAM
+                    )
         if not listing.left_s():
             yield MirrorPlanItem(kind="keys", detail="there are too many to list them all")
             break
-    for text, count in sorted(others.items()):
+    for type_name, count in sorted(others.items()):
         if count > _OTHER_KEYS_MAX:
             detail = f"{count - _OTHER_KEYS_MAX} more keys"
-            yield MirrorPlanItem(kind=text, detail=detail, obstacle=_NO_STREAM)
-    viewing = Deadline(_VIEWING_S)
-    reading = Deadline(_READING_S)
+            yield MirrorPlanItem(kind=type_name, detail=detail, obstacle=_NO_STREAM)
+    viewing = Deadline(_VIEWING_TIMEOUT_S)
+    reading = Deadline(_READING_TIMEOUT_S)
     for key in sorted(streams):
         if not viewing.left_s():
             yield MirrorPlanItem(kind="stream", name=replies.shown(key), detail="not examined")
@@ -120,11 +130,15 @@ async def plan_items(mirror: RedisMirror) -> AsyncGenerator[MirrorPlanItem, None
 
 async def _stream_items(mirror: RedisMirror, key: bytes, reading: Deadline) -> list[MirrorPlanItem]:
     name = replies.shown(key)
-    items = [stream := MirrorPlanItem(kind="stream", name=name)]
+    stream = MirrorPlanItem(kind="stream", name=name)
+    items = [stream]
     try:
-        if (view := replies.view_of(0, await mirror.link.ask(*replies.view_commands(key)))) is None:
+        described = await mirror.link.ask(*replies.view_commands(key))
+        view = replies.view_of(0, described)
+        if view is None:
             return []
-        stream.detail, stream.obstacle = f"{view.length} entries", stream_blocker(key, view)
+        stream.detail = f"{view.length} entries"
+        stream.obstacle = stream_blocker(key, view)
         for group in view.groups:
             detail = f"{group.consumers} consumers, {group.pending} pending entries"
             label = f"{name} {replies.shown(group.name)}"
@@ -147,7 +161,7 @@ async def _stream_items(mirror: RedisMirror, key: bytes, reading: Deadline) -> l
 async def _check_sizes(
     mirror: RedisMirror, key: bytes, view: StreamView, reading: Deadline
 ) -> bool:
-    """Returns False if the time is up. Raises StreamBlocked."""
+    """Raises StreamBlocked if an entry is too large. Returns False if the time ran out first."""
     first = 0
     count = FIRST_PAGE_ENTRIES
     bytes_max = mirror.sink.limits.record_bytes_max
@@ -157,12 +171,13 @@ async def _check_sizes(
         (reply,) = await mirror.link.ask(("XRANGE", key, format_id(first), "+", "COUNT", count))
         page = replies.entries_of(reply)
         for entry in page:
-            # No form of a record needs as much around a field.
-            if sum(map(len, entry.fields)) + 32 * len(entry.fields) > bytes_max:
+            overhead = _FIELD_OVERHEAD_BYTES_MAX * len(entry.fields)
+            if sum(map(len, entry.fields)) + overhead > bytes_max:
                 record = await mirror.work.run(replies.stored_record(entry.fields, bytes_max))
                 if len(record) > bytes_max:
                     raise StreamBlocked(too_large(entry.id, len(record), bytes_max))
         if len(page) < count:
             break
-        first, (count, _) = page[-1].id + 1, next_page_entries(page, count, mirror.run)
+        first = page[-1].id + 1
+        count, _ = next_page_entries(page, count, mirror.run)
     return True

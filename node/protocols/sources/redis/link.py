@@ -19,12 +19,12 @@ from node.base.rpc.errors import bad_request
 Command = Sequence[bytes | str | int]
 
 _CONNECTIONS = 4
-_CONNECT_S = 5.0
-_REPLIES_S = 30.0
+_CONNECT_TIMEOUT_S = 5.0
+_REPLY_TIMEOUT_S = 30.0
 _PORT = 6379
 _VERSION_MIN = 7
 _DATABASE = re.compile(r"/?([0-9]{0,9})")
-# One of these changes with every write. Saving resets the first.
+# Fields of INFO of which at least one changes with every write. Saving resets the first.
 _COUNTERS = (
     *("rdb_changes_since_last_save", "rdb_saves", "rdb_last_save_time"),
     *("expired_keys", "evicted_keys", "run_id", "master_replid"),
@@ -51,7 +51,8 @@ class _Connection(Connection):
 
 
 class Link:
-    """Never reconnects, because the server may then have other data. Raises SourceError."""
+    """A pool of connections to the source. After a failure every call raises SourceError: it never
+    reconnects, because the server may then have other data."""
 
     def __init__(self, run: MirrorRun) -> None:
         host, port, database = address_of(run.config.source)
@@ -68,11 +69,11 @@ class Link:
                 protocol=2,
                 driver_info=None,
                 socket_timeout=None,
-                socket_connect_timeout=_CONNECT_S,
+                socket_connect_timeout=_CONNECT_TIMEOUT_S,
             )
             for _ in range(_CONNECTIONS)
         ]
-        # They take turns, so that the server closes none for being idle.
+        # The connections are used in rotation, so that the server closes none for being idle.
         self._free = asyncio.Queue[_Connection]()
         for connection in self._connections:
             connection.tls = tls
@@ -88,11 +89,11 @@ class Link:
         connection = await self._free.get()
         try:
             if not self._failure:
-                async with asyncio.timeout(_REPLIES_S):
+                async with asyncio.timeout(_REPLY_TIMEOUT_S):
                     await connection.send_packed_command(connection.pack_commands(commands))
                     return [await _reply(connection) for _ in commands]
         except TimeoutError:
-            self._failure = f"Redis has not answered for {_REPLIES_S:.0f} s"
+            self._failure = f"Redis has not answered for {_REPLY_TIMEOUT_S:.0f} s"
         except AuthenticationError as error:
             self._failure = f"Redis has refused the login: {self.describe(error)}"
         except (RedisError, OSError) as error:
@@ -109,7 +110,7 @@ class Link:
         return reply
 
     def describe(self, error: Exception) -> str:
-        """A server may quote the arguments of a command that it does not know."""
+        """Returns the error's text without the password or any arguments that the server quotes."""
         text = str(error).partition(", with args beginning with")[0]
         return (text.replace(self._password, "***") if self._password else text)[:300]
 
@@ -122,7 +123,8 @@ class Link:
             raise SourceError("Redis Cluster is not supported, only a single primary or a replica")
         if info.get("redis_mode") == "sentinel":
             raise SourceError("this is a Sentinel; use the address of the primary")
-        major = (version := info.get("redis_version", "")).partition(".")[0]
+        version = info.get("redis_version", "")
+        major = version.partition(".")[0]
         if major.isdecimal() and int(major) < _VERSION_MIN:
             text = f"Redis {version[:20]} does not count the entries of a stream"
             raise SourceError(f"{text}; upgrade it to {_VERSION_MIN}.0 or later")

@@ -1,4 +1,4 @@
-"""Asks a Redis source about a stream, and parses the replies."""
+"""Parses what a mirror's Redis source replies about a stream, its entries and its groups."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from node.protocols.sources.redis.link import Command
 from node.v1 import stream_copy_pb2 as pb
 
 TIME: Command = ("TIME",)
-_IDEMPOTENCE_DEFAULT = 100  # of both settings, which Redis has since 8.6
+_IDEMPOTENCE_DEFAULT = 100  # for IDMP-DURATION and IDMP-MAXSIZE, which Redis has since 8.6
 
 
 class StreamBlocked(Exception):
@@ -43,7 +43,7 @@ class Group(NamedTuple):
 
 @dataclass(slots=True)
 class StreamView:
-    """Is a stream at one moment. `ends` has its first and its last entry, unless it is empty.
+    """A stream's summary at one moment. `ends` has its first and last entry, unless it is empty.
 
     The groups were read before the rest, so none has been given an entry beyond `last_id`.
     """
@@ -59,8 +59,8 @@ class StreamView:
 
     @property
     def entries_mark(self) -> int:
-        """Changes with the entries, and is small enough to be kept for every stream."""
-        ends = ((one.id, *one.fields) for one in self.ends)
+        """A hash that changes with the entries, and is small enough to keep for every stream."""
+        ends = ((entry.id, *entry.fields) for entry in self.ends)
         return hash((self.length, self.head.SerializeToString(), *ends))
 
 
@@ -69,7 +69,10 @@ def view_commands(key: bytes) -> list[Command]:
 
 
 def view_of(at_ms: int, replies: Sequence[Any]) -> StreamView | None:
-    """Returns None if the key is not a stream. Raises StreamBlocked and StaleView."""
+    """Parses the replies to `view_commands`. Returns None if the key is not a stream.
+
+    Raises StreamBlocked and StaleView.
+    """
     if _is_missing(replies[1]):
         return None
     groups, stream, deadline_ms = map(checked, replies)
@@ -84,7 +87,7 @@ def view_of(at_ms: int, replies: Sequence[Any]) -> StreamView | None:
         idempotence_duration_s=info.get(b"idmp-duration") or _IDEMPOTENCE_DEFAULT,
         idempotence_size_max=info.get(b"idmp-maxsize") or _IDEMPOTENCE_DEFAULT,
     )
-    ends = entries_of([one for one in (info[b"first-entry"], info[b"last-entry"]) if one])
+    ends = entries_of([entry for entry in (info[b"first-entry"], info[b"last-entry"]) if entry])
     tracked = info.get(b"iids-tracked", 0)
     return StreamView(
         at_ms, info[b"length"], last_id, deleted_id, head, ends, groups_of(groups), tracked
@@ -94,13 +97,13 @@ def view_of(at_ms: int, replies: Sequence[Any]) -> StreamView | None:
 def groups_of(reply: Any) -> list[Group]:
     return [
         Group(
-            one[b"name"],
-            one[b"consumers"],
-            one[b"pending"],
-            parse_id(one[b"last-delivered-id"]),
-            one[b"entries-read"],
+            info[b"name"],
+            info[b"consumers"],
+            info[b"pending"],
+            parse_id(info[b"last-delivered-id"]),
+            info[b"entries-read"],
         )
-        for one in map(_fields, checked(reply))
+        for info in map(_fields, checked(reply))
     ]
 
 
@@ -109,19 +112,19 @@ def entries_of(reply: Any) -> list[Entry]:
 
 
 def consumers_of(reply: Any, now_ms: int) -> tuple[list[pb.ConsumerCopy], int]:
-    """Also returns a value that changes with their names and their numbers of pending entries."""
+    """Parses XINFO CONSUMERS. Also returns a hash of the names and their pending counts."""
     consumers = []
     counts = []
-    for one in map(_fields, checked(reply)):
-        inactive_ms = one.get(b"inactive", one[b"idle"])  # Redis 7.0 has only one time.
+    for info in map(_fields, checked(reply)):
+        inactive_ms = info.get(b"inactive", info[b"idle"])  # Redis 7.0 has only one time.
         consumers.append(
             pb.ConsumerCopy(
-                name=one[b"name"],
-                seen_at_ms=max(0, now_ms - one[b"idle"]),
+                name=info[b"name"],
+                seen_at_ms=max(0, now_ms - info[b"idle"]),
                 active_at_ms=_time_ms(now_ms, inactive_ms),
             )
         )
-        counts.append((one[b"name"], one[b"pending"]))
+        counts.append((info[b"name"], info[b"pending"]))
     return consumers, hash(tuple(counts))
 
 
@@ -143,7 +146,7 @@ def time_of(reply: Any) -> int:
 
 
 def checked(reply: Any) -> Any:
-    """Raises StaleView and StreamBlocked."""
+    """Raises StaleView if the key or the group is missing, and StreamBlocked for other errors."""
     if _is_missing(reply):
         raise StaleView
     if isinstance(reply, ResponseError):
@@ -153,9 +156,11 @@ def checked(reply: Any) -> Any:
 
 def stored_record(fields: Sequence[bytes], bytes_max: int) -> Steps[bytes]:
     """Returns the record that XADD would store, which may still exceed `bytes_max`."""
-    if is_small(fields) and len(record := record_of(fields)) <= bytes_max:
-        yield 5 + len(fields)
-        return record
+    if is_small(fields):
+        record = record_of(fields)
+        if len(record) <= bytes_max:
+            yield 5 + len(fields)
+            return record
     return (yield from fitting_record(fields, bytes_max))
 
 

@@ -75,7 +75,7 @@ class _Diverged(Exception):
 
 @dataclass(slots=True)
 class _CopiedGroup:
-    """Is a group as it was last copied, at a time of the source's clock."""
+    """A group as it was last copied. `at_ms` is by the source's clock."""
 
     group: Group
     consumers_mark: int
@@ -84,14 +84,13 @@ class _CopiedGroup:
 
 @dataclass(slots=True, eq=False)
 class StreamCopier:
-    """Serves one key. A stream `is_late` if it was created while the mirror existed, so that all
-    its entries should have been copied. `changes` counts the differences that it has removed."""
+    """Copies the stream of one key. `SourceWatch` decides when it gets a turn."""
 
     mirror: RedisMirror
     key: bytes
-    is_late: bool
-    is_gone: bool = False
-    changes: int = 0
+    is_late: bool  # The stream is younger than the mirror, so any entry not copied is a loss.
+    is_gone: bool = False  # The source no longer has the stream.
+    changes: int = 0  # counts the changes made to the copy
     lag_entries: int = 0
     replacement: str = ""  # what the source has done, if an earlier copy was set aside
     state: pb.CopiedStream | None = None
@@ -135,21 +134,21 @@ class StreamCopier:
         try:
             return await self._take_turn()
         except StaleView:
-            self._forget()
+            self._drop_cached_state()
         except _Diverged as sign:
             self.replacement = f"has replaced the stream, or lost a part of it ({sign})"
             self._log(self.replacement)
             replaced = self._topic
             self.changes += 1
             self.is_late = False
-            self._forget()
+            self._drop_cached_state()
             await self.mirror.sink.create(name_of(self.key), self.key, replaced)
         except BaseException:
-            self._forget()
+            self._drop_cached_state()
             raise
         return 0.0
 
-    def _forget(self) -> None:
+    def _drop_cached_state(self) -> None:
         self.state = None
         self._topic = None
         self._entries_mark = None
@@ -165,7 +164,8 @@ class StreamCopier:
         key = self.key
         name = name_of(key) if len(key) <= KEY_BYTES_MAX else ""
         if self.state is None and (topic := self.mirror.run.copy_of(name)) is not None:
-            self._topic, self.state = topic, await sink.copy(topic, pb.CopyStreamRequest())
+            self.state = await sink.copy(topic, pb.CopyStreamRequest())  # only reads the state
+            self._topic = topic
         count = self._page_entries + 1  # The page begins with the last entry of the copy.
         read = ("XRANGE", key, format_id(self.last_id), "+", "COUNT", count)
         now, *described, page = await self.mirror.link.ask(TIME, *replies.view_commands(key), read)
@@ -176,7 +176,7 @@ class StreamCopier:
                 self._log("has deleted the stream")
                 self.changes += 1
             await sink.set_aside(name)
-            self._forget()
+            self._drop_cached_state()
             return None
         self.note_lag(view)
         if blocker := stream_blocker(key, view):
@@ -187,7 +187,8 @@ class StreamCopier:
             if self.state.step:  # A deposed driver has been faster, and may have a later view.
                 raise StaleView
         if view.entries_mark != self._entries_mark:
-            self._entries_mark, entries = None, replies.entries_of(page)
+            self._entries_mark = None
+            entries = replies.entries_of(page)
             if not await self._copy_entries(view, entries, is_all=len(entries) < count):
                 return 0.0
             await self._copy_deletions(view)
@@ -205,11 +206,13 @@ class StreamCopier:
         while True:
             request.step = self._copy.step
             self.state = await self.mirror.sink.copy(self._topic, request)
-            if (outcome := self._copy.outcome) == _Outcome.OUTCOME_STALE:
+            outcome = self._copy.outcome
+            if outcome == _Outcome.OUTCOME_STALE:
                 raise StaleView
             if outcome == _Outcome.OUTCOME_DIVERGED:
                 raise _Diverged(self._copy.divergence)
-            self.changes += bool(outcome)
+            if outcome:
+                self.changes += 1
             if outcome != _Outcome.OUTCOME_PARTIAL:
                 return
 
@@ -220,30 +223,32 @@ class StreamCopier:
         Returns whether the copy has reached the last id of the view."""
         after = self.last_id
         added = self._added_before(view)
-        new = [one for one in page if after < one.id <= view.last_id]
-        await self._spend(page)
+        new = [entry for entry in page if after < entry.id <= view.last_id]
+        await self._throttle(page)
         records = await self.mirror.work.run(self._records(new))
         is_all = len(records) == len(new) and (is_all or page[-1].id >= view.last_id)
         end = view.last_id if is_all else max(records, default=after)
         # The unseen entries are on later pages, or were removed before they could be read.
-        if (unseen := view.head.entries_added - added - len(records)) < 0:
+        unseen = view.head.entries_added - added - len(records)
+        if unseen < 0:
             raise _Diverged(_UNCOUNTED)
         vacant: list[int] = []  # These ids get an offset, but no record.
         # What was removed before the first page is in `added`, wherever in the stream it was.
         has_removals = view.max_deleted_id > after or not view.ends or view.ends[0].id > after
         if end > after and (unseen or has_removals or not is_all):
             vacant, end = await self._deleted_but_pending(after, end, records)
-        ids = sorted([*vacant, *(one for one in records if one <= end)])
+        ids = sorted([*vacant, *(entry_id for entry_id in records if entry_id <= end)])
         part = pb.SourceEntries(
-            batch=batch_of([records.get(one, b"") for one in ids]) if ids else b"",
+            batch=batch_of([records.get(entry_id, b"") for entry_id in ids]) if ids else b"",
             ids=b"".join(map(pack_id, ids)),
-            vacant_places=[at for at, one in enumerate(ids) if one not in records],
+            vacant_places=[at for at, entry_id in enumerate(ids) if entry_id not in records],
             head=view.head,
             first_id=pack_id(view.ends[0].id) if view.ends else b"",
             missed_entries=added if self.is_late and not self._copy.step else 0,
         )
         await self._add_checksums(part, [*view.ends, *page[:1]])
-        if is_all := is_all and end == view.last_id:
+        is_all = is_all and end == view.last_id
+        if is_all:
             part.missed_entries += unseen
         else:  # The head must describe only what has been copied so far.
             part.head.last_id = pack_id(end)
@@ -258,7 +263,8 @@ class StreamCopier:
 
     async def _add_checksums(self, part: pb.SourceEntries, entries: Sequence[Entry]) -> None:
         """Lets the copy detect a replaced stream, by comparing the entries that it has already."""
-        for entry_id, fields in dict(one for one in entries if one.id <= self.last_id).items():
+        copied = {entry.id: entry.fields for entry in entries if entry.id <= self.last_id}
+        for entry_id, fields in copied.items():
             record = await self.mirror.work.run(replies.stored_record(fields, self._bytes_max))
             part.known_ids += pack_id(entry_id)
             part.known_checksums.append(crc32(record))
@@ -289,10 +295,11 @@ class StreamCopier:
                 break
             if len(record) > self._bytes_max:
                 raise StreamBlocked(too_large(entry.id, len(record), self._bytes_max))
-            records[entry.id], room = record, room - len(record)
+            records[entry.id] = record
+            room -= len(record)
         return records
 
-    async def _spend(self, page: list[Entry]) -> None:
+    async def _throttle(self, page: list[Entry]) -> None:
         """Keeps to the rate limit, and adapts the pages to the size of the entries."""
         run = self.mirror.run
         self._page_entries, size = next_page_entries(page, self._page_entries, run)
@@ -301,18 +308,22 @@ class StreamCopier:
     async def _deleted_but_pending(
         self, after: int, end: int, records: dict[int, bytes]
     ) -> tuple[list[int], int]:
-        """Returns the ids without an entry that a group has pending, and the id up to which that is
-        all. They need offsets between those of their neighbours. No other can become pending."""
+        """Returns the ids in (after, end] that are deleted but still pending in a group, and the id
+        up to which that list is complete. Such ids need offsets between those of their neighbours.
+        Other deleted entries need none, as they can never become pending."""
+        limit = PAGE_ENTRIES + 2
         vacant = set[int]()
         (listed,) = await self.mirror.link.ask(("XINFO", "GROUPS", self.key))
         for group in replies.groups_of(listed):
             if group.pending:
-                bounds = format_id(after + 1), format_id(end), PAGE_ENTRIES + 2
+                bounds = format_id(after + 1), format_id(end), limit
                 (rows,) = await self.mirror.link.ask(("XPENDING", self.key, group.name, *bounds))
                 ids = [parse_id(row[0]) for row in replies.checked(rows)]
-                vacant.update(one for one in ids if one not in records)
-                end = ids[-1] if len(ids) == bounds[2] else end
-        if len(ids := sorted(one for one in vacant if one <= end)) > PAGE_ENTRIES:
+                vacant.update(entry_id for entry_id in ids if entry_id not in records)
+                if len(ids) == limit:
+                    end = ids[-1]
+        ids = sorted(entry_id for entry_id in vacant if entry_id <= end)
+        if len(ids) > PAGE_ENTRIES:
             return ids[:PAGE_ENTRIES], ids[PAGE_ENTRIES - 1]
         return ids, end
 
@@ -324,7 +335,7 @@ class StreamCopier:
                 count = self._page_entries
                 read = ("XREVRANGE", self.key, format_id(last), format_id(first), "COUNT", count)
                 page = replies.entries_of((await self.mirror.link.ask(read))[0])
-                await self._spend(page)
+                await self._throttle(page)
                 lowest = page[-1].id if len(page) == count else first
                 ids = b"".join(pack_id(one.id) for one in page)
                 part = pb.SourceIds(first_id=pack_id(lowest), last_id=pack_id(last), ids=ids)
@@ -338,7 +349,8 @@ class StreamCopier:
         assert self._topic is not None, "a stream without a copy"
         now = asyncio.get_running_loop().time
         topic = self._topic
-        if (rest_s := self._groups_due_at - now()) > 0 and not self.mirror.run.is_draining:
+        rest_s = self._groups_due_at - now()
+        if rest_s > 0 and not self.mirror.run.is_draining:
             return rest_s
         began = now()
         names = [name_of(group.name) for group in view.groups]
@@ -356,13 +368,14 @@ class StreamCopier:
             self._groups_due_at = now() + _REST_FACTOR * (now() - began)
         return None
 
-    async def _timed(self, *command: str | bytes | int) -> tuple[object, int, int]:
+    async def _ask_with_time(self, *command: str | bytes | int) -> tuple[object, int, int]:
         """Returns a reply, the source's time before it, and by how much that time may be early."""
         before, reply, after = await self.mirror.link.ask(TIME, command, TIME)
         return reply, replies.time_of(before), replies.time_of(after) - replies.time_of(before)
 
     def _is_group_equal(self, group: Group, consumers: list[pb.ConsumerCopy], mark: int) -> bool:
-        """A claim or a repeated delivery may show in nothing but the time of its consumer."""
+        """Returns whether the group is unchanged since it was copied. A claim or a repeated
+        delivery may show only in the time at which its consumer was last seen."""
         known = self._groups.get(group.name)
         if known is None or (known.group, known.consumers_mark) != (group, mark):
             return False
@@ -371,10 +384,12 @@ class StreamCopier:
         return all(one.seen_at_ms < since_ms for one in consumers)
 
     async def _copy_group(self, group: Group, group_id: str) -> int:
-        """Returns the number of pages. The position follows the pending entries, so that a forced
-        promotion never takes one of them for acknowledged."""
+        """Copies a changed group, and returns the number of pages. Its position is copied last, so
+        that after a forced promotion no pending entry appears acknowledged."""
         run = self.mirror.run
-        listed, at_ms, spread_ms = await self._timed("XINFO", "CONSUMERS", self.key, group.name)
+        listed, at_ms, spread_ms = await self._ask_with_time(
+            "XINFO", "CONSUMERS", self.key, group.name
+        )
         consumers, mark = replies.consumers_of(listed, at_ms)
         if self._is_group_equal(group, consumers, mark):
             return 0
@@ -388,7 +403,7 @@ class StreamCopier:
             rows = part.group.pending
             if group.pending and first <= self.last_id:
                 bounds = format_id(first), format_id(self.last_id), _PAGE_PENDING
-                listed, now_ms, took_ms = await self._timed(
+                listed, now_ms, took_ms = await self._ask_with_time(
                     "XPENDING", self.key, group.name, *bounds
                 )
                 rows.extend(replies.pending_of(listed, now_ms))
@@ -397,7 +412,8 @@ class StreamCopier:
             part.tolerance_ms = part.seen_tolerance_ms = _TOLERANCE_MS + max(0, spread_ms)
             if len(rows) < _PAGE_PENDING or rows[-1].id == pack_id(ID_MAX):
                 break
-            part.last_id, first = rows[-1].id, unpack_id(rows[-1].id) + 1
+            part.last_id = rows[-1].id
+            first = unpack_id(part.last_id) + 1
             await self._send(pb.CopyStreamRequest(group=part))
         part.last_id = pack_id(ID_MAX)
         part.is_last_page = True
@@ -413,8 +429,10 @@ class StreamCopier:
 
 
 def next_page_entries(page: list[Entry], count: int, run: MirrorRun) -> tuple[int, int]:
-    """Takes a page for which `count` entries were asked. Returns the next count, and its size."""
-    if not (size := sum(sum(map(len, one.fields)) + 16 for one in page)):
+    """Returns how many entries to request next, and the bytes of `page`, for which `count` were
+    requested."""
+    size = sum(sum(map(len, entry.fields)) + 16 for entry in page)
+    if not size:
         return count, 0
     bytes_max = min(_PAGE_BYTES, run.config.bytes_per_s or _PAGE_BYTES)
     return max(1, min(PAGE_ENTRIES, 8 * count, bytes_max * len(page) // size)), size

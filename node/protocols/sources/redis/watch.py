@@ -64,6 +64,8 @@ class _Behind:
 
 @dataclass(slots=True)
 class _Shown:
+    """A stream's line in the mirror's status. Closing `showing` removes it."""
+
     part: Progress
     showing: ExitStack = field(default_factory=ExitStack)
 
@@ -79,14 +81,14 @@ async def scanned(link: Link, *options: str) -> AsyncIterator[list[bytes]]:
 
 
 class SourceWatch:
-    """Serves one connection to the source. Only streams that are behind or have a notice are parts
-    of the mirror's status."""
+    """Keeps all streams of a mirror up to date until the link fails. The mirror's status lists only
+    the streams that are behind or have a notice."""
 
     def __init__(self, mirror: RedisMirror) -> None:
         self._mirror = mirror
         self._run = mirror.run
         self._link = mirror.link
-        self._whole = mirror.run.whole
+        self._whole = mirror.run.whole  # the status of the mirror as a whole
         self._now = asyncio.get_running_loop().time
         self._now_ms = mirror.run.context.now_ms
         self._streams: dict[bytes, StreamCopier] = {}
@@ -95,13 +97,14 @@ class SourceWatch:
         self._queue = asyncio.Queue[StreamCopier]()
         self._sweeps = 0
         self._swept_ms = 0  # The streams that are not behind have all that the source had then.
-        self._worked_s = 0.0
-        self._read_at = 0.0
+        self._worked_s = 0.0  # the duration of the latest sweep, without its pauses
+        self._read_at = 0.0  # when a long sweep next looks for new entries
+        # The latest change to a copy, which a promotion waits on.
         self._changed_key = b""
         self._changed_at = self._now()
 
     async def copy(self) -> None:
-        """Returns only if the mirror is draining. Raises SourceError and RequestRefused."""
+        """Returns only in a planned promotion. Raises SourceError and RequestRefused."""
         whole = self._whole
         sink = self._mirror.sink
         if whole.behind_since_ms is None:  # Nothing is known about an earlier driver.
@@ -115,8 +118,10 @@ class SourceWatch:
             self._streams[key] = StreamCopier(self._mirror, key, sink.is_listed)
         try:
             async with TaskGroup("redis") as tasks:
-                workers = [tasks.start(self._work(), name=str(n)) for n in range(_TURNS_AT_ONCE)]
-                await (self._drain() if self._run.is_draining else self._follow())
+                workers = [
+                    tasks.start(self._run_turns(), name=str(n)) for n in range(_TURNS_AT_ONCE)
+                ]
+                await (self._finish_promotion() if self._run.is_draining else self._follow())
                 for worker in workers:
                     worker.cancel()
         finally:
@@ -144,8 +149,8 @@ class SourceWatch:
             await self._note_swept(began_ms)
             await asyncio.sleep(_POLL_S)
 
-    async def _drain(self) -> None:
-        """Returns after a sweep that has found no difference, QUIET_S after the last one."""
+    async def _finish_promotion(self) -> None:
+        """Returns after a sweep without a difference that began QUIET_S after the last change."""
         while True:
             began = self._now()
             began_ms = self._now_ms()
@@ -171,7 +176,7 @@ class SourceWatch:
             await asyncio.sleep(_POLL_S)
 
     def _sum_up_losses(self) -> None:
-        """The notices of the streams end with the driver, but that of the mirror outlasts it."""
+        """Reports missed entries in the mirror's notice, which outlasts those of the streams."""
         states = (one.state for one in self._streams.values())
         if missed := [state.missed_entries for state in states if state and state.missed_entries]:
             self._whole.notice = (
@@ -180,6 +185,7 @@ class SourceWatch:
             )
 
     async def _note_swept(self, began_ms: int) -> None:
+        """Records that all streams were checked, and queues those whose rest is over."""
         whole = self._whole
         sink = self._mirror.sink
         self._swept_ms = began_ms
@@ -203,15 +209,16 @@ class SourceWatch:
         selection = self._run.selection
         streams = self._streams
         is_late = self._sweeps > 0 or self._mirror.sink.is_listed
-        self._worked_s, began = 0.0, self._now()
+        self._worked_s = 0.0
+        began = self._now()
         self._read_at = max(self._read_at, began + _READ_EVERY_S)
         async for keys in scanned(self._link, "TYPE", "stream"):
             for key in keys:
                 if key not in streams and selection.has_name(key.decode(errors="replace")):
                     streams[key] = StreamCopier(self._mirror, key, is_late)
             began = await self._rest(began)
-        for some in slices(list(streams.values()), _VIEWS_AT_ONCE):
-            await self._compare(some)
+        for batch in slices(list(streams.values()), _VIEWS_AT_ONCE):
+            await self._compare(batch)
             began = await self._rest(began)
         self._sweeps += 1
 
@@ -221,39 +228,50 @@ class SourceWatch:
         self._worked_s += worked_s
         if self._sweeps and self._worked_s > _SHORT_SWEEP_S and not self._run.is_draining:
             await asyncio.sleep(_SWEEP_REST * worked_s)
-            if (began := self._now()) >= self._read_at:
+            began = self._now()
+            if began >= self._read_at:
                 await self._find_new_entries()
                 self._read_at = self._now() + max(_READ_EVERY_S, _READ_REST * (self._now() - began))
         return self._now()
 
     async def _compare(self, streams: Sequence[StreamCopier]) -> None:
         """Schedules a turn for each of the streams that is not certainly equal to its copy."""
-        commands = [one for stream in streams for one in replies.view_commands(stream.key)]
-        asked_ms, (now, *described) = self._now_ms(), await self._link.ask(TIME, *commands)
+        commands = [command for stream in streams for command in replies.view_commands(stream.key)]
+        asked_ms = self._now_ms()
+        now, *described = await self._link.ask(TIME, *commands)
         views: dict[StreamCopier, StreamView] = {}
-        for stream, own in zip(streams, slices(described, 3), strict=True):
+        for stream, stream_replies in zip(streams, slices(described, 3), strict=True):
             with suppress(StaleView, StreamBlocked):
-                if (view := replies.view_of(0, own)) is not None:
+                if (view := replies.view_of(0, stream_replies)) is not None:
                     stream.note_lag(view)
                     views[stream] = view
-        known = {s: v for s, v in views.items() if s.state and s.key not in self._behind}
-        commands = [("XINFO", "CONSUMERS", s.key, g.name) for s in known for g in known[s].groups]
+        candidates = {
+            stream: view
+            for stream, view in views.items()
+            if stream.state and stream.key not in self._behind
+        }
+        commands = [
+            ("XINFO", "CONSUMERS", stream.key, group.name)
+            for stream, view in candidates.items()
+            for group in view.groups
+        ]
         consumers: list[object] = []
         if commands:
             now, *consumers = await self._link.ask(TIME, *commands)
         equal = set[StreamCopier]()
-        rest = iter(consumers)
+        consumer_replies = iter(consumers)
         with suppress(StreamBlocked):  # Each stream will report that.
-            self._note_clock(asked_ms, at_ms := replies.time_of(now))
-            for stream, view in known.items():
-                own = list(islice(rest, len(view.groups)))
+            at_ms = replies.time_of(now)
+            self._note_clock(asked_ms, at_ms)
+            for stream, view in candidates.items():
+                stream_replies = list(islice(consumer_replies, len(view.groups)))
                 view.at_ms = at_ms
                 with suppress(StaleView, StreamBlocked):
-                    if stream.is_equal(view, own):
+                    if stream.is_equal(view, stream_replies):
                         equal.add(stream)
         for stream in streams:
             if stream not in equal or stream.key in self._behind:
-                self._wake(stream)
+                self._schedule_turn(stream)
 
     def _note_clock(self, asked_ms: int, source_ms: int) -> None:
         skew_ms = max(asked_ms - source_ms, source_ms - self._now_ms())
@@ -265,20 +283,27 @@ class SourceWatch:
             )
 
     async def _find_new_entries(self) -> None:
-        quiet = [one for key, one in self._streams.items() if key not in self._behind and one.state]
-        for some in slices(quiet, _READS_AT_ONCE):
-            keys = [one.key for one in some]
-            ids = [format_id(one.last_id) for one in some]
-            (found,) = await self._link.ask(("XREAD", "COUNT", 1, "STREAMS", *keys, *ids))
-            for key, _ in found if isinstance(found, list) else ():  # The sweep meets any error.
+        quiet = [
+            copier
+            for key, copier in self._streams.items()
+            if key not in self._behind and copier.state
+        ]
+        for batch in slices(quiet, _READS_AT_ONCE):
+            keys = [copier.key for copier in batch]
+            ids = [format_id(copier.last_id) for copier in batch]
+            (reply,) = await self._link.ask(("XREAD", "COUNT", 1, "STREAMS", *keys, *ids))
+            if not isinstance(reply, list):  # No new entries, or an error that the sweep will see.
+                continue
+            for key, _ in reply:
                 if (stream := self._streams.get(key)) is not None:
-                    self._wake(stream)
+                    self._schedule_turn(stream)
 
     # --- turns -----------------------------------------------------------------------------------
 
-    def _wake(self, stream: StreamCopier) -> None:
+    def _schedule_turn(self, stream: StreamCopier) -> None:
         """Makes sure that the stream gets a turn that begins after this call."""
-        if self._streams.get(key := stream.key) is not stream:
+        key = stream.key
+        if self._streams.get(key) is not stream:
             return
         if (shown := self._shown.get(key)) is None:
             shown = self._shown[key] = _Shown(Progress(replies.shown(key) or '""'))
@@ -295,7 +320,7 @@ class SourceWatch:
             behind.phase = _Phase.QUEUED
             self._queue.put_nowait(stream)
 
-    async def _work(self) -> None:
+    async def _run_turns(self) -> None:
         """Runs the turns of queued streams, and queues each again until it is equal."""
         while True:
             stream = await self._queue.get()
@@ -308,19 +333,22 @@ class SourceWatch:
                 wait_s = await stream.take_turn()
                 part.problem = ""
             except StreamBlocked as blocker:
-                wait_s, part.problem = _BLOCKED_RETRY_S, str(blocker)
+                wait_s = _BLOCKED_RETRY_S
+                part.problem = str(blocker)
             except RequestRefused as refused:
                 wait_s = _BLOCKED_RETRY_S if refused.reason == "BAD_CONFIG" else _RETRY_S
                 part.problem = refused.error.message
             behind.has_had_turn = True
             if stream.changes != changes:
-                self._changed_key, self._changed_at = stream.key, self._now()
-            _describe(stream, part)
-            if wait_s is None:
+                self._changed_key = stream.key
+                self._changed_at = self._now()
+            _update_progress(stream, part)
+            if wait_s is None:  # The copy has all that the source had when the turn began.
                 part.behind_since_ms = began_ms
                 part.is_copying = False
             if wait_s:
-                behind.phase, behind.due_at = _Phase.RESTING, self._now() + wait_s
+                behind.phase = _Phase.RESTING
+                behind.due_at = self._now() + wait_s
             elif wait_s is not None or behind.phase is _Phase.OVERTAKEN:
                 behind.phase = _Phase.QUEUED
                 self._queue.put_nowait(stream)
@@ -338,7 +366,7 @@ class SourceWatch:
             self._shown.pop(stream.key).showing.close()
 
 
-def _describe(stream: StreamCopier, part: Progress) -> None:
+def _update_progress(stream: StreamCopier, part: Progress) -> None:
     part.lag_records = stream.lag_entries
     if (state := stream.state) is not None:
         notices = []
@@ -346,4 +374,5 @@ def _describe(stream: StreamCopier, part: Progress) -> None:
             notices.append(f"{missed} entries were trimmed or deleted before they were copied")
         if stream.replacement:
             notices.append(f"the source {stream.replacement}, so it was copied anew")
-        part.next_offset, part.notice = state.next_offset, "; ".join(notices)
+        part.next_offset = state.next_offset
+        part.notice = "; ".join(notices)
