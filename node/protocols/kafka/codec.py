@@ -26,12 +26,12 @@ from node.protocols.kafka.request_check import (
 )
 from node.protocols.kafka.routes import KafkaRoute
 
-_REQUEST_HEADER = Struct(">hhih")
-_RESPONSE_HEADER = Struct(">ii")
+_REQUEST_HEADER = Struct(">hhih")  # API key, version, correlation id, length of the client id
+_RESPONSE_HEADER = Struct(">ii")  # size, correlation id
 _API_VERSIONS: int = ApiVersionsRequest.API_KEY
 _UNDECODABLE = (ShortRead, IndexError, ValueError)
 
-_HEAD = Struct(">ih")
+_HEAD = Struct(">ih")  # size, API key
 _SMALL_CHUNK_BYTES = 4_096
 
 
@@ -44,7 +44,7 @@ class FrameBuffer:
 
     def feed(self, data: bytes) -> None:
         self.size += len(data)
-        # A chunk of one byte would otherwise take forty.
+        # Small chunks are joined, because each bytes object has about 40 bytes of overhead.
         if self._chunks and len(self._chunks[-1]) + len(data) <= _SMALL_CHUNK_BYTES:
             data = b"".join((self._chunks.pop(), data))
         self._chunks.append(data)
@@ -154,7 +154,8 @@ async def encode_response(
         else:
             encoder = ResponseEncoder(request.version, is_flexible=is_flexible)
             parts = await work.run(encoder.steps(response))
-    # A client must be able to read this one header before it knows the versions.
+    # The header of ApiVersions never has tags: a client reads it before it knows the versions.
     has_tags = is_flexible and kind is not ApiVersionsRequest
-    size = 4 + has_tags + sum(map(len, parts))
-    return [_RESPONSE_HEADER.pack(size, request.correlation_id) + b"\0" * has_tags, *parts]
+    tag_count = b"\0" if has_tags else b""
+    size = 4 + len(tag_count) + sum(map(len, parts))  # with the correlation id
+    return [_RESPONSE_HEADER.pack(size, request.correlation_id) + tag_count, *parts]

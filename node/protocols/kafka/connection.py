@@ -48,7 +48,8 @@ _STILL_A_MEMBER = (KafkaCode.NONE, KafkaCode.REBALANCE_IN_PROGRESS)
 
 
 class KafkaConnection(PipelinedConnection):
-    """Passes requests to their routes. The first request that needs an identity fixes it."""
+    """Passes requests to their routes. Without SASL, the first request that needs a login logs in
+    by certificate or anonymously."""
 
     closing_log_format = "closing the Kafka connection of %s: %s"
 
@@ -85,6 +86,7 @@ class KafkaConnection(PipelinedConnection):
         super().shut_down(within_s)
 
     def _start_frames(self) -> bool:
+        """Starts the complete requests in the buffer. Returns whether the next one has to wait."""
         login = self.login
         elements = 0
         while (head := self._frames.head()) is not None:
@@ -179,6 +181,7 @@ class KafkaConnection(PipelinedConnection):
         return route.handler
 
     async def _serve_bare(self, exchange: Exchange, message: bytes) -> None:
+        """Answers a SASL message without a Kafka header, as sent after SaslHandshake version 0."""
         try:
             answer = await self._sasl.step(message)
         except Exception as failure:

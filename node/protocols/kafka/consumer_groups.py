@@ -184,14 +184,15 @@ async def _subscribed_names(call: KafkaCall, names: Sequence[str] | None) -> tup
     """Returns sorted full names. An invalid name is left out, like a topic that never appears."""
     if names is None:
         return None
-    if len(distinct := set(names)) > GROUP_TOPICS_MAX:
+    distinct = set(names)
+    if len(distinct) > GROUP_TOPICS_MAX:
         raise RequestRefused("QUOTA", f"a group can use {GROUP_TOPICS_MAX} topics at most")
-    found = []
+    full_names = []
     for name in distinct:
         with suppress(RequestRefused):
-            found.append(topic_name(name))
+            full_names.append(topic_name(name))
     await call.pace(len(distinct))
-    return tuple(sorted(found))
+    return tuple(sorted(full_names))
 
 
 def _heartbeat_response(kind: Any, answer: HeartbeatAnswer, interval_ms: int) -> Any:
@@ -219,17 +220,17 @@ async def _described_groups(
     for name in dict.fromkeys(request.group_ids):
         await call.pace(10)
         try:
-            found = await api.groups.describe_epochs(name, machine, call.context)
+            described = await api.groups.describe_epochs(name, machine, call.context)
         except FAILURES as why:
             groups.append(kind(group_id=name, **error_fields(call, why)))
             continue
         group = kind(
             group_id=name,
-            group_state=found.state.value,
-            group_epoch=found.epoch,
-            assignment_epoch=found.assignment_epoch,
-            assignor_name=found.assignor,
-            members=[await member_of(call, member) for member in found.members],
+            group_state=described.state.value,
+            group_epoch=described.epoch,
+            assignment_epoch=described.assignment_epoch,
+            assignor_name=described.assignor,
+            members=[await member_of(call, member) for member in described.members],
         )
         if request.include_authorized_operations:
             group.authorized_operations = await group_operations(api, call, name)

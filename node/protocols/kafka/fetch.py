@@ -36,7 +36,7 @@ from node.v1 import wire_pb2 as wire
 
 # A response has at most this many bytes of records before compression, plus one batch.
 RESPONSE_BYTES_MAX = 4 << 20
-_TIGHT_BYTES_MAX = 256 << 10  # the same while the node is short of memory
+_TIGHT_BYTES_MAX = 256 << 10  # replaces RESPONSE_BYTES_MAX while the node is short of memory
 # Filling a response can take several times the size of a stored batch.
 FILLING_MAX = 2
 CACHE_BYTES_MAX = 16 << 20
@@ -47,9 +47,10 @@ _STEP_BYTES = 256 << 10
 _UNPAUSED_BYTES_MAX = 48 << 10  # Encoding these takes tens of milliseconds if they are all headers.
 _FIRST_ZSTD_VERSION = 10
 READ_COMMITTED = 1
-# With fewer partitions, repeating a wait costs more than it saves. More would stall the node.
+# Quiet partitions are tracked for requests with this many partitions. With fewer, repeating a wait
+# costs more than it saves. With more, the tracking would stall the node.
 _QUIET_PARTITIONS = range(8, 5_001)
-_WAITS_MAX = 3  # The last one includes all partitions, so that none makes it begin again.
+_WAITS_MAX = 3  # of a request. The last treats no partition as quiet, so it needs no repetition.
 
 _CacheKey = tuple[str, int, int, int, int, int, bool]
 
@@ -63,7 +64,8 @@ class EncodedBatches:
         self._batches: OrderedDict[_CacheKey, list[bytes]] = OrderedDict()
 
     async def of(self, delivery: wire.Delivery, size: int, *, allows_zstd: bool) -> list[bytes]:
-        """Takes the size of `delivery.batch`, because each access to that field copies it."""
+        """Returns a delivery as Kafka batches. The caller passes the `size` of `delivery.batch`,
+        because each access to that field copies it."""
         # Compaction only removes records, so it changes the size of what lies between two offsets.
         span = delivery.base_offset, delivery.next_offset, size
         key = (delivery.topic_id, delivery.partition, *span, delivery.append_time_ms, allows_zstd)
@@ -74,7 +76,8 @@ class EncodedBatches:
             await asyncio.sleep(0)
         for batch in encode_steps(delivery, allows_zstd=allows_zstd):
             self._unpaused_bytes += size
-            batches += [batch] if batch else []
+            if batch:
+                batches.append(batch)
             if self._unpaused_bytes > _UNPAUSED_BYTES_MAX:
                 self._unpaused_bytes = 0
                 await asyncio.sleep(0)
@@ -87,7 +90,7 @@ class EncodedBatches:
         return batches
 
 
-class _ResponseRoom:
+class _ResponseBudget:
     """Counts what a response can still take."""
 
     def __init__(self, max_bytes: int) -> None:
@@ -117,7 +120,7 @@ class _Fetch:
     keys: list[tuple[str, int, int]] = field(default_factory=list)  # for QuietPartitions
     quiet_rows: list[bytes] = field(default_factory=list)  # empty for the `active` ones
     active: dict[int, FetchedPartition] = field(default_factory=dict)
-    elsewhere: dict[FetchedPartition, int] = field(default_factory=dict)  # with other nodes' ids
+    elsewhere: dict[FetchedPartition, int] = field(default_factory=dict)  # redirects, to node ids
 
 
 class KafkaFetch(KafkaModule):
@@ -130,7 +133,7 @@ class KafkaFetch(KafkaModule):
         self._replicas = ReadReplicas(self._log, self._config.node_id)
         self._encoded = EncodedBatches(CACHE_BYTES_MAX)
         self._filling = asyncio.Semaphore(FILLING_MAX)
-        # These wait for other nodes, and must not delay the rest.
+        # Responses that need reads from other nodes must not delay those that are local.
         self._relaying = asyncio.Semaphore(FILLING_MAX)
         self._waiting: dict[asyncio.Event, None] = {}
         # A connection is identified by its `closed` future.
@@ -152,7 +155,9 @@ class KafkaFetch(KafkaModule):
             code = call.fail(KafkaCode.FETCH_SESSION_ID_NOT_FOUND)
             steps = encode_fetch_response(call.version, call.throttle_ms(), code, [])
             return await self._api.work.run(steps)
-        asked = [(topic.topic, one) for topic in request.topics for one in topic.partitions]
+        asked = [
+            (topic.topic, partition) for topic in request.topics for partition in topic.partitions
+        ]
         fetch = _Fetch(request, asked)
         quiet = self._quiet_partitions(call, fetch)
         if quiet is None:
@@ -162,10 +167,13 @@ class KafkaFetch(KafkaModule):
             await self._wait_beside_quiet(call, fetch, quiet)
         rows: list[FetchAnswer | bytes] = list(fetch.quiet_rows)
         answers = await self._read(call, fetch)
-        for (position, one), answer in zip(fetch.active.items(), answers, strict=True):
+        for (position, partition), answer in zip(fetch.active.items(), answers, strict=True):
             rows[position] = answer
-            if quiet is not None and one.offset == asked[position][1].fetch_offset:
-                quiet.keep(fetch.keys[position], one, partial(encode_row, call.version, answer))
+            _, wanted = asked[position]
+            if quiet is not None and partition.offset == wanted.fetch_offset:
+                quiet.keep(
+                    fetch.keys[position], partition, partial(encode_row, call.version, answer)
+                )
                 await call.pace()
         remaining = iter(rows)
         topics = await call.rows(
@@ -175,10 +183,12 @@ class KafkaFetch(KafkaModule):
         return await self._api.work.run(steps)
 
     def _quiet_partitions(self, call: KafkaCall, fetch: _Fetch) -> QuietPartitions | None:
-        """Returns those of the connection, unless every partition needs to be looked up."""
+        """Returns the connection's quiet partitions, or None if this request cannot use them."""
         if fetch.request.rack_id or len(fetch.asked) not in _QUIET_PARTITIONS:
             return None
-        fetch.keys = [(name, one.partition, one.fetch_offset) for name, one in fetch.asked]
+        fetch.keys = [
+            (name, partition.partition, partition.fetch_offset) for name, partition in fetch.asked
+        ]
         if len({key[:2] for key in fetch.keys}) < len(fetch.keys):
             return None  # A repeated partition is refused.
         if (quiet := self._quiet.get(call.closed)) is None:
@@ -213,20 +223,35 @@ class KafkaFetch(KafkaModule):
         partitions = fetch.active.values()
         elsewhere = fetch.elsewhere
         batches: dict[FetchedPartition, list[bytes]] = {}
-        served = (one for one in partitions if one.refused is None and one not in elsewhere)
-        ready = [one for one in served if one.offset < one.readable_end]
+        served = (
+            partition
+            for partition in partitions
+            if partition.refused is None and partition not in elsewhere
+        )
+        ready = [partition for partition in served if partition.offset < partition.readable_end]
         if ready:
-            async with self._filling if all(one.local for one in ready) else self._relaying:
+            is_local = all(partition.local for partition in ready)
+            async with self._filling if is_local else self._relaying:
                 bytes_max = _TIGHT_BYTES_MAX if self._sending.is_tight else RESPONSE_BYTES_MAX
-                room = _ResponseRoom(min(request.max_bytes, bytes_max))
+                budget = _ResponseBudget(min(request.max_bytes, bytes_max))
                 # Waiting fetches wake together. The fetch after an empty one is held back.
                 is_held_back = self._sending.is_tight and call.is_congested()
-                for position, one in fetch.active.items():
+                for position, partition in fetch.active.items():
                     _, wanted = fetch.asked[position]
-                    if one.refused is None and one not in elsewhere and not is_held_back:
-                        batches[one] = await self._fill(call, one, wanted.partition_max_bytes, room)
+                    if (
+                        partition.refused is None
+                        and partition not in elsewhere
+                        and not is_held_back
+                    ):
+                        batches[partition] = await self._fill(
+                            call, partition, wanted.partition_max_bytes, budget
+                        )
         if request.rack_id:
-            lost = [one for one in partitions if _is_unavailable(one) and not batches.get(one)]
+            lost = [
+                partition
+                for partition in partitions
+                if _is_unavailable(partition) and not batches.get(partition)
+            ]
             elsewhere |= await self._replicas.instead(call, lost)
         rows = (_answer(call, p, batches.get(p, []), elsewhere.get(p, -1)) for p in partitions)
         return await call.rows(rows)
@@ -239,92 +264,113 @@ class KafkaFetch(KafkaModule):
         request = fetch.request
         is_committed = request.isolation_level == READ_COMMITTED
         positions = [position for position, row in enumerate(fetch.quiet_rows) if not row]
-        partitions = await call.rows(_partition(*fetch.asked[n], is_committed) for n in positions)
+        partitions = await call.rows(
+            _fetched_partition(*fetch.asked[n], is_committed) for n in positions
+        )
         fetch.active = dict(zip(positions, partitions, strict=True))
         elsewhere = fetch.elsewhere
         self._waiting[woken] = None
         try:
             if request.rack_id:
-                for one in partitions:
-                    one.prefers_replica = True
+                for partition in partitions:
+                    partition.prefers_replica = True
                 elsewhere |= await self._replicas.closer(call, request.rack_id, partitions)
             await self._log.wait(
-                [one for one in partitions if one not in elsewhere] if elsewhere else partitions,
+                [partition for partition in partitions if partition not in elsewhere]
+                if elsewhere
+                else partitions,
                 call.context,
                 min_bytes=min(request.min_bytes, RESPONSE_BYTES_MAX),
                 wait_s=0 if self._is_draining or elsewhere else wait_s,
                 woken=woken,
             )
         except RequestRefused as refused:
-            for one in partitions:
-                one.refused = refused
+            for partition in partitions:
+                partition.refused = refused
         finally:
             del self._waiting[woken]
         if request.rack_id:  # No change of leader moves a client away from a former replica.
-            accepted = (one for one in partitions if one.refused is None and one not in elsewhere)
-            leaving = [one for one in accepted if self._is_draining or one.local is None]
+            accepted = (
+                partition
+                for partition in partitions
+                if partition.refused is None and partition not in elsewhere
+            )
+            leaving = [
+                partition for partition in accepted if self._is_draining or partition.local is None
+            ]
             elsewhere |= await self._replicas.instead(call, leaving)
 
     async def _fill(
-        self, call: KafkaCall, one: FetchedPartition, bytes_max: int, room: _ResponseRoom
+        self, call: KafkaCall, partition: FetchedPartition, bytes_max: int, budget: _ResponseBudget
     ) -> list[bytes]:
         """Returns the encoded batches of one partition that fit, and advances its offset."""
         batches: list[bytes] = []
-        start = one.offset
+        start = partition.offset
         allows_zstd = call.version >= _FIRST_ZSTD_VERSION
-        while one.refused is None and one.offset < one.readable_end and room.allows(bytes_max):
-            before = one.offset
+        while (
+            partition.refused is None
+            and partition.offset < partition.readable_end
+            and budget.allows(bytes_max)
+        ):
+            before = partition.offset
             try:
-                deliveries = await self._log.read(one, call.context, min(bytes_max, room.bytes))
+                deliveries = await self._log.read(
+                    partition, call.context, min(bytes_max, budget.bytes)
+                )
             except RequestRefused as refused:
-                one.refused = refused
+                partition.refused = refused
                 break
             for delivery in deliveries:
                 stored_bytes = len(delivery.batch)
                 encoded = await self._encoded.of(delivery, stored_bytes, allows_zstd=allows_zstd)
                 size = sum(map(len, encoded))
-                await room.count_work(max(size, stored_bytes))
-                if size > min(bytes_max, room.bytes) and not room.is_empty:
+                await budget.count_work(max(size, stored_bytes))
+                if size > min(bytes_max, budget.bytes) and not budget.is_empty:
                     return batches
                 batches += encoded
                 self._log.count_sent(delivery, size, call.context)
                 bytes_max -= size
-                room.bytes -= size
-                room.is_empty = False
+                budget.bytes -= size
+                budget.is_empty = False
             # The next batch is probably as large as the last, and is not read if it would not fit.
-            if one.offset == before or (deliveries and size > min(bytes_max, room.bytes)):
+            if partition.offset == before or (deliveries and size > min(bytes_max, budget.bytes)):
                 break
             if not deliveries:
-                await room.count_work(_STEP_BYTES)
-        if not batches and one.refused is None and one.offset > start:
-            return [gap_marker(one.offset)]
+                await budget.count_work(_STEP_BYTES)
+        if not batches and partition.refused is None and partition.offset > start:
+            return [gap_marker(partition.offset)]
         return batches
 
 
-def _partition(name: str, wanted: Any, is_committed: bool) -> FetchedPartition:
-    one = FetchedPartition(name, wanted.partition, wanted.fetch_offset, committed_only=is_committed)
+def _fetched_partition(name: str, wanted: Any, is_committed: bool) -> FetchedPartition:
+    partition = FetchedPartition(
+        name, wanted.partition, wanted.fetch_offset, committed_only=is_committed
+    )
     try:
-        one.name = topic_name(name)
+        partition.name = topic_name(name)
     except RequestRefused as refused:
-        one.refused = RequestRefused("TOPIC_NOT_FOUND", refused.error.message)
-    return one
+        partition.refused = RequestRefused("TOPIC_NOT_FOUND", refused.error.message)
+    return partition
 
 
-def _is_unavailable(one: FetchedPartition) -> bool:
+def _is_unavailable(partition: FetchedPartition) -> bool:
     """Returns whether another node might serve a partition that this one has refused."""
-    if one.refused is None or not one.group_id:
+    if partition.refused is None or not partition.group_id:
         return False
-    return code_of(one.refused) in (KafkaCode.NOT_LEADER_OR_FOLLOWER, KafkaCode.REQUEST_TIMED_OUT)
+    return code_of(partition.refused) in (
+        KafkaCode.NOT_LEADER_OR_FOLLOWER,
+        KafkaCode.REQUEST_TIMED_OUT,
+    )
 
 
 def _answer(
-    call: KafkaCall, one: FetchedPartition, batches: list[bytes], replica: int
+    call: KafkaCall, partition: FetchedPartition, batches: list[bytes], replica: int
 ) -> FetchAnswer:
     """Records that were read before a refusal are sent. The next fetch meets the refusal again."""
-    if one.refused is None or batches:
-        offsets = one.first_offset, one.end_offset, one.stable_offset
-        return FetchAnswer(one.partition, KafkaCode.NONE, *offsets, batches, replica)
-    code = code_of(one.refused)
+    if partition.refused is None or batches:
+        offsets = partition.first_offset, partition.end_offset, partition.stable_offset
+        return FetchAnswer(partition.partition, KafkaCode.NONE, *offsets, batches, replica)
+    code = code_of(partition.refused)
     if code is KafkaCode.REQUEST_TIMED_OUT:  # Java's consumer fails on this code in a fetch.
         code = KafkaCode.NOT_LEADER_OR_FOLLOWER
-    return FetchAnswer(one.partition, call.fail(code), -1, -1, -1, [], replica)
+    return FetchAnswer(partition.partition, call.fail(code), -1, -1, -1, [], replica)

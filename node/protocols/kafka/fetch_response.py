@@ -17,7 +17,7 @@ _FIRST_FLEXIBLE_VERSION = 12
 _PARTITION = struct.Struct(">ihqq")
 # A transport writes one large part faster than many small ones.
 _JOINED_BYTES_MAX = 16 << 10
-_QUICK_ROWS = 1_000
+_QUICK_ROWS = 1_000  # Each topic or partition beyond these yields its cost, so that others can run.
 _ROW_US = 2
 
 
@@ -44,35 +44,38 @@ def encode_fetch_response(
     An answer without batches may be given as the result of `encode_row`.
     """
     is_flexible = version >= _FIRST_FLEXIBLE_VERSION
-    length, no_tags = (_compact_length, b"\0") if is_flexible else (_length, b"")
+    length = _compact_length if is_flexible else _length
+    no_tags = b"\0" if is_flexible else b""
     parts: list[bytes] = []
     rows = 0
-    text = bytearray(throttle_ms.to_bytes(4))
+    buffer = bytearray(throttle_ms.to_bytes(4))
     if version >= _FIRST_SESSION_VERSION:
-        text += struct.pack(">hi", code, 0)
-    text += length(len(topics))
+        buffer += struct.pack(">hi", code, 0)  # The id 0 means that there is no fetch session.
+    buffer += length(len(topics))
     for name, answers in topics:
         encoded = name.encode()
-        text += length(len(encoded)) if is_flexible else len(encoded).to_bytes(2)
-        text += encoded + length(len(answers))
+        buffer += length(len(encoded)) if is_flexible else len(encoded).to_bytes(2)
+        buffer += encoded + length(len(answers))
         for answer in answers:
             if isinstance(answer, bytes):
-                text += answer
+                buffer += answer
             else:
-                text += encode_row(version, answer)
+                buffer += encode_row(version, answer)
                 for batch in answer.batches:
                     if len(batch) <= _JOINED_BYTES_MAX:
-                        text += batch
+                        buffer += batch
                     else:
-                        parts += (bytes(text), batch) if text else (batch,)
-                        text.clear()
-            text += no_tags
-            if (rows := rows + 1) > _QUICK_ROWS:
+                        parts += (bytes(buffer), batch) if buffer else (batch,)
+                        buffer.clear()
+            buffer += no_tags
+            rows += 1
+            if rows > _QUICK_ROWS:
                 yield _ROW_US
-        text += no_tags
-        if (rows := rows + 1) > _QUICK_ROWS:
+        buffer += no_tags
+        rows += 1
+        if rows > _QUICK_ROWS:
             yield _ROW_US
-    return [*parts, bytes(text + no_tags)]
+    return [*parts, bytes(buffer + no_tags)]
 
 
 def encode_row(version: int, answer: FetchAnswer) -> bytes:

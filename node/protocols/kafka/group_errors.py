@@ -14,8 +14,8 @@ logger = logging.getLogger(__name__)
 
 FAILURES = (GroupRefused, RequestRefused)
 
-# Clients end the consumer at most other codes, so every other refusal is reported as a moved
-# coordinator, after which they repeat the request.
+# Most error codes make a client give up. Refusals not listed here are therefore reported as
+# COORDINATOR_NOT_AVAILABLE, after which it repeats the request.
 _FINAL = {
     **dict.fromkeys(DENIED, KafkaCode.GROUP_AUTHORIZATION_FAILED),
     "QUOTA": KafkaCode.POLICY_VIOLATION,
@@ -24,8 +24,9 @@ _FINAL = {
     "TRANSACTION_NOT_OPEN": KafkaCode.INVALID_PRODUCER_EPOCH,
     "INTERNAL": KafkaCode.UNKNOWN_SERVER_ERROR,
 }
+# These are normal, so metrics do not count them as errors.
 _STEPS_OF_A_REBALANCE = (KafkaCode.MEMBER_ID_REQUIRED, KafkaCode.REBALANCE_IN_PROGRESS)
-_EXPLAINED = (
+_LOGGED_CODES = (
     KafkaCode.POLICY_VIOLATION,
     KafkaCode.GROUP_MAX_SIZE_REACHED,
     KafkaCode.INCONSISTENT_GROUP_PROTOCOL,
@@ -43,7 +44,7 @@ def group_code(call: KafkaCall, why: Failure | KafkaRefused | None) -> KafkaCode
         code = KafkaCode[why.error.name]
     else:
         code = _FINAL.get(why.reason, KafkaCode.COORDINATOR_NOT_AVAILABLE)
-    if code in _EXPLAINED and not call.first_error:
+    if code in _LOGGED_CODES and not call.first_error:
         logger.info("refused a group request from %s: %s", call.context.client_host(), why)
     return code if code in _STEPS_OF_A_REBALANCE else call.fail(code)
 

@@ -35,7 +35,7 @@ from node.protocols.kafka.transactions import producer_of, transaction_code
 
 _NO_TOPIC = "invalid/"  # No topic has this name, so the broker treats it as unknown.
 _NO_OFFSET = CommittedOffset()
-_PART_SIZE = 5_000
+_BATCH_PARTITIONS = 5_000
 # From this version on, TxnOffsetCommit needs no AddOffsetsToTxn (KIP-890).
 _FIRST_BEGINNING_VERSION = 5
 _FIRST_BATCHED_VERSION = 8  # of OffsetFetch
@@ -55,7 +55,7 @@ class KafkaGroupOffsets(KafkaModule):
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(OffsetCommitRequest, 2, 9, self._commit)
-        yield KafkaRoute(TxnOffsetCommitRequest, 0, 5, self._stage)
+        yield KafkaRoute(TxnOffsetCommitRequest, 0, 5, self._commit_in_transaction)
         yield KafkaRoute(OffsetFetchRequest, 1, 9, self._fetch)
         yield KafkaRoute(OffsetDeleteRequest, 0, 0, self._delete)
 
@@ -67,7 +67,7 @@ class KafkaGroupOffsets(KafkaModule):
             failures = _as_generations(failures)
         return await _response(OffsetCommitResponse, call, request, failures)
 
-    async def _stage(self, call: KafkaCall, request: Any) -> Any:
+    async def _commit_in_transaction(self, call: KafkaCall, request: Any) -> Any:
         async def enlist(names: Sequence[PartitionName]) -> TransactionRef:
             may_begin = call.version >= _FIRST_BEGINNING_VERSION
             join = partial(self._transactions.join, request.transactional_id, producer_of(request))
@@ -88,7 +88,7 @@ class KafkaGroupOffsets(KafkaModule):
         offsets = await _offsets_of(call, request)
         failures: dict[PartitionName, Failure] = {}
         try:
-            for names in _parts(list(offsets)):
+            for names in _batches(list(offsets)):
                 part = {name: offsets[name] for name in names}
                 failures |= await self._groups.commit(group, claim, part, call.context, enlist)
                 await call.pace(len(part))
@@ -107,7 +107,7 @@ class KafkaGroupOffsets(KafkaModule):
             return await self._groups.fetch_offsets(group, None, call.context, claim)
         offsets = dict[PartitionName, CommittedOffset]()
         failures = dict[PartitionName, Failure]()
-        for part in _parts(names):
+        for part in _batches(names):
             found, failed = await self._groups.fetch_offsets(group, part, call.context, claim)
             offsets |= found
             failures |= failed
@@ -116,9 +116,9 @@ class KafkaGroupOffsets(KafkaModule):
 
     async def _delete(self, call: KafkaCall, request: Any) -> Any:
         names = await call.rows(
-            (_full_name(topic.name), one.partition_index)
+            (_full_name(topic.name), partition.partition_index)
             for topic in request.topics
-            for one in topic.partitions
+            for partition in topic.partitions
         )
         try:
             failures = await self._groups.delete_offsets(
@@ -148,14 +148,16 @@ class KafkaGroupOffsets(KafkaModule):
     async def _fetch_group(
         self, call: KafkaCall, request: Any, requires_stable: bool, kinds: tuple[Any, Any]
     ) -> tuple[KafkaCode, list[Any]]:
-        """`kinds` are the classes of the response's topics and partitions."""
+        """Returns one group's error code and topics. `kinds` are the version's response classes."""
+        topic_class, partition_class = kinds
         asked = await call.merged((t.name, t.partition_indexes) for t in request.topics or ())
         names = await call.rows((_full_name(name), n) for name in asked for n in asked[name])
         code = KafkaCode.NONE
         try:
             offsets, failures = await self._read(call, request, names)
             codes = dict(await call.rows((n, group_code(call, why)) for n, why in failures.items()))
-            for staged in [name for name, one in offsets.items() if not one.is_stable]:
+            # These offsets have a commit pending in an open transaction.
+            for staged in [name for name, offset in offsets.items() if not offset.is_stable]:
                 if requires_stable:
                     offsets[staged] = _NO_OFFSET
                     codes[staged] = KafkaCode.UNSTABLE_OFFSET_COMMIT
@@ -163,7 +165,8 @@ class KafkaGroupOffsets(KafkaModule):
                     del offsets[staged]
         except FAILURES as why:
             code = group_code(call, why)
-            offsets, codes = {}, dict.fromkeys(names, _partition_code(code, call.version))
+            offsets = {}
+            codes = dict.fromkeys(names, _partition_code(code, call.version))
         if request.topics is None:
             for full_name, partition in offsets:
                 if (name := kafka_name(full_name)) is not None:
@@ -171,8 +174,9 @@ class KafkaGroupOffsets(KafkaModule):
 
         def result(name: PartitionName) -> Any:
             committed = offsets.get(name, _NO_OFFSET)
-            return kinds[1](
-                partition_index=name[1],
+            _, index = name
+            return partition_class(
+                partition_index=index,
                 committed_offset=committed.offset,
                 committed_leader_epoch=committed.leader_epoch,
                 metadata=committed.metadata,
@@ -182,12 +186,12 @@ class KafkaGroupOffsets(KafkaModule):
         topics = []
         for name, numbers in asked.items():
             partitions = await call.rows(result((_full_name(name), n)) for n in numbers)
-            topics.append(kinds[0](name=name, partitions=partitions))
+            topics.append(topic_class(name=name, partitions=partitions))
         return code, topics
 
 
 def _as_generations(failures: _Failures) -> _Failures:
-    """Replaces the error that only OffsetCommit 9 and later can have."""
+    """Replaces STALE_MEMBER_EPOCH, which only OffsetCommit 9 and later can report."""
     replaced = dict(failures)
     illegal = GroupRefused(GroupError.ILLEGAL_GENERATION)
     for name, why in failures.items():
@@ -196,9 +200,11 @@ def _as_generations(failures: _Failures) -> _Failures:
     return replaced
 
 
-def _parts(names: Sequence[PartitionName]) -> Iterable[Sequence[PartitionName]]:
+def _batches(names: Sequence[PartitionName]) -> Iterable[Sequence[PartitionName]]:
     """Divides a request, because the coordinator checks the partitions of a call all at once."""
-    return (names[at : at + _PART_SIZE] for at in range(0, len(names) or 1, _PART_SIZE))
+    return (
+        names[at : at + _BATCH_PARTITIONS] for at in range(0, len(names) or 1, _BATCH_PARTITIONS)
+    )
 
 
 def _partition_code(code: KafkaCode, version: int) -> KafkaCode:
@@ -220,11 +226,11 @@ def _partition_code(code: KafkaCode, version: int) -> KafkaCode:
 async def _offsets_of(call: KafkaCall, request: Any) -> dict[PartitionName, CommittedOffset]:
     def pairs() -> Iterator[tuple[PartitionName, CommittedOffset]]:
         for topic in request.topics:
-            for one in topic.partitions:
-                metadata = one.committed_metadata or ""
-                epoch = one.committed_leader_epoch
-                offset = CommittedOffset(one.committed_offset, metadata, leader_epoch=epoch)
-                yield (_full_name(topic.name), one.partition_index), offset
+            for partition in topic.partitions:
+                metadata = partition.committed_metadata or ""
+                epoch = partition.committed_leader_epoch
+                offset = CommittedOffset(partition.committed_offset, metadata, leader_epoch=epoch)
+                yield (_full_name(topic.name), partition.partition_index), offset
 
     return dict(await call.rows(pairs()))
 
@@ -243,7 +249,7 @@ async def _response(kind: Any, call: KafkaCall, request: Any, failures: _Failure
     results = []
     for topic in request.topics:
         name = _full_name(topic.name)
-        indexes = (one.partition_index for one in topic.partitions)
+        indexes = (partition.partition_index for partition in topic.partitions)
         partitions = await call.rows(
             partition_entry(partition_index=n, error_code=group_code(call, failures.get((name, n))))
             for n in indexes

@@ -24,6 +24,7 @@ from node.protocols.kafka.topic_lookup import find_topic
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 
+# The special timestamps of ListOffsets.
 LATEST = -1
 EARLIEST = -2
 MAX_TIMESTAMP = -3
@@ -64,12 +65,14 @@ class KafkaLogOffsets(KafkaModule):
         index = wanted.partition_index
         row = partial(_ListedTopic.ListOffsetsPartitionResponse, partition_index=index)
         try:
-            offset, time_ms = await self._find(call, name, index, wanted.timestamp, is_committed)
+            offset, time_ms = await self._find_offset(
+                call, name, index, wanted.timestamp, is_committed
+            )
         except RequestRefused as refused:
             return row(error_code=call.fail(refused), timestamp=-1, offset=-1, leader_epoch=-1)
         return row(error_code=KafkaCode.NONE, timestamp=time_ms, offset=offset, leader_epoch=-1)
 
-    async def _find(
+    async def _find_offset(
         self, call: KafkaCall, name: str, partition: int, time_ms: int, is_committed: bool
     ) -> tuple[int, int]:
         """Returns an offset and its timestamp, or -1 for each that does not exist."""
@@ -78,7 +81,7 @@ class KafkaLogOffsets(KafkaModule):
             text = f"version {call.version} of ListOffsets has no timestamp {time_ms}"
             raise RequestRefused("FEATURE_NOT_ENABLED", text)
         if time_ms <= EARLIEST_LOCAL:
-            return await self._find_boundary(call, name, partition, time_ms), -1
+            return await self._find_tier_boundary(call, name, partition, time_ms), -1
         if time_ms == MAX_TIMESTAMP:
             asked = admin.GetRecordRequest(topic=topic, partition=partition)
             newest = await self._api.log_reading.newest_created(asked, call.context)
@@ -94,8 +97,11 @@ class KafkaLogOffsets(KafkaModule):
             return result.offset, -1
         return (result.offset, result.time_ms) if result.HasField("time_ms") else (-1, -1)
 
-    async def _find_boundary(self, call: KafkaCall, name: str, partition: int, which: int) -> int:
-        """A record is either local or remote, so one offset answers all three questions."""
+    async def _find_tier_boundary(
+        self, call: KafkaCall, name: str, partition: int, which: int
+    ) -> int:
+        """Answers EARLIEST_LOCAL, LATEST_TIERED and EARLIEST_PENDING_UPLOAD. A record is either
+        local or remote, so all three follow from the first local offset."""
         query = admin.OffsetQuery(partition=partition)  # The end is found without the store.
         result = await self._ask(call, topic_name(name), query, pb.TIME_BY_APPENDED)
         if which == LATEST_TIERED:
@@ -106,7 +112,8 @@ class KafkaLogOffsets(KafkaModule):
             topic = await find_topic(self._topology, call, name)
             if not TopicConfigs.of(topic, self._definitions.policy_retention(topic)).is_tiered:
                 return -1
-        return (await self._find(call, name, partition, EARLIEST, is_committed=False))[0]
+        earliest, _ = await self._find_offset(call, name, partition, EARLIEST, is_committed=False)
+        return earliest
 
     async def _ask(
         self, call: KafkaCall, topic: str, query: admin.OffsetQuery, by: pb.TimeBy
@@ -131,7 +138,9 @@ class KafkaLogOffsets(KafkaModule):
         try:
             topic = checked_name(name, partition)
             if offset == LATEST:
-                offset, _ = await self._find(call, name, partition, LATEST, is_committed=False)
+                offset, _ = await self._find_offset(
+                    call, name, partition, LATEST, is_committed=False
+                )
             elif not 0 <= offset <= NUMBER_MAX:
                 raise RequestRefused("OFFSET_OUT_OF_RANGE", f"there is no offset {offset}")
             before = admin.PartitionOffset(partition=partition, offset=offset)
@@ -139,7 +148,8 @@ class KafkaLogOffsets(KafkaModule):
             response = await self._api.admin.delete_records(request, call.context)
             if response.earliest[0].offset >= offset:
                 return row(low_watermark=response.earliest[0].offset, error_code=KafkaCode.NONE)
-            # A dead letter is on its way. Kafka's tools take any success for a whole one.
+            # A pending dead letter has kept some records. Kafka's tools would report a partial
+            # deletion as complete, so this is an error.
             code = call.fail(KafkaCode.POLICY_VIOLATION)
         except RequestRefused as refused:
             is_blocked = refused.reason == "OPERATION_CONFLICT"

@@ -1,7 +1,11 @@
 """Decodes and encodes messages with thousands of elements in steps.
 
-kafka-python handles a whole structure in one call. These classes take long structures apart, and
-pass it the short ones within them.
+kafka-python handles a whole structure in one call, which would block the event loop. These classes
+walk the long arrays themselves, and leave each short element to kafka-python. Their generators
+yield the estimated cost of each step in microseconds.
+
+`struct`, `field` and `array` are kafka-python's schema objects. A flexible version of an API has
+compact lengths and tagged fields.
 """
 
 from __future__ import annotations
@@ -120,7 +124,7 @@ class ResponseEncoder:
         self._out.reset()
 
 
-# For each field with elements: its name, whether it is one structure, and whether it has arrays.
+# For each message class, the fields that are or contain arrays: (name, is_struct, is_nested).
 _ARRAYS: dict[type, list[tuple[str, bool, bool]]] = {}
 
 
@@ -145,7 +149,9 @@ def count_elements(item: Any, count: int = 0) -> int:
             continue
         elements = getattr(item, name) or ()
         count += len(elements)
-        for element in elements if is_nested else ():
+        if not is_nested:
+            continue
+        for element in elements:
             if count > STEP_ELEMENTS:
                 break
             count = count_elements(element, count)

@@ -29,7 +29,8 @@ from node.protocols.kafka.topic_lookup import find_topics, names_by_uuid, visibl
 from quorumq.v1 import admin_pb2 as pb
 
 ELECTION_WAIT_S = 0.5
-# If the answer that names a new leader also drops the old one, librdkafka waits for its next scan.
+# An unreachable node stays listed this long. If the answer that names a new leader also dropped the
+# old one, librdkafka would wait for its next scan.
 LOST_BROKER_S = 5.0
 CREATIONS_MAX = 20  # The client asks again for the other topics of its request.
 _CREATION_MS = 5_000
@@ -47,7 +48,7 @@ class MetadataRequests(KafkaModule):
         """`brokers` are those of `kafka_listen`, which include those of every other listener."""
         super().__init__(server)
         self._brokers = brokers
-        self._answers = 0
+        self._response_count = 0
         self._listed_until: dict[int, float] = {}  # by node id
 
     def routes(self) -> Iterable[KafkaRoute]:
@@ -72,32 +73,33 @@ class MetadataRequests(KafkaModule):
         election = Deadline(ELECTION_WAIT_S)
         call.limit_time(int(ELECTION_WAIT_S * 1000))
         rows: list[Any] = []
-        found: Mapping[str, Topic | KafkaCode]
+        topics: Mapping[str, Topic | KafkaCode]
         if request.topics is None or (call.version == 0 and not request.topics):
-            found = await visible_topics(self._topology, call)
+            topics = await visible_topics(self._topology, call)
         else:
-            found = await self._find(call, await self._names(call, request.topics, rows))
+            topics = await self._find(call, await self._names(call, request.topics, rows))
             if request.allow_auto_topic_creation and self._config.kafka_auto_create_topics:
-                found = await self._create_missing(call, found)
-        for topic in found.values():
+                topics = await self._create_missing(call, topics)
+        for topic in topics.values():
             if isinstance(topic, Topic) and election.left_s():
                 await self._topology.await_leaders(topic, election)
         # A client that was told of this node alone could never find the majority.
         is_cut_off = call.brokers.is_cut_off()
         brokers = call.brokers.all() if is_cut_off else call.brokers.live()
-        self._answers += 1
-        work = 0
-        for name, topic in found.items():
+        self._response_count += 1
+        unpaced_rows = 0
+        for name, topic in topics.items():
             if isinstance(topic, Topic):
                 rows.append(self._topic_row(name, topic, brokers, is_cut_off=is_cut_off))
-                work += topic.partitions
+                unpaced_rows += topic.partitions
                 if request.include_topic_authorized_operations:
                     allowed = await allowed_operations(self._security, call, topic.name)
                     rows[-1].authorized_operations = allowed
             else:
                 rows.append(_TopicRow(error_code=call.fail(topic), name=name))
-            if (work := work + 1) >= _ROWS_PER_TURN:
-                work = 0
+            unpaced_rows += 1
+            if unpaced_rows >= _ROWS_PER_TURN:
+                unpaced_rows = 0
                 await asyncio.sleep(0)
         listed = brokers.values() if is_cut_off else self._listed_brokers(call.brokers)
         response = MetadataResponse(
@@ -126,20 +128,20 @@ class MetadataRequests(KafkaModule):
         return names
 
     async def _find(self, call: KafkaCall, names: Iterable[str]) -> dict[str, Topic | KafkaCode]:
-        found = await find_topics(
+        topics = await find_topics(
             self._topology, call, names, within_s=ELECTION_WAIT_S, is_for_sending=True
         )
         rows = (
-            (name, one if isinstance(one, Topic) else _code(one)) for name, one in found.items()
+            (name, one if isinstance(one, Topic) else _code(one)) for name, one in topics.items()
         )
         return dict(await call.rows(rows))
 
     async def _create_missing(
-        self, call: KafkaCall, found: Mapping[str, Topic | KafkaCode]
+        self, call: KafkaCall, topics: Mapping[str, Topic | KafkaCode]
     ) -> dict[str, Topic | KafkaCode]:
         missing = (
             name
-            for name, topic in found.items()
+            for name, topic in topics.items()
             if topic is KafkaCode.UNKNOWN_TOPIC_OR_PARTITION and name not in _KAFKA_INTERNAL
         )
         call.limit_time(_CREATION_MS)
@@ -155,7 +157,7 @@ class MetadataRequests(KafkaModule):
                     refusals[name] = _code(refused)
                     continue
             created.append(name)
-        return {**found, **refusals, **await self._find(call, created)}
+        return {**topics, **refusals, **await self._find(call, created)}
 
     def _topic_row(
         self, name: str, topic: Topic, brokers: Mapping[int, BrokerAddress], *, is_cut_off: bool
@@ -164,7 +166,7 @@ class MetadataRequests(KafkaModule):
         for index, place in enumerate(self._topology.places(topic)):
             leader = place.leader
             if leader not in brokers:
-                leader = self._stand_in(index, place, brokers, is_cut_off=is_cut_off)
+                leader = self._substitute_leader(index, place, brokers, is_cut_off=is_cut_off)
             partitions.append(
                 _PartitionRow(
                     error_code=0,
@@ -178,7 +180,7 @@ class MetadataRequests(KafkaModule):
             )
         return _TopicRow(name=name, topic_id=topic_uuid(topic.topic_id), partitions=partitions)
 
-    def _stand_in(
+    def _substitute_leader(
         self,
         index: int,
         place: PartitionPlace,
@@ -191,7 +193,7 @@ class MetadataRequests(KafkaModule):
             # The client may reach nodes that this one cannot. Each answer tries another one.
             live = self._brokers.live()
             if others := [node_id for node_id in brokers if node_id not in live]:
-                return others[self._answers % len(others)]
+                return others[self._response_count % len(others)]
         nodes = [node_id for node_id in place.live_replicas if node_id in brokers] or list(brokers)
         return nodes[index % len(nodes)]
 

@@ -41,7 +41,8 @@ class Negotiation(KafkaModule):
         yield KafkaRoute(SaslAuthenticateRequest, 0, 2, _served_by_login, precedes_login=True)
 
     async def _api_versions(self, _call: KafkaCall, request: Any) -> Any:
-        # A newer client always begins with a version that is refused, so that is not counted.
+        # `request` is None for an unsupported version. Newer clients always begin with one, so
+        # metrics do not count that as an error.
         response = ApiVersionsResponse(
             error_code=KafkaCode.UNSUPPORTED_VERSION if request is None else KafkaCode.NONE,
             api_keys=[
@@ -51,7 +52,7 @@ class Negotiation(KafkaModule):
                 for key, route in sorted(self._served.items())
             ],
         )
-        # The versions above do not depend on this, so that all nodes report the same ones.
+        # Only the features depend on the cluster's state. All nodes report the same API versions.
         if self._api.transactions.is_available:
             has_groups = self._api.group_configs.is_available
             levels = (_GROUP_FEATURES if has_groups else {}) | _TRANSACTION_FEATURES
@@ -65,7 +66,8 @@ class Negotiation(KafkaModule):
                 )
                 for name, level in levels.items()
             ]
-            response.finalized_features_epoch = 1 + has_groups  # Clients ignore older epochs.
+            # Clients ignore a list of features whose epoch is older than one that they have seen.
+            response.finalized_features_epoch = 2 if has_groups else 1
         return response
 
 
@@ -87,8 +89,9 @@ class SaslRequests:
     async def step(self, message: bytes) -> bytes:
         """Answers a message of the mechanism. Raises RequestRefused.
 
-        A replaced password is not recognized if the salt has changed, as it does with Kafka's
-        tools. Delaying the refusal keeps its clients from taking every attempt that is allowed.
+        A failure at the limit of login attempts is delayed. Otherwise clients that still have a
+        replaced password would use up every attempt. Such a password cannot be recognized if the
+        salt has changed too, as it does with Kafka's tools.
         """
         try:
             return await self._login.step(self.mechanism, message)

@@ -80,7 +80,8 @@ class _PendingBatch:
 
     def fail(self, why: KafkaRefused | RequestRefused) -> None:
         if isinstance(why, KafkaRefused):
-            self.code, self.message = why.code, str(why)
+            self.code = why.code
+            self.message = str(why)
         elif why.reason == "BAD_NAME":
             self.code = KafkaCode.UNKNOWN_TOPIC_OR_PARTITION
             self.message = why.error.message
@@ -107,7 +108,8 @@ class KafkaProduce(KafkaModule):
     def __init__(self, server: ProtocolServer) -> None:
         super().__init__(server)
         self._log = self._api.log_writing
-        # Requests can still start after their connection has closed, so the keys are weak.
+        # By the `closed` future of each connection. Requests can still start after their
+        # connection has closed, so the keys are weak.
         self._orders: WeakKeyDictionary[asyncio.Future[None], ProduceOrder] = WeakKeyDictionary()
         self._inflations = server.budget.inflations
         self._unyielded_bytes = 0
@@ -150,15 +152,18 @@ class KafkaProduce(KafkaModule):
         return ProduceResponse(responses=responses)
 
     async def _queue_all(self, call: KafkaCall, request: Any) -> list[list[_PendingBatch]]:
-        """Transactional batches wait until the coordinator has confirmed all their partitions."""
+        """Queues each batch for its partition, and returns them grouped by topic. Transactional
+        batches wait until the coordinator has confirmed all their partitions."""
         topics: list[list[_PendingBatch]] = []
         held: dict[ProducerEpoch, list[_HeldBatch]] = {}
         for topic in request.topic_data:
-            topics.append(batches := [])
+            batches: list[_PendingBatch] = []
+            topics.append(batches)
             await call.pace()
-            for one in topic.partition_data:
-                batches.append(pending := _PendingBatch((topic.name, one.index)))
-                data = bytes(one.records or b"")
+            for partition in topic.partition_data:
+                pending = _PendingBatch((topic.name, partition.index))
+                batches.append(pending)
+                data = bytes(partition.records or b"")
                 try:
                     if request.acks not in (-1, 0, 1):
                         raise KafkaRefused(
@@ -208,6 +213,7 @@ class KafkaProduce(KafkaModule):
     async def _admit(
         self, call: KafkaCall, pending: _PendingBatch, data: bytes
     ) -> KafkaBatchHeader:
+        """Checks the batch's header and size, and sets the sequence and target of `pending`."""
         self._log.count_received(len(data), call.context)
         header = parse_header(data)
         if header.producer_id >= 0:
@@ -222,7 +228,8 @@ class KafkaProduce(KafkaModule):
             text = f"zstd needs version {_FIRST_ZSTD_VERSION} of Produce"
             raise KafkaRefused(KafkaCode.UNSUPPORTED_COMPRESSION_TYPE, text)
         # Kafka's max.message.bytes, which is this setting, limits a batch as it was sent.
-        if len(data) > (bytes_max := target.limits.record_bytes_max):
+        bytes_max = target.limits.record_bytes_max
+        if len(data) > bytes_max:
             text = f"the batch has {len(data)} bytes, but max.message.bytes is {bytes_max}"
             raise KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
         return header
@@ -242,7 +249,8 @@ class KafkaProduce(KafkaModule):
         header: KafkaBatchHeader,
         sequence: SelfFencedSequence | None,
     ) -> asyncio.Future[wire.ProduceResponse]:
-        """A batch that has grown keeps its reservation until its partition's budget counts it."""
+        """Transcodes and queues a batch, and returns the future of its outcome. A batch that has
+        grown keeps its reservation of memory until its partition's budget counts it."""
         target = pending.target
         user = call.context.principal.name
         assert target is not None
@@ -306,14 +314,16 @@ class KafkaProduce(KafkaModule):
         self, call: KafkaCall, request: Any, topics: list[list[_PendingBatch]]
     ) -> None:
         """Decodes the refused batches again, so that valid ones pay nothing for these details."""
-        room = RECORD_ERRORS_MAX
+        errors_left = RECORD_ERRORS_MAX
         for topic, batches in zip(request.topic_data, topics, strict=True):
             for data, pending in zip(topic.partition_data, batches, strict=True):
-                if room and pending.code in _RECORD_FAULTS and pending.target is not None:
+                if errors_left and pending.code in _RECORD_FAULTS and pending.target is not None:
                     async with self._inflations.reserved(call.context.principal.name):
-                        faults = await self._faults(bytes(data.records), pending.target, room)
+                        faults = await self._faults(
+                            bytes(data.records), pending.target, errors_left
+                        )
                     pending.name_records(faults)
-                    room -= len(faults)
+                    errors_left -= len(faults)
 
     async def _faults(self, data: bytes, target: AppendTarget, count_max: int) -> dict[int, str]:
         """Returns what is wrong with each invalid record, by its index in the batch."""

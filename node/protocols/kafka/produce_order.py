@@ -25,6 +25,7 @@ GAP_WAIT_S = 1.0
 RETRY_WAIT_S = 30.0
 _FIRST_PAUSE_S = 0.02
 _FAILURES_MAX = 1_024
+# Clients send a batch again after these errors.
 _RETRIED = frozenset(
     {
         KafkaCode.CORRUPT_MESSAGE,
@@ -43,7 +44,10 @@ class _FailedBatch(NamedTuple):
 
 
 class ProduceOrder:
-    """Belongs to one connection. A request holds `queueing` until its batches have their places."""
+    """Orders the Produce requests of one connection, and remembers a failed batch per partition.
+
+    A request holds the lock `queueing` until all its batches are queued for their partitions.
+    """
 
     def __init__(self) -> None:
         self.queueing = asyncio.Lock()
@@ -51,8 +55,10 @@ class ProduceOrder:
         self._failures: dict[PartitionKey, _FailedBatch] = {}
 
     def next_turn(self) -> tuple[asyncio.Future[None] | None, asyncio.Future[None]]:
-        """Returns a future for the previous request's end, and one to complete for this one's."""
-        previous, self._last = self._last, asyncio.get_running_loop().create_future()
+        """Returns the future that the previous request completes when it ends, and a new future
+        that the caller must complete in the same way."""
+        previous = self._last
+        self._last = asyncio.get_running_loop().create_future()
         return previous, self._last
 
     def record(
@@ -78,14 +84,18 @@ class ProduceOrder:
         received_at: float,
     ) -> wire.ProduceResponse:
         """Returns the final response for a batch that met a gap. Raises RequestRefused."""
-        if (failure := self._earlier_failure(key, sequence)) is not None:
-            if is_gap(response := await resend(sequence)) and failure.is_retried:
+        failure = self._earlier_failure(key, sequence)
+        if failure is not None:
+            response = await resend(sequence)
+            if is_gap(response) and failure.is_retried:
                 raise RequestRefused("OUTCOME_UNKNOWN", "an earlier batch must be retried first")
             return response
         loop = asyncio.get_running_loop()
         pause_s = _FIRST_PAUSE_S
-        while is_gap(response := await resend(sequence)):
-            if (left_s := received_at + GAP_WAIT_S - loop.time()) <= 0:
+        while True:  # The missing batch may be on its way through another node.
+            response = await resend(sequence)
+            left_s = received_at + GAP_WAIT_S - loop.time()
+            if not is_gap(response) or left_s <= 0:
                 break
             await asyncio.sleep(min(pause_s, left_s + _FIRST_PAUSE_S))
             pause_s *= 2
@@ -97,11 +107,14 @@ class ProduceOrder:
     def _earlier_failure(
         self, key: PartitionKey, sequence: SelfFencedSequence | None
     ) -> _FailedBatch | None:
+        """Returns the partition's recent failure if that batch may precede `sequence`."""
         failure = self._failures.get(key)
         if failure is None or asyncio.get_running_loop().time() - failure.at > RETRY_WAIT_S:
             return None
-        if (failed := failure.sequence) is None or sequence is None:
+        failed = failure.sequence
+        if failed is None or sequence is None:
             return failure
+        # Sequences wrap at 2^31, so "later" means ahead by less than half of that range.
         distance = (sequence.base_sequence - failed.base_sequence) % 2**31
         is_same_epoch = (failed.token, failed.epoch) == (sequence.token, sequence.epoch)
         return failure if is_same_epoch and 0 < distance < 2**30 else None

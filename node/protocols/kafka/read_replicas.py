@@ -9,8 +9,8 @@ from weakref import WeakKeyDictionary
 from node.api.topics.log_reading import FetchedPartition, LogReadingApi
 from node.protocols.kafka.routes import KafkaCall
 
-# A consumer that returns cannot use the other replica, for example because it does not reach it.
-# It is served here for this long, so that it advances even if two nodes disagree.
+# A redirected consumer that comes back probably cannot reach the other replica. It is not
+# redirected again for this long, so that it advances even if two nodes disagree.
 RETURNED_S = 15.0
 _RECHECK_S = 1.0
 _NO_NODE = 0
@@ -25,42 +25,53 @@ class ReadReplicas:
         self._log = log
         self._node_id = node_id
         # When each connection may next be redirected. Its `closed` future identifies it.
-        self._due: WeakKeyDictionary[asyncio.Future[None], _DueTimes] = WeakKeyDictionary()
-        self._turn = 0
+        self._redirect_times: WeakKeyDictionary[asyncio.Future[None], _DueTimes] = (
+            WeakKeyDictionary()
+        )
+        self._rotation = 0
 
     async def closer(
         self, call: KafkaCall, zone: str, partitions: Sequence[FetchedPartition]
     ) -> dict[FetchedPartition, int]:
-        """Returns where to fetch those partitions that the zone can serve instead of this node."""
+        """Returns a node id for each partition that a replica in `zone` can serve instead."""
         now = asyncio.get_running_loop().time()
-        due_at = self._due.get(call.closed, {})
-        due = [one for one in partitions if due_at.get((one.name, one.partition), now) <= now]
+        due_at = self._redirect_times.get(call.closed, {})
+        due = [
+            fetched
+            for fetched in partitions
+            if due_at.get((fetched.name, fetched.partition), now) <= now
+        ]
         if not due:
             return {}
         brokers = call.brokers.live()
         nearby = {node_id for node_id, broker in brokers.items() if broker.rack == zone}
-        chosen: dict[FetchedPartition, int] = {}
+        redirects: dict[FetchedPartition, int] = {}
         is_remote = bool(nearby) and self._node_id not in nearby
         if is_remote:
             # This waits for no records. It checks each partition, and sets `refused`.
             await self._log.wait(due, call.context, min_bytes=0, wait_s=0, woken=asyncio.Event())
-        self._due[call.closed] = due_at = {key: at for key, at in due_at.items() if at > now}
-        for one in due:
+        due_at = {key: at for key, at in due_at.items() if at > now}
+        self._redirect_times[call.closed] = due_at
+        for fetched in due:
             await call.pace()
-            if one.refused is not None:
+            if fetched.refused is not None:
                 continue
-            if is_remote and (node_id := self._choose(one, nearby)) in brokers:
-                chosen[one] = node_id
-            due_at[one.name, one.partition] = now + (RETURNED_S if one in chosen else _RECHECK_S)
-        return chosen
+            if is_remote:
+                node_id = self._choose(fetched, nearby)
+                if node_id in brokers:
+                    redirects[fetched] = node_id
+            delay_s = RETURNED_S if fetched in redirects else _RECHECK_S
+            due_at[fetched.name, fetched.partition] = now + delay_s
+        return redirects
 
-    def _choose(self, one: FetchedPartition, nearby: set[int]) -> int:
-        """Only the leader knows which replicas keep up, so other nodes refer to it."""
-        replicas = self._log.replicas(one)
+    def _choose(self, fetched: FetchedPartition, nearby: set[int]) -> int:
+        """Returns the node to redirect to. Only the leader knows which replicas are in sync, so
+        other nodes redirect to the leader."""
+        replicas = self._log.replicas(fetched)
         if replicas.leader != self._node_id:
             return replicas.leader if nearby.intersection(replicas.voters) else _NO_NODE
         usable = [node_id for node_id in replicas.in_sync if node_id in nearby]
-        return usable[one.partition % len(usable)] if usable else _NO_NODE
+        return usable[fetched.partition % len(usable)] if usable else _NO_NODE
 
     async def instead(
         self, call: KafkaCall, refused: Sequence[FetchedPartition]
@@ -71,18 +82,18 @@ class ReadReplicas:
             return {}
         live = call.brokers.live()
         is_cut_off = call.brokers.is_cut_off()
-        known = call.brokers.all()
-        chosen: dict[FetchedPartition, int] = {}
-        self._turn += 1
-        for one in refused:
+        all_brokers = call.brokers.all()
+        redirects: dict[FetchedPartition, int] = {}
+        self._rotation += 1
+        for fetched in refused:
             await call.pace()
-            replicas = self._log.replicas(one)
+            replicas = self._log.replicas(fetched)
             if replicas.leader in live and replicas.leader != self._node_id:
-                chosen[one] = replicas.leader
+                redirects[fetched] = replicas.leader
             elif is_cut_off or replicas.leader != self._node_id:
-                others = [n for n in replicas.voters if n in known and n != self._node_id]
+                others = [n for n in replicas.voters if n in all_brokers and n != self._node_id]
                 if not is_cut_off:  # Otherwise the client may reach nodes that this one cannot.
                     others = [n for n in others if n in live]
                 if others:  # Each answer tries another one.
-                    chosen[one] = others[self._turn % len(others)]
-        return chosen
+                    redirects[fetched] = others[self._rotation % len(others)]
+        return redirects

@@ -36,10 +36,10 @@ class _Step(NamedTuple):
     """Skips `fixed` bytes, and then one field of the given kind, if any."""
 
     fixed: int
-    kind: str = ""
+    kind: str = ""  # "array", "string", "bytes", "records" or "tags"
     is_nullable: bool = False
-    inner: tuple[_Step, ...] = ()
-    known_tags: frozenset[int] = frozenset()
+    inner: tuple[_Step, ...] = ()  # the plan of an array's element
+    known_tags: frozenset[int] = frozenset()  # tags that the decoder would parse, so are refused
 
 
 class RequestCheck:
@@ -50,12 +50,12 @@ class RequestCheck:
         self._data = data
         self._is_flexible = is_flexible
         self._elements_max = STEP_ELEMENTS
-        self._copied = 0
+        self._copied = 0  # the bytes that the decoder will copy for tagged fields, at most
 
     def struct(self, struct: Any, version: int, at: int = 0, *, is_nested: bool = False) -> int:
         """Checks a request body or an element of it. Like Kafka, it ignores what follows.
 
-        Raises LongStruct, as if it had not been called, if that takes more than one step.
+        Raises LongStruct above STEP_ELEMENTS elements, and then leaves the counts unchanged.
         """
         before = self.elements, self._copied
         self._elements_max = self.elements + STEP_ELEMENTS

@@ -67,14 +67,15 @@ class KafkaCall:
             await asyncio.sleep(0)
 
     async def rows(self, rows: Iterable[T]) -> list[T]:
-        """Collects what a generator makes from the elements of a request, at that pace."""
+        """Returns `list(rows)`, and lets other tasks run while a long generator is consumed."""
         source = iter(rows)
-        found = list[T]()
+        collected = list[T]()
         while True:
-            found += (step := list(islice(source, _ROWS_PER_TURN)))
+            step = list(islice(source, _ROWS_PER_TURN))
+            collected += step
             await self.pace(1 + len(step))
             if len(step) < _ROWS_PER_TURN:
-                return found
+                return collected
 
     async def merged(self, topics: Iterable[tuple[str, list[int]]]) -> dict[str, dict[int, None]]:
         """Returns the partitions of each topic in the order of the request, without repeats."""

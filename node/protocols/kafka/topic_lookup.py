@@ -120,7 +120,7 @@ async def outcome(
     call: KafkaCall, serve: Callable[..., Awaitable[dict[str, Any] | None]], *arguments: Any
 ) -> dict[str, Any]:
     """Serves one item of a request, and returns the fields of its result."""
-    await asyncio.sleep(0)  # A refusal may not suspend.
+    await asyncio.sleep(0)  # Many immediate refusals in a row would block the event loop.
     try:
         if not call.context.time_remaining():
             raise KafkaRefused(KafkaCode.REQUEST_TIMED_OUT, "the request ran out of time")

@@ -26,10 +26,10 @@ from node.protocols.kafka.errors import DENIED, KafkaCode, code_of
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 
-_FIRST_FENCED_VERSION = 2
-_FIRST_FENCED_INIT_VERSION = 4
-_FIRST_BUMPING_VERSION = 5
-_STEP_MS = 10_000
+_FIRST_FENCED_VERSION = 2  # the first that can report PRODUCER_FENCED
+_FIRST_FENCED_INIT_VERSION = 4  # the first such version of InitProducerId
+_FIRST_BUMPING_VERSION = 5  # the first version of EndTxn that raises the epoch
+_CHECK_TIMEOUT_MS = 10_000
 _PARTITIONS_PER_TURN = 100
 _AddedTopic = wire.AddPartitionsToTxnResponse.AddPartitionsToTxnTopicResult
 
@@ -51,10 +51,12 @@ _FINAL = {
     "READ_ONLY": KafkaCode.POLICY_VIOLATION,
     "INTERNAL": KafkaCode.UNKNOWN_SERVER_ERROR,
 }
-_EXPLAINED = ("FEATURE_NOT_ENABLED", "BAD_REQUEST", "BAD_NAME", "QUOTA", "READ_ONLY")
+_LOGGED_REASONS = ("FEATURE_NOT_ENABLED", "BAD_REQUEST", "BAD_NAME", "QUOTA", "READ_ONLY")
 
 
 class _Joined(NamedTuple):
+    """The transaction that a connection has last joined."""
+
     producer: ProducerEpoch
     number: int
 
@@ -121,7 +123,7 @@ class KafkaTransactions(KafkaModule):
         """Returns the errors by Kafka's names, and the other partitions by their full names."""
         codes = {}
         names = []
-        call.limit_time(_STEP_MS)
+        call.limit_time(_CHECK_TIMEOUT_MS)
         for topic in topics:
             refusal: KafkaCode | None = None
             async for partition in PacedItems(sorted(set(topic.partitions)), _PARTITIONS_PER_TURN):
@@ -217,7 +219,7 @@ def transaction_code(refused: RequestRefused, *, knows_fenced: bool) -> KafkaCod
     if any(one.field == "timeout_ms" for one in refused.error.field_violations):
         return KafkaCode.INVALID_TRANSACTION_TIMEOUT
     code = _FINAL.get(refused.reason, KafkaCode.COORDINATOR_NOT_AVAILABLE)
-    if refused.reason in _EXPLAINED:
+    if refused.reason in _LOGGED_REASONS:
         logger.info("refused a request of a Kafka transaction: %s", refused)
     if code is KafkaCode.PRODUCER_FENCED and not knows_fenced:
         return KafkaCode.INVALID_PRODUCER_EPOCH

@@ -23,7 +23,7 @@ _FilterResult = wire.DeleteAclsResponse.DeleteAclsFilterResult
 
 
 class AclRequests(KafkaModule):
-    """Shows the cluster's ACL entries as bindings, whichever protocol has made them."""
+    """Shows the cluster's ACL entries as bindings, which are Kafka's form of an ACL."""
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(wire.DescribeAclsRequest, 1, 3, self._describe)
@@ -32,19 +32,21 @@ class AclRequests(KafkaModule):
 
     async def _describe(self, call: KafkaCall, request: Any) -> Any:
         try:
-            wanted = _filter(request)
+            selection = _filter(request)
             bindings = await self._bindings(call, "ListAcls")
         except FAILURES as why:
             return wire.DescribeAclsResponse(**failure(call, why), resources=[])
         by_resource = defaultdict[tuple[int, str, int], list[Any]](list)
-        for one in filter(wanted.matches, bindings):
+        for binding in filter(selection.matches, bindings):
             acl = _Resource.AclDescription(
-                principal=one.principal,
-                host=one.host,
-                operation=one.operation,
-                permission_type=one.permission_type,
+                principal=binding.principal,
+                host=binding.host,
+                operation=binding.operation,
+                permission_type=binding.permission_type,
             )
-            by_resource[one.resource_type, one.resource_name, one.pattern_type].append(acl)
+            by_resource[binding.resource_type, binding.resource_name, binding.pattern_type].append(
+                acl
+            )
             await call.pace()
         resources = await call.rows(
             _Resource(resource_type=kind, resource_name=name, pattern_type=pattern, acls=acls)
@@ -54,7 +56,7 @@ class AclRequests(KafkaModule):
 
     async def _create(self, call: KafkaCall, request: Any) -> Any:
         outcomes: dict[int, dict[str, Any]] = {}
-        # Denies come first, so that no right of the request is in force without its exceptions.
+        # The rules by their index in the request, grouped by (is_allow, principal).
         by_principal = defaultdict[tuple[bool, str], dict[int, AclRule]](dict)
         for number, creation in enumerate(request.creations):
             try:
@@ -63,7 +65,9 @@ class AclRequests(KafkaModule):
             except KafkaRefused as why:
                 outcomes[number] = failure(call, why)
             await call.pace()
-        for (_, principal), rules in sorted(by_principal.items(), key=lambda one: one[0][0]):
+        # Denies come first, so that no right of the request is in force without its exceptions.
+        for is_allow, principal in sorted(by_principal, key=lambda group: group[0]):
+            rules = by_principal[is_allow, principal]
             for numbers in slices(list(rules), ENTRIES_MAX):
                 grant = pb.GrantAccessRequest(entries=[acl_entry(rules[n]) for n in numbers])
                 try:
@@ -88,7 +92,7 @@ class AclRequests(KafkaModule):
             await asyncio.sleep(0)
             try:
                 matching = list(filter(_filter(asked).matches, bindings))
-                rules = [rule for one in matching for rule in bindings[one]]
+                rules = [rule for binding in matching for rule in bindings[binding]]
                 for page in slices(rules, ENTRIES_MAX):
                     revoke = pb.RevokeAccessRequest(entries=map(acl_entry, page))
                     await self._security.revoke_access(revoke, call.context)
@@ -96,8 +100,8 @@ class AclRequests(KafkaModule):
                 results.append(_FilterResult(**failure(call, why), matching_acls=[]))
                 continue
             # Each binding is reported once, which bounds the response.
-            for one in matching:
-                del bindings[one]
+            for binding in matching:
+                del bindings[binding]
             rows = await call.rows(
                 _FilterResult.DeleteAclsMatchingAcl(**SUCCESS, **b._asdict()) for b in matching
             )

@@ -26,9 +26,11 @@ from node.protocols.kafka.errors import invalid_request
 from node.protocols.kafka.names import kafka_name, topic_name
 
 ANY = 1  # In a filter, this matches every resource type, pattern type, operation or permission.
-MATCH = 2
+# Pattern types.
+MATCH = 2  # In a filter, this selects every binding that applies to the name.
 LITERAL = 3
 PREFIXED = 4
+# Permission types.
 DENY = 2
 ALLOW = 3
 WILDCARD = "*"
@@ -101,7 +103,7 @@ _OPERATIONS = {
 
 
 class Binding(NamedTuple):
-    """Has the names of the fields in DeleteAcls responses."""
+    """One ACL of Kafka. Its fields are named like those of a DeleteAcls response."""
 
     resource_type: int
     resource_name: str
@@ -204,8 +206,10 @@ def binding_of(rule: AclRule) -> Binding | None:
         name = _kafka_prefix(rule.topic.rstrip(WILDCARD)) if is_prefix else kafka_name(rule.topic)
     if name is None:
         return None
-    is_group = rule.principal.startswith("group:")
-    principal = "Group" + rule.principal[5:] if is_group else f"User:{rule.principal}"
+    if rule.principal.startswith("group:"):
+        principal = "Group:" + rule.principal.removeprefix("group:")
+    else:
+        principal = f"User:{rule.principal}"
     pattern_type = PREFIXED if is_prefix else LITERAL
     operation = _OPERATIONS[rule.action]
     permission = DENY if rule.is_deny else ALLOW
@@ -227,12 +231,13 @@ def _principal(principal: str) -> str:
 
 
 def _pattern(binding: Binding) -> str:
+    """Returns `AclRule.topic` for the resource. Groups and transactional ids get a prefix there."""
     name = binding.resource_name
     is_prefix = binding.pattern_type == PREFIXED
     if binding.resource_type == Resource.CLUSTER:
         return ""
     if binding.resource_type in _PREFIXES:
-        return _PREFIXES[binding.resource_type] + name + WILDCARD * is_prefix
+        return _PREFIXES[binding.resource_type] + name + (WILDCARD if is_prefix else "")
     if not is_prefix:
         return ALL_TOPICS if name == WILDCARD else topic_name(name)
     namespace, _, prefix = name.rpartition("/")

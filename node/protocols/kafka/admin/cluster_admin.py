@@ -89,7 +89,7 @@ class ClusterRequests(KafkaModule):
         return wire.DescribeLogDirsResponse(results=[directory])
 
     async def _alter_log_dirs(self, call: KafkaCall, request: Any) -> Any:
-        """Confirms the only possible move, which the rollback plans of Kafka's tools contain."""
+        """Accepts a move to a replica's present directory, as in the rollback plans of tools."""
         asked = [(one.path, topic) for one in request.dirs for topic in one.topics]
         topics = {}
         failure = KafkaCode.NONE

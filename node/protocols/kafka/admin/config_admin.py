@@ -46,13 +46,19 @@ from node.protocols.kafka.topic_lookup import (
 )
 from node.v1 import definitions_pb2 as own
 
-_TOPIC, _BROKER, _LOGGER, _CLIENT_METRICS, _GROUP = _RESOURCE_TYPES = 2, 4, 8, 16, 32
+_TOPIC = 2
+_BROKER = 4
+_LOGGER = 8
+_CLIENT_METRICS = 16
+_GROUP = 32
+_RESOURCE_TYPES = (_TOPIC, _BROKER, _LOGGER, _CLIENT_METRICS, _GROUP)
 _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
 
 _Described = wire.DescribeConfigsResponse.DescribeConfigsResult
 _Entry = _Described.DescribeConfigsResourceResult
-# This turns the configs of a request into changes, given those of a topic, if it is one.
-_Changes = Callable[[list[Any], TopicConfigs | None], dict[str, str | None]]
+# Turns a request's configs into new values by name, where None removes a config. The second
+# argument has a topic's present configs, and is None for other resources.
+_ChangeParser = Callable[[list[Any], TopicConfigs | None], dict[str, str | None]]
 
 # kafka-reassign-partitions sets and deletes these, and fails if it cannot.
 _THROTTLES = (
@@ -131,7 +137,8 @@ class ConfigRequests(KafkaModule):
         asked: Any,
     ) -> dict[str, Any]:
         if asked.resource_type == _TOPIC:
-            if isinstance(topic := topics[asked.resource_name], RequestRefused):
+            topic = topics[asked.resource_name]
+            if isinstance(topic, RequestRefused):
                 raise topic
             self._definitions.check_configs_shown(topic.name, call.context)
             configs = TopicConfigs.of(topic, self._definitions.policy_retention(topic))
@@ -157,9 +164,9 @@ class ConfigRequests(KafkaModule):
             raise invalid_request(f"only topics, groups and broker {own_name} have configs here")
 
     async def _alter_configs(
-        self, response: Any, changes: _Changes, call: KafkaCall, request: Any
+        self, response: Any, parse_changes: _ChangeParser, call: KafkaCall, request: Any
     ) -> Any:
-        alter = partial(self._alter, call, changes, request.validate_only)
+        alter = partial(self._alter, call, parse_changes, request.validate_only)
         results = outcomes(call, request.resources, alter, key=_key)
         row = response.AlterConfigsResourceResponse
         return response(
@@ -167,20 +174,20 @@ class ConfigRequests(KafkaModule):
         )
 
     async def _alter(
-        self, call: KafkaCall, changes: _Changes, validate_only: bool, asked: Any
+        self, call: KafkaCall, parse_changes: _ChangeParser, validate_only: bool, asked: Any
     ) -> dict[str, Any] | None:
         if len({config.name: None for config in asked.configs}) < len(asked.configs):
             raise KafkaRefused(KafkaCode.INVALID_REQUEST, "the request names a config twice")
         if asked.resource_type == _GROUP:
-            return await self._alter_group(call, changes, validate_only, asked)
+            return await self._alter_group(call, parse_changes, validate_only, asked)
         if asked.resource_type != _TOPIC:
-            return await self._alter_broker(call, changes, asked)
+            return await self._alter_broker(call, parse_changes, asked)
         while True:
             # Outdated settings could suggest that the change has been made already.
             await self._topology.await_current(call.context)
             topic = await find_topic(self._topology, call, asked.resource_name)
             old = TopicConfigs.of(topic, self._definitions.policy_retention(topic))
-            wanted = changes(asked.configs, old)
+            wanted = parse_changes(asked.configs, old)
             new = old.changed(wanted, topic.replication_factor)
             if new.enables_tiering and not old.enables_tiering:
                 await self._definitions.require_remote_store(ENABLE)
@@ -196,13 +203,13 @@ class ConfigRequests(KafkaModule):
                     raise
 
     async def _alter_group(
-        self, call: KafkaCall, changes: _Changes, validate_only: bool, asked: Any
+        self, call: KafkaCall, parse_changes: _ChangeParser, validate_only: bool, asked: Any
     ) -> dict[str, Any] | None:
         for config in asked.configs:
-            if changes is _amendments and config.config_operation in (_APPEND, _SUBTRACT):
+            if parse_changes is _amendments and config.config_operation in (_APPEND, _SUBTRACT):
                 raise invalid_config(f"{config.name[:200]} is not a list")
-        wanted = changes(asked.configs, None)
-        if changes is _replacements:  # The configs that it does not give are removed.
+        wanted = parse_changes(asked.configs, None)
+        if parse_changes is _replacements:  # The configs that it does not give are removed.
             wanted = {**dict.fromkeys(GROUP_CONFIGS), **wanted}
         api = self._api.group_configs
         group = asked.resource_name
@@ -212,7 +219,7 @@ class ConfigRequests(KafkaModule):
         return None
 
     async def _alter_broker(
-        self, call: KafkaCall, changes: _Changes, asked: Any
+        self, call: KafkaCall, parse_changes: _ChangeParser, asked: Any
     ) -> dict[str, Any] | None:
         self._check_broker(asked)
         try:
@@ -221,7 +228,7 @@ class ConfigRequests(KafkaModule):
             )
         except RequestRefused as refused:
             return cluster_failure(call, refused)
-        for name, value in changes(asked.configs, None).items():
+        for name, value in parse_changes(asked.configs, None).items():
             check_broker_change(name, value)
         return None
 
@@ -235,7 +242,8 @@ def _configure_request(
         settings_version=topic.settings_version,
         kafka_configs=new.stored(),
     )
-    before, after = ({f.name: v for f, v in one.settings.ListFields()} for one in (old, new))
+    before = {field.name: value for field, value in old.settings.ListFields()}
+    after = {field.name: value for field, value in new.settings.ListFields()}
     for field in {**before, **after}:
         if before.get(field) != after.get(field):
             request.update_mask.paths.append(field)
@@ -254,20 +262,21 @@ def _identity(resource: Any) -> dict[str, Any]:
 
 def _entry(config: ShownConfig, *, read_only: bool, synonyms: bool) -> Any:
     name, value, kind, source = config
+    synonym = _Entry.DescribeConfigsSynonym(name=name, value=value, source=source)
     return _Entry(
         name=name,
         value=value,
         read_only=read_only,
         config_source=source,
         is_default=source is ConfigSource.DEFAULT,
-        synonyms=[_Entry.DescribeConfigsSynonym(name=name, value=value, source=source)] * synonyms,
+        synonyms=[synonym] if synonyms else [],
         config_type=kind,
         documentation=None,
     )
 
 
 def _replacements(configs: list[Any], old: TopicConfigs | None) -> dict[str, str | None]:
-    """AlterConfigs resets the configs that it does not give.
+    """Returns the changes of an AlterConfigs, which resets the configs that it does not give.
 
     Settings that were never made stay unset, or a native topic would get seven days of retention.
     Where a policy hides the topic's own value, a client that writes back what it has read keeps it.
@@ -281,6 +290,7 @@ def _replacements(configs: list[Any], old: TopicConfigs | None) -> dict[str, str
 
 
 def _amendments(configs: list[Any], old: TopicConfigs | None) -> dict[str, str | None]:
+    """Returns the changes of an IncrementalAlterConfigs."""
     changes: dict[str, str | None] = {}
     for config in configs:
         name = config.name

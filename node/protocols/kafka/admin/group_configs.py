@@ -1,7 +1,7 @@
 """Lists the group configs of Kafka 4.4, and describes and changes those of a group.
 
-Kafka's brokers have settings for the ranges. The ranges here include all that those allow, as far
-as queues support it.
+Kafka's brokers have settings for each config's minimum and maximum. The fixed ranges here include
+every value that those settings can allow, as far as quorumq's queues support it.
 """
 
 from __future__ import annotations
@@ -76,10 +76,10 @@ async def describe_group(api: GroupConfigApi, call: KafkaCall, group: str) -> li
     with as_group_errors():
         given = await api.describe(group, call.context)
     return [
-        ShownConfig(name, given[name], one.type, ConfigSource.GROUP)
+        ShownConfig(name, given[name], definition.type, ConfigSource.GROUP)
         if name in given
-        else ShownConfig(name, one.default or "", one.type)
-        for name, one in sorted(GROUP_CONFIGS.items())
+        else ShownConfig(name, definition.default or "", definition.type)
+        for name, definition in sorted(GROUP_CONFIGS.items())
     ]
 
 
@@ -92,7 +92,8 @@ def edit_configs(group: str, changes: Mapping[str, str | None], configs: GroupCo
             del configs.values[name]
     _check_heartbeats(configs.values)
     target = configs.values.get(DEAD_LETTER_CONFIG)
-    configs.name, configs.dead_letter_topic = group, topic_name(target) if target else ""
+    configs.name = group
+    configs.dead_letter_topic = topic_name(target) if target else ""
 
 
 def checked_config(name: str, value: str) -> str:

@@ -22,6 +22,7 @@ from node.protocols.kafka.topic_lookup import (
 from node.v1 import definitions_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
+# The election types of ElectLeaders.
 _PREFERRED = 0
 _UNCLEAN = 1
 _MovingTopic = wire.ListPartitionReassignmentsResponse.OngoingTopicReassignment
@@ -29,7 +30,7 @@ _Reassigned = wire.AlterPartitionReassignmentsResponse.ReassignableTopicResponse
 _Elected = wire.ElectLeadersResponse.ReplicaElectionResult
 # This has the nodes that are wanted for each partition. None cancels its move.
 _Targets = Mapping[int, list[int] | None]
-_Fields = dict[str, Any]
+_Fields = dict[str, Any]  # the error code and message for one partition
 
 
 class PlacementRequests(KafkaModule):
@@ -75,18 +76,23 @@ class PlacementRequests(KafkaModule):
             return [await outcome(call, _refuse, found)] * len(targets)
         topic = found
         moves = self._topology.moves(found)
+        # A move is cancelled by assigning the replicas that the partition had before.
         present = {index: list(move.present) for index, move in moves.items() if _is_undoable(move)}
         wanted = {i: present.get(i) if nodes is None else nodes for i, nodes in targets.items()}
         factor = _common_count(topic, wanted)
         if may_resize and factor and factor != topic.replication_factor:
-            return [await outcome(call, self._resize, call, topic, wanted, factor)] * len(targets)
+            return [await outcome(call, self._change_factor, call, topic, wanted, factor)] * len(
+                targets
+            )
 
         async def move(index: int) -> _Fields:
             return await outcome(call, self._move, call, topic, index, wanted[index])
 
         return await ask_each(list(wanted), move)
 
-    async def _resize(self, call: KafkaCall, topic: Topic, wanted: _Targets, factor: int) -> None:
+    async def _change_factor(
+        self, call: KafkaCall, topic: Topic, wanted: _Targets, factor: int
+    ) -> None:
         # Rounding up could keep a replica on the node that the caller wants to empty.
         if factor % 2 == 0:
             raise even_refusal(factor, "assign an odd number")
@@ -154,12 +160,15 @@ class PlacementRequests(KafkaModule):
             # Version 0 has no error code for the whole request.
             failure = cluster_failure(call, refused)
             rows = [
-                await _elected(call, name, dict.fromkeys(asked[name], failure)) for name in asked
+                await _election_result(call, name, dict.fromkeys(asked[name], failure))
+                for name in asked
             ]
             code = failure["error_code"]
             return wire.ElectLeadersResponse(error_code=code, replica_election_results=rows)
         rows = [
-            await _elected(call, name, await self._elect_all(call, kind, topic, asked.get(name)))
+            await _election_result(
+                call, name, await self._elect_all(call, kind, topic, asked.get(name))
+            )
             for name, topic in topics.items()
         ]
         return wire.ElectLeadersResponse(replica_election_results=rows)
@@ -167,7 +176,7 @@ class PlacementRequests(KafkaModule):
     async def _elect_all(
         self, call: KafkaCall, kind: int, found: Topic | RequestRefused, asked: Iterable[int] | None
     ) -> dict[int, _Fields]:
-        """Without `asked`, it covers the partitions that need an election."""
+        """Elects the leaders of the partitions in `asked`, or else of all that need it."""
         if isinstance(found, RequestRefused):
             return dict.fromkeys(asked or (), await outcome(call, _refuse, found))
         topic = found
@@ -209,6 +218,7 @@ class PlacementRequests(KafkaModule):
 
 
 async def _refuse(refused: RequestRefused) -> None:
+    """Lets `outcome` translate an earlier refusal."""
     raise refused
 
 
@@ -219,8 +229,8 @@ def _check_partition(topic: Topic, index: int) -> None:
 
 
 def _is_undoable(move: PartitionMove) -> bool:
-    """In the last step of a move, the old leader votes beside all the new replicas. The replicas
-    from before the move are then no longer known."""
+    """Returns False in the last step of a move, when the old leader votes beside all the new
+    replicas. The replicas from before the move are then no longer known."""
     has_arrived = all(node_id in move.present for node_id in move.desired)
     return not has_arrived or len(move.present) != len(move.desired) + 1
 
@@ -236,7 +246,7 @@ def _needs_election(kind: int, place: PartitionPlace) -> bool:
     return not place.leader or (kind != _UNCLEAN and place.leader != place.replicas[0])
 
 
-async def _elected(call: KafkaCall, name: str, results: Mapping[int, _Fields]) -> Any:
+async def _election_result(call: KafkaCall, name: str, results: Mapping[int, _Fields]) -> Any:
     rows = await call.rows(
         _Elected.PartitionResult(partition_id=i, **fields) for i, fields in results.items()
     )

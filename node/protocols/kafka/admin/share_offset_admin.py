@@ -30,10 +30,8 @@ _UNKNOWN = GroupRefused(GroupError.UNKNOWN_TOPIC_OR_PARTITION, "there is no such
 
 
 class _NamedTopic(NamedTuple):
-    """Has no full name if the Kafka name is invalid, and no id if the topic is not visible."""
-
-    full_name: str
-    topic_id: UUID
+    full_name: str  # empty if the Kafka name is invalid
+    topic_id: UUID  # `_NO_ID` if the caller cannot see the topic
 
 
 class KafkaShareOffsets(KafkaModule):
@@ -56,11 +54,14 @@ class KafkaShareOffsets(KafkaModule):
         return DescribeShareGroupOffsetsResponse(groups=groups)
 
     async def _describe_one(self, call: KafkaCall, group: str, asked: Any) -> list[Any]:
+        """Returns a group's response rows for the topics in `asked`, or for all if that is None."""
         api = self._api.share_groups
         if asked is None:
             offsets = await api.describe_offsets(group, None, call.context)
             names = ((kafka_name(topic), [partition]) for topic, partition in offsets)
-            wanted = await call.merged((name, one) for name, one in names if name is not None)
+            wanted = await call.merged(
+                (name, numbers) for name, numbers in names if name is not None
+            )
             topics = await self._topics(call, wanted)
         else:
             wanted = await call.merged((one.topic_name, one.partitions) for one in asked)
@@ -68,26 +69,26 @@ class KafkaShareOffsets(KafkaModule):
             offsets = await api.describe_offsets(group, _partitions(topics, wanted), call.context)
 
         def partition(topic: _NamedTopic, number: int) -> Any:
-            found = offsets.get((topic.full_name, number), ShareOffset())
-            start, lag = found if isinstance(found, ShareOffset) else ShareOffset()
-            fields = {} if isinstance(found, ShareOffset) else _failure(call, found)
+            result = offsets.get((topic.full_name, number), ShareOffset())
+            start, lag = result if isinstance(result, ShareOffset) else ShareOffset()
+            fields = {} if isinstance(result, ShareOffset) else _failure(call, result)
             return _Described.Topic.Partition(
                 partition_index=number, start_offset=start, leader_epoch=-1, lag=lag, **fields
             )
 
         rows = []
         for name, topic in topics.items():
-            found = await call.rows(partition(topic, number) for number in wanted[name])
+            partitions = await call.rows(partition(topic, number) for number in wanted[name])
             rows.append(
-                _Described.Topic(topic_name=name, topic_id=topic.topic_id, partitions=found)
+                _Described.Topic(topic_name=name, topic_id=topic.topic_id, partitions=partitions)
             )
         return rows
 
     async def _alter(self, call: KafkaCall, request: Any) -> Any:
         wanted: dict[str, dict[int, int]] = {}
-        for one in request.topics:
-            given = ((p.partition_index, p.start_offset) for p in one.partitions)
-            wanted.setdefault(one.topic_name, {}).update(await call.rows(given))
+        for requested in request.topics:
+            given = ((p.partition_index, p.start_offset) for p in requested.partitions)
+            wanted.setdefault(requested.topic_name, {}).update(await call.rows(given))
         try:
             topics = await self._topics(call, wanted)
             starts = {
@@ -135,8 +136,10 @@ class KafkaShareOffsets(KafkaModule):
             await call.pace()
             topics[name] = _NamedTopic("", _NO_ID)
             with suppress(RequestRefused):
-                known = _NO_ID if isinstance(found, RequestRefused) else topic_uuid(found.topic_id)
-                topics[name] = _NamedTopic(topic_name(name), known)
+                topic_id = (
+                    _NO_ID if isinstance(found, RequestRefused) else topic_uuid(found.topic_id)
+                )
+                topics[name] = _NamedTopic(topic_name(name), topic_id)
         return topics
 
 

@@ -175,7 +175,8 @@ def _added_assignments(asked: Any, topic: Topic) -> own.ReassignReplicasRequest:
         if factor not in (count, count | 1):  # An even number is rounded up, as at creation.
             raise _bad_assignment(f"the partitions of {topic.name} have {factor} replicas")
         request.assignments.add(partition=partition, node_ids=one.broker_ids)
-    if len(request.assignments) not in (0, added := asked.count - topic.partitions):
+    added = asked.count - topic.partitions
+    if len(request.assignments) not in (0, added):
         raise _bad_assignment(f"{added} partitions are added, and each needs an assignment")
     return request
 

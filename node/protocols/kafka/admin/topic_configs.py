@@ -34,6 +34,7 @@ IN_SYNC = "min.insync.replicas"
 _NUMBER_MAX = 2**53 - 1
 _MESSAGE_BYTES = "max.message.bytes"
 _RETENTION_MINIMUMS = {"retention.ms": 1_000, "retention.bytes": 1 << 20}
+# The field of `pb.TopicConfig` for each config that is a plain number.
 _FIELDS = {
     "retention.ms": "retention_ms",
     "retention.bytes": "retention_bytes",
@@ -52,17 +53,17 @@ LOCAL_FIELDS = {
 TIERING_CONFIGS = (ENABLE, COPY_DISABLE, *LOCAL_FIELDS)
 # These configs are other names for settings of the topic.
 NATIVE_SETTINGS = {POLICY: "compaction", ENABLE: "local_retention_ms", **_FIELDS, **LOCAL_FIELDS}
-_CHECKED = (*TIERING_CONFIGS, POLICY, "retention.bytes", "retention.ms")
-_AS_TOTAL = -2
+_TIERING_DEPENDENCIES = (*TIERING_CONFIGS, POLICY, "retention.bytes", "retention.ms")
+_AS_TOTAL = -2  # A local retention with this value equals the topic's total retention.
 _UNLIMITED = -1
 
 
 @dataclass(frozen=True, slots=True)
 class TopicConfigs:
-    """Holds a topic's explicit settings, and those given configs that agree with them."""
+    """A topic's configs, as Kafka clients read and change them."""
 
-    settings: pb.TopicConfig
-    given: Mapping[str, str] = field(default_factory=dict)
+    settings: pb.TopicConfig  # the topic's explicit settings
+    given: Mapping[str, str] = field(default_factory=dict)  # set by clients, and still in force
     imposed: Mapping[str, str] = field(default_factory=dict)  # by the broker's policies
 
     @classmethod
@@ -71,12 +72,16 @@ class TopicConfigs:
         settings = pb.TopicConfig.FromString(topic.settings)
         stored = kafka_configs_of(topic.settings)
         given = {name: value for name, value in stored.items() if _agrees(settings, stored, name)}
-        if local_limits(given) != _local_limits_of(settings):
+        if local_limits(given) != _local_limits_of(settings):  # Tiering was changed natively.
             given = {name: value for name, value in given.items() if name not in TIERING_CONFIGS}
             limits = {name: limit for name, limit in _local_limits_of(settings).items() if limit}
             given |= {n: v for n, v in tiering_configs(limits).items() if v != DEFAULTS[n]}
         limits = dict(by_policy or {})
-        imposed = {name: str(limits[one] or -1) for name, one in _FIELDS.items() if one in limits}
+        imposed = {
+            name: str(limits[setting] or -1)
+            for name, setting in _FIELDS.items()
+            if setting in limits
+        }
         return cls(settings, given, imposed | tiering_configs(limits))
 
     @property
@@ -112,8 +117,9 @@ class TopicConfigs:
         """Returns the names of the configs that were set, by a Kafka client or natively."""
         values = self.values()
         fields = {POLICY: "compaction", **_FIELDS}
-        made = (name for name, setting in fields.items() if self.settings.HasField(setting))
-        return list({**self.given, **{n: None for n in made if values[n] != DEFAULTS[n]}})
+        explicit = (name for name, setting in fields.items() if self.settings.HasField(setting))
+        non_default = (name for name in explicit if values[name] != DEFAULTS[name])
+        return list(dict.fromkeys([*self.given, *non_default]))
 
     def shown(self, replication_factor: int) -> list[ShownConfig]:
         """Returns every config, sorted by name."""
@@ -152,7 +158,7 @@ class TopicConfigs:
                     given[name] = values[name]
         for name in _FIELDS:
             if name in values:
-                _set(settings, name, values[name])
+                _apply_config(settings, name, values[name])
         _set_policies(settings, policies)
         if is_set(self.imposed, ENABLE) and any(local_limits({**given, ENABLE: "true"}).values()):
             given.setdefault(ENABLE, "true")  # The client sees no need to set it.
@@ -168,7 +174,7 @@ class TopicConfigs:
 def new_configs(
     given: Mapping[str, str], *, partitions: int, replication_factor: int | None = None
 ) -> TopicConfigs:
-    """Returns those of a new topic, which has Kafka's defaults. Raises KafkaRefused."""
+    """Returns a new topic's configs, starting from Kafka's defaults. Raises KafkaRefused."""
     empty = pb.TopicConfig(partitions=partitions, replication_factor=replication_factor)
     return TopicConfigs(empty).changed({**dict.fromkeys(_FIELDS), **given}, replication_factor or 3)
 
@@ -181,7 +187,7 @@ def _setting(name: str, value: str) -> int:
     return min(max(number, 1), BYTES_LIMIT) if name == _MESSAGE_BYTES else min(number, _NUMBER_MAX)
 
 
-def _set(settings: pb.TopicConfig, name: str, value: str) -> None:
+def _apply_config(settings: pb.TopicConfig, name: str, value: str) -> None:
     setattr(settings, _FIELDS[name], _setting(name, value))
     if name == _MESSAGE_BYTES:
         # Kafka limits a batch as it is sent, and quorumq limits it after decompression.
@@ -196,8 +202,10 @@ def _local_limits_of(settings: pb.TopicConfig) -> dict[str, int]:
 
 
 def _policies_of(settings: pb.TopicConfig) -> list[str]:
-    deletes = not settings.compaction or _has_retention(settings)
-    return ["delete"] * deletes + ["compact"] * settings.compaction
+    """Returns the items of `cleanup.policy`."""
+    if not settings.compaction:
+        return ["delete"]
+    return ["delete", "compact"] if _has_retention(settings) else ["compact"]
 
 
 def _has_retention(settings: pb.TopicConfig) -> bool:
@@ -235,7 +243,8 @@ def _agrees(settings: pb.TopicConfig, stored: Mapping[str, str], name: str) -> b
 
 def _check_in_sync(count: int, replication_factor: int) -> None:
     """Refuses a guarantee that would not hold."""
-    if count > (majority := max(2, replication_factor // 2 + 1)):
+    majority = max(2, replication_factor // 2 + 1)
+    if count > majority:
         text = f"{IN_SYNC} cannot exceed {majority}: a majority acknowledges each write"
         raise invalid_config(text)
 
@@ -255,7 +264,7 @@ def local_limits(values: Mapping[str, str]) -> dict[str, int]:
 
 
 def tiering_configs(limits: Mapping[str, int]) -> dict[str, str]:
-    """Describes those of the settings that are given. The reverse of `local_limits`."""
+    """Returns the configs for the local limits that are present. It reverses `local_limits`."""
     configs = {
         name: str(limits[field] or _AS_TOTAL)
         for name, field in LOCAL_FIELDS.items()
@@ -267,8 +276,8 @@ def tiering_configs(limits: Mapping[str, int]) -> dict[str, str]:
 
 
 def check_tiering(before: Mapping[str, str], after: Mapping[str, str]) -> None:
-    """Takes the values of all configs around a change. Raises KafkaRefused."""
-    if all(before[name] == after[name] for name in _CHECKED):
+    """Raises KafkaRefused for a change that leaves the configs of tiered storage inconsistent."""
+    if all(before[name] == after[name] for name in _TIERING_DEPENDENCIES):
         return  # Earlier releases stored any combination.
     if not is_set(after, ENABLE):
         if is_set(before, ENABLE) and not is_set(after, DELETE_ON_DISABLE):

@@ -66,9 +66,9 @@ class KafkaTransactionAdmin(KafkaModule):
             page_size=_PAGE_SIZE,
         )
         code = KafkaCode.NONE
-        found = []
+        transactions = []
         try:
-            found = await self._coordinated_here(call, asked)
+            transactions = await self._coordinated_here(call, asked)
         except RequestRefused as refused:
             if refused.reason != "FEATURE_NOT_ENABLED":
                 # This is the only code that makes the Java client repeat the request.
@@ -76,12 +76,13 @@ class KafkaTransactionAdmin(KafkaModule):
                 code = call.fail(retry if refused.error.retriable else refused)
         listed = await call.rows(
             response.TransactionState(
-                transactional_id=one.transactional_id,
-                producer_id=one.producer_id,
-                transaction_state=_STATES[one.state],
+                transactional_id=info.transactional_id,
+                producer_id=info.producer_id,
+                transaction_state=_STATES[info.state],
             )
-            for one in found
-            if (not states or _STATES[one.state] in states) and (not ids or one.producer_id in ids)
+            for info in transactions
+            if (not states or _STATES[info.state] in states)
+            and (not ids or info.producer_id in ids)
         )
         unknown = sorted(states - _KNOWN_STATES)
         return response(error_code=code, unknown_state_filters=unknown, transaction_states=listed)
@@ -89,20 +90,22 @@ class KafkaTransactionAdmin(KafkaModule):
     async def _coordinated_here(
         self, call: KafkaCall, request: pb.ListTransactionsRequest
     ) -> list[pb.TransactionInfo]:
-        """Clients ask every broker. The first also answers for the nodes without a Kafka port."""
-        found = []
+        """Returns the transactions that this node coordinates, as clients ask every broker. The
+        broker with the lowest id also reports those of the nodes that clients cannot ask."""
+        transactions = []
         brokers = call.brokers.live()
         while True:
             page = await self._api.transactions.list_transactions(request, call.context)
             if page.unavailable_coordinators:
                 raise RequestRefused("NO_LEADER", "a transaction coordinator did not answer")
-            for one in page.transactions:
-                node_id = one.coordinator_node_id
-                is_here = self._config.node_id == (node_id if node_id in brokers else min(brokers))
-                if is_here and one.transactional_id and one.namespace == call.context.namespace:
-                    found.append(one)
+            for info in page.transactions:
+                node_id = info.coordinator_node_id
+                reporting_node = node_id if node_id in brokers else min(brokers)
+                is_here = reporting_node == self._config.node_id
+                if is_here and info.transactional_id and info.namespace == call.context.namespace:
+                    transactions.append(info)
             if not page.next_page_token:
-                return found
+                return transactions
             request.page_token = page.next_page_token
 
     async def _describe(self, call: KafkaCall, request: Any) -> Any:
@@ -119,19 +122,19 @@ class KafkaTransactionAdmin(KafkaModule):
         except RequestRefused as refused:
             code = call.fail(transaction_code(refused, knows_fenced=True))
             return _Described(error_code=code, transactional_id=name, topics=[])
-        one = response.transaction
+        info = response.transaction
         topics: dict[str, list[int]] = {}
-        for participant in one.participants:
+        for participant in info.participants:
             if participant.topic and (topic := kafka_name(participant.topic)) is not None:
                 topics.setdefault(topic, []).append(participant.partition)
         return _Described(
             error_code=0,
             transactional_id=name,
-            transaction_state=_STATES[one.state],
-            transaction_timeout_ms=one.timeout_ms,
-            transaction_start_time_ms=one.started_at_ms or -1,
-            producer_id=one.producer_id,
-            producer_epoch=one.epoch,
+            transaction_state=_STATES[info.state],
+            transaction_timeout_ms=info.timeout_ms,
+            transaction_start_time_ms=info.started_at_ms or -1,
+            producer_id=info.producer_id,
+            producer_epoch=info.epoch,
             topics=[_Described.TopicData(topic=t, partitions=p) for t, p in topics.items()],
         )
 
@@ -152,7 +155,7 @@ class KafkaTransactionAdmin(KafkaModule):
             producers = await self._producers_of(call, name, partition)
         except RequestRefused as refused:
             return entry(partition_index=partition, **call.error(refused, {}), active_producers=[])
-        states = [_producer_state(one, self._api.wall_ms()) for one in producers]
+        states = [_producer_state(producer, self._api.wall_ms()) for producer in producers]
         return entry(partition_index=partition, **SUCCESS, active_producers=states)
 
     async def _producers_of(self, call: KafkaCall, name: str, partition: int) -> list[ProducerInfo]:
@@ -163,9 +166,12 @@ class KafkaTransactionAdmin(KafkaModule):
         while True:
             await asyncio.sleep(0)
             page = await self._api.admin.list_producers(asked, call.context)
-            for one in page.producers:
-                (busy if one.transaction_id else idle).append(one)
-            idle = heapq.nsmallest(_IDLE_PRODUCERS_MAX, idle, key=lambda one: one.idle_ms)
+            for producer in page.producers:
+                if producer.transaction_id:
+                    busy.append(producer)
+                else:
+                    idle.append(producer)
+            idle = heapq.nsmallest(_IDLE_PRODUCERS_MAX, idle, key=lambda producer: producer.idle_ms)
             if not page.next_page_token:
                 return busy + idle
             asked.page_token = page.next_page_token
@@ -189,34 +195,36 @@ class KafkaTransactionAdmin(KafkaModule):
         return WriteTxnMarkersResponse(markers=results)
 
     async def _abort(self, call: KafkaCall, marker: Any, name: str, partition: int) -> KafkaCode:
-        """Aborts the whole transaction, because a marker in one partition would tear it."""
+        """Aborts the whole transaction, as aborting it in one partition would break atomicity."""
         await call.pace()
-        if marker.transaction_result:
+        if marker.transaction_result:  # a commit marker
             return call.fail(KafkaCode.INVALID_REQUEST)
         try:
-            for one in await self._producers_of(call, name, partition):
-                if one.producer_id == marker.producer_id and one.transaction_id:
-                    if marker.producer_epoch < _kafka_epoch(one):
+            for producer in await self._producers_of(call, name, partition):
+                if producer.producer_id == marker.producer_id and producer.transaction_id:
+                    if marker.producer_epoch < _kafka_epoch(producer):
                         return call.fail(KafkaCode.INVALID_PRODUCER_EPOCH)
-                    asked = pb.AbortTransactionRequest(transaction_id=one.transaction_id)
+                    asked = pb.AbortTransactionRequest(transaction_id=producer.transaction_id)
                     await self._api.transactions.abort_transaction(asked, call.context)
         except RequestRefused as refused:
             return call.fail(_ABORT_CODES.get(refused.reason) or code_of(refused))
         return KafkaCode.NONE
 
 
-def _kafka_epoch(one: ProducerInfo) -> int:
+def _kafka_epoch(producer: ProducerInfo) -> int:
     """Partitions count epochs from 1. Those of native producers can exceed Kafka's range."""
-    return min(max(one.epoch - 1, 0), 2**15 - 1)
+    return min(max(producer.epoch - 1, 0), 2**15 - 1)
 
 
-def _producer_state(one: ProducerInfo, now_ms: int) -> Any:
-    has_records = one.HasField("transaction_first_offset")
+def _producer_state(producer: ProducerInfo, now_ms: int) -> Any:
+    has_records = producer.HasField("transaction_first_offset")
     return _ProducersTopic.PartitionResponse.ProducerState(
-        producer_id=one.producer_id,
-        producer_epoch=_kafka_epoch(one),
-        last_sequence=one.last_sequence % _SEQUENCE_WRAP if one.HasField("last_sequence") else -1,
-        last_timestamp=now_ms - one.idle_ms,
+        producer_id=producer.producer_id,
+        producer_epoch=_kafka_epoch(producer),
+        last_sequence=producer.last_sequence % _SEQUENCE_WRAP
+        if producer.HasField("last_sequence")
+        else -1,
+        last_timestamp=now_ms - producer.idle_ms,
         coordinator_epoch=-1,
-        current_txn_start_offset=one.transaction_first_offset if has_records else -1,
+        current_txn_start_offset=producer.transaction_first_offset if has_records else -1,
     )

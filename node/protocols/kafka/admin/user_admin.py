@@ -24,6 +24,7 @@ _Altered = wire.AlterUserScramCredentialsResponse.AlterUserScramCredentialsResul
 _Change = tuple[int, SaltedPassword | None]
 
 _USER = "user"
+# The match types of a quota filter.
 _EXACT = 0
 _DEFAULT = 1
 _ANY = 2
@@ -158,7 +159,8 @@ def _matches(component: Any, name: str | None) -> bool:
 def _quota(entry: Any) -> pb.Quota:
     if [one.entity_type for one in entry.entity] != [_USER]:
         raise invalid_request("only users have quotas, not client ids or addresses")
-    if (name := entry.entity[0].entity_name) == DEFAULT_PRINCIPAL:
+    name = entry.entity[0].entity_name
+    if name == DEFAULT_PRINCIPAL:
         raise invalid_request("* is not a user name; alter the default entity instead")
     quota = pb.Quota(principal=DEFAULT_PRINCIPAL if name is None else name)
     for change in entry.ops:

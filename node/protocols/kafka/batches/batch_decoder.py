@@ -2,6 +2,9 @@
 
 Records are parsed by aiokafka's compiled reader, which trusts its input. It therefore sees only
 uncompressed runs of bounded size, under a header that is built here, and followed by a guard.
+
+A "run" is a slice of whole records of at most RUN_BYTES, or one larger record. A batch is
+decompressed, cut into runs, and each record is then encoded as a protobuf `Record`.
 """
 
 from __future__ import annotations
@@ -163,23 +166,24 @@ class KafkaBatchDecoder:
 
     def _transcode(self, run: memoryview, count: int) -> Iterator[bytes]:
         """Yields the `RecordList` of the `count` records that follow those decoded so far."""
-        for encoded in self._encoded(run, count):
+        for encoded in self._run_steps(run, count):
             yield OpaqueRecordList(records=encoded).SerializeToString() if encoded else b""
 
-    def _encoded(self, run: memoryview, count: int) -> Iterator[list[bytes]]:
+    def _run_steps(self, run: memoryview, count: int) -> Iterator[list[bytes]]:
         """Yields the serialized records of each step."""
         attributes = self._header.attributes & batch_format.LOG_APPEND_TIME
         header = self._header._replace(attributes=attributes, record_count=count)
         guarded = b"".join((batch_format.bare_header(header), run, _GUARD))
-        return self._read([guarded], is_large=len(run) > RUN_BYTES)
+        return self._read_guarded([guarded], is_large=len(run) > RUN_BYTES)
 
-    def _read(self, guarded: Iterable[bytes], *, is_large: bool) -> Iterator[list[bytes]]:
-        """Takes uncompressed batches, each of which is followed by the guard."""
+    def _read_guarded(self, guarded: Iterable[bytes], *, is_large: bool) -> Iterator[list[bytes]]:
+        """Yields the serialized records of uncompressed batches that each end with `_GUARD`."""
         try:
-            readers = (DefaultRecordBatch(memoryview(one)[: -len(_GUARD)]) for one in guarded)
+            readers = (DefaultRecordBatch(memoryview(batch)[: -len(_GUARD)]) for batch in guarded)
             # A reader starts again after its end, which `chain` prevents.
             records = enumerate(chain.from_iterable(readers), self._record_count)
-            pause: list[list[bytes]] = [[]] if is_large else []  # Each stage copies such a record.
+            # Each stage copies a large record, so empty steps let the caller pause in between.
+            pause: list[list[bytes]] = [[]] if is_large else []
             yield from pause
             while encoded := self._encode(islice(records, _STEP_ITEMS)):
                 yield from pause
@@ -211,7 +215,7 @@ class KafkaBatchDecoder:
                     self._bounds.check_time(record.timestamp)
             rest = timestamp
             if record.headers or (not timestamp and keeps_times):
-                rest = self._rest(record.timestamp, timestamp, record.headers)
+                rest = self._fields_after_value(record.timestamp, timestamp, record.headers)
                 is_full = self._header_count > headers_before + _STEP_ITEMS
             if not offset and (codec := self._header.attributes & batch_format.CODEC_MASK):
                 rest = with_batch_codec(rest, codec)
@@ -230,10 +234,10 @@ class KafkaBatchDecoder:
         self._step_items = len(encoded) + self._header_count - headers_before
         return encoded
 
-    def _rest(
+    def _fields_after_value(
         self, timestamp_ms: int | None, timestamp: bytes, headers: Sequence[KafkaHeader]
     ) -> bytes:
-        """Returns the fields that follow the value."""
+        """Returns a record's encoded timestamp and headers."""
         self._header_count += len(headers)
         _check_header_count(len(headers))
         if self._header_count > HEADERS_PER_BATCH_MAX:
@@ -268,15 +272,15 @@ class FetchedBatchDecoder(KafkaBatchDecoder):
         header = self._header  # The caller notes the codec, because it chooses the first record.
         self._header = header._replace(attributes=header.attributes & ~batch_format.CODEC_MASK)
         for run, count in _runs(self._body, header.record_count):
-            for encoded in self._encoded(run, count):
+            for encoded in self._run_steps(run, count):
                 yield self._deltas[: len(encoded)], encoded
 
     def small_batch_steps(
         self, batches: Iterable[bytes]
     ) -> Iterator[tuple[list[int], list[bytes]]]:
-        """Does the same for small uncompressed batches, whose offsets count from 0. Reading them
-        in one pass avoids a fixed cost that is ten times that of a record."""
-        for encoded in self._read((one + _GUARD for one in batches), is_large=False):
+        """Like `record_steps`, for many small uncompressed batches, but yields absolute offsets.
+        Reading them in one pass avoids a fixed cost that is ten times that of a record."""
+        for encoded in self._read_guarded((one + _GUARD for one in batches), is_large=False):
             yield self._deltas, encoded
 
     def _encode(self, records: Iterable[tuple[int, Any]]) -> list[bytes]:
@@ -285,9 +289,11 @@ class FetchedBatchDecoder(KafkaBatchDecoder):
         return super()._encode(self._with_own_deltas(records))
 
     def _with_own_deltas(self, records: Iterable[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
-        note = self._deltas.append
+        """Numbers each record with its own offset, so that `_encode` accepts gaps."""
+        add_delta = self._deltas.append
         for _, record in records:
-            note(delta := record.offset)
+            delta = record.offset
+            add_delta(delta)
             yield delta, record
 
 
@@ -310,7 +316,8 @@ def _compressed(parts: Sequence[bytes], size: int) -> Generator[int, None, bytes
     compressed = []
     for part in parts:
         for at in range(0, len(part), RUN_BYTES):
-            compressed.append(stream.compress(chunk := part[at : at + RUN_BYTES]))
+            chunk = part[at : at + RUN_BYTES]
+            compressed.append(stream.compress(chunk))
             yield len(chunk) // 2
     return b"".join((*compressed, stream.flush()))
 

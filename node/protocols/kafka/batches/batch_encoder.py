@@ -96,7 +96,8 @@ def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterat
     if codec == KafkaCodec.ZSTD and not allows_zstd:
         codec = KafkaCodec.NONE
     is_plain = _is_uniform(columns, count) and not has_details
-    if is_plain and (headers := _header_lists(columns, data)) is not None:
+    headers = _header_lists(columns, data) if is_plain else None
+    if headers is not None:
         step_count = max((count + len(columns.headers)) / STEP_ITEMS, len(data) / STEP_BYTES)
         firsts = range(0, count, math.ceil(count / step_count))
         steps = _from_columns(columns, headers, firsts, delivery.append_time_ms)
@@ -105,7 +106,7 @@ def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterat
     if marks := marks_of(data):
         steps = _by_append_time(steps, delivery.append_time_ms if marks & APPEND_TIMED else None)
     time_type = LOG_APPEND_TIME if marks else 0
-    del data, batch, columns
+    del data, batch, columns  # A paused generator would keep them in memory.
     yield from pause
     first = 0
     for step in steps:
@@ -146,13 +147,15 @@ def _header_lists(columns: RecordColumns, data: bytes) -> Iterator[list[KafkaHea
     if not (is_text and len(merged.name) == len(merged.value) == count):
         return None
     headers: list[KafkaHeader] = list(zip(merged.name[:], merged.value[:], strict=True))
-    return _divided(headers, data)
+    return _headers_by_record(headers, data)
 
 
-def _divided(headers: list[KafkaHeader], data: bytes) -> Iterator[list[KafkaHeader]]:
+def _headers_by_record(headers: list[KafkaHeader], data: bytes) -> Iterator[list[KafkaHeader]]:
     first = 0
     for record in pb.RecordBatch.FromString(data).records.records:
-        yield headers[first : (first := first + len(record.headers))]
+        end = first + len(record.headers)
+        yield headers[first:end]
+        first = end
 
 
 def _from_columns(
@@ -210,7 +213,8 @@ def _by_append_time(steps: Iterable[_KafkaColumns], time_ms: int | None) -> Iter
         values = iter(step.values)
         headers = iter(step.headers)
         for _, equal in groupby(step.timestamps_ms):
-            count = len(times_ms := list(equal))
+            times_ms = list(equal)
+            count = len(times_ms)
             yield _KafkaColumns(
                 times_ms,
                 [*islice(keys, count)],
@@ -227,7 +231,7 @@ def _build(
     codec: int,
     time_type: int,
 ) -> bytes:
-    """Record `i` has the offset `origin + deltas[i]`."""
+    """Returns one Kafka batch, whose record `i` has the offset `origin + deltas[i]`."""
     base_offset = origin + deltas[0]
     if deltas[-1] - deltas[0] == len(deltas) - 1:
         deltas = range(len(deltas))

@@ -18,8 +18,8 @@ CONTROL = 0x20
 NO_TIMESTAMP = -1
 
 # The checksum ends the first part of the header, and covers everything after it.
-_UNCHECKED = struct.Struct(">qiibI")
-_CHECKED = struct.Struct(">hiqqqhii")
+_UNCHECKED = struct.Struct(">qiibI")  # base offset, length, leader epoch, magic, checksum
+_CHECKED = struct.Struct(">hiqqqhii")  # the fields of KafkaBatchHeader
 HEADER_BYTES = _UNCHECKED.size + _CHECKED.size
 # The length field counts neither itself nor the base offset.
 _UNCOUNTED_BYTES = 12
@@ -67,7 +67,8 @@ def fetched_batches(data: bytes) -> Iterator[tuple[int, int, KafkaBatchHeader, b
         base_offset, length, epoch, magic, checksum = _UNCHECKED.unpack_from(data, at)
         if magic != MAGIC:
             raise invalid(f"message format {magic} is not supported")
-        start, at = at, at + length + _UNCOUNTED_BYTES
+        start = at
+        at += length + _UNCOUNTED_BYTES
         if at > len(data):
             return
         checked = data[start + _UNCHECKED.size : at]

@@ -27,6 +27,11 @@ _INPUT_STEP_BYTES = 32 << 10
 ZSTD_PART_INPUT_BYTES_MAX = 4 * _STEP_BYTES
 _LZ4_MAGIC = b"\x04\x22\x4d\x18"
 _LZ4_BUFFER_FULL = "failed to write whole buffer"
+# Flags of an LZ4 frame that announce optional fields.
+_LZ4_DICTIONARY_ID = 0x01
+_LZ4_CONTENT_CHECKSUM = 0x04
+_LZ4_CONTENT_SIZE = 0x08
+_LZ4_BLOCK_CHECKSUMS = 0x10
 
 
 class KafkaCodec(IntEnum):
@@ -47,7 +52,8 @@ def decompress(codec: int, data: memoryview, bytes_max: int) -> Iterator[bytes |
     size = 0
     try:
         for part in function(data, bytes_max):
-            if (size := size + len(part)) > bytes_max:
+            size += len(part)
+            if size > bytes_max:
                 raise _too_large()
             yield part
     except (ValueError, zlib.error, zstandard.ZstdError, cramjam.DecompressionError) as error:
@@ -81,7 +87,8 @@ def _snappy(data: memoryview, bytes_max: int) -> Iterator[bytes]:
         end = at + 4 + int.from_bytes(data[at : at + 4])
         if end > len(data) or count == BLOCKS_MAX:
             raise ValueError("it is truncated, or has too many blocks")
-        yield (block := _snappy_block(data[at + 4 : end], bytes_max))
+        block = _snappy_block(data[at + 4 : end], bytes_max)
+        yield block
         at = end
         count = count + 1
         bytes_max = bytes_max - len(block)
@@ -114,23 +121,29 @@ def _lz4(data: memoryview, bytes_max: int) -> Iterator[memoryview]:
 
 
 def _check_lz4_blocks(data: memoryview) -> None:
-    """Each frame and block takes time, even an empty one. The library finds all other faults."""
+    """Limits the number of frames and blocks, because even empty ones take time to decompress."""
     at = 0
     frames = 0
     blocks = 0
     while at + 4 < len(data):
-        if (frames := frames + 1) > FRAMES_MAX:
+        frames += 1
+        if frames > FRAMES_MAX:
             raise ValueError("it has too many frames")
         if data[at : at + 4] != _LZ4_MAGIC:  # Only a skippable frame is valid here.
             at += 8 + int.from_bytes(data[at + 4 : at + 8], "little")
             continue
         flags = data[at + 4]
-        at += 7 + (flags & 0x08) + 4 * (flags & 0x01)  # with a content size and a dictionary id
+        at += 7  # the magic number, two bytes of flags and their checksum
+        at += 8 if flags & _LZ4_CONTENT_SIZE else 0
+        at += 4 if flags & _LZ4_DICTIONARY_ID else 0
+        checksum_bytes = 4 if flags & _LZ4_BLOCK_CHECKSUMS else 0
         while size := int.from_bytes(data[at : at + 4], "little"):
-            if (blocks := blocks + 1) > BLOCKS_MAX:
+            blocks += 1
+            if blocks > BLOCKS_MAX:
                 raise ValueError("it has too many blocks")
-            at += 4 + (size & 0x7FFF_FFFF) + (4 if flags & 0x10 else 0)  # with a checksum
-        at += 4 + (flags & 0x04)
+            at += 4 + (size & 0x7FFF_FFFF) + checksum_bytes  # The highest bit means "uncompressed".
+        at += 4  # the end mark
+        at += 4 if flags & _LZ4_CONTENT_CHECKSUM else 0
 
 
 class _ZstdInput:

@@ -1,4 +1,8 @@
-"""Converts headers and unusual timestamps between Kafka records and quorumq records."""
+"""Converts headers and unusual timestamps between Kafka records and quorumq records.
+
+Kafka allows negative timestamps, any header name, and more headers than quorumq does. These
+"details" are stored in `Record.protocol_data`, and restored for Kafka consumers.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,7 @@ from quorumq.v1 import records_pb2 as pb
 KafkaHeader = tuple[str, bytes | None]
 
 KAFKA_HEADERS_MAX = 10_000
+# Details and headers up to these sizes are parsed without counting their fields first.
 _UNCOUNTED_BYTES_MAX = 64 << 10
 _UNCOUNTED_HEADER_BYTES_MAX = 256
 _NUMBERS = {
@@ -34,7 +39,7 @@ _BOOLEANS = {b"\x00": b"false", b"\x01": b"true"}
 
 
 def detailed_record(timestamp_ms: int | None, headers: Sequence[KafkaHeader]) -> pb.Record:
-    """Returns a record without key and value. What the broker would refuse is protocol data."""
+    """Returns a record with this timestamp and these headers, but without key and value."""
     record = pb.Record()
     details = KafkaRecordDetails()
     if timestamp_ms is not None and timestamp_ms < 0:
@@ -92,18 +97,18 @@ def _details(record: pb.Record) -> KafkaRecordDetails:
     payload = payload_of(record, WireProtocol.KAFKA) or b""
     try:
         if len(payload) > _UNCOUNTED_BYTES_MAX:
-            _count_fields(memoryview(payload))
+            _check_field_count(memoryview(payload))
         return KafkaRecordDetails.FromString(payload)
     except DecodeError:
         return KafkaRecordDetails()
 
 
-def _count_fields(payload: memoryview) -> None:
+def _check_field_count(payload: memoryview) -> None:
     """Raises DecodeError for more fields than this module writes. An empty header would grow from
     two bytes to 64 when it is parsed."""
     for count, (_, _, start, end) in enumerate(fields_of(payload), 1):
+        if count > KAFKA_HEADERS_MAX + 2:  # with the timestamp and the codec
+            raise DecodeError("too many fields")
         is_long = end - start > _UNCOUNTED_HEADER_BYTES_MAX
-        if count > KAFKA_HEADERS_MAX + 2 or (
-            is_long and any(islice(fields_of(payload[start:end]), 3, 4))
-        ):
+        if is_long and any(islice(fields_of(payload[start:end]), 3, 4)):  # A header has three.
             raise DecodeError("too many fields")

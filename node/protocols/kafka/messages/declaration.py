@@ -37,11 +37,12 @@ def _message_class(schema: dict[str, Any], declaration: str) -> Any:
 
 
 def _fields(declaration: str) -> list[dict[str, Any]]:
-    levels: list[list[dict[str, Any]]] = [[]]
+    levels: list[list[dict[str, Any]]] = [[]]  # the fields of each open structure, outermost first
     for line in filter(str.strip, dedent(declaration).splitlines()):
         depth = (len(line) - len(line.lstrip())) // _INDENT
         if depth == len(levels):
-            levels.append(levels[-1][-1].setdefault("fields", []))
+            parent = levels[-1][-1]
+            levels.append(parent.setdefault("fields", []))
         del levels[depth + 1 :]
         levels[depth].append(_field(*line.split()))
     return levels[0]
@@ -52,7 +53,8 @@ def _field(name: str, kind: str, *options: str) -> dict[str, Any]:
     if kind.endswith("?"):
         field |= {"nullableVersions": "0+", "default": "null"}
     for option in options:
-        field[{"=": "default", "v": "versions"}[option[0]]] = option[1:]
+        key = {"=": "default", "v": "versions"}[option[0]]
+        field[key] = option[1:]
     return field
 
 

@@ -1,4 +1,7 @@
-"""Turns the leases of a partition into the records of a ShareFetch response."""
+"""Turns the leases of a partition into the records of a ShareFetch response.
+
+Kafka calls leased records "acquired". A run is a range of offsets with the same delivery count.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,14 @@ from node.protocols.kafka.batches.batch_encoder import encode_steps
 from node.v1 import wire_pb2 as wire
 
 ROW_BYTES = 50  # of a partition and its topic in a response, without records
-_RUN_BYTES = 19
+_RUN_BYTES = 19  # of a run in a response
 _DELIVERY_COUNT_MAX = 2**15 - 1
 _BATCH_US = 40
 _BYTES_PER_US = 100
 
-_Range = tuple[int, int, int, int]  # a run, and the number of its delivery
+_Range = tuple[
+    int, int, int, int
+]  # first offset, last offset, delivery count, index of the delivery
 
 
 class AcquiredRecords(NamedTuple):
@@ -30,7 +35,7 @@ class AcquiredRecords(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """Returns at least what they add to a response."""
+        """An upper bound of the bytes that these records add to a response."""
         return ROW_BYTES + len(self.batches) + _RUN_BYTES * len(self.runs) if self.runs else 0
 
     @property
@@ -39,13 +44,17 @@ class AcquiredRecords(NamedTuple):
 
     @property
     def end(self) -> int:
-        return self.runs[-1][1] + 1 if self.runs else 0
+        """The offset after the last record, or 0 without records."""
+        if not self.runs:
+            return 0
+        _, last, _ = self.runs[-1]
+        return last + 1
 
 
 def acquired_records(
     deliveries: Sequence[wire.Delivery], bytes_max: int, *, records_min: int
 ) -> Steps[AcquiredRecords]:
-    """Returns the lowest records that fit. Only encoding shows their size, so leases may be larger.
+    """Encodes the records with the lowest offsets that fit, but at least `records_min`.
 
     Clients need ascending offsets, but leases come in any order and may interleave.
     """
@@ -55,14 +64,17 @@ def acquired_records(
         for leased in delivery.ranges
     )
     acquired = yield from _encoded(deliveries, ranges)
+    # Only encoding shows the size. The first guess is proportional, and later ones are halved.
     records = acquired.records * bytes_max // max(1, acquired.size_bytes)
     while acquired.size_bytes > bytes_max and acquired.records > records_min:
-        acquired = yield from _encoded(deliveries, _lowest(ranges, max(records, records_min)))
+        acquired = yield from _encoded(
+            deliveries, _first_records(ranges, max(records, records_min))
+        )
         records //= 2
     return acquired
 
 
-def _lowest(ranges: list[_Range], records: int) -> list[_Range]:
+def _first_records(ranges: list[_Range], records: int) -> list[_Range]:
     kept = []
     for first, last, delivery_count, number in ranges:
         if records <= 0:
@@ -74,14 +86,17 @@ def _lowest(ranges: list[_Range], records: int) -> list[_Range]:
 
 def _encoded(deliveries: Sequence[wire.Delivery], ranges: list[_Range]) -> Steps[AcquiredRecords]:
     batches = []
-    for piece in _pieces(deliveries, ranges):
+    for piece in _leased_parts(deliveries, ranges):
         for batch in encode_steps(piece):
             batches.append(batch)
             yield _BATCH_US + len(batch) // _BYTES_PER_US
-    return AcquiredRecords(b"".join(batches), [one[:3] for one in ranges])
+    runs = [(first, last, delivery_count) for first, last, delivery_count, _ in ranges]
+    return AcquiredRecords(b"".join(batches), runs)
 
 
-def _pieces(deliveries: Sequence[wire.Delivery], ranges: list[_Range]) -> Iterator[wire.Delivery]:
+def _leased_parts(
+    deliveries: Sequence[wire.Delivery], ranges: list[_Range]
+) -> Iterator[wire.Delivery]:
     """Yields deliveries that have only leased records. A stored batch may have others too."""
     cutters: dict[int, BatchCutter] = {}
     for number, group in groupby(ranges, key=itemgetter(3)):
@@ -89,7 +104,8 @@ def _pieces(deliveries: Sequence[wire.Delivery], ranges: list[_Range]) -> Iterat
         runs = [range(first, last + 1) for first, last, *_ in group]
         if number not in cutters:
             batch = delivery.batch
-            if sum(map(len, runs)) == (batch_count(batch) or len(places_of(batch))):
+            stored_records = batch_count(batch) or len(places_of(batch))
+            if sum(map(len, runs)) == stored_records:
                 yield delivery
                 continue
             cutters[number] = BatchCutter(batch)

@@ -48,7 +48,9 @@ from node.protocols.kafka.topic_lookup import names_by_uuid
 
 WAIT_S_MAX = 60.0
 _REDIRECT_WAIT_S = 0.05  # A client asks this node again until it has new metadata.
-_ACQUIRE_MODES = _BATCH_OPTIMIZED, _RECORD_LIMIT = 0, 1
+_BATCH_OPTIMIZED = 0
+_RECORD_LIMIT = 1
+_ACQUIRE_MODES = (_BATCH_OPTIMIZED, _RECORD_LIMIT)
 _NOTHING = AcquiredRecords(b"", [])
 _UNKNOWN_TOPIC_ID = KafkaRefused(KafkaCode.UNKNOWN_TOPIC_ID, "no topic has this id")
 _LED_ELSEWHERE = KafkaRefused(KafkaCode.NOT_LEADER_OR_FOLLOWER, "another broker leads it")
@@ -67,6 +69,7 @@ _AcknowledgeTopic = ShareAcknowledgeResponse.ShareAcknowledgeTopicResponse
 
 Failure = KafkaRefused | RequestRefused
 
+# By Kafka's acknowledge type.
 _DISPOSALS = dict(
     enumerate((Disposal.SKIP, Disposal.ACCEPT, Disposal.RELEASE, Disposal.REJECT, Disposal.RENEW))
 )
@@ -121,7 +124,7 @@ class KafkaShares(KafkaModule):
             self._sessions.update(session, request)
             wants_records = limits.records_max > 0 and epoch != CLOSING_EPOCH
             wanted = session.partitions if wants_records else {}
-            partitions = await self._begin(call, session, request, wanted)
+            partitions = await self._start_settling(call, session, request, wanted)
         except (KafkaRefused, RequestRefused) as failure:
             error = call.error(failure, _CODES)
             if error["error_code"] is KafkaCode.SHARE_SESSION_LIMIT_REACHED:
@@ -129,14 +132,20 @@ class KafkaShares(KafkaModule):
             return ShareFetchResponse(**error)
         if wants_records:
             # librdkafka accepts a response that exceeds the limit by only 512 bytes.
-            listed = sum(bool(one.batches) or epoch == OPENING_EPOCH for one in partitions.values())
+            listed = sum(
+                bool(partition.batches) or epoch == OPENING_EPOCH
+                for partition in partitions.values()
+            )
             limits = limits._replace(bytes_max=limits.bytes_max - ROW_BYTES * listed)
-            await self._lease(call, session, [partitions[one] for one in wanted], limits, wait_s)
-        await self._finish(call, request, partitions)
+            await self._lease(call, session, [partitions[key] for key in wanted], limits, wait_s)
+        await self._finish_settling(call, request, partitions)
         rows = await call.rows(
-            (topic_id, _fetch_row(call, number, one))
-            for (topic_id, number), one in partitions.items()
-            if one.batches or one.fetch_failure or one.acquired.runs or epoch == OPENING_EPOCH
+            (topic_id, _fetch_row(call, number, partition))
+            for (topic_id, number), partition in partitions.items()
+            if partition.batches
+            or partition.fetch_failure
+            or partition.acquired.runs
+            or epoch == OPENING_EPOCH
         )
         return ShareFetchResponse(
             acquisition_lock_timeout_ms=_lock_ms(session, partitions),
@@ -146,27 +155,27 @@ class KafkaShares(KafkaModule):
     async def _acknowledge(self, call: KafkaCall, request: Any) -> Any:
         try:
             session = self._sessions.resume(call, request)
-            partitions = await self._begin(call, session, request, ())
+            partitions = await self._start_settling(call, session, request, ())
         except (KafkaRefused, RequestRefused) as failure:
             return ShareAcknowledgeResponse(**call.error(failure, _CODES))
-        await self._finish(call, request, partitions)
+        await self._finish_settling(call, request, partitions)
         row = _AcknowledgeTopic.PartitionData
         rows = await call.rows(
-            (topic_id, row(partition_index=number, **call.error(one.settle_failure, _CODES)))
-            for (topic_id, number), one in partitions.items()
+            (topic_id, row(partition_index=number, **call.error(partition.settle_failure, _CODES)))
+            for (topic_id, number), partition in partitions.items()
         )
         return ShareAcknowledgeResponse(
             acquisition_lock_timeout_ms=_lock_ms(session, partitions),
             responses=_by_topic(_AcknowledgeTopic, rows),
         )
 
-    async def _begin(
+    async def _start_settling(
         self, call: KafkaCall, session: ShareSession, request: Any, wanted: Iterable[PartitionId]
     ) -> _Partitions:
         """Finds the partitions that are wanted or named, and starts their settlements."""
-        partitions = dict(await call.rows((one, _Partition()) for one in wanted))
-        for one, batches in named_partitions(request):
-            partitions.setdefault(one, _Partition()).batches += batches
+        partitions = dict(await call.rows((key, _Partition()) for key in wanted))
+        for key, batches in named_partitions(request):
+            partitions.setdefault(key, _Partition()).batches += batches
             await call.pace()
         await self._find_sources(call, session, partitions)
         parse = partial(
@@ -175,7 +184,8 @@ class KafkaShares(KafkaModule):
             may_renew=session.consumer.settings.share_renew_acknowledge_enable,
         )
         for partition in [one for one in partitions.values() if one.batches]:
-            if not isinstance(source := partition.source, FetchSource):
+            source = partition.source
+            if not isinstance(source, FetchSource):
                 partition.settle_failure = source
                 continue
             try:
@@ -190,38 +200,40 @@ class KafkaShares(KafkaModule):
         self, call: KafkaCall, session: ShareSession, partitions: _Partitions
     ) -> None:
         by_id: dict[UUID, dict[int, _Partition]] = {}
-        for (topic_id, number), one in partitions.items():
-            by_id.setdefault(topic_id, {})[number] = one
+        for (topic_id, number), partition in partitions.items():
+            by_id.setdefault(topic_id, {})[number] = partition
         names = await self._topic_names(call, session, by_id)
         asked: dict[str, dict[int, _Partition]] = {}
         for topic_id, name in names.items():  # A deleted topic and its successor have one name.
             asked[name] = asked.get(name, {}) | by_id[topic_id]
-        found = await session.consumer.sources(asked, call.context)
+        sources = await session.consumer.sources(asked, call.context)
         for topic_id, name in names.items():
-            for number, one in by_id[topic_id].items():
-                source = found[name][number]
+            for number, partition in by_id[topic_id].items():
+                source = sources[name][number]
                 if isinstance(source, FetchSource):
                     is_deleted = topic_uuid(source.topic.topic_id) != topic_id
                 else:
                     is_deleted = source.reason == "TOPIC_NOT_FOUND"
-                one.source = _UNKNOWN_TOPIC_ID if is_deleted else source
+                partition.source = _UNKNOWN_TOPIC_ID if is_deleted else source
 
     async def _topic_names(
         self, call: KafkaCall, session: ShareSession, topic_ids: Iterable[UUID]
     ) -> dict[UUID, str]:
         """Returns the full names of those topics that the session can find or has found before."""
         names = session.topic_names
-        if missing := [one for one in topic_ids if one not in names]:
+        if missing := [uuid for uuid in topic_ids if uuid not in names]:
             # The group's topics include those that a cluster with many topics does not list.
             topics = session.consumer.group_topics()
-            known = dict(await call.rows((topic_uuid(one.topic_id), one.name) for one in topics))
-            if not all(one in known for one in missing):
+            known = dict(
+                await call.rows((topic_uuid(topic.topic_id), topic.name) for topic in topics)
+            )
+            if not all(uuid in known for uuid in missing):
                 visible = await names_by_uuid(self._topology, call)
-                known |= {one: topic_name(visible[one]) for one in missing if one in visible}
-            kept = {topic_id for topic_id, _ in session.partitions}.union(topic_ids)
-            names = {one: name for one, name in (names | known).items() if one in kept}
+                known |= {uuid: topic_name(visible[uuid]) for uuid in missing if uuid in visible}
+            in_use = {topic_id for topic_id, _ in session.partitions}.union(topic_ids)
+            names = {uuid: name for uuid, name in (names | known).items() if uuid in in_use}
             session.topic_names = names
-        return {one: names[one] for one in topic_ids if one in names}
+        return {uuid: names[uuid] for uuid in topic_ids if uuid in names}
 
     async def _lease(
         self,
@@ -231,15 +243,17 @@ class KafkaShares(KafkaModule):
         limits: FetchLimits,
         wait_s: float,
     ) -> None:
-        """Waits even if every partition has failed, since clients would ask again at once."""
+        """Leases records, and stores them or a failure in each partition. It waits even if every
+        partition has failed, since clients would ask again at once."""
         served: dict[FetchSource, _Partition] = {}
-        for one in partitions:
-            if not isinstance(one.source, FetchSource):
-                one.fetch_failure = one.source
-            elif self._belongs_elsewhere(call, session, one.source):
-                one.fetch_failure, wait_s = _LED_ELSEWHERE, min(wait_s, _REDIRECT_WAIT_S)
+        for partition in partitions:
+            if not isinstance(partition.source, FetchSource):
+                partition.fetch_failure = partition.source
+            elif self._belongs_elsewhere(call, session, partition.source):
+                partition.fetch_failure = _LED_ELSEWHERE
+                wait_s = min(wait_s, _REDIRECT_WAIT_S)
             else:
-                served[one.source] = one
+                served[partition.source] = partition
             await call.pace()
 
         async def send(leased: Leased) -> SentRecords:
@@ -250,35 +264,39 @@ class KafkaShares(KafkaModule):
                 steps = acquired_records(
                     deliveries, limits.bytes_max - size, records_min=0 if records else 1
                 )
-                served[source].acquired = acquired = await self._api.work.run(steps)
+                acquired = await self._api.work.run(steps)
+                served[source].acquired = acquired
                 records += acquired.records
                 size += acquired.size_bytes
-            return SentRecords({one: served[one].acquired.end for one in leased}, records, size)
+            ends = {source: served[source].acquired.end for source in leased}
+            return SentRecords(ends, records, size)
 
         refusal = None
         try:
             await session.consumer.fetch(list(served), limits, wait_s, send, call.context)
         except RequestRefused as refused:
             refusal = refused.with_traceback(None)
-        for source, one in served.items():
-            if not one.acquired.runs:
-                one.fetch_failure = refusal or source.error
+        for source, partition in served.items():
+            if not partition.acquired.runs:
+                partition.fetch_failure = refusal or source.error
                 source.error = None
 
     def _belongs_elsewhere(
         self, call: KafkaCall, session: ShareSession, source: FetchSource
     ) -> bool:
-        """Any node can serve a partition, but Java's consumer stays with it until it is refused.
-        That waits until the member has settled the records that it has received here."""
+        """Returns whether to redirect the member to the leader. Any node can serve a partition, but
+        Java's consumer moves only when refused. It is not refused while it holds records here."""
         leader = session.consumer.leader_of(source)
         if source.held or leader in (0, self._config.node_id):
             return False
         return leader in call.brokers.live()
 
-    async def _finish(self, call: KafkaCall, request: Any, partitions: _Partitions) -> None:
-        for one in partitions.values():
-            if one.settling is not None:
-                one.settle_failure = await one.settling
+    async def _finish_settling(
+        self, call: KafkaCall, request: Any, partitions: _Partitions
+    ) -> None:
+        for partition in partitions.values():
+            if partition.settling is not None:
+                partition.settle_failure = await partition.settling
         if request.share_session_epoch == CLOSING_EPOCH:
             await self._sessions.close(call, request)
 
@@ -287,30 +305,35 @@ def _limits(request: Any) -> FetchLimits:
     amounts = request.max_records, request.max_bytes, request.min_bytes, request.max_wait_ms
     if request.is_renew_ack and any(amounts):
         raise invalid_request("a fetch that renews locks must not ask for records, bytes or a wait")
-    if (mode := request.share_acquire_mode or _BATCH_OPTIMIZED) not in _ACQUIRE_MODES:
+    mode = request.share_acquire_mode or _BATCH_OPTIMIZED
+    if mode not in _ACQUIRE_MODES:
         raise invalid_request(f"{mode} is no acquire mode")
     return FetchLimits(request.max_records, request.max_bytes, mode == _BATCH_OPTIMIZED)
 
 
 def _lock_ms(session: ShareSession, partitions: _Partitions) -> int:
     """A response has one lock time, although policies can give each topic its own."""
-    times = [one.source.lease_ms for one in partitions.values() if type(one.source) is FetchSource]
+    times = [
+        partition.source.lease_ms
+        for partition in partitions.values()
+        if type(partition.source) is FetchSource
+    ]
     return min(times) if times else session.consumer.settings.share_record_lock_duration_ms
 
 
-def _fetch_row(call: KafkaCall, number: int, one: _Partition) -> Any:
+def _fetch_row(call: KafkaCall, number: int, partition: _Partition) -> Any:
     row = _FetchTopic.PartitionData
-    fetch_error = call.error(one.fetch_failure, _FETCH_CODES)
-    settle_error = call.error(one.settle_failure, _CODES)
+    fetch_error = call.error(partition.fetch_failure, _FETCH_CODES)
+    settle_error = call.error(partition.settle_failure, _CODES)
     return row(
         partition_index=number,
         **fetch_error,
         acknowledge_error_code=settle_error["error_code"],
         acknowledge_error_message=settle_error["error_message"],
-        records=one.acquired.batches,
+        records=partition.acquired.batches,
         acquired_records=[
             row.AcquiredRecords(first_offset=first, last_offset=last, delivery_count=count)
-            for first, last, count in one.acquired.runs
+            for first, last, count in partition.acquired.runs
         ],
     )
 
@@ -326,7 +349,7 @@ def settlements_of(
     batches: Iterable[Any], *, is_renewal: bool, may_renew: bool
 ) -> Steps[list[OffsetSettlement]]:
     """Returns the runs of offsets that have one type. Raises KafkaRefused."""
-    found: list[OffsetSettlement] = []
+    settlements: list[OffsetSettlement] = []
     offset = 0
     for batch in batches:
         types = batch.acknowledge_types
@@ -345,8 +368,8 @@ def settlements_of(
                 text = "the group's share.renew.acknowledge.enable is false"
                 raise KafkaRefused(KafkaCode.INVALID_RECORD_STATE, text)
             end = offset + (count if len(types) == 1 else len(list(same)))
-            found.append(OffsetSettlement(offset, end - 1, disposal))
+            settlements.append(OffsetSettlement(offset, end - 1, disposal))
             offset = end
-            if len(found) % _RUNS_PER_STEP == 0:
+            if len(settlements) % _RUNS_PER_STEP == 0:
                 yield _RUNS_PER_STEP * _RUN_US
-    return found
+    return settlements

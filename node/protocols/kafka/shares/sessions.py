@@ -20,10 +20,9 @@ from node.protocols.kafka.routes import KafkaCall
 
 OPENING_EPOCH = 0
 CLOSING_EPOCH = -1
-# These three are for one user on one node, except that the second is for one session.
-SESSIONS_MAX = 2_000
-SESSION_PARTITIONS_MAX = 5_000
-PARTITIONS_MAX = 100_000
+SESSIONS_MAX = 2_000  # of one user on one node
+SESSION_PARTITIONS_MAX = 5_000  # of one session
+PARTITIONS_MAX = 100_000  # in all sessions of one user on one node
 MEMBER_ID_BYTES_MAX = 100
 _EPOCH_MAX = 2**31 - 1
 _NO_TOPIC_ID = UUID(int=0)
@@ -55,9 +54,10 @@ class ShareSessions:
 
     def __init__(self, api: ShareApi) -> None:
         self._api = api
+        # By the connection's `closed` future, and then by group id and member id.
         self._by_connection: dict[asyncio.Future[None], dict[tuple[str, str], ShareSession]] = {}
-        self._sessions = UserShares(SESSIONS_MAX)
-        self._partitions = UserShares(PARTITIONS_MAX)
+        self._session_quota = UserShares(SESSIONS_MAX)
+        self._partition_quota = UserShares(PARTITIONS_MAX)
         self._is_draining = False
         self._releasing: dict[asyncio.Task[None], None] = {}
 
@@ -84,15 +84,16 @@ class ShareSessions:
             self._set_partitions(session, ())
             return session
         consumer = await self._api.open(*key, call.client_id[:NAME_LENGTH_MAX], call.context)
-        if not self._sessions.fits(user):
+        if not self._session_quota.fits(user):
             raise _limit_reached(f"{SESSIONS_MAX} share sessions of a user on a node")
         if self._is_draining:
             consumer.stop_waiting()
         if call.closed not in self._by_connection:
             self._by_connection[call.closed] = {}
             call.closed.add_done_callback(self._connection_closed)
-        session = self._by_connection[call.closed][key] = ShareSession(consumer, user)
-        self._sessions.add(user, 1)
+        session = ShareSession(consumer, user)
+        self._by_connection[call.closed][key] = session
+        self._session_quota.add(user, 1)
         return session
 
     def resume(self, call: KafkaCall, request: Any) -> ShareSession:
@@ -119,7 +120,7 @@ class ShareSessions:
                 partitions.pop((topic.topic_id or _NO_TOPIC_ID, partition), None)
         if len(partitions) > SESSION_PARTITIONS_MAX:
             raise _limit_reached(f"{SESSION_PARTITIONS_MAX} partitions in a share session")
-        if not self._partitions.fits(session.user, len(partitions) - len(session.partitions)):
+        if not self._partition_quota.fits(session.user, len(partitions) - len(session.partitions)):
             raise _limit_reached(f"{PARTITIONS_MAX} partitions in the share sessions of a user")
         self._set_partitions(session, partitions)
 
@@ -135,14 +136,14 @@ class ShareSessions:
                 releasing.add_done_callback(self._releasing.pop)
 
     def _end(self, session: ShareSession) -> asyncio.Task[None] | None:
-        self._sessions.add(session.user, -1)
+        self._session_quota.add(session.user, -1)
         self._set_partitions(session, ())
         return session.consumer.close(is_interrupted=self._is_draining)
 
     def _set_partitions(self, session: ShareSession, partitions: Iterable[PartitionId]) -> None:
         before = len(session.partitions)
         session.partitions = dict.fromkeys(partitions)
-        self._partitions.add(session.user, len(session.partitions) - before)
+        self._partition_quota.add(session.user, len(session.partitions) - before)
 
 
 def _key(request: Any) -> tuple[str, str]:
