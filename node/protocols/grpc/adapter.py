@@ -27,10 +27,9 @@ from quorumq.channel import CLUSTER_ID_HEADER, CallFailed, Kind, Method
 
 # This limits requests without records. It is checked here, because gRPC has only one limit.
 SMALL_REQUEST_BYTES_MAX = 2 << 20
-# A larger request waits for a turn, and above the second size it is counted before it is decoded.
-_QUICK_BYTES_MAX = 16 << 10
-_UNCOUNTED_BYTES_MAX = 128 << 10
-_BRING_RECORDS = (PRODUCE.path, PRODUCE_STREAM.path, IMPORT_PARTITION.path, IMPORT_INSTANCES.path)
+_QUICK_BYTES_MAX = 16 << 10  # A larger request waits for its turn to be decoded.
+_UNCOUNTED_BYTES_MAX = 128 << 10  # The fields of a larger request are counted before it is decoded.
+_RECORD_METHODS = (PRODUCE.path, PRODUCE_STREAM.path, IMPORT_PARTITION.path, IMPORT_INSTANCES.path)
 
 _QUIET_S = 0.05
 
@@ -42,7 +41,7 @@ class GrpcAdapter:
         self._turns = turns
         self._counters = counters
         self._calls_max = calls_max
-        self._begun = 0
+        self._calls_begun = 0
         self.cluster_id = ""  # as GetMetadata reports it; set before the server starts
 
     def generic_handlers(self, handlers: Mapping[str, Handler]) -> list[grpc.GenericRpcHandler]:
@@ -57,13 +56,14 @@ class GrpcAdapter:
         ]
 
     def _method_handler(self, handler: Handler) -> grpc.RpcMethodHandler[Any, Any]:
-        # Requests come as bytes and are decoded here. So what cannot be decoded gets a reason, and
-        # gRPC does not keep the decoded request until its call ends.
+        # Requests arrive as bytes and are decoded here, so that a malformed one gets a proper
+        # error, and so that gRPC does not keep the decoded request until its call ends.
         encode = handler.method.encode_response
         kind = handler.method.kind
         if kind is Kind.BIDI_STREAM:
             return grpc.stream_stream_rpc_method_handler(self._bidi(handler), None, encode)
-        # As a stream, a request is received only after its caller has been screened.
+        # `screen` authenticates the caller. Declaring the request as a stream keeps gRPC from
+        # receiving it before that.
         if kind is Kind.UNARY and handler.screen is not None:
             return grpc.stream_unary_rpc_method_handler(self._unary(handler), None, encode)
         if kind is Kind.UNARY:
@@ -134,7 +134,8 @@ class GrpcAdapter:
         """Returns the only request of a call, decoded. Raises RequestRefused."""
         if handler.screen is not None:
             await handler.screen(context)
-            if not isinstance(request := await context.read(), bytes):
+            request = await context.read()
+            if not isinstance(request, bytes):
                 raise RequestRefused("BAD_REQUEST", "the call has no request")
         return await self._decoded(handler.method, request)
 
@@ -147,7 +148,7 @@ class GrpcAdapter:
     async def _decoded(self, method: Method[Any, Any], request: bytes) -> Any:
         """Raises RequestRefused."""
         try:
-            if len(request) <= _QUICK_BYTES_MAX or method.path in _BRING_RECORDS:
+            if len(request) <= _QUICK_BYTES_MAX or method.path in _RECORD_METHODS:
                 return method.decode_request(request)
             return await self._turns.finish(_decoding(method, request))
         except DecodeError as error:
@@ -161,13 +162,13 @@ class GrpcAdapter:
         loop = asyncio.get_running_loop()
         until = loop.time() + within_s
         seen = -1
-        while seen != self._begun and loop.time() < until:
-            seen = self._begun
+        while seen != self._calls_begun and loop.time() < until:
+            seen = self._calls_begun
             await asyncio.sleep(_QUIET_S)
 
     def _admit(self, context: GrpcCall) -> None:
-        """Counts a call, which the caller uncounts even if this rejects it."""
-        self._begun += 1
+        """Counts and checks a call. The caller must decrement `calls_now`, even if this raises."""
+        self._calls_begun += 1
         self._counters.calls_now += 1
         # Rejects a call that is addressed to another cluster. The header is optional.
         for name, expected in context.invocation_metadata() or ():
@@ -201,7 +202,7 @@ def _decoding(method: Method[Any, Any], request: bytes) -> Steps[Any]:
     decoded = method.decode_request(request)
     count, name = _longest_list(decoded)
     if count > LIST_ITEMS_MAX:
-        del decoded  # else it lives as long as the exception, which knows this frame
+        del decoded  # The exception's traceback would keep it alive.
         raise bad_request(name, f"{count} given, {LIST_ITEMS_MAX} are allowed at a time")
     return decoded
 

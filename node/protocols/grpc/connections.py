@@ -1,4 +1,8 @@
-"""Keeps the connections of gRPC clients in the registry, from their first call on."""
+"""Lists the connections of gRPC clients in the node's registry, and limits them per user.
+
+gRPC reports calls but not connections. A connection is therefore registered at its first call,
+under gRPC's name for the peer, and removed when a "sweep" finds that its socket has closed.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +23,8 @@ from quorumq.v1.connections_pb2 import ConnectionInfo
 
 _SWEEP_EVERY_S = 30.0
 _REFUSAL_S = 0.1  # A refused connection stays open this long, so that its call gets the status.
-_GOODBYE_STEP_S = 0.05
-_GOODBYE_STEPS_MAX = 10
+_EVICTION_POLL_S = 0.05
+_EVICTION_POLLS_MAX = 10
 
 
 class GrpcConnection(LiveConnection):
@@ -42,9 +46,9 @@ class GrpcConnection(LiveConnection):
     async def evict(self, why: str) -> None:
         """Lets the Consume streams, whose sessions have ended, send their status first."""
         ending = list(self.activity.streams)
-        for _ in range(_GOODBYE_STEPS_MAX):
+        for _ in range(_EVICTION_POLLS_MAX):
             is_last = not any(stream in self.activity.streams for stream in ending)
-            await asyncio.sleep(_GOODBYE_STEP_S)
+            await asyncio.sleep(_EVICTION_POLL_S)
             if is_last:
                 break
         self.close(why)
@@ -63,15 +67,15 @@ class GrpcConnections:
     def __post_init__(self) -> None:
         self._slots = Slots("connections_max", self.connections_max)
         self._users: dict[str, str] = {}  # of the peers that hold a slot
-        self._known: dict[str, tuple[int, ClientActivity]] = {}  # by gRPC's name of the peer
+        self._clients: dict[str, tuple[int, ClientActivity]] = {}  # by peer, with the registry's id
         self._sweeping = asyncio.Lock()
         self._sweeps_begun = 0
-        self._last_sweep = 0
+        self._last_sweep = 0  # the number of the last completed sweep
         self.registry.sweeps.append(self._sweep)
 
     def client_of(self, call: GrpcCall) -> ClientActivity:
         peer = call.peer()
-        if (known := self._known.get(peer)) is None:
+        if peer not in self._clients:
             connection = GrpcConnection(self.sockets, peer, self.wall_ms())
             with suppress(RequestRefused):  # The connection has closed already.
                 connection.peer = self.origin_of(call).host, connection.peer[1]
@@ -79,20 +83,22 @@ class GrpcConnections:
                 if name == "user-agent":
                     connection.activity.library = client_text(str(value))
             connection.activity.claim_slot = partial(self._claim_slot, peer)
-            known = self._known[peer] = self.registry.add(connection), connection.activity
-        return known[1]
+            self._clients[peer] = self.registry.add(connection), connection.activity
+        _, activity = self._clients[peer]
+        return activity
 
     async def _claim_slot(self, peer: str, user: str) -> None:
         """Counts a connection until it closes. Beyond the user's share, it is closed."""
         if peer not in self._users and not self._slots.fits(user):
             await self._sweep()  # gRPC does not report that a connection has closed.
-        if peer in self._users or peer not in self._known:
+        if peer in self._users or peer not in self._clients:
             return
         if not self._slots.fits(user):
             asyncio.get_running_loop().call_later(_REFUSAL_S, self.sockets.disconnect, peer)
-        self._slots.take(user)
+        self._slots.take(user)  # This raises if the user has no slot left.
         self._users[peer] = user
-        self._known[peer][1].claim_slot = None
+        _, activity = self._clients[peer]
+        activity.claim_slot = None
 
     async def run(self) -> None:
         async for _ in every(_SWEEP_EVERY_S):
@@ -105,11 +111,12 @@ class GrpcConnections:
                 return
             self._sweeps_begun += 1
             try:
-                closed = await self.sockets.closed_among(list(self._known))
+                closed = await self.sockets.closed_among(list(self._clients))
             except OSError:  # The process has no descriptor left; the next sweep catches up.
                 return
             for peer in closed:
-                self.registry.remove(self._known.pop(peer)[0])
+                registry_id, _ = self._clients.pop(peer)
+                self.registry.remove(registry_id)
                 if user := self._users.pop(peer, ""):
                     self._slots.give(user)
             self._last_sweep = self._sweeps_begun

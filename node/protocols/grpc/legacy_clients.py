@@ -116,13 +116,17 @@ class _LegacyService:
         return await self._functions[methods.CREATE_SUBSCRIPTION.path](request, context)
 
     async def get_metadata(self, request: admin_pb2.GetMetadataRequest, context: GrpcCall) -> Any:
-        """An open client of 0.1.0 fails on a newer slot map and on the leader of a partition that
-        it does not know. One that starts later takes the map whatever its epoch is."""
+        """Hides the growth of topics from running clients of release 0.1.0.
+
+        They fail on a newer slot map, and on the leader of a partition that they do not know. A
+        client that starts after the growth accepts the map whatever its epoch is.
+        """
         response = await self._functions[methods.GET_METADATA.path](request, context)
         for topic in response.topics:
             if topic.growths and not request.accept_growth and _is_asyncio(context):
                 topic.partition_epoch = 0
-                for added in topic.partitions[len(topic.growths[0].boundary_offsets) :]:
+                original_partitions = len(topic.growths[0].boundary_offsets)
+                for added in topic.partitions[original_partitions:]:
                     added.ClearField("leader")
         return response
 

@@ -147,14 +147,15 @@ class _RelayEnd(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self.lost = asyncio.Event()
         self.changed = asyncio.Event()  # This is set when the connection is ready or lost.
-        self._other: asyncio.Transport | None = None
-        self._early: list[bytes] = []
+        self._other: asyncio.Transport | None = None  # where received data is written
+        self._early: list[bytes] = []  # received before the pairing
 
     def pair_with(self, other: _RelayEnd) -> bool:
         """Starts relaying in both directions. Returns False if either connection is lost."""
         if self.transport is None or other.transport is None:
             return False
-        self._other, other._other = other.transport, self.transport
+        self._other = other.transport
+        other._other = self.transport
         self._pass_early_data()
         other._pass_early_data()
         return True
@@ -173,7 +174,9 @@ class _RelayEnd(asyncio.Protocol):
             on_connected()
 
     def connection_lost(self, error: Exception | None) -> None:
-        other, self._other, self.transport = self._other, None, None
+        other = self._other
+        self._other = None
+        self.transport = None
         if other is not None and not other.is_closing():
             other.close()
         self.lost.set()

@@ -28,14 +28,14 @@ class ClientEnd(NamedTuple):
 
 
 class ClientSockets(Protocol):
-    """Takes gRPC's names of peers."""
+    """Access to the clients' sockets. A `peer` is gRPC's name for a client's address."""
 
     def describe(self, peer: str) -> ClientEnd: ...
 
     async def closed_among(self, peers: Collection[str]) -> list[str]: ...
 
     def disconnect(self, peer: str) -> None:
-        """Needs an earlier `closed_among` that included the peer."""
+        """Closes the connection. An earlier `closed_among` must have included the peer."""
 
 
 class RelayedSockets:
@@ -68,6 +68,7 @@ class DirectSockets:
         return ClientEnd(address_of(peer))
 
     async def closed_among(self, peers: Collection[str]) -> list[str]:
+        """Returns the peers without an open socket, and remembers the descriptors of the others."""
         missing: dict[Address, str] = {}
         for number, peer in enumerate(peers, 1):
             descriptor = self._descriptors.get(peer)
@@ -78,7 +79,8 @@ class DirectSockets:
                 await asyncio.sleep(0)
         names = await asyncio.to_thread(os.listdir, "/proc/self/fd") if missing else []
         for number, name in enumerate(reversed(names), 1):  # New sockets tend to be last.
-            if (address := self._client_at(int(name))) in missing:
+            address = self._client_at(int(name))
+            if address in missing:
                 self._descriptors[missing.pop(address)] = int(name)
                 if not missing:
                     break
@@ -101,7 +103,10 @@ class DirectSockets:
                 own.shutdown(socket.SHUT_RDWR)
 
     def _client_at(self, descriptor: int) -> Address | None:
-        """Borrows the descriptor. Closing a duplicate of a file would release the file's locks."""
+        """Returns the client's address if the descriptor is a connection to this port.
+
+        The descriptor is borrowed, because closing a duplicate of a file would release its locks.
+        """
         try:
             borrowed = socket.socket(socket.AF_INET6, socket.SOCK_STREAM, 0, descriptor)
         except OSError:  # It is closed, or not a socket.
