@@ -1,4 +1,8 @@
-"""Configures aiohttp's parser for the connections of an HTTP port, and lists them."""
+"""The connections of an HTTP port: limits for aiohttp's parser, and entries in the registry.
+
+Input with very many lines would make the parser block the event loop. It is held back and fed to
+the parser in steps, which `node.turns` schedules among all connections.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ LINE_BYTES_MAX = 32 << 10  # This fits the offsets of 1,000 partitions.
 HEADER_BYTES_MAX = AUTHORIZATION_BYTES_MAX + 100
 REQUEST_HEADERS_MAX = 64
 PATH_SEGMENTS_MAX = 1_000
-_LINES_MAX = 500
+_LINES_MAX = 500  # Input with more lines is parsed in steps of `_STEP_BYTES`.
 _STEP_BYTES = 8 << 10
 
 
@@ -55,7 +59,8 @@ class HttpClient(LiveConnection):
         self.activity.library = request.headers.get("User-Agent", "")[:NAME_LENGTH_MAX]
         if not self.activity.name and is_from_own_page(request.headers):
             self.activity.name = "quorumq console"
-        if (connection := cast("ApiConnection", request.protocol)).proxies:
+        connection = cast("ApiConnection", request.protocol)
+        if connection.proxies:  # The client is then named by a header.
             self.peer = await connection.turns.call(context.client_host), self.peer[1]
 
     def close(self, why: str) -> None:
@@ -96,7 +101,7 @@ class ApiConnection(web.RequestHandler):
         self.turns = node.turns
         self._node = node
         self._protocol = protocol
-        self._number = 0
+        self._registry_id = 0
         self._unparsed = bytearray()
         self._is_parsing = False
 
@@ -105,12 +110,12 @@ class ApiConnection(web.RequestHandler):
         self.client = HttpClient(
             self._protocol, cast("asyncio.Transport", transport), node.wall_ms()
         )
-        self._number = node.registry.add(self.client)
+        self._registry_id = node.registry.add(self.client)
         super().connection_made(transport)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        if number := self._number:
-            self._number = 0
+        if number := self._registry_id:
+            self._registry_id = 0
             self._node.registry.remove(number)
         super().connection_lost(exc)
 
@@ -140,7 +145,7 @@ class ApiConnection(web.RequestHandler):
             self.turns.start(self._parse_in_steps())
 
     def _parse_in_steps(self) -> Steps[None]:
-        """Each chunk of a body costs microseconds, and takes as little as two short lines.
+        """Parses the held input, in which each chunk of a body costs microseconds, however short.
 
         A paused parser gets no input, because it would keep it and later parse all of it at once.
         """

@@ -51,16 +51,18 @@ def parse_body(body: bytes) -> JsonObject:
 
 
 def _check_structure(body: bytes) -> None:
-    """Measures the document with operations on bytes, before any value is built."""
+    """Limits the number of values and their depth, without parsing the document."""
     unescaped = body.replace(b"\\\\", b"").replace(b'\\"', b"")
     # A value has at most four quotes, including those of its name.
     parts = unescaped.split(b'"', 4 * VALUES_MAX + 1)
-    structure = b"".join(parts[::2])
-    if len(parts) > 4 * VALUES_MAX + 1 or sum(map(structure.count, b",[{")) > VALUES_MAX:
+    structure = b"".join(parts[::2])  # the text outside strings
+    has_too_many_strings = len(parts) > 4 * VALUES_MAX + 1
+    if has_too_many_strings or sum(map(structure.count, b",[{")) > VALUES_MAX:
         text = f"the body has more than {VALUES_MAX} JSON values; send less at a time"
         raise HttpRefused(413, text, limit=("json_values_max", VALUES_MAX))
     brackets = structure.translate(None, _NOT_BRACKETS)[: 2 * VALUES_MAX]
-    if max(accumulate(1 if one in b"[{" else -1 for one in brackets), default=0) > DEPTH_MAX:
+    depths = accumulate(1 if bracket in b"[{" else -1 for bracket in brackets)
+    if max(depths, default=0) > DEPTH_MAX:
         raise RequestRefused("BAD_REQUEST", f"the body is nested more than {DEPTH_MAX} levels deep")
 
 

@@ -1,4 +1,4 @@
-"""Encodes response documents."""
+"""Encodes responses as JSON. A large one is encoded in pieces, so that other threads can run."""
 
 from __future__ import annotations
 
@@ -28,13 +28,14 @@ def _pieces(value: object, depth: int) -> Iterator[str]:
             yield _encode(value[at : at + _PIECE_CHARACTERS])[1:-1]
         yield '"'
     elif isinstance(value, dict) and value and (depth == 0 or _is_large(value)):
-        for place, (name, item) in enumerate(value.items()):
-            yield f"{',' if place else '{'}{_encode(str(name))}:"
+        for index, (name, item) in enumerate(value.items()):
+            separator = "," if index else "{"
+            yield f"{separator}{_encode(str(name))}:"
             yield from _pieces(item, depth + 1)
         yield "}"
     elif isinstance(value, list) and value:
-        for place, item in enumerate(value):
-            yield "," if place else "["
+        for index, item in enumerate(value):
+            yield "," if index else "["
             yield from _pieces(item, depth + 1)
         yield "]"
     else:

@@ -82,7 +82,8 @@ class RequestPipeline:
         context = request_context(request, transport)
         transfer = BodyTransfer(self._server.budget, transport)
         await client_of(request).note_request(request, context)
-        if is_management := request.match_info.route is self._management_route:
+        is_management = request.match_info.route is self._management_route
+        if is_management:
             endpoint = self._management.endpoint_of(request)
         if endpoint is not None and (reinterpret := endpoint.credentials) is not None:
             given = context.credentials
@@ -91,7 +92,7 @@ class RequestPipeline:
         try:
             try:
                 self._server.guard.check_host(request.headers)
-                if endpoint is None:
+                if endpoint is None:  # a file of the console, or an unknown path
                     response = await handler(request)
                 else:
                     response = await self._call(endpoint, exchange, transport)
@@ -105,7 +106,7 @@ class RequestPipeline:
                 exchange.on_undelivered = None
             return response
         finally:
-            transfer.hold(0)
+            transfer.hold(0)  # This returns the request's share of the memory budget.
             undelivered, exchange.on_undelivered = exchange.on_undelivered, None
             if undelivered is not None:
                 undelivered()
@@ -136,7 +137,8 @@ class RequestPipeline:
                 server.listener.busy(transport),
                 server.slots.taken(exchange.context.principal.restricted_name),
             ):
-                exchange.body_bytes = size = len(body)
+                size = len(body)
+                exchange.body_bytes = size
                 exchange.body = await exchange.convert(size, partial(json_input.parse_body, body))
                 exchange.context.deadline = asyncio.get_running_loop().time() + within_s
                 reply = await endpoint.handle(exchange)
@@ -150,6 +152,7 @@ class RequestPipeline:
         def render() -> bytes:
             return encode(reply.render(), reply.size)
 
+        # A lack of memory may fail only a request that has changed nothing, or that can be undone.
         can_refuse = exchange.request.method == "GET" or exchange.on_undelivered is not None
         if reply.size <= _LARGE_REPLY_BYTES or not can_refuse:
             return await exchange.convert(reply.size, render)
@@ -161,6 +164,7 @@ class RequestPipeline:
             return body
 
     def _error_response(self, failure: Exception, management: web.Request | None) -> web.Response:
+        """`management` is the request if it is for RabbitMQ's API, which has its own format."""
         headers = dict(_JSON_HEADERS)
         if isinstance(failure, web.HTTPMethodNotAllowed):
             headers["Allow"] = ", ".join(sorted(failure.allowed_methods))

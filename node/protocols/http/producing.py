@@ -41,7 +41,7 @@ async def _produce(api: BrokerApi, exchange: Exchange) -> JsonReply:
     ]
     errors = [result.error for result in results if result.HasField("error")]
     if len(errors) == len(results):
-        # One error stands for all, so it must not promise that nothing was stored if that is open.
+        # Only one error is reported. It must not claim that nothing was stored if that is unknown.
         worst = min(errors, key=lambda error: (error.outcome_known, error.retriable))
         raise RequestRefused.from_error(worst)
     return JsonReply(

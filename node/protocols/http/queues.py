@@ -1,4 +1,8 @@
-"""Implements pull and settle."""
+"""Implements the HTTP endpoints that pull a queue's records and settle them.
+
+Repeating a pull with the same request id returns the same leases. The node uses that to find and
+release the records of a client that disconnected before it received them.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +32,7 @@ from quorumq.v1 import messaging_pb2 as pb
 
 WAIT_MS_MAX = 60_000
 RECEIPTS_MAX = 1_000
+# The minimum and the maximum of each numeric field of a pull.
 PULL_NUMBERS = {
     "max_records": (1, PAGE_RECORDS_MAX),
     "max_bytes": (1, PAGE_BYTES_MAX),
@@ -97,18 +102,20 @@ class QueueEndpoints:
         self, request: pb.PullRequest, context: RequestContext
     ) -> wire.PullResponse:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(None) as wait:
+            async with asyncio.timeout(None) as wait:  # Only `start_draining` makes it expire.
                 self._waits[wait] = None
                 try:
                     return await self._api.receive(request, context)
                 finally:
                     del self._waits[wait]
-        response = await self._repeat(request, context)
+        response = await self._repeat_pull(request, context)
         if not response.deliveries:
             raise _draining()
         return response
 
-    async def _repeat(self, request: pb.PullRequest, context: RequestContext) -> wire.PullResponse:
+    async def _repeat_pull(
+        self, request: pb.PullRequest, context: RequestContext
+    ) -> wire.PullResponse:
         """Returns what an interrupted pull was granted, which only a repetition can find out."""
         request.wait_ms = 0
         return await self._api.receive(request, context)
@@ -123,8 +130,10 @@ class QueueEndpoints:
         await asyncio.sleep(_RELEASE_DELAY_S)
         context = replace(context, deadline=asyncio.get_running_loop().time() + _RELEASE_TIMEOUT_S)
         with contextlib.suppress(RequestRefused):
-            response = await self._repeat(request, context)
-            if receipts := [one for delivery in response.deliveries for one in delivery.receipts]:
+            response = await self._repeat_pull(request, context)
+            if receipts := [
+                receipt for delivery in response.deliveries for receipt in delivery.receipts
+            ]:
                 settlement = pb.Settlement(receipts=receipts, release=pb.Release())
                 await self._api.settle(pb.AckRequest(settlements=[settlement]), context)
 

@@ -85,6 +85,7 @@ def parse_query(parameters: Iterable[tuple[str, str]]) -> PageQuery:
 
 
 def _start(given: dict[str, str]) -> tuple[pb.StartPosition, int]:
+    """Returns `PageQuery.start` and `PageQuery.last`."""
     if "start_time_ms" in given:
         time_ms = json_input.as_integer(given["start_time_ms"], "start_time_ms")
         return pb.StartPosition(time_ms=time_ms), 0
@@ -187,13 +188,14 @@ async def _locate(
     request = admin_pb2.ListOffsetsRequest(topic=page.topic)
     for partition in partitions:
         request.queries.add(partition=partition, start=query.start_of(partition))
-        request.queries.add(partition=partition)
+        request.queries.add(partition=partition)  # Without a start, it asks for the end.
     deadline = asyncio.get_running_loop().time() + _LOCATE_SHARE * (context.time_remaining() or 0)
     results = (await api.admin.list_offsets(request, replace(context, deadline=deadline))).results
     for partition, first, end in zip(partitions, results[::2], results[1::2], strict=True):
         if failed := [result.error for result in (first, end) if result.HasField("error")]:
             page.errors.append((partition, failed[0]))
-            if (start := query.start_of(partition)).HasField("offset"):
+            start = query.start_of(partition)
+            if start.HasField("offset"):
                 page.next_offsets[partition] = start.offset
         else:
             page.ends[partition] = end.offset

@@ -21,7 +21,7 @@ class TransferBudget:
 
     def __init__(self, bytes_max: int = BUFFERED_BYTES_MAX) -> None:
         self.shares = UserShares(bytes_max)
-        # These wait for their clients, since the given times. The oldest is first.
+        # The transfers that wait for their clients, with the time when each began, oldest first.
         self.waiting: dict[BodyTransfer, float] = {}
 
     def check(self, user: str, wanted: int) -> None:
@@ -66,7 +66,8 @@ class BodyTransfer:
         self.hold(size)
 
     def hold(self, size: int) -> bool:
-        """Changes the share to `size` bytes that exist already, and returns whether they count."""
+        """Like `reserve`, for memory that is already in use, so it never refuses. Returns whether
+        the size is large enough to be counted."""
         counted = size if size > _UNCOUNTED_BYTES_MAX else 0
         if counted != self._held_bytes:
             self._budget.shares.add(self.user, counted - self._held_bytes)

@@ -71,8 +71,8 @@ async def bind(call: ManagementCall) -> JsonReply:
     binding = pb.Binding(routing_key=call.text("routing_key"), arguments=arguments, **_ends(call))
     request = pb.BindRequest(namespace=call.namespace, bindings=[binding])
     await call.api.routing.bind(request, call.context)
-    place = (binding.queue or binding.exchange, _properties_key(binding))
-    location = "/".join(quote(segment, safe="") for segment in place)
+    segments = (binding.queue or binding.exchange, _properties_key(binding))
+    location = "/".join(quote(segment, safe="") for segment in segments)
     return no_content(is_created=True, headers={"Location": location})
 
 
@@ -120,6 +120,7 @@ def _ends(call: ManagementCall) -> dict[str, Any]:
 
 
 async def _between(call: ManagementCall) -> list[pb.Binding]:
+    """Returns the bindings between the path's ends. Those of the default exchange are implicit."""
     ends = _ends(call)
     if ends["source"]:
         return await stored_bindings(call, **ends)
@@ -148,6 +149,7 @@ def _properties_key(binding: pb.Binding) -> str:
 def _argument(header: Header) -> Any:
     if header.type == HEADER_TYPE_BYTES:  # This is how `headers_of` stores tables and arrays.
         with suppress(MalformedTable):
-            if (table := decode_table(header.value)).keys() == {""}:
+            table = decode_table(header.value)
+            if table.keys() == {""}:
                 return json_value(table[""])
     return json_value(field_value(header))

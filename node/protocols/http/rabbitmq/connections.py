@@ -1,4 +1,4 @@
-"""Serves the AMQP connections of the cluster, with their channels and consumers."""
+"""Serves /api/connections, /api/channels and /api/consumers for the cluster's AMQP clients."""
 
 from __future__ import annotations
 
@@ -31,9 +31,10 @@ async def all_connections(call: ManagementCall) -> list[pb.ConnectionInfo]:
 async def consumer_items(call: ManagementCall, queue: str = "") -> list[JsonObject]:
     """Describes the consumers that `basic.consume` has started."""
     request = pb.ListConsumersRequest(filter=_filter(call, queue=queue))
-    found = await call.all_pages(call.api.admin.list_consumers, request, "consumers")
+    consumers = await call.all_pages(call.api.admin.list_consumers, request, "consumers")
     return await call.convert(
-        len(found), lambda: [_consumer(one) for one in found if one.kind == pb.CONSUMER_KIND_PUSH]
+        len(consumers),
+        lambda: [_consumer(info) for info in consumers if info.kind == pb.CONSUMER_KIND_PUSH],
     )
 
 
@@ -58,8 +59,10 @@ async def close_connection(call: ManagementCall) -> JsonReply:
 
 
 async def list_channels(call: ManagementCall) -> JsonReply:
-    found = await _described(call)
-    return await listing.listed(call, [_channel(found.connection, one) for one in found.channels])
+    described = await _described(call)
+    return await listing.listed(
+        call, [_channel(described.connection, channel) for channel in described.channels]
+    )
 
 
 async def list_all_channels(call: ManagementCall) -> JsonReply:
@@ -67,8 +70,8 @@ async def list_all_channels(call: ManagementCall) -> JsonReply:
 
     async def add(info: pb.ConnectionInfo) -> None:
         with ignoring("SESSION_NOT_FOUND"):  # It has closed meanwhile.
-            found = await _described(call, info.connection_id)
-            items.extend(_channel(found.connection, one) for one in found.channels)
+            described = await _described(call, info.connection_id)
+            items.extend(_channel(described.connection, channel) for channel in described.channels)
         await asyncio.sleep(0)
 
     infos = (info for info in await all_connections(call) if info.channel_count)
@@ -79,10 +82,10 @@ async def list_all_channels(call: ManagementCall) -> JsonReply:
 async def get_channel(call: ManagementCall) -> JsonReply:
     connection, _, number = call.path["name"].removesuffix(")").rpartition(" (")
     if connection:
-        found = await _described(call, connection)
-        for channel in found.channels:
+        described = await _described(call, connection)
+        for channel in described.channels:
             if str(channel.number) == number:
-                return listing.single(call, _channel(found.connection, channel))
+                return listing.single(call, _channel(described.connection, channel))
     raise missing(f"there is no channel '{call.path['name']}'")
 
 
@@ -94,10 +97,10 @@ async def _described(call: ManagementCall, name: str = "") -> pb.DescribeConnect
     """Accepts a connection's name, or its id alone. The default is that of the path."""
     name = name or call.path["name"]
     request = pb.DescribeConnectionRequest(connection_id=name.rpartition(_ARROW)[2])
-    found = await call.api.admin.describe_connection(request, call.context)
-    if found.connection.protocol != "amqp":
+    described = await call.api.admin.describe_connection(request, call.context)
+    if described.connection.protocol != "amqp":
         raise missing(f"'{name}' is not an AMQP connection")
-    return found
+    return described
 
 
 def _filter(call: ManagementCall, **fields: Any) -> pb.ConnectionFilter:

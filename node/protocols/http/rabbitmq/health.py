@@ -41,20 +41,19 @@ async def check_local_alarms(call: ManagementCall) -> JsonReply:
 
 async def check_quorum_critical(call: ManagementCall) -> JsonReply:
     """Fails if a partition or the nodes as a whole would lose their majority without this node."""
-    if len(nodes := (await cluster_view(call)).nodes) == 1:
+    nodes = (await cluster_view(call)).nodes
+    if len(nodes) == 1:
         return _passed(reason="single node cluster")
     topology = call.api.admin.topology
     own = call.server.node.config.machine_id
     critical = []
     topics = await topology.all_topics(call.context) + topology.stand_ins()
     for count, topic in enumerate(topics, 1):
-        if any(
-            _is_needed_for_majority(
-                own, [*map(topology.node_of, at.live_replicas)], len(at.replicas)
-            )
-            for at in topology.places(topic)
-        ):
-            critical.append({"name": topic.name, "type": "quorum"})
+        for partition in topology.places(topic):
+            live_nodes = [*map(topology.node_of, partition.live_replicas)]
+            if _is_needed_for_majority(own, live_nodes, len(partition.replicas)):
+                critical.append({"name": topic.name, "type": "quorum"})
+                break
         if count % _TOPICS_PER_TURN == 0:
             await asyncio.sleep(0)
     if critical:
@@ -117,9 +116,9 @@ def _is_needed_for_majority(node_id: int, live: Sequence[int], members: int) -> 
 
 def _alarms(nodes: list[pb.NodeInfo]) -> JsonReply:
     alarms = [
-        {"node": node_name(one.node_id), "resource": resource}
-        for one in nodes
-        for resource, is_set in (("disk", one.disk_full), ("memory", one.memory_alarm))
+        {"node": node_name(node.node_id), "resource": resource}
+        for node in nodes
+        for resource, is_set in (("disk", node.disk_full), ("memory", node.memory_alarm))
         if is_set
     ]
     return _failed("resource alarm(s) in effect", alarms=alarms) if alarms else _passed()

@@ -26,39 +26,41 @@ async def listed(
 ) -> JsonReply:
     """Returns a list, or one page of it if the request has `page`.
 
-    As in RabbitMQ, `name` filters only a paged list. The items have `vhost` and `name` if they
-    have any, and are sorted by those unless the request has `sort`.
+    As in RabbitMQ, `name` filters only a paged list. The default order is by `vhost` and `name`.
+    `complete` runs only on the returned items, unless the sort needs one of its fields.
     """
     query = call.query
     columns = _columns_of(call)
     page = query.get("page")
     total = len(items)
-    size = json_input.as_integer(query.get("page_size", PAGE_SIZE), "page_size", 1, PAGE_SIZE_MAX)
-    number = 0 if page is None else json_input.as_integer(page, "page", 1)
-    if number and (name := query.get("name")):
-        items = await _named(call, items, name)
-    sort = query.get("sort", "").split(".")
-    if complete is not None and sort[0] and any(sort[0] not in item for item in items):
+    page_size = json_input.as_integer(
+        query.get("page_size", PAGE_SIZE), "page_size", 1, PAGE_SIZE_MAX
+    )
+    page_number = 0 if page is None else json_input.as_integer(page, "page", 1)
+    if page_number and (name := query.get("name")):
+        items = await _filter_by_name(call, items, name)
+    sort_path = query.get("sort", "").split(".")
+    if complete is not None and sort_path[0] and any(sort_path[0] not in item for item in items):
         await complete(items)
         complete = None
-    await call.convert(len(items), partial(_sort, items, sort, call.is_set("sort_reverse")))
+    await call.convert(len(items), partial(_sort, items, sort_path, call.is_set("sort_reverse")))
     filtered = len(items)
-    if number:
-        items = items[(number - 1) * size : number * size]
+    if page_number:
+        items = items[(page_number - 1) * page_size : page_number * page_size]
     if complete is not None:
         await complete(items)
 
     def render() -> Any:
         shown = _selected(items, columns)
-        if not number:
+        if not page_number:
             return shown
         return {
             "filtered_count": filtered,
             "item_count": len(items),
             "items": shown,
-            "page": number,
-            "page_count": -(-filtered // size),
-            "page_size": size,
+            "page": page_number,
+            "page_count": (filtered + page_size - 1) // page_size,
+            "page_size": page_size,
             "total_count": total,
         }
 
@@ -77,7 +79,9 @@ def wants(call: ManagementCall, fields: Iterable[str]) -> bool:
     return not columns or any(field in columns or field == sort for field in fields)
 
 
-async def _named(call: ManagementCall, items: list[JsonObject], name: str) -> list[JsonObject]:
+async def _filter_by_name(
+    call: ManagementCall, items: list[JsonObject], name: str
+) -> list[JsonObject]:
     if not call.is_set("use_regex"):
         name = name.lower()
         return [item for item in items if name in item.get("name", "").lower()]
@@ -86,7 +90,7 @@ async def _named(call: ManagementCall, items: list[JsonObject], name: str) -> li
 
 
 def _sort(items: list[JsonObject], path: list[str], is_reversed: bool) -> None:
-    def place(item: JsonObject) -> tuple[Any, ...]:
+    def sort_key(item: JsonObject) -> tuple[Any, ...]:
         value: Any = item
         for field in path:
             value = value.get(field) if isinstance(value, dict) else None
@@ -96,7 +100,7 @@ def _sort(items: list[JsonObject], path: list[str], is_reversed: bool) -> None:
         text = value if isinstance(value, str) else ""
         return number, text, item.get("vhost", ""), item.get("name", "")
 
-    items.sort(key=place, reverse=is_reversed)
+    items.sort(key=sort_key, reverse=is_reversed)
 
 
 def _columns_of(call: ManagementCall) -> _Columns:

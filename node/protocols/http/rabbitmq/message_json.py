@@ -33,7 +33,7 @@ def short_string(value: object, path: str) -> bytes:
 
 
 def encoded_properties(given: object) -> bytes:
-    """Erlang and PHP write an empty table as an empty list."""
+    """Encodes the JSON properties for AMQP. Erlang and PHP write an empty table as a list."""
     values: PropertyValues = {}
     for name, value in json_input.as_object(given or {}, "properties", _FLAGS).items():
         flag = _FLAGS[name]
@@ -62,6 +62,7 @@ def _encoded_headers(table: object, path: str) -> bytes:
 
 
 def message_item(message: OutgoingMessage, *, encoding: str, truncate: int) -> JsonObject:
+    # The address consists of the exchange and the routing key, each after a byte for its length.
     exchange_end = 1 + message.address[0]
     return {
         "exchange": message.address[1:exchange_end].decode(),

@@ -38,7 +38,7 @@ _ACK_MODES = {
 class _Taken(NamedTuple):
     source: MessageSource
     message: SourcedMessage
-    ready: int
+    ready: int  # the messages that remain in the queue
 
 
 async def publish(call: ManagementCall) -> JsonReply:
@@ -98,13 +98,13 @@ async def get(call: ManagementCall) -> JsonReply:
     queue = await _open_queue(call)
     shows_count = queue.shows_delivery_count
 
-    def item_of(one: _Taken) -> JsonObject:
-        record, deliveries, _ = one.message
+    def item_of(delivery: _Taken) -> JsonObject:
+        record, deliveries, _ = delivery.message
         message = outgoing(
             record, delivery_count=deliveries if shows_count else 0, queue=call.path["name"]
         )
         item = message_item(message, encoding=encoding, truncate=truncate)
-        return item | {"redelivered": deliveries > 1, "message_count": one.ready}
+        return item | {"redelivered": deliveries > 1, "message_count": delivery.ready}
 
     taken: list[_Taken] = []
     disposition = Disposition.RETURN
@@ -113,10 +113,11 @@ async def get(call: ManagementCall) -> JsonReply:
         items = await call.exchange.convert(size, lambda: [*map(item_of, taken)])
         disposition = _ACK_MODES[mode]
     finally:
-        for one in taken:
-            one.source.settle([one.message.receipt], disposition)
-    for source in dict.fromkeys(one.source for one in taken):
-        with suppress(RequestRefused):  # The source keeps trying, so the caller must get them.
+        for delivery in taken:
+            delivery.source.settle([delivery.message.receipt], disposition)
+    for source in dict.fromkeys(delivery.source for delivery in taken):
+        # The source retries a failed settlement, so the caller must still get the messages.
+        with suppress(RequestRefused):
             await source.flush()
     return JsonReply(lambda: items, size)
 

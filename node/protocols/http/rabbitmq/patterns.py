@@ -32,16 +32,19 @@ class PatternMatcher:
     def __init__(self) -> None:
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="http-patterns")
         self._waiting = 0
-        # A scaler repeats its request, so each pattern keeps the latest names that it was tried on
-        # and those that matched.
-        self._known: dict[str, tuple[frozenset[str], frozenset[str]]] = {}
+        # Autoscalers repeat their requests. For each pattern, this has the names that it was last
+        # tried on, and those that matched.
+        self._cache: dict[str, tuple[frozenset[str], frozenset[str]]] = {}
 
     async def matching(self, pattern: str, names: Collection[str]) -> frozenset[str]:
-        """Returns a set that has those of the names in which the pattern occurs, ignoring case."""
+        """Returns the names in which the pattern occurs, ignoring case. A cached result may also
+        have names that are not among `names`."""
         if len(pattern) > PATTERN_LENGTH_MAX:
             raise bad_request("name", f"has more than {PATTERN_LENGTH_MAX} characters")
-        if (known := self._known.get(pattern)) is not None and known[0].issuperset(names):
-            return known[1]
+        if pattern in self._cache:
+            tried, matched = self._cache[pattern]
+            if tried.issuperset(names):
+                return matched
         (found,) = await self.search([pattern], re.IGNORECASE, names, cpu_s=PATTERN_CPU_S)
         if isinstance(found, str):
             raise bad_request("name", f"is not a regular expression: {found}")
@@ -66,17 +69,17 @@ class PatternMatcher:
     def close(self) -> None:
         self._executor.shutdown(wait=False, cancel_futures=True)
 
-    def _remember(self, pattern: str, tried: frozenset[str], found: frozenset[str]) -> None:
-        known = self._known
-        known.pop(pattern, None)
+    def _remember(self, pattern: str, tried: frozenset[str], matched: frozenset[str]) -> None:
+        cache = self._cache
+        cache.pop(pattern, None)
         # Patterns that were tried on the same names share one set.
-        shared = {id(names): names for names, _ in known.values()}
+        shared = {id(names): names for names, _ in cache.values()}
         tried = next((names for names in shared.values() if names == tried), tried)
         shared[id(tried)] = tried
-        size = sum(map(len, shared.values())) + sum(len(names) for _, names in known.values())
-        if size > _REMEMBERED_NAMES_MAX or len(known) >= _REMEMBERED_MAX:
-            known.clear()
-        known[pattern] = tried, found
+        size = sum(map(len, shared.values())) + sum(len(names) for _, names in cache.values())
+        if size > _REMEMBERED_NAMES_MAX or len(cache) >= _REMEMBERED_MAX:
+            cache.clear()
+        cache[pattern] = tried, matched
 
 
 def _search(

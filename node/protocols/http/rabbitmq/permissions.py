@@ -1,4 +1,8 @@
-"""Serves /api/permissions. A permission stands for a user's ACL entries in one namespace."""
+"""Serves /api/permissions. A permission stands for a user's ACL entries in one namespace.
+
+RabbitMQ states a permission as three regular expressions. If the entries would not read back as
+those, the expressions are also stored in a "note" on the user, which grants nothing.
+"""
 
 from __future__ import annotations
 
@@ -107,16 +111,19 @@ async def _items(call: ManagementCall) -> list[JsonObject]:
     if call.namespace:
         await vhosts.require_hosts(call)
     return await call.convert(
-        _size(accounts), lambda: [item for one in accounts for item in _shown(one, call.namespace)]
+        _size(accounts),
+        lambda: [item for one in accounts for item in _permission_items(one, call.namespace)],
     )
 
 
-def _shown(account: Account, only: str) -> Iterator[JsonObject]:
+def _permission_items(account: Account, only: str) -> Iterator[JsonObject]:
+    """Yields the user's permission in the namespace `only`, or in all if that is empty."""
     for namespace, entries in users.permissions_of(account).items():
         if only in ("", namespace):
             given = dict(zip(RIGHTS, account.notes.get(namespace, ()), strict=False))
-            meant = translate_permission(account.name, namespace, **given).entries
-            shown = given if _encoded(meant) == _encoded(entries) else expressions_of(entries)
+            noted = translate_permission(account.name, namespace, **given).entries
+            is_note_current = _encoded(noted) == _encoded(entries)
+            shown = given if is_note_current else expressions_of(entries)
             yield {"user": account.name, "vhost": vhost_of(namespace), **shown}
 
 

@@ -100,7 +100,7 @@ async def _delete(is_operator: bool, call: ManagementCall) -> JsonReply:
     )
     if (await call.api.policies.delete_policy(request, call.context)).existed:
         return no_content()
-    await _named(call, is_operator=is_operator)
+    await _named(call, is_operator=is_operator)  # This raises 404 unless it is an own policy.
     text = f"'{request.name}' stands for settings of one queue or exchange, and ends with it"
     raise RequestRefused("BAD_REQUEST", text)
 
@@ -111,7 +111,8 @@ async def _named(call: ManagementCall, *, is_operator: bool) -> JsonObject:
     for item in await _items(call, is_operator=is_operator, with_own=may_be_own):
         if item["name"] == name:
             return item
-    raise missing(f"there is no {'operator ' * is_operator}policy '{name}'")
+    kind = "operator policy" if is_operator else "policy"
+    raise missing(f"there is no {kind} '{name}'")
 
 
 async def _items(

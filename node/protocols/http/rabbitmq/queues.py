@@ -30,6 +30,7 @@ TOTALS = ("messages", "messages_ready", "messages_unacknowledged")
 _COUNT_FIELDS = (*TOTALS, "messages_delayed", "consumers", "message_stats", "state")
 _NODE_FIELDS = ("node", "leader", "members", "online")
 
+# Returns the effective definition for a namespace, a policy's name and an operator policy's name.
 _Definitions = Callable[[str, str, str], JsonObject]
 
 
@@ -111,7 +112,7 @@ async def _counted_queue(call: ManagementCall, name: str) -> pb.QueueInfo:
 async def _complete(
     call: ManagementCall, infos: dict[tuple[str, str], pb.QueueInfo], items: list[JsonObject]
 ) -> None:
-    """Adds what the request wants to the listed queues only, since a count wakes their leaders."""
+    """Adds the nodes and the counts to `items`, as far as the request shows or sorts by them."""
     by_name = {(item["vhost"], item["name"]): item for item in items}
     if listing.wants(call, _NODE_FIELDS):
         await _add_nodes(call, [(item, infos[key]) for key, item in by_name.items()])
@@ -146,7 +147,6 @@ async def _add_nodes(
 
 
 async def _definitions(call: ManagementCall, infos: Sequence[pb.QueueInfo]) -> _Definitions:
-    """Returns a function of a namespace and the names of a policy and an operator policy."""
     policies: dict[tuple[str, str, bool], Policy] = {}
     if any(info.policy_name or info.operator_policy_name for info in infos):
         policies = {

@@ -1,7 +1,7 @@
 """Serves /api/users.
 
-ACL entries alone decide what a user may do. Its notes keep the tags and permissions as they were
-given, and a note is shown only while it still translates to the user's entries.
+ACL entries alone decide what a user may do. RabbitMQ's tags and permissions are also stored as they
+were given, in "notes" on the user. A note is shown only while it still translates to the entries.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Account(NamedTuple):
 
 
 async def find_accounts(call: ManagementCall) -> list[Account]:
-    """Returns the path's user if it exists, or without one all. It needs `admin` on the cluster."""
+    """Returns the user in the path, or all if the path has none. Needs `admin` on the cluster."""
     security = call.api.security
     name = call.path.get("user", "")
     notes = await security.user_notes(call.context, name)
@@ -69,12 +69,12 @@ async def require_accounts(call: ManagementCall) -> list[Account]:
 
 def permissions_of(account: Account) -> dict[str, list[pb.AclEntry]]:
     """Returns the entries by namespace. A permission that allows nothing has only its note."""
-    found = defaultdict[str, list[pb.AclEntry]](list)
-    found.update((key, []) for key in account.notes if key != TAGS_NOTE)
+    by_namespace = defaultdict[str, list[pb.AclEntry]](list)
+    by_namespace.update((key, []) for key in account.notes if key != TAGS_NOTE)
     for entry in account.entries:
         if entry.topic not in ("", ALL_TOPICS) and ":" not in entry.topic:
-            found[entry.topic.partition("/")[0]].append(entry)
-    return found
+            by_namespace[entry.topic.partition("/")[0]].append(entry)
+    return by_namespace
 
 
 async def replace_rights(
@@ -100,7 +100,8 @@ async def get_user(call: ManagementCall) -> JsonReply:
 
 
 async def put_user(call: ManagementCall) -> JsonReply:
-    """The new password never has the old tags' rights, nor the old password those of the new."""
+    """Revokes rights, then changes the password, then grants rights. So neither password ever has
+    rights that were meant only for the other."""
     security = call.api.security
     name = call.path["user"]
     existing = await find_accounts(call)

@@ -122,7 +122,8 @@ async def _delete_queues(call: ManagementCall) -> None:
     def has_foreign_topic(info: queues_pb2.QueueInfo) -> bool:
         return info.topic != call.context.queue_key(info.name, info.namespace)
 
-    # A queue takes its topic with it only if no other queue is left there.
+    # Deleting a queue deletes its topic only if no other queue uses it. So the queues on the topics
+    # of others go first, and then all the rest.
     for is_due in (has_foreign_topic, bool):
         request = queues_pb2.ListQueuesRequest(**call.scope)
         async for page in call.pages(call.api.queues.list_queues, request):
