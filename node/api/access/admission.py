@@ -1,7 +1,10 @@
 """Authenticates, authorizes and audits every call, before any service sees it.
 
-An admitted call holds a Ticket. A *review* checks a ticket again after rights or credentials have
-changed, and revokes it if they no longer suffice.
+The APIs wrap their services with `query`, `change` or `download`. Each of these calls `admit`,
+which identifies the caller and returns a Ticket, and `authorize`, which applies the call's rules.
+
+A *review* checks a ticket again after rights or credentials have changed, and revokes it if they no
+longer suffice. *Forwards* are routes that deny entries follow; see node/api/auth/forwards.py.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ _LOADING = "this node has just loaded its catalog, and is still applying the cal
 
 
 class TrialPassed(Exception):
-    """Ends a call that is allowed, but whose context has a `trial`."""
+    """Ends a dry run (`RequestContext.trial`) that passed authorization, before it has effects."""
 
 
 class Admission:
@@ -88,11 +91,11 @@ class Admission:
         self._audits_changes = self.is_enabled or options.audit_file is not None
         self._counters = counters
         self._calls = Slots("calls_max", options.calls_max)
-        self._tickets: dict[Ticket, None] = {}
+        self._tickets: dict[Ticket, None] = {}  # the running calls that reviews cover
         self._review_due = asyncio.Event()
         self._forwards_due = asyncio.Event()
-        self._reviewed_changes = 0
-        self.watchers: dict[Callable[[], None], None] = {}  # They learn of changes of rights.
+        self._reviewed_changes = 0  # the catalog's `access_changes` at the last review
+        self.watchers: dict[Callable[[], None], None] = {}  # called when rights may have changed
 
     async def admit(self, operation: str, context: RequestContext) -> Ticket:
         """Authenticates the caller. The ticket must be used as a context manager at once."""
@@ -105,7 +108,8 @@ class Admission:
             self._audit.denial(operation, self._claimed(context), origin.host, refused)
             raise
         context.client.user = "" if context.principal is ANONYMOUS else context.principal.name
-        context.restricted_user = user = context.principal.restricted_name
+        user = context.principal.restricted_name
+        context.restricted_user = user
         context.authorizer = self.authorizer if user else None
         if user and context.client.claim_slot is not None:
             await context.client.claim_slot(user)
@@ -149,6 +153,7 @@ class Admission:
         except RequestRefused as refused:
             if refused.reason not in ("PERMISSION_DENIED", "PRODUCER_EXPIRED"):
                 raise
+        # This node's catalog may be behind, so a denial is checked again after catching up.
         await self.await_forwards(context)
         is_fresh = await self.refresh_rights()
         try:
@@ -244,15 +249,15 @@ class Admission:
         return self._call(operation, rules, metered)
 
     async def bind_to_name(self, ticket: Ticket, topic: str) -> None:
-        """Makes a call that keeps reading a topic end if that is renamed. It would otherwise get
-        what is sent to the new name, under its rights on the old one."""
+        """Revokes a reading call if its topic, a Redis stream, is renamed. The call would otherwise
+        get records sent to the new name, under its rights on the old name."""
         name = ticket.context.qualify(topic)
-        found = self.catalog.topic_by_name(name)
-        if found is None:
+        row = self.catalog.topic_by_name(name)
+        if row is None:
             await self._access.fresh(Deadline.of(ticket.context))
-            found = self.catalog.topic_by_name(name)
-        if found is not None and StoredRedisKey.FromString(found.settings).HasField("redis_key"):
-            ticket.stream = found
+            row = self.catalog.topic_by_name(name)
+        if row is not None and StoredRedisKey.FromString(row.settings).HasField("redis_key"):
+            ticket.stream = row
             self._track(ticket)
 
     def is_loading(self, principal: Principal) -> bool:
@@ -271,7 +276,7 @@ class Admission:
             await asyncio.sleep(RETRY_S)
 
     async def index_forwards(self) -> None:
-        """Does the work for deny entries that is too long for a request."""
+        """Updates the ForwardIndex in the background, where that takes too long for a request."""
         while True:
             with suppress(StorageError):  # The next change or call causes another attempt.
                 while (forwards := forwards_of(self.catalog)).has_work:
@@ -300,8 +305,9 @@ class Admission:
             alterations = self.catalog.alterations
             for ticket in self._tickets:
                 self._revoke_if_ended(ticket, has_changed)
-            for watcher in list(self.watchers) if has_changed else ():
-                watcher()
+            if has_changed:
+                for watcher in list(self.watchers):
+                    watcher()
             await asyncio.sleep(min(REVIEW_EVERY_S, len(self._tickets) * _PAUSE_PER_TICKET_S))
 
     async def maintain(self) -> None:
@@ -312,7 +318,7 @@ class Admission:
             self._review_due.set()  # Credentials also expire without a change of the catalog.
 
     def review(self, ticket: Ticket) -> None:
-        """Reviews a call that is about to take effect, ahead of its turn."""
+        """Reviews a call that is about to take effect, without waiting for `review_tickets`."""
         if ticket.reviewed_changes != self.catalog.access_changes:
             ticket.reviewed_changes = self.catalog.access_changes
             self._revoke_if_ended(ticket, rights_changed=True)
@@ -355,7 +361,8 @@ class Admission:
             context.principal = await self._authenticator.authenticate(
                 context.credentials(), origin
             )
-            self._counters.anonymous_requests += context.principal is ANONYMOUS
+            if context.principal is ANONYMOUS:
+                self._counters.anonymous_requests += 1
         elif why := self._authenticator.why_invalid(context.principal):
             raise RequestRefused("UNAUTHENTICATED", why)
 
@@ -369,10 +376,10 @@ class Admission:
                 and credentials.user in self.catalog.users
             ):
                 return Principal(credentials.user, AuthMethod.PASSWORD)
-            if isinstance(credentials, SignedRequest) and (
-                key := self.catalog.tokens.get(credentials.key_id)
-            ):
-                return Principal(key.user, AuthMethod.ACCESS_KEY, proof=key.token_id)
+            if isinstance(credentials, SignedRequest):
+                key = self.catalog.tokens.get(credentials.key_id)
+                if key:
+                    return Principal(key.user, AuthMethod.ACCESS_KEY, proof=key.token_id)
         return context.principal
 
     def _check(self, ticket: Ticket, request: Any, rules: tuple[Rule, ...]) -> None:

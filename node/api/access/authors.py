@@ -1,7 +1,8 @@
-"""Applies a principal's present rights to what the broker does for it after its call has ended.
+"""Applies a principal's current rights to background work that it once requested.
 
-Wills, schedules, redrives and the dead-letter topics of share groups store their *author*. They
-outlive its credentials, but neither its user nor its rights.
+MQTT wills, schedules, redrives and the dead-letter topics of share groups store the requesting
+principal as their *author*. They keep working when the author's credentials expire, but not when
+its user is deleted or loses the rights.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ def author_of(principal: Principal) -> ScheduleCreator:
 
 
 def authorship_of(principal: Principal) -> bytes:
-    """Returns what to append to a stored message. That must stay in this cluster, because backups
-    and mirrors give users other numbers."""
+    """Returns the author's fields, to be appended to a stored protobuf message. They are valid only
+    in this cluster, because backups and mirrors renumber the users."""
     if principal.is_unrestricted:
         return b""
     stored = Authorship(author=author_of(principal), user_number=principal.user_number)
@@ -31,7 +32,7 @@ def authorship_of(principal: Principal) -> bytes:
 def author_context(
     admission: Admission, author: ScheduleCreator, user_number: int = 0
 ) -> RequestContext:
-    """Returns a context with the author's present rights. An empty author has all.
+    """Returns a context with the author's current rights. An empty author is unrestricted.
 
     Raises RequestRefused if its user is disabled or was deleted.
     """

@@ -17,10 +17,11 @@ __all__ = ["MQTT_PREFIX", "REDIS_PREFIX", "ChannelRights"]
 
 
 class ChannelRights:
-    """Keeps no decisions, so a change of the entries applies to the very next message.
+    """The rights of a logged-in connection. `prefix` is MQTT_PREFIX or REDIS_PREFIX.
 
-    A subscription needs one entry that allows all that it matches. Deny entries may still exclude a
-    part of that, so each delivery is checked too. `context` is that of a login.
+    A subscription needs one ACL entry that allows every name it matches. Deny entries may still
+    exclude some of those names, so each delivery is checked too. No decision is cached, so a change
+    of the entries applies to the next message.
     """
 
     __slots__ = ("_admission", "_client_id", "_prefix", "context", "namespace")
@@ -46,6 +47,7 @@ class ChannelRights:
         return self.has(Action.CONSUME, pattern, is_glob=is_glob)
 
     def may_receive(self, topic: str, queue: str = "") -> bool:
+        """Checks one delivery. `queue` is the session's or share's queue that held the message."""
         context = self.context
         if context.authorizer is None:
             return True
@@ -59,14 +61,14 @@ class ChannelRights:
     async def require(
         self, action: Action, name: str, operation: str, *, is_glob: bool = False
     ) -> None:
-        """Also sees a right that another node has just granted. Audits and raises a denial."""
+        """Audits and raises a denial. Unlike `has`, it refreshes the catalog before denying."""
         permission = self._permission(action, name, is_glob)
         ticket = Ticket(operation, self.context, self.context.origin())
         with AS_REFUSALS:
             await self._admission.authorize(ticket, None, lambda *_: (permission,))
 
     async def require_connect(self, operation: str) -> None:
-        """A connection takes a client id from whoever has it, so it needs some right on MQTT."""
+        """Requires some right on MQTT, because connecting evicts the holder of the client id."""
 
         def check(_request: None, context: RequestContext) -> tuple[Permission, ...]:
             assert context.authorizer is not None

@@ -1,4 +1,8 @@
-"""Decides whether the broker may still move dead letters for the principal that asked for it."""
+"""Decides whether the broker may still move dead letters for the principal that asked for it.
+
+That principal is the *author* (see authors.py) of a redrive or of a share group's dead-letter
+topic. `key` is the escaped name of the share group, which also names its subscriptions.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,8 @@ _REDRIVE_SOURCE = AccessRule(Action.ADMIN, "source_topic", "source_subscription"
 
 
 def redrive_source_rights(request: RedriveRequest, context: RequestContext) -> Iterator[Permission]:
-    """A redrive writes to the source, and a request without one may write to any topic."""
+    """Yields the rights to return dead letters to their sources. A request that does not restrict
+    the sources may write to any topic."""
     if request.discard or request.dry_run or request.destination_topic:
         return
     if request.allowed_topics:
@@ -42,13 +47,14 @@ def admit_redrive(admission: Admission, topic: str, arguments: bytes) -> None:
         *REDRIVE_DESTINATION(request, context),
         *redrive_source_rights(request, context),
     )
-    if not all(map(context.has, needed)):  # Those who see the operation may not know its sources.
+    if not all(map(context.has, needed)):
+        # The error names no topic, because the operation's viewers may not be allowed to see it.
         raise denied(f"its creator {stored.author.name} has lost a right that it needs")
 
 
 def admit_share_target(admission: Admission, key: str, topic: str) -> None:
-    """Raises RequestRefused unless whoever named the dead-letter topic of the share group could
-    copy the group's records of `topic` to it."""
+    """Raises RequestRefused unless the author may consume `topic` as the share group, and produce
+    to the group's dead-letter topic."""
     configs = stored_configs(admission.catalog, key)
     context = author_context(admission, configs.dead_letter_author)
     reading = Permission(Action.CONSUME, topic, key)
@@ -56,14 +62,14 @@ def admit_share_target(admission: Admission, key: str, topic: str) -> None:
 
 
 def admit_share_letters(admission: Admission, key: str, topic: str, target: str) -> None:
-    """Raises RequestRefused if that principal has since lost the records of `topic`, but would get
-    them from `target`. The dead letters of a running group do not stop when it leaves for good."""
+    """Raises RequestRefused if the author may no longer consume `topic`, but could read its dead
+    letters in `target`."""
     configs = stored_configs(admission.catalog, key)
     if configs.dead_letter_topic != target:
         return
     try:
         context = author_context(admission, configs.dead_letter_author)
     except RequestRefused:
-        return
+        return  # A deleted or disabled author reads nothing, so the group can continue.
     if context.has(Permission(Action.CONSUME, target, via_subscription=True)):
         require(context, [Permission(Action.CONSUME, topic, key)])

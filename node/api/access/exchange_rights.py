@@ -16,7 +16,8 @@ _DEFAULT_RESOURCE = "amq.default"
 
 
 def exchange_right(action: Action, namespace: str, exchange: str) -> Permission:
-    """A right on one subscription of a topic with the same name does not suffice."""
+    """Returns a right on an exchange. A right on one subscription of a topic with the same name
+    does not grant it."""
     return Permission(action, resource_of(namespace, exchange or _DEFAULT_RESOURCE))
 
 
@@ -51,7 +52,8 @@ def dead_letter_rights(
 
 
 def route_effects(route: Route) -> Iterator[Permission]:
-    """Yields what publishing amounts to. A publisher needs no right behind the first exchange."""
+    """Yields the `Permission.effects` of publishing along a route. The publisher needs a grant only
+    on the first exchange, but none of these may be denied."""
     for name in route.exchanges:
         if name != DEFAULT_EXCHANGE:
             yield exchange_right(Action.PRODUCE, route.exchange.namespace, name)

@@ -39,13 +39,13 @@ def is_denied_by_topic(group: HostedGroup, named: Iterable[str], context: Reques
 
 
 def member_principal(context: RequestContext) -> str:
-    """Returns what a member of a consumer group or a share group records of its caller."""
+    """Returns the caller's identity as a member of a consumer group or share group stores it."""
     return " ".join((context.principal.name, *context.principal.groups))
 
 
 def may_stay(group: HostedGroup, member_id: str, context: RequestContext) -> bool:
-    """Returns whether the caller's own member has lost only its topics, and not the group. It then
-    gives up their partitions, and gets them again with the right."""
+    """Returns whether the caller's own member has lost the right to all its topics, but not to the
+    group. Such a member gives up its partitions, and gets them back when the right is restored."""
     member = group.machine.members.get(member_id)
     if not isinstance(member, EpochMember) or member.profile.principal != member_principal(context):
         return False
@@ -57,7 +57,8 @@ def may_stay(group: HostedGroup, member_id: str, context: RequestContext) -> boo
 def may_use(
     action: Action, group: HostedGroup, context: RequestContext, claims: Sequence[MemberClaim] = ()
 ) -> bool:
-    """`claims` are the members that the request names, if any."""
+    """Returns whether the caller may perform the action on the group. `claims` are the members
+    that the request names, if any."""
     if is_granted(action, group, context):
         return True
     if context.is_denied_group(action, group.key):
@@ -66,8 +67,8 @@ def may_use(
     if active := group.machine.active_topics():
         # A member that has lost one topic must be able to continue, and to drop that topic.
         is_member = bool(claims) and all(one.member_id in group.machine.members for one in claims)
-        enough = any if is_owner or is_member else all
-        return enough(map(context.has, topic_rights(action, group, active)))
+        allowed = map(context.has, topic_rights(action, group, active))
+        return any(allowed) if is_owner or is_member else all(allowed)
     if is_owner:
         return True
     if topics := group.guarded_topics():
@@ -88,11 +89,12 @@ def consumable(
 def may_join(
     group: HostedGroup, member_id: str, topics: Sequence[str], context: RequestContext
 ) -> bool:
-    """The group's creator may join with new topics while members still hold the revoked ones."""
     if context.is_denied_group(Action.CONSUME, group.key):
         return False
-    if not (consumable(group, topics, context) if topics else _may_consume_anything(context)):
+    may_consume = consumable(group, topics, context) if topics else _may_consume_anything(context)
+    if not may_consume:
         return is_granted(Action.CONSUME, group, context)
+    # The group's creator may join with new topics while members still hold revoked topics.
     is_owner = group.owner == context.principal.name
     return is_owner or may_use(Action.CONSUME, group, context, [MemberClaim(member_id)])
 

@@ -16,7 +16,7 @@ from node.store.metadata.topics.model import EPOCH_MAX, namespace_of
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
-_UNOWNED_EPOCH = 1
+_UNOWNED_EPOCH = 1  # of an unnamed producer that an unrestricted caller has opened
 
 
 class ProducerOwnership:
@@ -24,6 +24,8 @@ class ProducerOwnership:
 
     The catalog records the owner of a name. Unnamed producers are too many for that, but their
     epoch never changes, so it serves as a MAC of the producer id and the principal.
+
+    `name_rule` and `identity_rule` are access rules that either raise or require no permission.
     """
 
     def __init__(self, service: ProducerService, admission: Admission) -> None:
@@ -82,6 +84,7 @@ class ProducerOwnership:
         raise denied(f"producer {producer_id} with epoch {epoch} was not opened by the caller")
 
     def _epoch(self, producer_id: int, context: RequestContext) -> int:
+        """Returns the epoch of the caller's unnamed producer, which is above _UNOWNED_EPOCH."""
         # Clients only ever see a hash of the cluster id, so it can serve as the key.
         text = f"producer {producer_id} {context.principal.name}"
         mac = hmac.digest(self._catalog.cluster_id.encode(), text.encode(), "sha256")

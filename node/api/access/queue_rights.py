@@ -20,7 +20,8 @@ from quorumq.v1 import queues_pb2 as pb
 def queue_right(
     action: Action, key: str, queue: QueueHandle | None, context: RequestContext
 ) -> Permission:
-    """Returns what an action needs. The key of a missing queue counts as a topic name.
+    """Returns the permission for an action on a queue. `key` is the queue's namespace and escaped
+    name, which counts as a topic name if the queue does not exist.
 
     The creator of a server-named queue declares and deletes it with the right `consume`, which it
     has without an entry. With `admin` it could also add partitions and subscriptions.
@@ -36,7 +37,8 @@ def queue_right(
 
 
 def declaring(right: Permission, *, exists: bool, forwards: bool) -> Permission:
-    """Narrows the right to declare a queue, unless its messages could go elsewhere."""
+    """Narrows the `admin` right of a declaration, so that deny entries of unrelated actions do not
+    refuse it. The right stays as it is for a queue that `forwards` messages elsewhere."""
     if forwards or right.action is not Action.ADMIN:
         return right
     return amounting_to(replace(right, effects=()), Action.DESCRIBE if exists else Action.CREATE)

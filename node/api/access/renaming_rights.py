@@ -1,4 +1,8 @@
-"""Keeps a new name from giving anybody what the rights on the old name withhold."""
+"""Checks that renaming a topic (Redis's RENAME) gives nobody access that the old name withholds.
+
+The checks are generators that yield their estimated cost in microseconds, so that the caller can
+pace them.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +20,15 @@ from node.store.metadata.topics.model import Topic
 
 _RULE_US = 5
 _PERMISSION_US = 30
-# `create` concerns the name, and no record that has it.
+# `create` is left out, because it concerns a name and not the records stored under it.
 _ON_RECORDS = (Action.CONSUME, Action.PRODUCE, Action.DESCRIBE, Action.DELETE, Action.ALTER)
 
 
 def check_renaming(
     admission: Admission, topic: Topic, new_name: str, context: RequestContext
 ) -> Steps[None]:
-    """Raises RequestRefused. Nobody would notice that a deny entry has lost its effect, so those of
-    all principals count, whoever the caller is."""
+    """Raises RequestRefused if the rename would widen access. The deny entries of all principals
+    are checked, because nobody would notice that one has lost its effect."""
     if context.authorizer is not None:
         yield from _check_subscriptions(admission, topic, new_name, context)
     for name in admission.catalog.denied_principals():
@@ -34,7 +38,8 @@ def check_renaming(
 def _check_subscriptions(
     admission: Admission, topic: Topic, new_name: str, context: RequestContext
 ) -> Steps[None]:
-    """The subscriptions move too, which the caller could not achieve by copying the entries."""
+    """Requires equal `admin` rights on each subscription under both names. A rename moves the
+    subscriptions too, which the caller could not achieve by copying the records."""
     targets = TargetFinder(admission.catalog)
     for row in admission.catalog.subscriptions_of(topic.number):
         yield 3 * _PERMISSION_US
@@ -47,6 +52,7 @@ def _check_subscriptions(
 
 
 def _check_denies(admission: Admission, name: str, old_name: str, new_name: str) -> Steps[None]:
+    """Raises RequestRefused if the rename would lift a deny entry of the principal `name`."""
     authorizer = admission.authorizer
     principal = Principal(name, AuthMethod.TOKEN)
     rules = [row.rule for row in admission.catalog.acls_of(name)]
@@ -56,7 +62,7 @@ def _check_denies(admission: Admission, name: str, old_name: str, new_name: str)
         yield _PERMISSION_US
         new = replace(old, topic=new_name)
         is_lifted = authorizer.denies(principal, old) and not authorizer.denies(principal, new)
-        # Other principals can have rights through entries that do not name them.
+        # A principal that is not a user can have rights through entries that do not name it.
         if is_lifted and (not is_user_principal(name) or authorizer.allows(principal, new)):
             raise denied(f"a deny entry on {old_name} would not cover {new_name}")
 

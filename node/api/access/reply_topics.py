@@ -1,4 +1,4 @@
-"""Keeps a requester from directing a responder's replies to a place that is closed to it.
+"""Keeps a requester from directing replies to a destination on which it has no right itself.
 
 Every protocol's records pass this check. It reads each field that some consumer sees as the reply
 address, and resolves the address in each way that a responder may.
@@ -63,7 +63,7 @@ _AMQP_REPLY_TO = 0x02
 _AMQP_EARLIER = ((0x80, 1, 0), (0x40, 1, 0), (0x20, 4, 0), (0x10, 0, 1), (0x08, 0, 1), (0x04, 1, 0))
 _AMQP_FIELD = re.compile(rb"\x08reply-to[Sx]\x00\x00(?=(..))", re.DOTALL)
 _AMQP10_ADDRESS = re.compile(r"/(queues|amq/queue|exchanges?)/([^/]*)(.*)", re.DOTALL)
-_SQS_JSON_AT = 18
+_SQS_JSON_AT = 18  # the offset of the JSON in SQS's protocol data
 
 
 class ReplyRule:
@@ -97,9 +97,11 @@ class ReplyRule:
         target = namespace_of(context.qualify(topic)) or context.namespace
         namespaces = dict.fromkeys((context.namespace, target))
         readings = list(_readings(addresses))  # This also limits the members of all addresses.
-        for address, namespace in product(addresses, namespaces) if self._hides_names else ():
-            if not all(self._is_granted(namespace, one, context) for one in address.split(",")):
-                raise _denial(address, context)
+        if self._hides_names:
+            for address, namespace in product(addresses, namespaces):
+                members = address.split(",")
+                if not all(self._is_granted(namespace, member, context) for member in members):
+                    raise _denial(address, context)
         for (address, name), namespace in product(readings, namespaces):
             for resource in self._resources(namespace, name, "topic" in address):
                 if not self._may_use(resource, context):
@@ -110,9 +112,10 @@ class ReplyRule:
         """Checks the headers that a consumer adds to its dead letters."""
         letters = (one.dead_letter for one in request.settlements if one.HasField("dead_letter"))
         records = (Record(headers=letter.headers).SerializeToString() for letter in letters)
-        if not (named := list(filter(may_name_reply, records))):
+        with_reply = list(filter(may_name_reply, records))
+        if not with_reply:
             return ()
-        return self._check(_reply_addresses(batch_of(named)), request.topic, context)
+        return self._check(_reply_addresses(batch_of(with_reply)), request.topic, context)
 
     def _is_granted(self, namespace: str, member: str, context: RequestContext) -> bool:
         """Returns whether the caller has a right on one meaning of a name, existing or not."""
@@ -152,8 +155,9 @@ class ReplyRule:
         # The messages of a JMS client may go to one of these instead.
         for suffix in (DIRECT_SUFFIX, TOPIC_SUFFIX) if may_be_topic else (DIRECT_SUFFIX,):
             yield from self._queue_resources(namespace, name + suffix, must_exist=True)
-        if (found := _AMQP10_ADDRESS.fullmatch(name)) and found[1].startswith("exchange"):
-            exchange = unquote(found[2])  # Unlike in the form below, it may contain a slash.
+        amqp10 = _AMQP10_ADDRESS.fullmatch(name)
+        if amqp10 and amqp10[1].startswith("exchange"):
+            exchange = unquote(amqp10[2])  # Unlike in the form below, it may contain a slash.
             if exchange and self._catalog.exchange(namespace, exchange):
                 yield f"{namespace}/{escape(exchange)}"
         if "/" in name:
@@ -215,14 +219,12 @@ def _denial(address: str, context: RequestContext) -> RequestRefused:
 
 
 def _readings(addresses: list[str]) -> Iterator[tuple[str, str]]:
-    """Yields each address with itself, and with each name that ActiveMQ's clients read in it.
-
-    For them it is a list, and each hop may remove blanks, a prefix or the options from a member.
-    """
-    left = REPLY_NAMES_MAX
+    """Yields (address, name) for each name that a responder may read in an address."""
+    budget = REPLY_NAMES_MAX
     for address in addresses:
         for name in _names_in(address):
-            if (left := left - 1 - len(name) // _LENGTH_MAX) < 0:
+            budget -= 1 + len(name) // _LENGTH_MAX
+            if budget < 0:
                 text = f"the reply addresses stand for more than {REPLY_NAMES_MAX} destinations"
                 raise RequestRefused("BATCH_TOO_LARGE", text)
             if len(name) <= _LENGTH_MAX:
@@ -230,13 +232,22 @@ def _readings(addresses: list[str]) -> Iterator[tuple[str, str]]:
 
 
 def _names_in(address: str) -> Iterator[str]:
+    """Yields the address itself, and the names that AMQP 1.0 and ActiveMQ clients read in it.
+
+    For ActiveMQ an address is a comma-separated list, and each hop may remove blanks, a prefix or
+    the options from a member.
+    """
     yield address
     if (name := _amqp10_name(address)) != address:
         yield from _names_in(name)
-    for member in address.split(",", REPLY_NAMES_MAX) if _JMS_SYNTAX.search(address) else ():
-        yield (name := member.partition("?")[0].strip(_BLANKS))
+    if not _JMS_SYNTAX.search(address):
+        return
+    for member in address.split(",", REPLY_NAMES_MAX):
+        name = member.partition("?")[0].strip(_BLANKS)
+        yield name
         while prefix := _JMS_PREFIX.match(name):
-            yield (name := name[prefix.end() :].strip(_BLANKS))
+            name = name[prefix.end() :].strip(_BLANKS)
+            yield name
 
 
 def _amqp10_name(address: str) -> str:
@@ -249,7 +260,10 @@ def _amqp10_name(address: str) -> str:
 
 
 def _reply_addresses(batch: bytes) -> list[str]:
-    """Raises BatchRefused or RequestRefused for a batch that the leader would reject as well."""
+    """Returns the distinct reply addresses in a batch's headers and protocol data.
+
+    Raises BatchRefused or RequestRefused for a batch that the leader would reject as well.
+    """
     batch = decompressed(batch)
     columns = parse(RecordBatchColumns, batch).records.records
     hidden = (
@@ -264,14 +278,15 @@ def _reply_addresses(batch: bytes) -> list[str]:
         values += (one.value for one in headers if one.name == "reply-to")
     if _JMS_REPLY_TO in batch:
         named = (one for one in dict.fromkeys(columns.headers) if _JMS_REPLY_TO in one)
-        values += (h.value for one in named if (h := parse(Header, one)).name == "JMSReplyTo")
+        headers = (parse(Header, one) for one in named)
+        values += (header.value for header in headers if header.name == "JMSReplyTo")
     return [value.decode(errors="replace") for value in dict.fromkeys(values)]
 
 
 def _hidden_addresses(data: bytes) -> Iterator[bytes]:
     """Yields the addresses in a record's protocol data, which any producer can write.
 
-    That of AMQP 1.0 hides none: its adapter ignores it unless the headers show its addresses.
+    AMQP 1.0's data is skipped, because its adapter ignores it unless the headers show its addresses.
     """
     if data.startswith(_AMQP):
         if data[1:2] and data[1] & _AMQP_REPLY_TO:
@@ -290,7 +305,8 @@ def _hidden_addresses(data: bytes) -> Iterator[bytes]:
 
 
 def _amqp_property(data: bytes) -> bytes:
-    at = 3
+    """Returns `reply_to` from AMQP 0-9-1's encoded properties."""
+    at = 3  # after the protocol's byte and two bytes of property flags
     for flag, prefix_size, fixed_size in _AMQP_EARLIER:
         if data[1] & flag:
             at += prefix_size + fixed_size + int.from_bytes(data[at : at + prefix_size])

@@ -1,4 +1,7 @@
-"""Defines how a call states the permissions that its request needs."""
+"""Defines how a call states the permissions that its request needs.
+
+Each API call lists its rules, and Admission checks the permissions that they return.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,8 @@ class AccessRule:
             yield on_cluster(self.action, *self.amounts_to)
             return
         subscription = getattr(request, self.subscription_field) if self.subscription_field else ""
-        for name in [value] if isinstance(value, str) else value:
+        names = [value] if isinstance(value, str) else value
+        for name in names:
             topic = context.qualify(name)
             right = Permission(
                 self.action, topic, subscription or None, self.via_subscription, self.is_for_sending
@@ -105,14 +109,17 @@ def denied(message: str) -> RequestRefused:
 
 
 def missing_right(context: RequestContext, permission: Permission) -> RequestRefused:
-    """Does not reveal what stands behind a name, unless the caller may describe that."""
+    """Returns the error for a permission that the caller lacks. The message names the topic behind
+    a queue only if the caller may describe that topic."""
     if permission.alias and not context.may_list(permission.topic, permission.subscription):
         subscription = permission.subscription and SUBSCRIPTION
         permission = Permission(permission.action, permission.alias, subscription)
     text = f"{context.principal.name} lacks the right {permission}"
-    # What an exchange leads to is no business of a caller without a right on it.
-    if permission.exchange and not context.has(plain := replace(permission, exchange=None)):
-        permission = plain
+    if permission.exchange:
+        # A caller without a right on an exchange must not learn where it leads.
+        on_exchange_alone = replace(permission, exchange=None)
+        if not context.has(on_exchange_alone):
+            permission = on_exchange_alone
     if not context.is_denied(permission):
         return denied(text)
     authorizer = context.authorizer

@@ -46,6 +46,7 @@ class Ticket:
         self.stream: Topic | None = None
         self.reviewer: Reviewer | None = None
         self.reviewed_changes = -1  # the catalog's `access_changes` at the last review
+        # A timeout without a deadline, which `revoke` expires to cancel the guarded call.
         self._scope: asyncio.Timeout | None = None
 
     def __enter__(self) -> Self:
@@ -68,7 +69,7 @@ class Ticket:
             self.on_revoked()
 
     def is_valid(self) -> bool:
-        """Takes all changes into account that this node has, and is cheap if there are none."""
+        """Reviews the call first if rights have changed on this node, and is otherwise cheap."""
         if self.reviewer is not None:
             self.reviewer.review(self)
         return self.revocation is None

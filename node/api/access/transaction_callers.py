@@ -20,22 +20,25 @@ ID_BYTES_MAX = 255
 
 
 def id_key(namespace: str, transactional_id: str, context: RequestContext) -> str:
-    """Raises RequestRefused."""
+    """Returns NAMESPACE/ID, by which the coordinator knows the id. Raises RequestRefused."""
     if not 1 <= len(transactional_id.encode()) <= ID_BYTES_MAX:
         raise bad_request("transactional_id", f"must have 1 to {ID_BYTES_MAX} bytes")
     return f"{context.resolve_namespace(namespace)}/{transactional_id}"
 
 
 def named_caller(namespace: str, transactional_id: str, context: RequestContext) -> Caller:
-    """An id belongs to the principal that opened it, but an ACL entry on the id overrides that."""
+    """Identifies the user of a transactional id to the coordinator. An id belongs to the principal
+    that opened it, but an ACL entry on the id overrides that."""
     key = id_key(namespace, transactional_id, context)
-    if context.is_denied(right := id_right(Action.PRODUCE, key)):
+    right = id_right(Action.PRODUCE, key)
+    if context.is_denied(right):
         raise missing_right(context, right)
     return Caller(key, _owner_name(context), context.has(right))
 
 
 def session_caller(session: str, context: RequestContext) -> Caller:
-    """Each principal has sessions of its own."""
+    """Identifies a caller that has a session instead of a transactional id. The key depends on the
+    principal, so nobody can use another principal's session."""
     return Caller(session_key(_owner_name(context), session), _owner_name(context))
 
 
@@ -52,6 +55,7 @@ def namespace_rule(request: OpenTransactionalProducerRequest, context: RequestCo
 
 
 def may_on_row(action: Action, context: RequestContext, row: CoordinatorRow) -> bool:
+    """Returns whether the caller may perform the action on a stored transactional id or session."""
     is_own = row.owner == context.principal.name
     if is_session(row.key):
         return is_own or context.has(Permission(action))
