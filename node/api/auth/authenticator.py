@@ -71,7 +71,7 @@ class _CredentialCache:
 
     def __init__(self) -> None:
         self._key = secrets.token_bytes(32)
-        self.verified: dict[bytes, Principal] = {}
+        self.verified: dict[bytes, Principal] = {}  # by fingerprint
         self.last_passwords: dict[bytes, bytes] = {}  # fingerprints, by connection and user
         # For each host and wrong password, this holds the user's row at the time and the reason.
         self.refused: dict[bytes, tuple[StoredUser | None, str]] = {}
@@ -144,7 +144,7 @@ class Authenticator:
         known = self._known(presented)
         if known is not None and not self.why_invalid(known):
             return known
-        if isinstance(presented, BearerToken) and presented.secret.count(".") == 2:
+        if isinstance(presented, BearerToken) and presented.secret.count(".") == 2:  # a JWT
             with self._failed_tokens.unguessable_attempt(origin.host):
                 return self._valid(await self._verify_jwt(presented))
         with unless_outdated(await self._refresh()):
@@ -199,8 +199,10 @@ class Authenticator:
         self._failed_passwords.check(host, credentials.user)
         user = self._catalog.users.get(credentials.user)
         fingerprint = self._cache.digest(host, credentials.user, credentials.password)
-        if (earlier := self._cache.refused.get(fingerprint)) is not None and earlier[0] == user:
-            raise _rejected(earlier[1])
+        if fingerprint in self._cache.refused:
+            user_at_refusal, reason = self._cache.refused[fingerprint]
+            if user_at_refusal == user:
+                raise _rejected(reason)
         with self._failed_passwords.attempt(host, credentials.user):
             try:
                 return self._valid(await self._verify_password(credentials, user))
@@ -209,7 +211,7 @@ class Authenticator:
                 raise
 
     async def _attempt_proof(self, proof: ScramProof, host: str) -> Principal:
-        """Counts each proof that fits no known verifier, since it does not show if it is a repeat.
+        """Checks a SCRAM proof. Each wrong proof counts as a failure, as repeats cannot be detected.
 
         The proof of a former password is refused without being counted. It still waits its turn,
         or the speed of the answer would let a throttled host guess that password.

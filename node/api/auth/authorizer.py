@@ -1,4 +1,9 @@
-"""Decides from the catalog's ACL entries whether a principal has a permission."""
+"""Decides from the catalog's ACL entries whether a principal has a permission.
+
+The entries of each principal are cached until the catalog changes: those that allow in a RuleIndex,
+and those that deny in DenyRules. RoutedDenies extends a deny of `consume` to the destinations of
+the denied messages.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ from node.store.metadata.topics.model import namespace_of
 
 _OWNER_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.DESCRIBE)
 _DESCRIBING = (Action.DESCRIBE, Action.DESCRIBE_CONFIGS)
-# These do not include `describe`.
+# A grant of any other action also allows `describe`.
 _BLIND_ACTIONS = (Action.CREATE, Action.IDEMPOTENT_WRITE, Action.CLUSTER_ACTION)
 
 
@@ -31,10 +36,10 @@ class Authorizer:
     def __init__(
         self, catalog: TopicCatalog, applies: Callable[[StoredAcl], bool] | None = None
     ) -> None:
-        self._applies = applies  # By default, all entries do.
+        self._applies = applies  # selects the entries to use; None selects all
         self._catalog = catalog
         self._routed = RoutedDenies(catalog)
-        self._version = -1
+        self._version = -1  # the catalog's `edits` for which the caches are valid
         self._has_denies = False
         self._common_names: tuple[str, ...] = ()  # `*`, if it has entries
         # These have the same keys. Principals without entries are left out, which keeps the caches
@@ -51,15 +56,17 @@ class Authorizer:
         if permission.channel is not None:
             return self._allows_channel(principal, permission.action, permission.channel, indexes)
         topic = permission.topic
-        if topic is not None and (served := held_for(self._catalog, topic)) is not None:
-            return self.allows(principal, _on_served_topic(permission, served))
+        served_topic = None if topic is None else held_for(self._catalog, topic)
+        if served_topic is not None:
+            return self.allows(principal, _on_served_topic(permission, served_topic))
         if topic is not None and self._is_server_named(topic):
             return self._allows_owned(principal, permission, topic)
         if permission.is_temporary and self.is_user_of(principal, namespace_of(topic or "")):
             return True
         name = permission.transactional_id
         for index in indexes:
-            for rule in index.matching(topic) if name is None else index.matching_id(name):
+            rules = index.matching(topic) if name is None else index.matching_id(name)
+            for rule in rules:
                 if self._covers(rule, permission, principal):
                     return True
         return False
@@ -70,7 +77,7 @@ class Authorizer:
         return is_granted and not (self._has_denies and self.denies_group(principal, action, key))
 
     def denies(self, principal: Principal, permission: Permission) -> bool:
-        """Returns whether a deny entry applies, for what needs no allowing entry."""
+        """Returns whether a deny entry refuses the permission, regardless of any grants."""
         denies = self._denies_of(principal)
         if (channel := permission.channel) is not None:
             action = permission.action
@@ -101,11 +108,12 @@ class Authorizer:
 
     @cached_property
     def without_routes(self) -> Authorizer:
-        """Tells whether a route is the only reason for a denial. It must not admit calls."""
+        """An authorizer that ignores routes, for explaining a denial. It must not admit calls."""
         return _WithoutRoutes(self._catalog, self._applies)
 
     def _reads_by_name(self, principal: Principal, topic: str) -> bool:
-        """Such an entry is how an administrator hands out a part of a denied source."""
+        """Returns whether an entry grants reading on the topic's exact name. With such an entry an
+        administrator exempts one destination of a denied source."""
         return any(
             rule.topic == topic and rule.action in (Action.CONSUME, Action.READ)
             for index in self._indexes_of(principal)
@@ -113,7 +121,8 @@ class Authorizer:
         )
 
     def _reads_within(self, principal: Principal, channel: Channel, topic_filter: str) -> bool:
-        """Does the same for an outbound mapping, whose filter stands for its name."""
+        """Returns whether an entry grants `consume` within the filter of an outbound MQTT mapping,
+        which exempts the mapping from a deny entry on its source."""
         return any(
             rule.action is Action.CONSUME and channel_rules.is_within(rule, topic_filter)
             for index in self._indexes_of(principal)
@@ -163,7 +172,8 @@ class Authorizer:
     def rules_of(self, principal: Principal) -> list[AclRule]:
         """Returns the entries of the principal, of its groups and of all principals."""
         names = (principal.name, *principal.groups)
-        names += () if principal.is_unrestricted else (DEFAULT_PRINCIPAL,)
+        if not principal.is_unrestricted:
+            names += (DEFAULT_PRINCIPAL,)
         return [row.rule for name in names for row in self._catalog.acls_of(name)]
 
     def _is_server_named(self, resource: str) -> bool:
@@ -212,6 +222,7 @@ class Authorizer:
         )
 
     def _covers(self, rule: AclRule, permission: Permission, principal: Principal) -> bool:
+        """Returns whether an allowing entry that matches the resource grants the permission."""
         if self._has_denies and self._is_overridden(rule, permission, principal):
             return False
         if permission.action in _DESCRIBING:
@@ -225,8 +236,8 @@ class Authorizer:
         return permission.via_subscription or rule.subscription in ("", permission.subscription)
 
     def _is_overridden(self, rule: AclRule, permission: Permission, principal: Principal) -> bool:
-        """An entry on the cluster or on a subscription can allow something on a topic, unless the
-        action is denied on the entry's own resource."""
+        """Returns whether the action is denied on an allowing entry's own resource, the cluster or
+        a subscription. The entry then does not allow the action on a topic either."""
         if not rule.topic:
             return self.denies(principal, Permission(permission.action))
         if permission.via_subscription and rule.subscription:
@@ -235,23 +246,23 @@ class Authorizer:
 
     def _indexes_of(self, principal: Principal) -> list[RuleIndex]:
         if self._version != self._catalog.edits:
-            self._forget()
-        found = []
+            self._reset_caches()
+        indexes = []
         for name in (principal.name, *principal.groups, *self._common_names):
             if index := self._indexes.get(name) or self._load(name):
-                found.append(index)
-        return found
+                indexes.append(index)
+        return indexes
 
     def _denies_of(self, principal: Principal) -> list[DenyRules]:
         if self._version != self._catalog.edits:
-            self._forget()
+            self._reset_caches()
         if not self._has_denies or principal.is_unrestricted:
             return []
         names = (principal.name, *principal.groups, *self._common_names)
         known = (name for name in names if name in self._indexes or self._load(name))
         return [rules for name in known if (rules := self._denies[name])]
 
-    def _forget(self) -> None:
+    def _reset_caches(self) -> None:
         self._version = self._catalog.edits
         self._has_denies = self._catalog.has_denies
         self._indexes.clear()
@@ -267,7 +278,8 @@ class Authorizer:
         rows = list(filter(self._applies, rows))
         denies = [row.rule for row in rows if row.rule.is_deny]
         self._denies[name] = DenyRules(self._catalog, denies) if denies else None
-        index = self._indexes[name] = RuleIndex([row.rule for row in rows if not row.rule.is_deny])
+        index = RuleIndex([row.rule for row in rows if not row.rule.is_deny])
+        self._indexes[name] = index
         return index
 
 
@@ -288,8 +300,8 @@ class PlannedAuthorizer(_WithoutRoutes):
     def _rows_of(self, name: str) -> list[StoredAcl]:
         return super()._rows_of(name) + [row for row in self._granted if row.rule.principal == name]
 
-    def _forget(self) -> None:
-        super()._forget()
+    def _reset_caches(self) -> None:
+        super()._reset_caches()
         self._has_denies |= any(row.rule.is_deny for row in self._granted)
 
 

@@ -1,7 +1,8 @@
 """Matches the ACL entries that name MQTT topics or Redis channels.
 
 Such an entry has the resource `mqtt-topic:NAMESPACE/FILTER` or `redis-channel:NAMESPACE/PATTERN`,
-where a pattern is a name, or a prefix and `*`. Both may contain variables.
+where a pattern is a name, or a prefix and `*`. Both may contain the variable `${user}`, and a filter
+also `${client_id}`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ CHANNEL_BYTES_MAX = 1_024
 _USER = "${user}"
 _CLIENT_ID = "${client_id}"
 _VARIABLE = re.compile(r"\$\{(?:user|client_id)\}")
-# Such a value would change the levels of a filter, or reach the topics that wildcards spare.
+# A variable's value is unfit if it is empty, would change the levels of a filter, or would reach the
+# `$` topics, which wildcards do not match.
 _UNFIT_VALUE = re.compile(r"\A\Z|\A\$|[/+#]")
 
 
@@ -97,8 +99,8 @@ class ChannelRules:
                 yield from self._on_namespaces.get(resource, ())
 
     def covering(self, channel: Channel, user: str) -> Iterator[AclRule]:
-        """Yields the entries that apply to everything that the channel stands for, and the deny
-        entries that apply to any part of a shared one."""
+        """Yields the entries that apply to every name that the channel matches. For a shared
+        subscription, it also yields the deny entries that apply to only some of the names."""
         yield from self.on_namespace(channel.namespace)
         if channel.prefix == MQTT_TOPIC_PREFIX:
             yield from self._covering_topic(channel, user)
@@ -111,7 +113,8 @@ class ChannelRules:
             text = pattern[:-1] if is_prefix else pattern
             if _USER in text:
                 text = text.replace(_USER, _as_latin(user))
-            if name.startswith(text) if is_prefix else text == name == channel.name:
+            matches = name.startswith(text) if is_prefix else text == name == channel.name
+            if matches:
                 yield rule
 
     def _covering_topic(self, channel: Channel, user: str) -> Iterator[AclRule]:
@@ -131,9 +134,11 @@ class ChannelRules:
                 denied = expanded(pattern)
                 if denied is None or (channel.is_shared and overlaps(denied, channel.name)):
                     yield rule
-        # A filter that covers another one matches a name with any text for its wildcards.
-        for pattern, rule in trie.match(channel.name.replace("+", "\0").replace("#", "\0")):
-            if (own := expanded(pattern)) is not None and covers(own, channel.name):
+        # The trie matches names, so NUL stands in for the wildcards. `covers` then checks exactly.
+        as_name = channel.name.replace("+", "\0").replace("#", "\0")
+        for pattern, rule in trie.match(as_name):
+            entry_filter = expanded(pattern)
+            if entry_filter is not None and covers(entry_filter, channel.name):
                 yield rule
 
 
@@ -150,7 +155,7 @@ def on_stored_messages(rules: Iterable[AclRule]) -> Iterator[AclRule]:
 def grants(rule: AclRule, action: Action) -> bool:
     """Returns whether an allowing entry includes the action."""
     if action is Action.DESCRIBE:
-        return rule.action <= Action.ADMIN
+        return rule.action <= Action.ADMIN  # produce, consume, describe or admin
     return rule.action in (action, Action.ADMIN)
 
 
@@ -167,8 +172,10 @@ def is_within(rule: AclRule, topic_filter: str) -> bool:
 
 
 def _widened(pattern: str) -> str:
+    """Replaces each level that contains a variable with the wildcard `+`."""
     return "/".join("+" if "${" in level else level for level in pattern.split("/"))
 
 
 def _as_latin(text: str) -> str:
+    """Returns one character per UTF-8 byte, the form in which Redis channels are compared."""
     return text.encode().decode("latin-1")

@@ -2,6 +2,9 @@
 
 As in Kafka, an entry refuses only the action that it names, and `admin` refuses all. The permission
 `admin` stands for many narrower actions, so a deny of any of them refuses it.
+
+A *denied source* is the resource of an entry that denies `consume`, as source_recorder.py stores it
+in the topics that have received messages from that resource.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from node.store.metadata.security.model import MQTT_TOPIC_PREFIX, AclRule
 from node.store.metadata.topics.model import is_short_name
 from node.store.metadata.topics.names import escape, readable_start
 
-FORWARDING_BINDINGS_MAX = 1_000
+FORWARDING_BINDINGS_MAX = 1_000  # A search along routes gives up and denies after this many.
 
 # The actions of the entries that refuse each permission.
 _REFUSING = {action: {action, Action.ADMIN} for action in Action}
@@ -39,7 +42,7 @@ _STORAGE_SUFFIX = re.compile(rf"(?:{'|'.join(_STORAGE_SUFFIXES)})\Z")
 
 
 class DenyRules:
-    """Is valid until the catalog changes."""
+    """An index of deny entries, which must be rebuilt when the catalog changes."""
 
     def __init__(self, catalog: TopicCatalog, rules: Sequence[AclRule]) -> None:
         self.unreadable = unreadable_patterns(rules)
@@ -66,21 +69,24 @@ class DenyRules:
             if any(map(self.refuses, permission.effects)):
                 return True
             if action is Action.ADMIN and topic is not None:
-                refusing = {Action.ADMIN}
+                refusing = {Action.ADMIN}  # The effects replace the narrower actions.
         if (name := permission.transactional_id) is not None:
             return any(rule.action in refusing for rule in self._index.matching_id(name))
-        if (key := permission.subscription) and not refusing.isdisjoint(self._on_group(key)):
+        subscription = permission.subscription
+        if subscription and not refusing.isdisjoint(self._on_group(subscription)):
             return True
         if topic is None:
             return not refusing.isdisjoint(self._on_cluster)
-        is_on_all = key == ALL_SUBSCRIPTIONS or (action is Action.ADMIN and not key)
-        return any(
-            rule.action in refusing and (is_on_all or rule.subscription in ("", key))
-            for rule in self._on_topic(topic, permission.alias)
-        ) or (permission.exchange is not None and self._leads_to_denied(*permission.exchange))
+        is_on_all = subscription == ALL_SUBSCRIPTIONS or (
+            action is Action.ADMIN and not subscription
+        )
+        for rule in self._on_topic(topic, permission.alias):
+            if rule.action in refusing and (is_on_all or rule.subscription in ("", subscription)):
+                return True
+        return permission.exchange is not None and self._leads_to_denied(*permission.exchange)
 
     def sources_of(self, reading: Permission) -> Iterator[str]:
-        """Yields the resources of the entries on topics that refuse it, as denied sources."""
+        """Yields a denied source for each entry on topics that refuses the permission to read."""
         for rule in self._on_topic(reading.topic or "", reading.alias):
             if rule.action not in _REFUSING[Action.CONSUME]:
                 continue
@@ -126,8 +132,8 @@ class DenyRules:
         return groups.actions_on(key, readable_start)
 
     def _on_topic(self, topic: str, alias: str) -> Iterator[AclRule]:
-        """A pattern is refused by an entry on any name that it matches, and a copy by an entry
-        on any name that it had."""
+        """Yields the entries on a topic, on its queue's name and on the former names of a copy.
+        For a pattern, it also yields the entries on any name that the pattern matches."""
         row = self._catalog.topic_by_name(topic) if self._on_topics else None
         former = () if row is None else former_names(row.name, row.former_names)
         for resource in filter(None, (topic, alias, *former)):
@@ -138,7 +144,8 @@ class DenyRules:
             yield from (rule for name, rule in self._on_topics if name.startswith(start))
 
     def _leads_to_denied(self, namespace: str, first: str) -> bool:
-        """Follows all bindings, whatever their keys. It assumes the worst of too many of them."""
+        """Returns whether the exchange `first` can route to a destination where `produce` is denied.
+        The search follows all bindings, whatever their routing keys."""
         if not self._limits_producing or (namespace, first) in self._harmless:
             return False
         catalog = self._catalog
@@ -151,9 +158,9 @@ class DenyRules:
             resource = f"{namespace}/{'*' if name == DEFAULT_EXCHANGE else escape(name)}"
             bindings = catalog.bindings_from(namespace, name).values()
             count += len(bindings) or 1
-            if count > FORWARDING_BINDINGS_MAX or self.refuses(
-                Permission(Action.PRODUCE, resource)
-            ):
+            if count > FORWARDING_BINDINGS_MAX:
+                return True
+            if self.refuses(Permission(Action.PRODUCE, resource)):
                 return True
             if any(self._refuses_queue(one.queue_key) for one in bindings if one.queue_key):
                 return True
@@ -175,12 +182,13 @@ def spellings(resource: str) -> set[str]:
     """Returns a stored name together with the forms in which clients know it."""
     namespace, _, stored = resource.partition("/")
     name = readable_start(stored)
-    found = {resource, f"{namespace}/{name}"}
-    if (plain := _STORAGE_SUFFIX.sub("", name)) != name and plain:
-        found.add(f"{namespace}/{plain}")
+    forms = {resource, f"{namespace}/{name}"}
+    plain = _STORAGE_SUFFIX.sub("", name)
+    if plain and plain != name:
+        forms.add(f"{namespace}/{plain}")
         if is_short_name(stored):
-            found.add(f"{namespace}/{escape(plain)}")
-    return found
+            forms.add(f"{namespace}/{escape(plain)}")
+    return forms
 
 
 def stored_names(resource: str) -> list[str]:

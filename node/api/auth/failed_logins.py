@@ -126,6 +126,7 @@ class FailedLogins:
 
 
 def _keys(host: str, user: str) -> tuple[tuple[str, str | None], ...]:
+    """Returns the key of the user's bucket on the host, and the key of the whole host's bucket."""
     return (host, user[:_USER_LENGTH_MAX]), (host, None)
 
 

@@ -1,8 +1,9 @@
 """Indexes dead-letter targets and alternate exchanges by their destinations, for RoutedDenies.
 
-The catalog has them only by source, and shared queues are on disk. This index is local to a node.
-It covers what deny entries name and what routes lead to from there, and visits no other shared
-queue. Destinations are names, so it does not matter when they are created.
+RoutedDenies searches backwards from a destination, but the catalog has these *forwards* only by
+source, and shared queues are on disk. Each node therefore keeps this index. It covers the resources
+that deny entries name and those downstream of them, and visits no other shared queue. Destinations
+are stored by name, so they need not exist yet.
 """
 
 from __future__ import annotations
@@ -41,13 +42,14 @@ from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE, NAME_BYTES_MAX, unescape
 from node.v1.transient_pb2 import TransientQueueDefinition
 
-_TURN_US = 10_000
+_TURN_US = 10_000  # how long one turn may occupy the event loop
+# The estimated costs that the steps yield.
 _MATCH_US = 10
 _VISIT_US = 60
 _LISTING_US = 500
 _NAMES_PER_LISTING = 256
 _POLICY_FIELDS = (*DEAD_LETTER_FIELDS, "alternate_exchange")
-# The other scans are named by their patterns.
+# The names of two scans. Every other scan is named by its deny pattern.
 _ENTRIES = "entries"
 _IN_MEMORY = "in memory"
 
@@ -109,22 +111,23 @@ class ForwardIndex:
 
     def __init__(self, catalog: TopicCatalog) -> None:
         self.changes = 0
-        self.entry_changes = 0
+        self.entry_changes = 0  # counts the changes of deny entries
         self.unrecorded: dict[Arrival, None] = {}
         # The denied sources of exclusive queues, which have no topic, by their objects' numbers.
         self.exclusive_sources: dict[int, tuple[str, ...]] = {}
-        self.is_serving = False  # Until then, a new entry may be an old one from the log.
+        # Until the node serves calls, an added entry may be an old one replayed from the log.
+        self.is_serving = False
         self._catalog = catalog
         self._mappings = MappingDirectory(catalog)
         self._policies = policies_of(catalog)
-        self._version = -1
-        self._patterns: dict[str, None] = {}
-        self._prefix_lengths: set[int] = set()
+        self._version = -1  # of the catalog at the last `refresh`
+        self._patterns: dict[str, None] = {}  # the names and prefixes on which `consume` is denied
+        self._prefix_lengths: set[int] = set()  # of the patterns that end in `*`
         self._reached: set[Place] = set()
         self._by_source: dict[Place, tuple[Forward, ...]] = {}
         self._by_target: dict[Place, dict[str | None, dict[Forward, None]]] = {}
-        self._changed: OrderedDict[Place | StoredBinding, None] = OrderedDict()
-        self._update: Steps[None] | None = None
+        self._changed: OrderedDict[Place | StoredBinding, None] = OrderedDict()  # pending updates
+        self._update: Steps[None] | None = None  # the update in progress
         self._scans: OrderedDict[str, Steps[None]] = OrderedDict()
         self._first_scans: set[str] = set()
         self._new_targets: set[Place] = set()  # of the policies that scans are still applying
@@ -164,7 +167,7 @@ class ForwardIndex:
         return bool(self._patterns) and self._policies is not policies_of(self._catalog)
 
     def note(self, row: object) -> None:
-        """Is called within a command, before a row is stored or dropped."""
+        """Queues the work for a row that a catalog command is about to store or drop."""
         if isinstance(row, StoredAcl):
             self.entry_changes += row.rule.is_deny
             if row.rule not in self._catalog.acls:
@@ -198,7 +201,10 @@ class ForwardIndex:
             self.take_turn()
 
     def take_turn(self) -> None:
-        """Raises CorruptRow, after which the catalog gets a new index."""
+        """Advances the updates and scans for about _TURN_US.
+
+        Raises CorruptRow, after which the catalog gets a new index.
+        """
         try:
             self._follow_policies()
             spent_us = 0
@@ -210,7 +216,8 @@ class ForwardIndex:
 
     def _step_of_update(self) -> int:
         if self._update is None and self._changed:
-            self._update = self._follow_change(self._changed.popitem(last=False)[0])
+            oldest, _ = self._changed.popitem(last=False)
+            self._update = self._follow_change(oldest)
         if self._update is None:
             return 0
         if (cost_us := next(self._update, None)) is None:
@@ -241,7 +248,9 @@ class ForwardIndex:
             self._changed[topic_place(topic.name)] = None
 
     def _add_entry(self, row: StoredAcl, *, is_first: bool) -> None:
-        for pattern in unreadable_patterns([row.rule]) if row.rule.is_deny else ():
+        if not row.rule.is_deny:
+            return
+        for pattern in unreadable_patterns([row.rule]):
             # A known pattern is scanned again, as only existing entries become denied sources.
             self._patterns[pattern] = None
             if pattern.endswith("*"):
@@ -250,6 +259,7 @@ class ForwardIndex:
             self._start(_IN_MEMORY, self._scan_memory(), is_first=is_first)
 
     def _follow_policies(self) -> None:
+        """Restarts the scans if the policies have changed and any of them sets a forward."""
         old = self._policies
         new = policies_of(self._catalog)
         self._policies = new
@@ -274,6 +284,7 @@ class ForwardIndex:
             yield _MATCH_US
 
     def _scan_memory(self) -> Steps[None]:
+        """Visits the covered places that no scan of a pattern lists from the shared queues."""
         catalog = self._catalog
         seen = set[Place]()
         for mapping in self._mappings.all():
@@ -329,7 +340,7 @@ class ForwardIndex:
         return list(islice(self._catalog.shared.queue_keys(prefix, after), _NAMES_PER_LISTING))
 
     def _follow_change(self, changed: Place | StoredBinding) -> Steps[None]:
-        """What was reached before follows its own changes, and is not visited again."""
+        """Runs one update. It skips the places reached earlier, which get their own updates."""
         if isinstance(changed, Place):
             if self._is_covered(changed):
                 yield from self._follow(changed, self._reached)
@@ -453,20 +464,22 @@ class ForwardIndex:
     def _store(self, source: Place, forwards: tuple[Forward, ...]) -> None:
         if forwards == self._by_source.get(source, ()):
             return
-        for one in dict.fromkeys(self._by_source.pop(source, ())):
-            by_key = self._by_target[one.target]
-            del by_key[one.routing_key][one]
-            if not by_key[one.routing_key]:
-                del by_key[one.routing_key]
+        for forward in dict.fromkeys(self._by_source.pop(source, ())):
+            by_key = self._by_target[forward.target]
+            del by_key[forward.routing_key][forward]
+            if not by_key[forward.routing_key]:
+                del by_key[forward.routing_key]
             if not by_key:
-                del self._by_target[one.target]
-        for one in forwards:
-            self.unrecorded[Arrival(one.target, one.routing_key)] = None
-            self._by_target.setdefault(one.target, {}).setdefault(one.routing_key, {})[one] = None
+                del self._by_target[forward.target]
+        for forward in forwards:
+            self.unrecorded[Arrival(forward.target, forward.routing_key)] = None
+            self._by_target.setdefault(forward.target, {}).setdefault(forward.routing_key, {})[
+                forward
+            ] = None
         if forwards:
             self._by_source[source] = forwards
         self.changes += 1
-        if any(self._may_have_readers(one.target) for one in forwards):
+        if any(self._may_have_readers(forward.target) for forward in forwards):
             self._catalog.access_changes += 1  # Calls that wait are reviewed.
 
     def _may_have_readers(self, place: Place) -> bool:
@@ -479,8 +492,10 @@ def forwards_of(catalog: TopicCatalog) -> ForwardIndex:
     """Returns the same instance until the catalog is restored from a checkpoint."""
     index = catalog.route_index
     if not isinstance(index, ForwardIndex):
-        index = catalog.route_index = ForwardIndex(catalog)
-        catalog.access_changes += catalog.has_denies
+        index = ForwardIndex(catalog)
+        catalog.route_index = index
+        if catalog.has_denies:
+            catalog.access_changes += 1
     return index
 
 

@@ -120,11 +120,8 @@ def _acl_rule(entry: pb.AclEntry, field: str) -> model.AclRule:
 
 
 def _check_transactional_id(entry: pb.AclEntry, field: str) -> None:
-    if (
-        not 1
-        <= len(entry.topic.removeprefix(model.TRANSACTIONAL_ID_PREFIX).encode())
-        <= NAME_BYTES_MAX
-    ):
+    transactional_id = entry.topic.removeprefix(model.TRANSACTIONAL_ID_PREFIX)
+    if not 1 <= len(transactional_id.encode()) <= NAME_BYTES_MAX:
         raise bad_request(f"{field}.topic", f"a transactional id has 1 to {NAME_BYTES_MAX} bytes")
     if entry.subscription:
         raise bad_request(f"{field}.subscription", "cannot be combined with a transactional id")
@@ -151,7 +148,8 @@ def _check_action(entry: pb.AclEntry, field: str, *, is_on_groups: bool) -> None
         raise bad_request(f"{field}.subscription", f"cannot be combined with {other}")
     if is_on_groups and action not in _GROUP_ACTIONS:
         raise bad_request(f"{field}.action", f"{name} does not apply to consumer groups")
-    if action in ((Action.READ,) if entry.cluster else _CLUSTER_ACTIONS):
+    inapplicable = (Action.READ,) if entry.cluster else _CLUSTER_ACTIONS
+    if action in inapplicable:
         resource = "the cluster" if entry.cluster else "topics"
         raise bad_request(f"{field}.action", f"{name} does not apply to {resource}")
     if entry.deny and entry.cluster and action in _RECORD_ACTIONS:
@@ -236,5 +234,6 @@ def _check_salted(password: scram.SaltedPassword, mechanism: str) -> None:
     check_within("iterations", password.iterations, ITERATIONS_MIN, scram.ITERATIONS)
     if not 1 <= len(password.salt) <= SALT_BYTES_MAX:
         raise bad_request("salt", f"must have 1 to {SALT_BYTES_MAX} bytes")
-    if len(password.value) != (size := hashlib.new(scram.DIGESTS[mechanism]).digest_size):
+    size = hashlib.new(scram.DIGESTS[mechanism]).digest_size
+    if len(password.value) != size:
         raise bad_request("salted_password", f"must have {size} bytes")

@@ -1,4 +1,7 @@
-"""Confines the ACL entries that a mirror has copied to its copies, until it is promoted."""
+"""Confines mirrored ACL entries to mirrored resources, until the mirror is promoted.
+
+A standby can have topics of its own, which a grant made on the source cluster must not open.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ _DESCRIBING = Action.DESCRIBE, Action.DESCRIBE_CONFIGS
 
 
 class StandbyAuthorizer(Authorizer):
-    """Decides each permission by the entries that apply to its resource.
+    """Delegates each decision to an Authorizer with only the entries that apply to the resource.
 
     The source's administrators must be able to promote the standby, so `admin` on the cluster
     applies everywhere, and so do the deny entries that limit them.
@@ -28,9 +31,10 @@ class StandbyAuthorizer(Authorizer):
 
     def __init__(self, catalog: TopicCatalog) -> None:
         super().__init__(catalog)
-        self._all = Authorizer(catalog)
+        self._all = Authorizer(catalog)  # uses every entry
+        # By the numbers of the mirrors that copy a resource. The empty set means a local resource.
         self._by_mirrors: dict[frozenset[int], Authorizer] = {}
-        self._edits = -1
+        self._edits = -1  # the catalog's `edits` for which the cache is valid
         self._has_mirrored_entries = False
 
     def allows(self, principal: Principal, permission: Permission) -> bool:
@@ -64,6 +68,7 @@ class StandbyAuthorizer(Authorizer):
         return any(one.is_mqtt_user_of(principal, namespace) for one in authorizers)
 
     def _is_confining(self) -> bool:
+        """Returns whether any unpromoted mirror copies ACL entries, and refreshes the cache."""
         if self._edits != self._catalog.edits:
             self._edits = self._catalog.edits
             self._by_mirrors.clear()
@@ -83,7 +88,7 @@ class StandbyAuthorizer(Authorizer):
             return self._all if is_operating else self._for_row(None)
         row = self._resource(permission.topic)
         if isinstance(row, StoredExchange) and permission.action not in _DESCRIBING:
-            return self._for_row(None)  # Even a copied one leads only to this cluster's queues.
+            return self._for_row(None)  # Even a mirrored exchange routes only to local queues.
         is_pattern = permission.topic.endswith("*")
         is_reading = permission.action is Action.CONSUME and not is_pattern
         if row is None and (is_reading or permission.action in _DESCRIBING):
@@ -91,6 +96,7 @@ class StandbyAuthorizer(Authorizer):
         return self._for_row(row)
 
     def _resource(self, name: str) -> object:
+        """Returns the catalog row of the topic, queue or exchange with this name, or None."""
         catalog = self._catalog
         if (topic := catalog.topic_by_name(name)) is not None:
             return topic
@@ -120,6 +126,6 @@ def _applies(catalog: TopicCatalog, mirrors: frozenset[int], entry: StoredAcl) -
     sources = {one.peer_cluster_id for one in catalog.mirrors_of(entry)}
     if not sources or any(catalog.mirrors[one].peer_cluster_id in sources for one in mirrors):
         return True
-    if entry.rule.is_deny:
+    if entry.rule.is_deny:  # It applies everywhere if its user is mirrored too.
         return bool(catalog.mirrors_of(catalog.users.get(entry.rule.principal)))
     return entry.rule.action is Action.ADMIN and not entry.rule.topic

@@ -82,7 +82,7 @@ class PrincipalQuotas:
         if bucket is not None and (wait_s := bucket.wait_s()) > wait_s_max:
             self._counters.quota_throttled_requests += 1
             limit = traffic.value, int(bucket.rate)
-            text = f"{principal.name} has exceeded its quota {limit[0]} of {limit[1]}"
+            text = f"{principal.name} has exceeded its quota {traffic.value} of {int(bucket.rate)}"
             raise throttled(text, wait_s, limit)
 
     def charge(self, principal: Principal, traffic: Traffic, size: int) -> None:
@@ -120,7 +120,8 @@ class PrincipalQuotas:
             return
         debt = -bucket.level
         self._take(bucket, principal, traffic, size)
-        self._counters.quota_throttled_requests += debt > 0
+        if debt > 0:
+            self._counters.quota_throttled_requests += 1
         try:
             while debt > 0 and self._bucket(principal, traffic) is bucket:
                 step_s = min(_PAUSE_STEP_S, debt / bucket.rate)
@@ -131,7 +132,7 @@ class PrincipalQuotas:
             raise
 
     def forget_idle(self) -> None:
-        """Drops buckets that equal new ones, and spare slots, whose quota may have changed."""
+        """Drops the full buckets, and the spare slots, whose quota may have changed."""
         self.spare_slots.clear()
         self._buckets = {key: bucket for key, bucket in self._buckets.items() if not bucket.is_full}
 

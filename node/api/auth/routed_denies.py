@@ -1,8 +1,12 @@
 """Follows a deny of `consume` through bindings, dead letters, alternate exchanges and mappings.
 
-Routes belong to no user and serve other consumers too, so they keep running. It is the denied
-principal that may not read where they lead, or have led: the search also finds the denied sources
-that source_recorder.py has stored in the topics.
+A principal that may not consume a resource must not read its messages elsewhere. Routes belong to
+no user and serve other consumers too, so they keep running, and the principal is denied their
+destinations instead. The search goes backwards from the resource being read. Routes that no longer
+exist are covered by the *denied sources* that source_recorder.py has stored in the topics.
+
+An *inbound* mapping passes MQTT messages to a topic or exchange, and an *outbound* mapping publishes
+records to MQTT. Places and forwards are defined in forwards.py.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ _RESULTS_MAX = 10_000
 _STEP_US = 30
 _BINDING_US = 3
 
-_Overlap = tuple[MappedFilter, str]  # The second part is a denied filter.
+_Overlap = tuple[MappedFilter, str]  # a mapping's filter, and a denied filter that overlaps it
 _Inbound = tuple[TargetMappings, _Overlap]
 
 
@@ -47,18 +51,20 @@ class _Step(NamedTuple):
 
     place: Place
     route: StoredBinding | Forward | None = None
-    # What has come from MQTT keeps its topic when it returns there, so the entry itself applies.
+    # Whether the messages are read through MQTT. Those that came from MQTT then have their original
+    # MQTT topic, so a deny entry on it applies directly and need not be followed.
     is_outbound: bool = False
 
 
 class RoutedDenies:
-    """Remembers its results until the catalog changes."""
+    """Searches the routes for denied sources, and caches the results until the catalog changes."""
 
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
         self._mappings = MappingDirectory(catalog)
         self._version: object = None
-        self._results: dict[tuple[DenyRules, str, bool], bool] = {}
+        self._results: dict[tuple[DenyRules, str, bool], bool] = {}  # by the arguments of `reach`
+        # The results of `_inbound`, by rules and namespace.
         self._denied: dict[tuple[DenyRules, str], dict[Place, list[_Inbound]]] = {}
 
     def reach(self, rules: DenyRules, resource: str, *, is_outbound: bool = False) -> bool:
@@ -70,8 +76,9 @@ class RoutedDenies:
         # A session would lose what it is refused, so MQTT holds its deliveries back instead.
         if forwards.is_loading(rules) and not is_outbound:
             return True
-        self._renew()
-        if (key := (rules, resource, is_outbound)) not in self._results:
+        self._drop_stale_results()
+        key = rules, resource, is_outbound
+        if key not in self._results:
             self._results[key] = self._search(*key)
         return self._results[key]
 
@@ -93,7 +100,7 @@ class RoutedDenies:
 
     def denied_sources(self, rules: DenyRules, place: Place) -> Steps[set[str]]:
         """Returns the resources of the entries that reach the place, and those that did before."""
-        self._renew()
+        self._drop_stale_results()
         found = set[str]()
         cost_us = 0
         for step, sources in self._upstream(rules, [_Step(place)]):
@@ -114,7 +121,7 @@ class RoutedDenies:
                 yield _BINDING_US
         return found
 
-    def _renew(self) -> None:
+    def _drop_stale_results(self) -> None:
         forwards = forwards_of(self._catalog)
         version = self._catalog.alterations, forwards, forwards.changes
         if self._version != version or len(self._results) >= _RESULTS_MAX:
@@ -201,7 +208,8 @@ class RoutedDenies:
         for key in keys:
             if key and binding and self._is_keyed(binding) and not _may_match(binding, key):
                 continue
-            if (group := (step.place, step.is_outbound, key)) not in seen:
+            group = step.place, step.is_outbound, key
+            if group not in seen:
                 seen.add(group)
                 yield from (_Step(one.source, one, step.is_outbound) for one in by_key[key])
 
@@ -222,7 +230,8 @@ class RoutedDenies:
             is_alias = row.kind == QUEUE_KIND and row.name != topic.name
             if is_alias and forwards.leading_to(alias := topic_place(row.name)):
                 yield _Step(alias, None, step.is_outbound)
-        if (own := outbound.get(topic.topic_id)) is not None and own.exchange:
+        own = outbound.get(topic.topic_id)
+        if own is not None and own.exchange:
             yield _Step(Place(own.namespace, own.exchange, True), None, step.is_outbound)
         if place.name.startswith((model.SESSION_QUEUE_PREFIX, model.SHARE_QUEUE_PREFIX)):
             for topic_id, target in outbound.items():
@@ -265,6 +274,7 @@ class RoutedDenies:
         return (one for row in queues for one in catalog.bindings_to(row).values())
 
     def _is_keyed(self, binding: StoredBinding) -> bool:
+        """Returns whether the binding's exchange routes by the routing key."""
         exchange = self._catalog.exchange(binding.namespace, binding.source)
         return exchange is not None and exchange.kind in (ExchangeKind.DIRECT, ExchangeKind.TOPIC)
 
@@ -283,7 +293,9 @@ class RoutedDenies:
 
 
 def _reading(step: _Step) -> Permission:
-    if isinstance(route := step.route, Forward):
+    """Returns the permission needed to read the step's messages at their source."""
+    route = step.route
+    if isinstance(route, Forward):
         return Permission(
             Action.CONSUME, step.place.resource, route.subscription, alias=route.alias
         )

@@ -66,7 +66,7 @@ class RuleIndex:
         self._rules = rules
         self._on_ids = [rule for rule in rules if rule.is_on_transactional_ids]
         self._on_cluster = [rule for rule in rules if not rule.topic]
-        self._by_pattern: dict[str, list[AclRule]] = {}
+        self._by_pattern: dict[str, list[AclRule]] = {}  # The empty pattern is the cluster.
         self._used_namespaces: set[str] = set()  # `*` stands for all
         for rule in rules:
             if not rule.is_on_topics:
@@ -76,6 +76,8 @@ class RuleIndex:
             self._by_pattern.setdefault(rule.topic, []).append(rule)
             if rule.action in _USING_ACTIONS:
                 self._used_namespaces.add(namespace_of(rule.topic or ALL_TOPICS))
+        # A lookup tries only the prefix lengths that occur. `prefix*` matches a stored name, and
+        # `prefix**` matches the name as the client gave it, before escaping.
         prefixes = {pattern for pattern in self._by_pattern if pattern.endswith("*")}
         given = set(filter(is_given_prefix, prefixes))
         self._prefix_lengths = sorted({len(pattern) - 1 for pattern in prefixes - given})
@@ -90,15 +92,17 @@ class RuleIndex:
         return namespace in self._used_namespaces or "*" in self._used_namespaces
 
     def matching_id(self, transactional_id: str) -> Iterator[AclRule]:
-        """Of the entries on the cluster, only those for administrators and observers count."""
+        """Yields the entries on a transactional id, and `admin` and `describe` on the cluster."""
         yield from (rule for rule in self._by_pattern.get("", ()) if rule.action in _OVERSEEING)
         name = TRANSACTIONAL_ID_PREFIX + transactional_id
         for rule in self._on_ids:
             is_prefix = rule.topic.endswith("*")
-            if name.startswith(rule.topic[:-1]) if is_prefix else name == rule.topic:
+            matches = name.startswith(rule.topic[:-1]) if is_prefix else name == rule.topic
+            if matches:
                 yield rule
 
     def matching(self, topic: str | None) -> Iterator[AclRule]:
+        """Yields the entries that apply to a topic, or to the cluster if `topic` is None."""
         if topic is None:
             yield from self._on_cluster
             return

@@ -25,15 +25,18 @@ class ScramExchange:
     """Holds the state between a client's two messages. A malformed one raises RequestRefused."""
 
     def __init__(self, mechanism: str, client_first: bytes) -> None:
-        found = _CLIENT_FIRST.fullmatch(client_first)
-        if found is None or found[2] not in (None, found[4]):
+        match = _CLIENT_FIRST.fullmatch(client_first)
+        if match is None:
+            raise _malformed("first")
+        gs2_header, authorization_id, bare_message, user, client_nonce = match.groups()
+        if authorization_id not in (None, user):
             raise _malformed("first")
         self.mechanism = mechanism
-        self.user = found[4].decode(errors="replace").replace("=2C", ",").replace("=3D", "=")
-        self._binding = b64encode(found[1])
-        self._transcript = found[3]
-        self._client_nonce = found[5]
-        self._nonce = found[5] + secrets.token_urlsafe(24).encode()
+        self.user = user.decode(errors="replace").replace("=2C", ",").replace("=3D", "=")
+        self._binding = b64encode(gs2_header)
+        self._transcript = bare_message  # grows into the RFC's AuthMessage, which both sides sign
+        self._client_nonce = client_nonce
+        self._nonce = client_nonce + secrets.token_urlsafe(24).encode()
         self._verifier = ""
         self._former: Sequence[str] = ()
 
@@ -53,17 +56,20 @@ class ScramExchange:
 
     def finish(self, client_final: bytes) -> tuple[ScramProof, bytes]:
         """Returns the credentials, and the last message, to be sent only if they are accepted."""
-        found = _CLIENT_FINAL.fullmatch(client_final)
+        match = _CLIENT_FINAL.fullmatch(client_final)
+        if match is None:
+            raise _malformed("final")
+        without_proof, binding, nonce, encoded_proof = match.groups()
         # Before version 2.6.1, librdkafka sends its own nonce twice.
         nonces = self._nonce, self._client_nonce + self._nonce
-        if found is None or found[2] != self._binding or found[3] not in nonces:
+        if binding != self._binding or nonce not in nonces:
             raise _malformed("final")
         try:
-            proof = b64decode(found[4])
+            proof = b64decode(encoded_proof)
         except ValueError:
             raise _malformed("final") from None
         digest = DIGESTS[self.mechanism]
-        transcript = self._transcript + b"," + found[1]
+        transcript = self._transcript + b"," + without_proof
         for verifier in (self._verifier, *self._former):
             stored_key, server_key = map(b64decode, verifier.split("$")[2].split(":"))
             if _proves(proof, stored_key, transcript, digest):

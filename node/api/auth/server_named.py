@@ -33,13 +33,13 @@ def owned_name(random_name: str, principal: Principal) -> str:
 
 
 def has_owner(resource: str) -> bool:
-    """Takes a name with its namespace."""
+    """Returns whether NAMESPACE/NAME has the form of a generated name with an owner's suffix."""
     return PREFIX in resource and _OWNED.fullmatch(resource) is not None
 
 
 @lru_cache(maxsize=1_024)
 def is_chosen(definition: bytes) -> bool:
-    """Takes the stored object of a replicated queue."""
+    """Returns whether a serialized QueueDefinition marks its name as chosen by a client."""
     try:
         return CHOSEN_ATTRIBUTE in QueueDefinition.FromString(definition).attributes
     except DecodeError:  # Only a restore can store an unchecked value.

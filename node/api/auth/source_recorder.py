@@ -1,6 +1,10 @@
 """Records the denied sources of each topic while the routes to it still exist.
 
-Every node does so in the background, which is harmless because sources are only added. A command
+A *denied source* is a resource on which a deny entry refuses `consume`, and whose messages can reach
+the topic. The messages stay in the topic after the route is removed, so RoutedDenies needs this
+record to keep refusing them. Places and arrivals are defined in forwards.py.
+
+Every node records in the background, which is harmless because sources are only added. A command
 that can remove a route first waits until its node has nothing left to record.
 """
 
@@ -63,7 +67,8 @@ _Additions = dict[tuple[str, ...], list[str]]  # topic ids, by their new sources
 
 
 class SourceRecorder:
-    """Implements `CommandGuard`. It does nothing in a cluster without deny entries."""
+    """Records new sources in rounds. As the `CommandGuard`, it is also called before and after this
+    node's catalog commands. It does nothing in a cluster without deny entries."""
 
     def __init__(self, access: CatalogAccess) -> None:
         self._access = access
@@ -146,6 +151,7 @@ class SourceRecorder:
         return True
 
     async def _try_round(self) -> bool:
+        """Completes the ForwardIndex and stores the new sources. Returns False to be retried."""
         forwards = forwards_of(self._catalog)
         arrivals: dict[Arrival, None] = {}
         try:
@@ -158,8 +164,8 @@ class SourceRecorder:
             additions: _Additions = {}
             await WorkPace().run(self._find_additions(forwards, arrivals, additions))
             for sources, topic_ids in additions.items():
-                for some in slices(topic_ids, _TOPICS_PER_COMMAND):
-                    await self._add(some, sources, Deadline(HOLD_S))
+                for batch in slices(topic_ids, _TOPICS_PER_COMMAND):
+                    await self._add(batch, sources, Deadline(HOLD_S))
         except (RequestRefused, StorageError):
             forwards.unrecorded.update(arrivals)
             return False
@@ -173,7 +179,10 @@ class SourceRecorder:
         for arrival in pending:  # The list grows.
             place = arrival.place
             following = self._storage_of(place)
-            if place.is_exchange or (yield from self._examine(forwards, place, additions)):
+            is_affected = place.is_exchange or (
+                yield from self._examine(forwards, place, additions)
+            )
+            if is_affected:
                 following += yield from self._routed.following(arrival)
             pending += [one for one in dict.fromkeys(following) if one not in arrivals]
             arrivals.update(dict.fromkeys(following))
@@ -188,7 +197,8 @@ class SourceRecorder:
         return [Arrival(topic_place(topic.name))] if topic else []
 
     def _examine(self, forwards: ForwardIndex, place: Place, additions: _Additions) -> Steps[bool]:
-        """Returns whether a topic or an exclusive queue has new sources."""
+        """Returns whether a place has new sources. A topic's are put in `additions`, and an
+        exclusive queue's are stored in the index at once."""
         topic = self._catalog.topic_by_name(place.resource)
         queue = self._catalog.object_by_name(QUEUE_KIND, place.resource)
         old = forwards.denied_sources(place.resource)
@@ -224,8 +234,9 @@ class SourceRecorder:
             await self._add([destination.topic_id], merged_sources((), sources), deadline)
 
     async def _record_unmapping(self, topic_id: str, kept: set[str], deadline: Deadline) -> None:
-        """Keeps a topic's outbound filters closed in the queues of MQTT, which may hold their
-        messages. Sessions come and go too often to record that in advance."""
+        """Records a topic's denied sources in the MQTT queues, for each outbound filter that is being
+        removed (not `kept`). Those queues may still hold its messages, and sessions come and go too
+        often to record that in advance."""
         target = self._mappings.outbound().get(topic_id)
         topic = self._catalog.topic_by_id(topic_id)
         if target is None or topic is None:
@@ -237,7 +248,9 @@ class SourceRecorder:
             for mapped in target.filters
             if mapped.topic_filter not in kept and not source.startswith(MQTT_TOPIC_PREFIX)
         }
-        for queues in self._mqtt_queues(target.namespace) if sources else ():
+        if not sources:
+            return
+        for queues in self._mqtt_queues(target.namespace):
             lacking = [one.topic_id for one in queues if not sources.issubset(one.denied_sources)]
             if lacking:
                 await self._add(lacking, merged_sources((), sources), deadline)
