@@ -202,10 +202,10 @@ class AdminApi:
             "SetTransferLimit", service.cluster.transfers.set_transfer_limit, ADMIN_CLUSTER
         )
         # Placement affects the load of all topics, so a topic's administrator cannot change it.
-        place = AccessRule(None), ALTER_CLUSTER
-        self.move_replica = change("MoveReplica", operations.move_replica, *place)
-        self.transfer_leader = change("TransferLeader", service.leaders.transfer_leader, *place)
-        self.recover_partition = change("RecoverPartition", operations.recover_partition, *place)
+        rules = AccessRule(None), ALTER_CLUSTER
+        self.move_replica = change("MoveReplica", operations.move_replica, *rules)
+        self.transfer_leader = change("TransferLeader", service.leaders.transfer_leader, *rules)
+        self.recover_partition = change("RecoverPartition", operations.recover_partition, *rules)
         self.get_operation = query(
             "GetOperation", operations.get_operation, partial(self._operation_rule, Action.DESCRIBE)
         )
@@ -229,9 +229,10 @@ class AdminApi:
     async def redrive(
         self, request: pb.RedriveRequest, context: RequestContext
     ) -> pb.RedriveResponse:
-        """Finds the sources first, because that takes too long for a rule."""
+        """Starts a redrive. If it names no sources, they are looked up before authorization,
+        because the search takes too long for an access rule."""
         sources: list[str] = []
-        if self._admission.is_enabled and _is_open(request):
+        if self._admission.is_enabled and _has_unnamed_sources(request):
             with AS_REFUSALS, await self._admission.admit("Redrive", context):
                 if not context.has(dead_letter_rights.REDRIVE_ANYWHERE):
                     await self._catch_up(Deadline(FRESH_S))
@@ -246,7 +247,7 @@ class AdminApi:
         self, sources: list[str], request: pb.RedriveRequest, context: RequestContext
     ) -> Iterator[Permission]:
         """Confines a redrive without a source to the topics that use its dead-letter topic."""
-        if _is_open(request) and not context.has(dead_letter_rights.REDRIVE_ANYWHERE):
+        if _has_unnamed_sources(request) and not context.has(dead_letter_rights.REDRIVE_ANYWHERE):
             if not all(map(context.may_list, sources)):  # The denial must not name such a topic.
                 who = context.principal.name
                 name = request.dead_letter_topic or request.selection.dead_letter_topic
@@ -273,7 +274,7 @@ async def _start_redrive(
     return await service.redrives.start(request, context, authorship_of(context.principal))
 
 
-def _is_open(request: pb.RedriveRequest) -> bool:
+def _has_unnamed_sources(request: pb.RedriveRequest) -> bool:
     """Returns whether a redrive returns a queue's messages to sources that it does not name."""
     has_other_target = request.discard or request.dry_run or request.destination_topic
     is_named = request.source_topic or request.allowed_topics

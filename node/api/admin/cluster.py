@@ -37,8 +37,8 @@ from node.store.storage.disk_watch import DiskRoom
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2, records_pb2
 
-_SEEN = peer_method("admin.cluster", Empty, pb.GetClusterResponse)
-_DISK = peer_method("admin.disk", Empty, pb.NodeInfo)
+_CLUSTER_VIEW = peer_method("admin.cluster", Empty, pb.GetClusterResponse)
+_NODE_REPORT = peer_method("admin.disk", Empty, pb.NodeInfo)
 
 _CLUSTER_TIMEOUT_S = 3.0
 _NODE_TIMEOUT_S = 0.5
@@ -55,7 +55,7 @@ _CHECK_TIMEOUT_S = 2.0
 
 @dataclass(eq=False, repr=False)
 class AdminCluster:
-    """`limits` are the limits that GetCluster reports, by name."""
+    """Reports on the nodes of the cluster. `limits` are those that GetCluster lists, by name."""
 
     cluster: Cluster
     router: PartitionRouter
@@ -67,8 +67,8 @@ class AdminCluster:
     def __post_init__(self) -> None:
         self.transfers = AdminTransfers(self.cluster, self.router, self.access)
         self.cluster.calls.serve(_DELETE, self._delete_here)
-        self.cluster.calls.serve(_SEEN, lambda _: self._view())
-        self.cluster.calls.serve(_DISK, lambda _: self._own_report())
+        self.cluster.calls.serve(_CLUSTER_VIEW, lambda _: self._view())
+        self.cluster.calls.serve(_NODE_REPORT, lambda _: self._own_report())
 
     async def get_cluster(self, request: pb.GetClusterRequest, call: Call) -> pb.GetClusterResponse:
         deadline = Deadline.of(call)
@@ -85,9 +85,11 @@ class AdminCluster:
 
     async def leader_view(self, deadline: Deadline) -> pb.GetClusterResponse:
         """Returns the leader's view, or else this node's view without `controller`."""
-        if (known := self.router.leadership(CONTROLLER_GROUP_ID)) is not None:
+        if (leadership := self.router.leadership(CONTROLLER_GROUP_ID)) is not None:
+            leader_id, _ = leadership
             timeout_s = min(_CLUSTER_TIMEOUT_S, deadline.left_s() / 2)
-            if view := await self.cluster.calls.try_ask(known[0], _SEEN, Empty(), timeout_s):
+            view = await self.cluster.calls.try_ask(leader_id, _CLUSTER_VIEW, Empty(), timeout_s)
+            if view:
                 return view
         view = await self._view()
         view.ClearField("controller")
@@ -160,21 +162,24 @@ class AdminCluster:
         """Returns the fields that only the member knows, or none if it does not answer."""
         if not self.cluster.is_alive(member.node_id):
             return pb.NodeInfo()
-        report = await self.cluster.calls.try_ask(member.node_id, _DISK, Empty(), _NODE_TIMEOUT_S)
+        report = await self.cluster.calls.try_ask(
+            member.node_id, _NODE_REPORT, Empty(), _NODE_TIMEOUT_S
+        )
         return report or pb.NodeInfo()
 
     async def _own_report(self) -> pb.NodeInfo:
         catalog = self.access.catalog
-        short = 0
-        missing = set[int]()
+        under_replicated = 0
+        out_of_sync = set[int]()
         salvaged = 0
         async for group in PacedItems(self.cluster.groups(), _GROUPS_PER_TURN):
-            salvaged += group.is_salvaged
+            if group.is_salvaged:
+                salvaged += 1
             row = catalog.group(group.group_id) if group.is_leader else None
             topic = catalog.topic(row.owner) if row is not None else None
             if topic and self.cluster.replicas_at_work(group) < topic.replication_factor:
-                short += 1
-                missing.update(map(catalog.machine_of, self.cluster.out_of_sync(group)))
+                under_replicated += 1
+                out_of_sync.update(map(catalog.machine_of, self.cluster.out_of_sync(group)))
         encryption = self.disk.encryption
         report = pb.NodeInfo(
             disk_free_bytes=self.disk.free_bytes,
@@ -183,8 +188,8 @@ class AdminCluster:
             memory_limit_bytes=self.counters.memory_limit_bytes_now,
             memory_used_bytes=self.counters.memory_used_bytes_now,
             memory_alarm=bool(self.counters.memory_alarm_now),
-            under_replicated_partitions=short,
-            out_of_sync_node_ids=sorted(missing),
+            under_replicated_partitions=under_replicated,
+            out_of_sync_node_ids=sorted(out_of_sync),
             lists_no_peers=self.cluster.lists_no_peers,
             salvaged_replicas=salvaged,
             has_current_catalog=self.cluster.controller.has_refreshed,
@@ -209,15 +214,17 @@ class AdminCluster:
             topic = catalog.topic(group.owner)
             if topic is None:
                 continue  # the controller's, or deleted meanwhile
-            known = self.router.leadership(group.group_id)
-            if known is None:
+            leadership = self.router.leadership(group.group_id)
+            if leadership is None:
                 leaderless += 1
             else:
-                leaders[known[0]] += 1
-                if known[0] in reported:
+                leader_id, _ = leadership
+                leaders[leader_id] += 1
+                if leader_id in reported:
                     continue
             live = sum(alive.get(group.node_of(voter), False) for voter in group.observed.voters)
-            under_replicated += live < topic.replication_factor
+            if live < topic.replication_factor:
+                under_replicated += 1
         return leaders, pb.ClusterCounts(
             topics=catalog.topic_count + catalog.shared.counters.topics,
             partitions=catalog.partition_count + catalog.shared.counters.topics,
@@ -312,7 +319,10 @@ def _may_see(call: Call, finding: str) -> bool:
 
 
 def _why_needed(cluster: pb.GetClusterResponse, node: pb.NodeInfo) -> str:
-    """A group with a leader has every committed entry, so no older copy can add to it."""
+    """Returns why the node's set-aside data must not be deleted yet, or an empty string.
+
+    A Raft group with a leader has every committed entry, so no older copy can add to it.
+    """
     if not cluster.HasField("controller"):
         return "the controller has no leader"
     if count := cluster.counts.leaderless_partitions:

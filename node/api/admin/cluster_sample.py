@@ -1,4 +1,9 @@
-"""Merges the samples of all leaders into statistics per topic and subscription."""
+"""Merges the samples of all leaders into statistics per topic and subscription.
+
+Each node reports a *share* of a topic: the sums over the partitions that it leads (see
+leader_sample.py). The *surveyed* topics are those that every sample visits. They exclude the shared
+topics if the cluster has too many.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ from quorumq.v1 import admin_pb2 as pb
 
 ITEMS_PER_TURN = 200
 _ITEM_US = 20
-_SHARED_COST = 4  # Its rows may have to be read from disk.
+_SHARED_COST = 4  # the extra cost of a shared topic, whose rows may have to be read from disk
 
 _TOPIC_SUMS = (
     *("under_replicated_partitions", "record_count", "appended_records"),
@@ -34,7 +39,7 @@ _MAXIMA = ("last_removed_at_ms", "oldest_unsettled_ms", "consumers", "dead_lette
 class ClusterSample:
     """Lists all topics and subscriptions, those with problems first.
 
-    `cost` is the number of partitions, topics and places that the nodes have visited for it.
+    `cost` counts the topics, partitions and subscriptions per partition that the nodes visited.
     `omitted` is the number of shared topics that it leaves out because they are too many.
     `has_rates` is set if a recent sample of the same topics preceded it.
     """
@@ -48,7 +53,7 @@ class ClusterSample:
 
     @property
     def has_unread(self) -> bool:
-        """Whether a leader has left partitions out, as a new one does with many parked ones."""
+        """Whether a leader skipped partitions, as a new leader of many parked instances does."""
         return self.totals.unreported_partitions - self.omitted > self.totals.leaderless_partitions
 
 
@@ -77,8 +82,9 @@ async def merge_samples(
             for part in share.subscriptions:
                 parts.setdefault(part.number, []).append((len(share.partitions), part))
         rows = router.catalog.consuming_subscriptions(topic.number)
-        merged.cost += (1 + topic.partitions) * (1 + len(rows)) + _SHARED_COST * topic.is_shared
-        await pace.spend(_ITEM_US * (1 + _SHARED_COST * topic.is_shared))
+        extra_cost = _SHARED_COST if topic.is_shared else 0
+        merged.cost += (1 + topic.partitions) * (1 + len(rows)) + extra_cost
+        await pace.spend(_ITEM_US * (1 + extra_cost))
         for row in rows:
             own_parts = parts.get(row.number, [])
             merged.subscriptions.append(_subscription(router.catalog, topic, row, own_parts))
@@ -98,15 +104,19 @@ async def merge_samples(
     merged.subscriptions.sort(key=_subscription_rank)
     merged.totals = await totals_of(merged.topics, merged.subscriptions)
     if only is None and not is_surveyed(router.catalog):
-        catalog = router.catalog
-        totals = merged.totals
-        topic_count = catalog.topic_count + catalog.shared.counters.topics
-        merged.omitted = max(0, topic_count - totals.topics)
-        totals.partitions += merged.omitted
-        totals.unreported_partitions += merged.omitted
-        totals.topics = topic_count
-        totals.subscriptions = catalog.subscription_count + catalog.shared.counters.subscriptions
+        _count_omitted(merged, router.catalog)
     return merged
+
+
+def _count_omitted(sample: ClusterSample, catalog: TopicCatalog) -> None:
+    """Adds the shared topics that were not sampled to the totals, as one partition each."""
+    totals = sample.totals
+    topic_count = catalog.topic_count + catalog.shared.counters.topics
+    sample.omitted = max(0, topic_count - totals.topics)
+    totals.partitions += sample.omitted
+    totals.unreported_partitions += sample.omitted
+    totals.topics = topic_count
+    totals.subscriptions = catalog.subscription_count + catalog.shared.counters.subscriptions
 
 
 async def add_rates(sample: ClusterSample, previous: ClusterSample, seconds: float) -> None:
@@ -144,7 +154,8 @@ async def totals_of(
         totals.under_replicated_partitions += topic.under_replicated_partitions
         totals.stored_bytes += topic.stored_bytes
         totals.remote_bytes += topic.remote_bytes
-        totals.dead_letter_records += topic.dead_letter_records * topic.is_dead_letter_topic
+        if topic.is_dead_letter_topic:
+            totals.dead_letter_records += topic.dead_letter_records
     async for subscription in PacedItems(subscriptions, ITEMS_PER_TURN):
         totals.backlog_records += subscription.backlog_records
         totals.leased_records += subscription.leased_records
@@ -182,6 +193,7 @@ def _subscription(
     row: Subscription,
     parts: Sequence[tuple[int, own.SubscriptionShare]],
 ) -> pb.SubscriptionStatistics:
+    """Merges a subscription's shares, each paired with the number of partitions that it covers."""
     merged = pb.SubscriptionStatistics(
         topic=topic.name,
         name=row.name,
@@ -235,9 +247,9 @@ class _DeadLetterTargets:
         self._catalog = catalog
         self._finder = TargetFinder(catalog)
         self._pace = WorkPace(BACKGROUND_PAUSE_S)
-        self._named: set[str] = set()
+        self._named: set[str] = set()  # targets that a queue names without an exchange
         self._delay_queues: set[str] = set()
-        # Both have the letters ever given up for a target: by failure, and after a delay.
+        # The dead letters ever sent toward each target: after a failure, and after a delay.
         self._failed: Counter[str] = Counter()
         self._delayed: Counter[str] = Counter()
 
@@ -269,5 +281,7 @@ class _DeadLetterTargets:
             return
         topic.is_dead_letter_topic = name in self._failed and name not in self._delay_queues
         topic.is_delay_target = name in self._delayed and not topic.is_dead_letter_topic
-        given_up = self._failed[name] + self._delayed[name] * topic.is_delay_target
+        given_up = self._failed[name]
+        if topic.is_delay_target:
+            given_up += self._delayed[name]
         topic.dead_letter_records = min(topic.dead_letter_records, given_up)

@@ -51,17 +51,23 @@ class AdminConsumerGroups:
             # Most names follow from their keys, which saves decoding the records that differ.
             if wanted and wanted not in (unescape(key) or wanted).lower():
                 continue
-            if (found := self._visible(key, call)) is None or wanted not in found[1].name.lower():
+            visible = self._visible(key, call)
+            if visible is None:
+                continue
+            _, info = visible
+            if wanted not in info.name.lower():
                 continue
             if len(response.groups) == size:
                 response.next_page_token = paging.token_of(response.groups[-1].subscription)
                 break
-            response.groups.append(found[1])
+            response.groups.append(info)
+        # The catalog's record may lack the members, so the page is completed from the full records.
         listed = [group.subscription for group in response.groups]
         records = await self.groups.records(listed, Deadline.of(call))
         async for group in PacedItems(response.groups, _GROUPS_PER_TURN):
-            if found := self._visible(group.subscription, call, records.get(group.subscription)):
-                group.CopyFrom(found[1])
+            if visible := self._visible(group.subscription, call, records.get(group.subscription)):
+                _, info = visible
+                group.CopyFrom(info)
         if request.with_lag and response.groups:
             await self._add_lag(response, call)
         return response
@@ -95,10 +101,14 @@ class AdminConsumerGroups:
     def _visible(
         self, key: str, call: Call, record: GroupRecord | None = None
     ) -> tuple[GroupRecord, pb.ConsumerGroupInfo] | None:
-        if (record := record or stored_group(self.access.catalog, key)) is None:
+        """Returns a group's record and the caller's view of it, or None if missing or hidden."""
+        record = record or stored_group(self.access.catalog, key)
+        if record is None:
             return None
         topics = [
-            t for t in record.topics if self._is_kept(record, key, t) and call.may_list(t, key)
+            topic
+            for topic in record.topics
+            if self._has_subscription(record, key, topic) and call.may_list(topic, key)
         ]
         if not topics and not call.may_list(None, key):
             return None
@@ -116,7 +126,8 @@ class AdminConsumerGroups:
             info.member_count = len(_members(record, info))
         return record, info
 
-    def _is_kept(self, record: GroupRecord, key: str, name: str) -> bool:
+    def _has_subscription(self, record: GroupRecord, key: str, name: str) -> bool:
+        """Returns whether the topic `name` still has a subscription of the group's kind."""
         if (topic := self.access.catalog.topic_by_name(name)) is None:
             return False
         row = self.access.catalog.subscription_by_name(topic.number, key)

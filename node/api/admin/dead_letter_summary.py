@@ -70,22 +70,23 @@ class DeadLetterSummaries:
 
 
 class _Tally:
-    """Merges groups. The page size bounds their number until `finish` keeps the largest."""
+    """Counts dead letters in groups with the same source and reason. A leader adds records, and the
+    serving node adds the leaders' groups. `finish` keeps the GROUPS_MAX largest."""
 
     def __init__(self) -> None:
         self.response = pb.SummarizeDeadLettersResponse()
         self._groups: dict[tuple[str, str, str], pb.DeadLetterGroup] = {}
 
     def add(self, group: pb.DeadLetterGroup) -> None:
-        known = self._groups.setdefault(
+        total = self._groups.setdefault(
             (group.source_topic, group.source_subscription, group.reason), group
         )
-        if known is not group:
-            known.record_count += group.record_count
-            known.first_at_ms = min(known.first_at_ms, group.first_at_ms)
-            known.last_at_ms = max(known.last_at_ms, group.last_at_ms)
-            if (room := EXAMPLES_MAX - len(known.examples)) > 0:
-                known.examples.extend(group.examples[:room])
+        if total is not group:
+            total.record_count += group.record_count
+            total.first_at_ms = min(total.first_at_ms, group.first_at_ms)
+            total.last_at_ms = max(total.last_at_ms, group.last_at_ms)
+            if (room := EXAMPLES_MAX - len(total.examples)) > 0:
+                total.examples.extend(group.examples[:room])
 
     def add_record(self, partition: int, offset: int, letter: Letter | None) -> None:
         if letter is None:
@@ -99,7 +100,8 @@ class _Tally:
                 reason=letter.reason,
                 first_at_ms=letter.at_ms,
             )
-        group.record_count = count = group.record_count + 1
+        count = group.record_count + 1
+        group.record_count = count
         group.first_at_ms = min(group.first_at_ms, letter.at_ms)
         group.last_at_ms = max(group.last_at_ms, letter.at_ms)
         if count <= EXAMPLES_MAX:
@@ -115,28 +117,30 @@ class _Tally:
 async def _scan(
     catalog: TopicCatalog, local: LocalReplica, request: own.ScanRequest
 ) -> own.ScanResponse:
+    """Tallies a partition's pending dead letters, one batch at a time, until a limit is reached."""
     store = local.store
     tally = _Tally()
-    within = Deadline(STEP_S)
+    deadline = Deadline(STEP_S)
     if (topic := catalog.topic(local.topic)) is None:
         raise topic_deleted()
     pending = PendingLetters(catalog, local)
     recognizer = LetterRecognizer(catalog, topic, local)
-    position = first = store.machine.live_offset(pending.next_candidate(request.position))
+    first = store.machine.live_offset(pending.next_candidate(request.position))
+    position = first
     records = 0
     size = 0
     fetcher = Fetcher()
-    while found := await fetcher.read(store.read, position, bytes_max=0):
-        row = found[0].row
-        bodies = records_of(found[0].batch)
+    while batches := await fetcher.read(store.read, position, bytes_max=0):
+        row = batches[0].row
+        bodies = records_of(batches[0].batch)
         size += BATCH_COST_BYTES
         begin = max(store.machine.live_offset(position), row.base_offset)
         position = min(row.next_offset, begin + request.records_max - records)
         wanted = set(offsets_of(begin, pending.among(begin, position - begin)))
         for offset in offsets_of(begin, store.machine.stored_bits(begin, position - begin)):
             body = bodies[offset - row.base_offset]
-            records = records + 1
-            size = size + len(body)
+            records += 1
+            size += len(body)
             if offset in wanted:
                 letter = None
                 if may_be_letter(body):
@@ -146,7 +150,7 @@ async def _scan(
                     tally.response.letters.append(_listed(local.partition, offset, letter))
             if records % RECORDS_PER_TURN == 0:
                 await asyncio.sleep(0)
-        if records >= request.records_max or size >= request.bytes_max or not within.left_s():
+        if records >= request.records_max or size >= request.bytes_max or not deadline.left_s():
             break
         await asyncio.sleep(0)
     scanned = pb.ScannedRange(

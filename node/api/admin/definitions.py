@@ -24,8 +24,11 @@ from quorumq.v1 import admin_pb2 as pb
 
 @dataclass(eq=False, repr=False)
 class TopicDefinitions:
-    """Adds to the commands of AdminTopics. While the cluster has older nodes, the settings take
-    effect but the configs are not stored."""
+    """Extends the catalog commands of AdminTopics with what Kafka and Redis clients define.
+
+    While the cluster has older nodes, Kafka configs take effect as topic settings, but are not
+    stored in their original form.
+    """
 
     router: PartitionRouter
     access: CatalogAccess
@@ -54,15 +57,16 @@ class TopicDefinitions:
         return await self.topics.create_topic(create, call, amend=amend)
 
     async def define_stream(self, request: own.DefineStreamRequest, call: Call) -> Empty:
-        """Raises RequestRefused ALREADY_EXISTS if another topic has the name."""
+        """Creates a Redis stream. Raises RequestRefused ALREADY_EXISTS if the name is taken."""
+        await self.ensure_streams()
+        name = full_name(request.name)
+        key_field = own.StoredRedisKey(redis_key=request.redis_key).SerializeToString()
 
         def make() -> t.CreateTopic:
             command = self.topics.create_command(name, pb.TopicConfig(), prefers_shared=True)
-            return replace(command, settings=command.settings + mark)
+            # Concatenating serialized protobuf messages merges their fields.
+            return replace(command, settings=command.settings + key_field)
 
-        await self.ensure_streams()
-        name = full_name(request.name)
-        mark = own.StoredRedisKey(redis_key=request.redis_key).SerializeToString()
         await self.access.create(make, t.TopicCreated, Deadline.of(call))
         return Empty()
 
@@ -105,6 +109,7 @@ class TopicDefinitions:
             await self.partitions.delete_records(request, call)
 
     async def _storable(self, configs: Sequence[own.KafkaConfig]) -> Sequence[own.KafkaConfig]:
+        """Returns the configs, or none while some node is too old to store them."""
         if uses_append_time(configs):
             await self.router.ensure_cluster_version(features.APPEND_TIMESTAMPS)
         if configs:

@@ -1,4 +1,8 @@
-"""Sums up the partitions that this node leads. It reads applied state and wakes no Raft group."""
+"""Sums up the partitions that this node leads, for GetStatistics.
+
+The result has this node's *share* of each topic, and cluster_sample.py merges the shares of all
+nodes. Sampling reads applied state and wakes no Raft group.
+"""
 
 from __future__ import annotations
 
@@ -88,19 +92,19 @@ class LeaderSampler:
     async def _fetch_starts(self, local: LocalReplica) -> None:
         """Fetches the offloaded rows that show where the queues began. Without them, none of the
         partition's records counts as settled."""
-        within = self._fetching = self._fetching or Deadline(_FETCHING_S)
+        self._fetching = self._fetching or Deadline(_FETCHING_S)
         with suppress(CorruptRow):
             reading = Fetcher().read(PendingLetters, self._router.catalog, local)
-            await wait_at_most(within.left_s(), reading)
+            await wait_at_most(self._fetching.left_s(), reading)
         await self._pace.spend(READ_US)
 
     async def _add(
         self, share: own.TopicShare, topic: Topic, local: LocalReplica, reading: PartitionReading
     ) -> None:
-        """Adds a partition to this node's share of a topic. All list the same subscriptions."""
+        """Adds a partition to a topic's share. Every reading must list the same subscriptions."""
         if not share.partitions:
-            for one in reading.subscriptions:
-                share.subscriptions.add(number=one.row.number)
+            for subscription in reading.subscriptions:
+                share.subscriptions.add(number=subscription.row.number)
         share.partitions.append(reading.partition)
         share.settled_records += reading.settled_records
         sums = share.sums
@@ -115,30 +119,30 @@ class LeaderSampler:
             if blocking.age_ms >= sums.blocking_transaction.age_ms:
                 sums.blocking_transaction.CopyFrom(blocking)
         now_ms = self._cluster.time.now_ms()
-        for part, one in zip(share.subscriptions, reading.subscriptions, strict=True):
-            part.owners.extend(one.owners)  # The merge counts each owner once.
-            _add_subscription(part.sums, one, now_ms)
+        for part, subscription in zip(share.subscriptions, reading.subscriptions, strict=True):
+            part.owners.extend(subscription.owners)  # The merge counts each owner once.
+            _add_subscription(part.sums, subscription, now_ms)
         await self._pace.spend(_SUM_US * len(reading.subscriptions))
 
 
 def _add_subscription(
-    sums: pb.SubscriptionStatistics, one: SubscriptionReading, now_ms: int
+    sums: pb.SubscriptionStatistics, reading: SubscriptionReading, now_ms: int
 ) -> None:
-    sums.consumers = max(sums.consumers, one.consumers or 0)
-    sums.polled_partitions += one.is_polled
-    sums.given_up_records += one.given_up_records
-    sums.retention_dropped_records += one.progress.retention_dropped_records
-    sums.expired_records += one.progress.ttl_dropped_records
-    if one.progress.oldest_offset is not None:
-        sums.backlog_records += one.progress.backlog_records
-        sums.leased_records += one.progress.leased_records
-        sums.delayed_records += one.progress.delayed_records
-        sums.dead_lettering_records += one.progress.dead_lettering_records
-        sums.failing_records += one.failing_records
-    if one.oldest_at_ms is not None:
-        sums.oldest_unsettled_ms = max(sums.oldest_unsettled_ms, now_ms - one.oldest_at_ms)
-    if one.balance is not None:
-        _add_balance(sums, one.balance)
+    sums.consumers = max(sums.consumers, reading.consumers or 0)
+    sums.polled_partitions += reading.is_polled
+    sums.given_up_records += reading.given_up_records
+    sums.retention_dropped_records += reading.progress.retention_dropped_records
+    sums.expired_records += reading.progress.ttl_dropped_records
+    if reading.progress.oldest_offset is not None:
+        sums.backlog_records += reading.progress.backlog_records
+        sums.leased_records += reading.progress.leased_records
+        sums.delayed_records += reading.progress.delayed_records
+        sums.dead_lettering_records += reading.progress.dead_lettering_records
+        sums.failing_records += reading.failing_records
+    if reading.oldest_at_ms is not None:
+        sums.oldest_unsettled_ms = max(sums.oldest_unsettled_ms, now_ms - reading.oldest_at_ms)
+    if reading.balance is not None:
+        _add_balance(sums, reading.balance)
 
 
 def _add_balance(sums: pb.SubscriptionStatistics, balance: Balance) -> None:

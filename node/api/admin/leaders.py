@@ -16,7 +16,7 @@ from node.store.metadata.partition_router import PartitionRouter
 from quorumq.v1 import admin_pb2 as pb
 
 TRANSFER_S = 5.0
-_ARRIVAL_S = 1.5  # Raft gives an attempt up after an election timeout
+_ATTEMPT_TIMEOUT_S = 1.5  # Raft gives an attempt up after an election timeout
 
 
 @dataclass(eq=False, repr=False)
@@ -37,25 +37,29 @@ class AdminLeaders:
         if to_node is not None and self.access.catalog.member(to_node) is None:
             raise RequestRefused("NODE_NOT_FOUND", f"the cluster has no node {to_node}")
         within = Deadline(min(TRANSFER_S, deadline.left_s()))
-        first = known = await self.router.hold(group_id, deadline)
+        leadership = await self.router.hold(group_id, deadline)
+        first_leader_id, _ = leadership
         machine_of = self.access.catalog.machine_of
         problem = "nobody took over in time"
         while within.left_s() > 0:
             # The former leader may be elected again if its successor loses the election.
-            there = machine_of(known[0])
-            arrived = known[0] != first[0] if to_node is None else there == machine_of(to_node)
-            if arrived:
+            leader_id, _ = leadership
+            if to_node is None:
+                has_moved = leader_id != first_leader_id
+            else:
+                has_moved = machine_of(leader_id) == machine_of(to_node)
+            if has_moved:
                 return pb.TransferLeaderResponse(leader=self.router.leader(group_id))
             try:
-                await self._request_transfer(group_id, known, to_node, within)
-                arrival = Deadline(min(_ARRIVAL_S, within.left_s()))
-                known = await self.router.hold(group_id, arrival, not_this=known)
+                await self._request_transfer(group_id, leader_id, to_node, within)
+                arrival = Deadline(min(_ATTEMPT_TIMEOUT_S, within.left_s()))
+                leadership = await self.router.hold(group_id, arrival, not_this=leadership)
             except (PeerError, RequestRefused) as error:
                 if isinstance(error, RequestRefused) and error.reason != "NO_LEADER":
                     raise
                 problem = str(error)
                 await asyncio.sleep(min(QUICK_RETRY_S, within.left_s()))
-                known = self.router.leadership(group_id) or known
+                leadership = self.router.leadership(group_id) or leadership
         raise RequestRefused("OPERATION_CONFLICT", f"the leadership stays where it is: {problem}")
 
     async def _group_id(self, request: pb.TransferLeaderRequest, deadline: Deadline) -> int:
@@ -68,20 +72,21 @@ class AdminLeaders:
         return CONTROLLER_GROUP_ID
 
     async def _request_transfer(
-        self, group_id: int, known: Leadership, to_node: int | None, within: Deadline
+        self, group_id: int, leader_id: int, to_node: int | None, within: Deadline
     ) -> None:
         """Returns when a replica was asked to take over. Raises PeerError if a retry may succeed,
         and RequestRefused otherwise."""
-        targets = (
-            [to_node] if to_node is not None else await self._candidates(group_id, known, within)
-        )
+        if to_node is None:
+            targets = await self._candidates(group_id, leader_id, within)
+        else:
+            targets = [to_node]
         if not targets:
             raise RequestRefused("OPERATION_CONFLICT", "no other live replica could take over")
         problem: PeerError | None = None
         for target in targets:
             try:
                 await self.cluster.transfer_leadership(
-                    group_id, from_node=known[0], to_node=self._voter_on(group_id, target)
+                    group_id, from_node=leader_id, to_node=self._voter_on(group_id, target)
                 )
                 return
             except PeerError as error:
@@ -98,7 +103,7 @@ class AdminLeaders:
         voters = [] if group is None else [group.node_of(r) for r in group.observed.voters]
         return next((n for n in voters if catalog.machine_of(n) == node_id), node_id)
 
-    async def _candidates(self, group_id: int, known: Leadership, within: Deadline) -> list[int]:
+    async def _candidates(self, group_id: int, leader_id: int, within: Deadline) -> list[int]:
         """Returns the nodes that could take over, the most up-to-date first. The controller's
         progress is not queried, because its leader refuses a follower that is behind."""
         group = self.access.catalog.group(group_id)
@@ -106,13 +111,13 @@ class AdminLeaders:
             raise RequestRefused("PARTITION_NOT_FOUND", "the topic was deleted")
         progress = {group.node_of(voter): 0 for voter in group.observed.voters}
         if group_id != CONTROLLER_GROUP_ID:
-            nothing = pb.DescribeTopicRequest()
-            described = await self.router.ask(group_id, self.views.describe, nothing, within)
+            request = pb.DescribeTopicRequest()
+            described = await self.router.ask(group_id, self.views.describe, request, within)
             progress = {
                 replica.node_id: replica.match_index
                 for replica in described.replicas
                 if replica.role == pb.REPLICA_ROLE_VOTER
             }
         progress = {self._voter_on(group_id, n): index for n, index in progress.items()}
-        able = [n for n in progress if n != known[0] and self.cluster.may_lead(n)]
+        able = [n for n in progress if n != leader_id and self.cluster.may_lead(n)]
         return sorted(able, key=lambda node_id: (-progress[node_id], node_id))

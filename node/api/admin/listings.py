@@ -16,11 +16,15 @@ from node.store.metadata.topics.model import Subscription, Topic, is_short_name,
 from node.store.metadata.topics.names import unescape
 from quorumq.v1 import admin_pb2 as pb
 
-_NAMESPACES_MAX = 64  # A prefix is looked up in each of so many, and is otherwise only a filter.
+_NAMESPACES_MAX = 64  # With more namespaces, one scan of all names replaces a lookup in each.
 
 
 class AdminListings:
-    """Lists what the caller may describe."""
+    """Lists the topics and subscriptions that the caller may describe.
+
+    A listing scans the catalog by name to fill a page. If the request has an `order`, Ranking then
+    replaces that page with the highest entries.
+    """
 
     def __init__(self, access: CatalogAccess, ranking: Ranking) -> None:
         self._ranking = ranking
@@ -47,7 +51,8 @@ class AdminListings:
             return matches and (not text or text in searched_name(name)) and call.may_list(name)
 
         def select(name: str) -> Iterator[tuple[str, Topic]]:
-            if is_wanted(name) and (topic := catalog.topic_by_name(name)) is not None:
+            topic = catalog.topic_by_name(name) if is_wanted(name) else None
+            if topic is not None:
                 page.count_row()
                 if topic.is_shared or request.placement != pb.PLACEMENT_SHARED:
                     yield name, topic
@@ -69,6 +74,7 @@ class AdminListings:
         return pb.ListTopicsResponse(topics=infos, next_page_token=token)
 
     def _prefixes(self, namespace: str | None, prefix: str) -> list[str]:
+        """Returns the prefixes of the full names to scan."""
         if namespace is not None:
             return [f"{namespace}/{prefix}"]
         if not prefix:
@@ -111,7 +117,9 @@ class AdminListings:
             row = catalog.subscription_by_name(topic.number, one.subscription)
             return [item for _, item in wanted(topic, [row] if row else [])]
 
-        if first := first or catalog.topic_by_name(page.after.partition("\0")[0]):
+        # The page begins with the requested topic, or the one in which the previous page ended.
+        first = first or catalog.topic_by_name(page.after.partition("\0")[0])
+        if first:
             page.add(wanted(first, catalog.subscriptions_of(first.number)))
         if not request.topic:
             await page.fill(scan_topics(catalog, "", page.start), select)

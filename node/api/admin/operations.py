@@ -37,7 +37,10 @@ _CANCELLABLE = (*EMPTYING, OperationKind.REDRIVE)
 
 @dataclass(eq=False, repr=False)
 class AdminOperations:
-    """`leader_view` returns the cluster as the controller's leader sees it."""
+    """Validates requests and records them as operations in the catalog, to run in the background.
+
+    `leader_view` returns the cluster as the controller's leader sees it.
+    """
 
     cluster: Cluster
     router: PartitionRouter
@@ -192,7 +195,7 @@ class AdminOperations:
         check_within("from_node_id", request.from_node_id, 1, NODE_ID_MAX)
         check_within("to_node_id", request.to_node_id, 1, NODE_ID_MAX)
         topic = await self.access.replicated_topic(request.topic, None, deadline)
-        self.router.group_id(topic, request.partition)
+        self.router.group_id(topic, request.partition)  # raises if there is no such partition
         for node_id in (request.from_node_id, request.to_node_id):
             self._member(node_id)
         if topic.is_shared:

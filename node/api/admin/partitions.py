@@ -23,7 +23,7 @@ from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import StartPosition
 
 OFFSET_QUERIES_MAX = 10_000
-# A partition without a leader does not keep the others' descriptions waiting longer.
+# DescribeTopic waits this long for a partition's leader, and then reports an error for it alone.
 DESCRIBE_S = 2.0
 
 
@@ -44,10 +44,10 @@ class AdminPartitions:
         topic_id = request.topic_id if request.HasField("topic_id") else None
         topic = await self.access.replicated_topic(request.name, topic_id, deadline)
         within = Deadline(min(DESCRIBE_S, deadline.left_s()))
-        nothing = pb.DescribeTopicRequest()
+        query = pb.DescribeTopicRequest()
         chosen = chosen_partitions(topic, request.partitions)
         group_ids = [topic.group_ids[partition] for partition in chosen]
-        answers = await self.router.ask_all(group_ids, self.views.describe, nothing, within)
+        answers = await self.router.ask_all(group_ids, self.views.describe, query, within)
         partitions = []
         for partition, answer in zip(chosen, answers, strict=True):
             group = self.access.catalog.host_group(topic.group_ids[partition])
@@ -123,31 +123,29 @@ class AdminPartitions:
         deadline = Deadline.of(call)
         if not request.before:
             raise bad_request("before", "is required: records below these offsets are deleted")
-        if len({at.partition for at in request.before}) < len(request.before):
+        if len({cutoff.partition for cutoff in request.before}) < len(request.before):
             raise bad_request("before", "names a partition twice")
         queries = [
-            pb.OffsetQuery(partition=at.partition, start=StartPosition(offset=at.offset))
-            for at in request.before
+            pb.OffsetQuery(partition=cutoff.partition, start=StartPosition(offset=cutoff.offset))
+            for cutoff in request.before
         ]
         topic_id = request.topic_id if request.HasField("topic_id") else None
         topic = await self.router.topic(request.topic, topic_id, deadline)
         await self.offsets.resolve(topic, queries, deadline)
-        last = max(at.partition for at in request.before)
+        last = max(cutoff.partition for cutoff in request.before)
         topic = await self.router.with_partition(topic, last, deadline)
 
-        async def ask(at: pb.PartitionOffset) -> pb.DeleteRecordsResponse:
-            asked = pb.DeleteRecordsRequest(before=[at])
-            group_id = topic.group_ids[at.partition]
+        async def ask(cutoff: pb.PartitionOffset) -> pb.DeleteRecordsResponse:
+            asked = pb.DeleteRecordsRequest(before=[cutoff])
+            group_id = topic.group_ids[cutoff.partition]
             return await self.router.ask(group_id, self.views.delete, asked, deadline)
 
         response = pb.DeleteRecordsResponse()
         answers = await ask_all(list(request.before), ask)
-        for at, answer in zip(request.before, answers, strict=True):
+        for cutoff, answer in zip(request.before, answers, strict=True):
             if isinstance(answer, RequestRefused):
                 if answer.reason == "OPERATION_CONFLICT":
-                    text = (
-                        f"nothing was deleted in partition {at.partition}: {answer.error.message}"
-                    )
+                    text = f"nothing was deleted in partition {cutoff.partition}: {answer.error.message}"
                     raise RequestRefused("OPERATION_CONFLICT", text) from answer
                 text = f"some records may be deleted, others not: {answer}"
                 raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from answer

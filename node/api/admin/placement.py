@@ -37,7 +37,7 @@ class AdminPlacement:
     disk: DiskRoom
 
     async def reassign_replicas(self, request: own.ReassignReplicasRequest, call: Call) -> Empty:
-        """Starts the moves. They are not operations, of which only 100 can run at a time."""
+        """Starts the moves directly, because only 100 tracked operations can run at a time."""
         deadline = Deadline.of(call)
         factor = request.replication_factor
         if request.validate_only:
@@ -61,8 +61,8 @@ class AdminPlacement:
             await dedicate(self.access, topic, deadline)
 
         async def move(pair: tuple[own.ReplicaAssignment, tuple[int, ...]]) -> None:
-            partition = pair[0].partition
-            node_ids = pair[1]
+            assignment, node_ids = pair
+            partition = assignment.partition
 
             def make() -> c.SetDesiredReplicas:
                 self._check(partition, node_ids, topic)  # A node may have been drained meanwhile.
@@ -92,6 +92,7 @@ class AdminPlacement:
         catalog = self.access.catalog
         zones = {member.node_id: member.zone for member in catalog.members()}
         rotation = catalog.numbers.next_topic
+        # This is one flat tuple, with `factor` nodes for each partition.
         proposed = assign_replicas(self.cluster, len(placed), factor, rotation)
         return [
             _filled(node_ids, proposed[at * factor : (at + 1) * factor], catalog, zones)

@@ -29,7 +29,7 @@ class Ranked(NamedTuple):
 
 
 def size_by_name(request: ListRequest) -> int:
-    """Returns the size of the page to list by name, which a ranked list needs as well."""
+    """Returns how many entries to list by name. A ranked list takes them as candidates."""
     return PAGE_SIZE_MAX if request.order else request.page_size
 
 
@@ -72,6 +72,8 @@ class Ranking:
 async def _scores(
     sample: ClusterSample, request: ListRequest, call: Call
 ) -> dict[Ranked, tuple[float, ...]]:
+    """Returns a sort key for each visible entry. A topic's backlog is the largest among its
+    subscriptions."""
     topics = {
         one.name: one
         async for one in PacedItems(sample.topics, ITEMS_PER_TURN)
@@ -85,7 +87,7 @@ async def _scores(
         if call.may_list(one.topic, one.name):
             key = Ranked(one.topic, "" if of_topics else one.name)
             backlogs[key] = max(backlogs.get(key, 0), one.backlog_records)
-    hidden = pb.TopicStatistics()
+    hidden = pb.TopicStatistics()  # zeros, for a topic that the caller may not describe
     return {
         key: _score(request.order, topics.get(key.topic, hidden), backlog)
         async for key, backlog in PacedItems(list(backlogs.items()), ITEMS_PER_TURN)

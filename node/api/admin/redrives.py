@@ -39,10 +39,10 @@ from quorumq.v1 import admin_pb2 as pb
 REDRIVE_BYTES_MAX = 16_384  # of a request: the catalog keeps it for a day
 _KNOWS_SELECTIONS = peer_method("redrive.knows_selections", Empty, Empty)
 _PROBE_TIMEOUT_S = 0.5
-_COUNT_S = 2.0
+_COUNT_TIMEOUT_S = 2.0
 _TOPICS_PER_TURN = 50
 SOURCES_BYTES_MAX = 12_000  # The operation stores their names.
-_SEARCH_S = 5.0
+_SEARCH_TIMEOUT_S = 5.0
 
 
 @dataclass(eq=False, repr=False)
@@ -113,7 +113,7 @@ class AdminRedrives:
         check_within("selection.records", len(selection.records), 0, SELECTED_RECORDS_MAX)
         topic = await self.access.topic(selection.dead_letter_topic, None, deadline)
         for record in selection.records:
-            self.router.group_id(topic, record.partition)
+            self.router.group_id(topic, record.partition)  # raises if there is no such partition
             check_within("selection.records.offset", record.offset, 0, OFFSET_MAX)
         await ask_each(self.access.catalog.members(), self._check_knows_selections)
         return topic
@@ -162,7 +162,7 @@ class AdminRedrives:
                 text = f"{running.operation_id} is moving records of {topic.name}"
                 raise RequestRefused("OPERATION_CONFLICT", f"{text}: wait for it, or cancel it")
         describe = pb.DescribeSubscriptionRequest(name=row.subscription_id)
-        within = Deadline(min(_COUNT_S, deadline.left_s() / 2))
+        within = Deadline(min(_COUNT_TIMEOUT_S, deadline.left_s() / 2))
         answers = await self.router.ask_all(topic.group_ids, self.views.describe, describe, within)
         found = (one for one in answers if not isinstance(one, RequestRefused))
         count = sum(one.backlog_records + one.leased_records for one in found)
@@ -194,23 +194,25 @@ async def sources_of(
         names = [topic.name async for topic in topics if is_source(topic)]
         if sum(map(_stored_bytes, names)) <= SOURCES_BYTES_MAX:
             return names
-    found = dict[str, None]()
+    sources = dict[str, None]()
     room = SOURCES_BYTES_MAX
     request = pb.SummarizeDeadLettersRequest(dead_letter_topic=dead_letter_topic)
-    within = Deadline(min(_SEARCH_S, Deadline.of(call).left_s() / 4))
+    within = Deadline(min(_SEARCH_TIMEOUT_S, Deadline.of(call).left_s() / 4))
     while True:
         page = await summaries.summarize(request, call)
         async for name in PacedItems([one.source_topic for one in page.groups], _TOPICS_PER_TURN):
-            is_new = name not in found and is_source(catalog.topic_by_name(name))
-            if is_new and (room := room - _stored_bytes(name)) >= 0:
-                found[name] = None
+            is_new = name not in sources and is_source(catalog.topic_by_name(name))
+            if is_new:
+                room -= _stored_bytes(name)
+                if room >= 0:
+                    sources[name] = None
         if room < 0 or not (page.next_page_token and within.left_s()):
-            return list(found) or [dead_letter_topic]  # An empty list would allow any topic.
+            return list(sources) or [dead_letter_topic]  # An empty list would allow any topic.
         request.page_token = page.next_page_token
 
 
 def _stored_bytes(name: str) -> int:
-    return len(name) + 3
+    return len(name) + 3  # with protobuf's tag and length
 
 
 async def _confirm(request: Empty) -> Empty:

@@ -1,4 +1,8 @@
-"""Reads a topic in bounded pages, one partition after another."""
+"""Reads a topic in bounded pages, one partition after another.
+
+TraceRecord searches each partition backwards, and SummarizeDeadLetters reads forwards. A page token
+holds the index of the partition and the offset at which to continue.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +25,9 @@ BATCH_COST_BYTES = 2_048
 RECORDS_PER_TURN = 500
 OFFSET_MAX = 2**53 - 1
 
-_PAGE_S = 2.0
-_LEADER_S = 2.5
-_ELECTION_S = 0.3
+_PAGE_TIMEOUT_S = 2.0
+_LEADER_TIMEOUT_S = 2.5
+_ELECTION_WAIT_S = 0.3
 _UNAVAILABLE = ("NO_LEADER", "FEATURE_NOT_ENABLED")
 
 
@@ -35,7 +39,7 @@ async def ask_briefly(
     deadline: Deadline,
 ) -> R | RequestRefused:
     """Returns the leader's answer, or why there is none, without waiting for a long outage."""
-    wait_s = _LEADER_S if router.reaches_leader(group_id) else _ELECTION_S
+    wait_s = _LEADER_TIMEOUT_S if router.reaches_leader(group_id) else _ELECTION_WAIT_S
     try:
         return await router.ask(
             group_id, operation, request, Deadline(min(wait_s, deadline.left_s()))
@@ -57,7 +61,7 @@ async def scan_page(
     page_token: str,
     deadline: Deadline,
 ) -> list[own.ScanResponse]:
-    """Reads partitions in the given order until a limit of `request`, which it counts down, ends.
+    """Reads partitions in order until a limit of `request`, which it decrements, is used up.
 
     It returns their answers, and sets `scanned` and `next_page_token` of the response. A partition
     that does not answer is skipped, and its range carries the error.
@@ -67,7 +71,7 @@ async def scan_page(
         raise bad_request("page_token", "does not belong to this request")
     request.position = position
     answers = []
-    within = Deadline(min(_PAGE_S, deadline.left_s() / 2))
+    within = Deadline(min(_PAGE_TIMEOUT_S, deadline.left_s() / 2))
     is_search = request.WhichOneof("wanted") is not None
     for index in range(first, len(partitions)):
         group_id = topic.group_ids[partitions[index]]
@@ -76,7 +80,8 @@ async def scan_page(
             skipped = pb.ScannedRange(partition=partitions[index], error=answer.error)
             answer = own.ScanResponse(range=skipped)
         answers.append(answer)
-        response.scanned.append(scanned := answer.range)
+        scanned = answer.range
+        response.scanned.append(scanned)
         if scanned.remaining_records:
             position = scanned.first_offset if is_search else scanned.end_offset
             response.next_page_token = place_token(index, position)

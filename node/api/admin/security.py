@@ -62,8 +62,8 @@ Q = TypeVar("Q")
 _USERS_PER_TURN = 200
 _ADMINISTRATOR = Permission(Action.ADMIN)
 _MANAGING = (Action.ADMIN, Action.ALTER)  # On the cluster, these allow changing ACLs.
-_QUOTAS = admin_or(Action.ALTER_CONFIGS)
-_NAMING = admin_or(Action.ALTER, Action.ALTER_CONFIGS)
+_MANAGE_QUOTAS = admin_or(Action.ALTER_CONFIGS)
+_CREATE_PASSWORDLESS_USER = admin_or(Action.ALTER, Action.ALTER_CONFIGS)
 
 
 class SecurityApi:
@@ -88,8 +88,8 @@ class SecurityApi:
         )
         self.revoke_access = change("RevokeAccess", service.revoke_access, ALTER_CLUSTER)
         self.list_acls = query("ListAcls", service.list_acls, ALTER_CLUSTER)
-        self.set_quota = change("SetQuota", service.set_quota, _QUOTAS)
-        self.list_quotas = query("ListQuotas", service.list_quotas, _QUOTAS)
+        self.set_quota = change("SetQuota", service.set_quota, _MANAGE_QUOTAS)
+        self.list_quotas = query("ListQuotas", service.list_quotas, _MANAGE_QUOTAS)
 
     async def held_permissions(
         self, permissions: Iterable[Permission], context: RequestContext
@@ -104,12 +104,12 @@ class SecurityApi:
         return [rule for rule in self._admission.catalog.acls if not rule.is_on_channels]
 
     async def principal_quotas(self, context: RequestContext) -> list[StoredQuota]:
-        await self._admit_reader("ListQuotas", context, _QUOTAS)
+        await self._admit_reader("ListQuotas", context, _MANAGE_QUOTAS)
         return [quota for quota in self._admission.catalog.quotas.values() if quota.principal]
 
     async def check_quota(self, request: pb.SetQuotaRequest, context: RequestContext) -> None:
         """Authorizes and validates the request, but changes nothing."""
-        await self._admit_reader("SetQuota", context, _QUOTAS)
+        await self._admit_reader("SetQuota", context, _MANAGE_QUOTAS)
         quota_change(request.quota)
 
     async def scram_iterations(self, context: RequestContext) -> dict[str, dict[str, int]]:
@@ -150,7 +150,7 @@ class SecurityApi:
     async def set_user_note(
         self, user: str, key: str, values: Sequence[str], context: RequestContext
     ) -> None:
-        """Without values, it removes the note."""
+        """Stores a note on a user, or removes the note if `values` is empty."""
         note = UserNote(key=key, values=tuple(values))
         await self._admission.run_change(
             "SetUserNote",
@@ -218,8 +218,10 @@ def _lockout_rule(request: pb.GrantAccessRequest, context: RequestContext) -> tu
 def _create_user_rule(
     request: pb.CreateUserRequest, context: RequestContext
 ) -> Iterable[Permission]:
-    """Kafka's tools name users that do not exist yet. Such a user cannot log in."""
-    return (ADMIN_CLUSTER if request.HasField("password") else _NAMING)(request, context)
+    """A user without a password needs a lesser right, because Kafka's tools give ACLs and quotas to
+    users that do not exist yet."""
+    rule = ADMIN_CLUSTER if request.HasField("password") else _CREATE_PASSWORDLESS_USER
+    return rule(request, context)
 
 
 def _knows_password(user: str, context: RequestContext) -> bool:

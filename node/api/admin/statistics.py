@@ -67,7 +67,7 @@ _COUNTER_NAMES = [field.name for field in fields(NodeCounters) if "meaning" in f
 
 
 class TimedSample(NamedTuple):
-    """Holds a sample, the loop time at which it was begun, and the cluster's shape then."""
+    """A sample, with the loop time and the value of `AdminStatistics._shape` when it began."""
 
     sample: ClusterSample
     taken_at: float
@@ -123,7 +123,10 @@ class AdminStatistics:
             more = await self._sample_omitted(names, sample, answered, call)
             topics = topics + more.topics
             subscriptions = subscriptions + more.subscriptions
-        if names or not (call.may_list(None) and call.may_list(ALL_TOPICS, ALL_SUBSCRIPTIONS)):
+        needs_filter = names or not (
+            call.may_list(None) and call.may_list(ALL_TOPICS, ALL_SUBSCRIPTIONS)
+        )
+        if needs_filter:
             # The empty subscription name requires a right on the topic itself.
             topics = await _kept(
                 topics, lambda one: (not names or one.name in names) and call.may_list(one.name, "")
@@ -173,7 +176,8 @@ class AdminStatistics:
     async def _recent_sample(
         self, node_ids: Sequence[int], deadline: Deadline, *, needs_rates: bool
     ) -> ClusterSample:
-        """Renews the sample early. Rates need two, and a leader may need several to read all."""
+        """Renews the sample ahead of its expiry until it is recent and complete. Rates need two
+        samples, and a leader may need several to read all its partitions."""
         now = asyncio.get_running_loop().time
         oldest = now() - _RANKED_AGE_S_MAX
         cached = await self.sample(node_ids, deadline)
@@ -207,7 +211,8 @@ class AdminStatistics:
         omitted = sorted(filter(call.may_list, names - {one.name for one in sample.topics}))
         find = self.router.catalog.topic_by_name
         found = [find(name) async for name in PacedItems(omitted, ITEMS_PER_TURN)]
-        if not (topics := [topic for topic in found if topic is not None]):
+        topics = [topic for topic in found if topic is not None]
+        if not topics:
             return ClusterSample()
         request = own.SampledTopics(numbers=[topic.number for topic in topics])
         samples = await self._gather(node_ids, _SAMPLE_OF, request)
@@ -254,7 +259,8 @@ class AdminStatistics:
 
     async def own_counters(self) -> pb.NodeStatistics:
         counters = self.counters
-        if (changes := counters.partition_changes) != self._counted_changes:
+        changes = counters.partition_changes
+        if changes != self._counted_changes:
             for number, local in enumerate(self.router.consumed(), start=1):
                 local.store.count_deliveries()
                 if number % _QUEUES_PER_TURN == 0:
@@ -336,7 +342,7 @@ class AdminStatistics:
         request: Q,
         timeout_s: float = _SAMPLE_TIMEOUT_S,
     ) -> list[own.LeaderSample]:
-        """The partitions of a node that does not answer are missing from `reported_partitions`."""
+        """Returns the samples of the nodes that answer in time."""
         calls = self.cluster.calls
         answers = await ask_each(
             node_ids, lambda one: calls.try_ask(one, method, request, timeout_s)

@@ -65,8 +65,11 @@ class AdminTransfers:
         return stored.transfer_bytes_per_s if stored.HasField("transfer_bytes_per_s") else None
 
     def _apply_limit(self) -> None:
-        """The workers of a node have equal parts of its limit. There is none during an upgrade: an
-        older leader reports no appends, so a limit below their rate would never let it finish."""
+        """Gives this worker an equal part of the node's limit.
+
+        No limit applies during an upgrade: an older leader does not report its appends, so a
+        catch-up that is limited below their rate would never finish.
+        """
         catalog = self._catalog
         cluster = self._cluster
         limit = self._stored_limit()
@@ -98,13 +101,17 @@ class AdminTransfers:
                 progress=_message(one.progress()),
                 is_urgent=one.is_urgent,
             )
-        if self._catalog.running_operations() and (pending := await self._pending_moves()):
+        pending = await self._pending_moves() if self._catalog.running_operations() else None
+        if pending:
             report.pending_moves.CopyFrom(pending)
         return report
 
     async def _pending_moves(self) -> pb.TransferProgress | None:
-        """The controller begins only a few moves at a time. Which replicas an added node will get
-        is not decided yet, so every partition counts with the same probability."""
+        """Estimates the replica moves that have not begun, for the partitions led here.
+
+        The controller begins only a few moves at a time. Which replicas an added node will get is
+        not decided yet, so every partition counts with the same probability.
+        """
         catalog = self._catalog
         added = sum(
             operation.steps_total - operation.steps_done
@@ -125,6 +132,7 @@ class AdminTransfers:
         return pb.TransferProgress(total_bytes=round(size), waiting_partitions=round(count))
 
     def _staying(self, row: CatalogGroup) -> int:
+        """Counts the group's replicas whose nodes may keep them."""
         members = map(self._catalog.member, row.desired_nodes())
         return sum(member is not None and member.takes_replicas for member in members)
 
@@ -156,11 +164,13 @@ def add_up_workers(node: pb.NodeInfo, workers: Sequence[pb.NodeInfo]) -> None:
 
 
 def _parts(reports: Sequence[pb.NodeTransfers], name: str) -> list[pb.TransferProgress]:
+    """Returns the field `name` of each report in which it is set."""
     return [value for one in reports for field, value in one.ListFields() if field.name == name]
 
 
 def _sum(parts: Sequence[pb.TransferProgress]) -> pb.TransferProgress:
-    """The parts run side by side. Work that has not begun is shared among those that run."""
+    """Adds up concurrent transfers. The remaining time is that of all bytes at the combined rate,
+    but at least that of the slowest part."""
     total = pb.TransferProgress(
         done_bytes=sum(one.done_bytes for one in parts),
         total_bytes=sum(one.total_bytes for one in parts),
@@ -169,7 +179,8 @@ def _sum(parts: Sequence[pb.TransferProgress]) -> pb.TransferProgress:
         waiting_partitions=sum(one.waiting_partitions for one in parts),
     )
     timed = [one for one in parts if one.remaining_ms]
-    if bytes_per_ms := sum((one.total_bytes - one.done_bytes) / one.remaining_ms for one in timed):
+    bytes_per_ms = sum((one.total_bytes - one.done_bytes) / one.remaining_ms for one in timed)
+    if bytes_per_ms:
         together_ms = round((total.total_bytes - total.done_bytes) / bytes_per_ms)
         total.remaining_ms = max(together_ms, *(one.remaining_ms for one in timed))
     return total

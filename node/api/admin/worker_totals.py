@@ -25,37 +25,41 @@ def node_info(catalog: Catalog, workers: Sequence[pb.NodeInfo]) -> pb.NodeInfo:
     node.state = best.state
     node.connection_trouble = best.connection_trouble
     node.clock_skew_ms = best.clock_skew_ms
-    node.silent_ms = min(one.silent_ms for one in workers)
-    node.replica_count = sum(one.replica_count for one in workers)
-    node.leader_count = sum(one.leader_count for one in workers)
-    if any(one.HasField("under_replicated_partitions") for one in workers):
-        node.under_replicated_partitions = sum(one.under_replicated_partitions for one in workers)
-    node.out_of_sync_node_ids[:] = sorted({n for one in workers for n in one.out_of_sync_node_ids})
+    node.silent_ms = min(worker.silent_ms for worker in workers)
+    node.replica_count = sum(worker.replica_count for worker in workers)
+    node.leader_count = sum(worker.leader_count for worker in workers)
+    if any(worker.HasField("under_replicated_partitions") for worker in workers):
+        node.under_replicated_partitions = sum(
+            worker.under_replicated_partitions for worker in workers
+        )
+    node.out_of_sync_node_ids[:] = sorted(
+        {n for worker in workers for n in worker.out_of_sync_node_ids}
+    )
     _set_disk(node, workers)
     add_up_workers(node, workers)
-    node.memory_limit_bytes = sum(one.memory_limit_bytes for one in workers)
-    node.memory_used_bytes = sum(one.memory_used_bytes for one in workers)
-    node.memory_alarm = any(one.memory_alarm for one in workers)
-    node.has_remote_store = any(one.has_remote_store for one in workers)
-    node.remote_store_problem = max(one.remote_store_problem for one in workers)
-    node.remote_ownership_problem = max(one.remote_ownership_problem for one in workers)
-    damaged = sorted({name for one in workers for name in one.damaged_remote_objects})
+    node.memory_limit_bytes = sum(worker.memory_limit_bytes for worker in workers)
+    node.memory_used_bytes = sum(worker.memory_used_bytes for worker in workers)
+    node.memory_alarm = any(worker.memory_alarm for worker in workers)
+    node.has_remote_store = any(worker.has_remote_store for worker in workers)
+    node.remote_store_problem = max(worker.remote_store_problem for worker in workers)
+    node.remote_ownership_problem = max(worker.remote_ownership_problem for worker in workers)
+    damaged = sorted({name for worker in workers for name in worker.damaged_remote_objects})
     node.damaged_remote_objects[:] = damaged[:16]
-    node.salvaged_replicas = sum(one.salvaged_replicas for one in workers)
-    node.has_current_catalog = all(one.has_current_catalog for one in workers)
-    node.set_aside.extend(aside for one in workers[1:] for aside in one.set_aside)
+    node.salvaged_replicas = sum(worker.salvaged_replicas for worker in workers)
+    node.has_current_catalog = all(worker.has_current_catalog for worker in workers)
+    node.set_aside.extend(aside for worker in workers[1:] for aside in worker.set_aside)
     _set_encryption(node, workers)
-    for one in workers:
-        member = catalog.member(one.node_id)
+    for worker in workers:
+        member = catalog.member(worker.node_id)
         node.workers.add(
-            worker=worker_of(catalog, one.node_id),
-            member_id=one.node_id,
-            state=one.state,
+            worker=worker_of(catalog, worker.node_id),
+            member_id=worker.node_id,
+            state=worker.state,
             is_retiring=member is not None and member.is_retiring,
-            replica_count=one.replica_count,
-            leader_count=one.leader_count,
-            silent_ms=one.silent_ms,
-            connection_trouble=one.connection_trouble,
+            replica_count=worker.replica_count,
+            leader_count=worker.leader_count,
+            silent_ms=worker.silent_ms,
+            connection_trouble=worker.connection_trouble,
         )
     return node
 
@@ -65,23 +69,23 @@ def node_statistics(catalog: Catalog, workers: Sequence[pb.NodeStatistics]) -> p
     node_id = catalog.machine_of(workers[0].node_id)
     if len(workers) == len(catalog.workers_of(node_id)) == 1:
         return workers[0]
-    youngest = min(workers, key=lambda one: one.uptime_ms)
+    youngest = min(workers, key=lambda worker: worker.uptime_ms)
     node = pb.NodeStatistics(
         node_id=node_id,
-        started_at_ms=max(one.started_at_ms for one in workers),
+        started_at_ms=max(worker.started_at_ms for worker in workers),
         uptime_ms=youngest.uptime_ms,
-        cpu_ms=sum(one.cpu_ms for one in workers) or None,
-        resident_bytes=sum(one.resident_bytes for one in workers) or None,
-        workers=[worker_of(catalog, one.node_id) for one in workers],
+        cpu_ms=sum(worker.cpu_ms for worker in workers) or None,
+        resident_bytes=sum(worker.resident_bytes for worker in workers) or None,
+        workers=[worker_of(catalog, worker.node_id) for worker in workers],
     )
     _set_disk(node, workers)
     protocols: dict[str, pb.ProtocolStatistics] = {}
-    for one in workers:
-        _add_counts(node.counters, one.counters)
-        _add_counts(node.errors, one.errors)
+    for worker in workers:
+        _add_counts(node.counters, worker.counters)
+        _add_counts(node.errors, worker.errors)
         for name in _HISTOGRAMS:
-            _add_histogram(getattr(node, name), getattr(one, name))
-        for part in one.protocols:
+            _add_histogram(getattr(node, name), getattr(worker, name))
+        for part in worker.protocols:
             total = protocols.setdefault(
                 part.protocol, pb.ProtocolStatistics(protocol=part.protocol)
             )

@@ -22,7 +22,7 @@ if TYPE_CHECKING:  # Commands import RequestContext, and must not load the broke
 
 # A connection remembers this many of the sources that it polls, of its groups, and of its pulls.
 REMEMBERED_MAX = 100
-POLLER_LISTED_S = 60.0
+POLLER_LISTED_S = 60.0  # how long a client is listed as a consumer after its last poll
 
 
 @dataclass(slots=True, eq=False)
@@ -51,8 +51,8 @@ class PolledSource:
 
 @dataclass(slots=True, eq=False)
 class PulledLease:
-    """Names the lease of one pull. Any connection may settle it, so only its leader knows whether
-    it still exists. `held` is the leader's last answer."""
+    """The lease of one pull. Any connection may settle it, so only the partition's leader knows
+    whether it still exists. `held` is the number of unsettled records that it last reported."""
 
     source: PolledSource
     subscription_id: str
@@ -65,8 +65,8 @@ class PulledLease:
 class OpenStream:
     """Describes a Consume stream. `queue` is None if its subscription is of kind STREAM.
 
-    Leaders do not report each lease to the serving node, so `held` is their last answer. It was
-    given when the connection had delivered `counted_at` messages.
+    Leaders do not report each lease to the serving node, so Holdings asks them on demand. `held` is
+    the number of leased records at that time, and `counted_at` the connection's `delivered` count.
     """
 
     request: SessionRequest
@@ -77,7 +77,7 @@ class OpenStream:
 
 @dataclass(slots=True, eq=False)
 class ClientActivity:
-    """Belongs to one connection, and reaches the API in the context of each of its calls."""
+    """The counters and consumers of one connection. Its calls have it as `context.client`."""
 
     user: str = ""
     name: str = ""
@@ -122,7 +122,9 @@ class ClientActivity:
 
     def poll(self, topic: str, subscription: str = "") -> PolledSource:
         """Records a pull or a read. It truncates the names, which are not validated yet."""
-        key = topic, subscription = topic[:NAME_BYTES_MAX], subscription[:NAME_BYTES_MAX]
+        topic = topic[:NAME_BYTES_MAX]
+        subscription = subscription[:NAME_BYTES_MAX]
+        key = topic, subscription
         source = self.sources.pop(key, None) or PolledSource(topic, subscription)
         source.used_at = asyncio.get_running_loop().time()
         self.sources[key] = source
@@ -137,7 +139,8 @@ class ClientActivity:
         delivery has no receipts."""
         before = self.delivered
         self.sent(delivery)
-        if not (count := self.delivered - before):
+        count = self.delivered - before
+        if not count:
             return
         if self.leases is None:
             self.leases = deque(maxlen=REMEMBERED_MAX)

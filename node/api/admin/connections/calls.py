@@ -89,7 +89,8 @@ class ConnectionApi:
         return await self._service.close(request, by=by, through=context.client)
 
     def _sees_all(self, wanted: pb.ConnectionFilter, context: RequestContext) -> bool:
-        """A filter must not reveal who uses a source that a deny entry hides."""
+        """Returns whether the caller may list every user's connections with this filter. A filter
+        must not reveal who consumes from a topic or queue that a deny entry hides."""
         if not context.has(_SEE_ALL):
             return False
         names_source = wanted.topic or wanted.subscription or wanted.queue

@@ -16,7 +16,10 @@ FILTER_LENGTH_MAX = 1_000
 
 
 class Selection:
-    """Holds a valid filter. The constructor raises RequestRefused."""
+    """A validated filter, whose empty fields match anything. The constructor raises RequestRefused.
+
+    It applies in two stages: the cheap `admits`, and then `matches` or `matches_consumer`.
+    """
 
     def __init__(self, wanted: pb.ConnectionFilter, catalog: TopicCatalog) -> None:
         for field, value in wanted.ListFields():
@@ -33,7 +36,7 @@ class Selection:
         self._topic = full_name(wanted.topic) if wanted.topic else ""
         self._text = wanted.text.casefold()
         self._network, self._port = _parsed_address(wanted.address)
-        self._hosts: dict[str, bool] = {}
+        self._hosts: dict[str, bool] = {}  # caches whether each host is within `_network`
         self._names_source = bool(wanted.queue or wanted.topic or wanted.group)
 
     def admits(self, connection_id: str, connection: LiveConnection) -> bool:
@@ -65,25 +68,33 @@ class Selection:
             connection_id, address, connection.user, activity.name, activity.library
         )
 
-    def matches_consumer(self, one: ConsumerState, connection_has_text: bool) -> bool:
+    def matches_consumer(self, consumer: ConsumerState, connection_has_text: bool) -> bool:
         wanted = self._wanted
         return (
-            wanted.namespace in ("", one.namespace)
-            and wanted.queue in ("", one.queue)
-            and wanted.group in ("", one.group)
-            and wanted.subscription in ("", one.subscription)
-            and (self._topic in ("", one.topic) or self._is_group_of_topic(one))
+            wanted.namespace in ("", consumer.namespace)
+            and wanted.queue in ("", consumer.queue)
+            and wanted.group in ("", consumer.group)
+            and wanted.subscription in ("", consumer.subscription)
+            and (self._topic in ("", consumer.topic) or self._is_group_of_topic(consumer))
             and (
                 connection_has_text
-                or self._occurs_in(one.name, one.queue, one.group, one.topic, one.subscription)
+                or self._occurs_in(
+                    consumer.name,
+                    consumer.queue,
+                    consumer.group,
+                    consumer.topic,
+                    consumer.subscription,
+                )
             )
         )
 
-    def _is_group_of_topic(self, one: ConsumerState) -> bool:
-        """A queue or a Redis group may have the name of a Kafka group that reads other topics."""
-        if not one.group or (topic := self._catalog.topic_by_name(self._topic)) is None:
+    def _is_group_of_topic(self, consumer: ConsumerState) -> bool:
+        """Returns whether the consumer's Kafka group reads the filter's topic. The name alone does
+        not prove that, because a queue or a Redis group of the topic may have the same name."""
+        topic = self._catalog.topic_by_name(self._topic) if consumer.group else None
+        if topic is None:
             return False
-        row = self._catalog.subscription_by_name(topic.number, one.subscription)
+        row = self._catalog.subscription_by_name(topic.number, consumer.subscription)
         return row is not None and active_group(self._catalog, topic, row) is not None
 
     def _occurs_in(self, *names: str) -> bool:
@@ -111,6 +122,7 @@ def _ip_of(host: str) -> IPv4Address | IPv6Address | None:
 
 
 def _parsed_address(text: str) -> tuple[IPv4Network | IPv6Network | None, int | None]:
+    """Returns the network and the port of an address filter. None matches any."""
     if not text:
         return None, None
     host, _, port = text.rpartition(":")

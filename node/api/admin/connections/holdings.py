@@ -1,4 +1,8 @@
-"""Counts and returns what connections hold at the leaders of partitions and groups."""
+"""Counts and releases the leases, sessions and group memberships of client connections.
+
+That state is on the leaders of partitions and groups, so listing or closing a connection takes
+requests to them. Each *step* is one such piece of work, and steps run concurrently.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +24,11 @@ from node.store.metadata.topics.names import escape
 from node.v1 import consume_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
-_COUNT_S = 0.5
+_COUNT_TIMEOUT_S = 0.5
 _CONNECTIONS_PER_TURN = 250
 _GONE = ("SESSION_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND", "TOPIC_NOT_FOUND")
 
-_Place = tuple[str, int]  # a subscription id and a partition
+_QueuePartition = tuple[str, int]  # a subscription id and a partition
 Step = Callable[[], Awaitable[object]]
 
 
@@ -43,20 +47,23 @@ class Holdings:
 
         Nothing is asked about a client that held nothing and has received nothing since.
         """
-        places: dict[_Place, list[PulledLease]] = {}
+        by_partition: dict[_QueuePartition, list[PulledLease]] = {}
         streams: dict[str, dict[OpenStream, int]] = {}  # by subscription id
         holders = (one for one in clients if one.leases or one.streams)
         async for client in PacedItems(holders, _CONNECTIONS_PER_TURN):
-            _add_by_place(client.leases or (), places)
-            for one in client.streams:
-                if one.queue is not None and (one.held or one.counted_at != client.delivered):
-                    subscription_id = one.request.subscription.subscription_id
-                    streams.setdefault(subscription_id, {})[one] = client.delivered
-        deadline = Deadline(_COUNT_S)
-        steps: list[Step] = [partial(self._count_streams, *it, deadline) for it in streams.items()]
-        await self.run(
-            steps + [partial(self._count_leases, *it, deadline) for it in places.items()]
-        )
+            _add_by_partition(client.leases or (), by_partition)
+            for stream in client.streams:
+                may_hold = stream.held or stream.counted_at != client.delivered
+                if stream.queue is not None and may_hold:
+                    subscription_id = stream.request.subscription.subscription_id
+                    streams.setdefault(subscription_id, {})[stream] = client.delivered
+        deadline = Deadline(_COUNT_TIMEOUT_S)
+        steps: list[Step] = []
+        for subscription_id, open_streams in streams.items():
+            steps.append(partial(self._count_streams, subscription_id, open_streams, deadline))
+        for queue_partition, leases in by_partition.items():
+            steps.append(partial(self._count_leases, queue_partition, leases, deadline))
+        await self.run(steps)
 
     def session_steps(self, client: ClientActivity, why: str, deadline: Deadline) -> list[Step]:
         """Returns the steps that end the client's sessions, which tells its consumers `why`."""
@@ -68,9 +75,11 @@ class Holdings:
 
     def release_steps(self, client: ClientActivity, deadline: Deadline) -> list[Step]:
         """Returns the steps that free the client's pulled messages and its Kafka partitions."""
-        places: dict[_Place, list[PulledLease]] = {}
-        _add_by_place(client.leases or (), places)
-        steps: list[Step] = [partial(self._release, *item, deadline) for item in places.items()]
+        by_partition: dict[_QueuePartition, list[PulledLease]] = {}
+        _add_by_partition(client.leases or (), by_partition)
+        steps: list[Step] = [
+            partial(self._release, *item, deadline) for item in by_partition.items()
+        ]
         remove = self._groups.remove_member
         steps += [partial(remove, escape(name), member) for name, member in client.groups.items()]
         return steps
@@ -83,6 +92,7 @@ class Holdings:
         ]
 
     def _group_ids(self, subscription_id: str) -> list[int]:
+        """Returns the Raft group of each partition, or none if the subscription was deleted."""
         row = self._router.catalog.subscription_by_id(subscription_id)
         topic = None if row is None else self._router.catalog.topic(row.topic)
         return [] if topic is None else list(topic.group_ids)
@@ -90,11 +100,14 @@ class Holdings:
     async def _count_streams(
         self, subscription_id: str, streams: dict[OpenStream, int], deadline: Deadline
     ) -> None:
+        """Updates the streams, each given with its connection's count of delivered messages."""
         session_ids = [one.request.consumer.session_id for one in streams]
         held: Counter[str] = Counter()
 
         async def ask(group_id: int) -> None:
-            after = min(session_ids)[:-1]
+            after = min(session_ids)[
+                :-1
+            ]  # A page begins after its token, and a prefix sorts first.
             last = max(session_ids)
             while after < last:
                 request = pb.ListSessionsRequest(
@@ -112,9 +125,9 @@ class Holdings:
                 one.counted_at = delivered
 
     async def _count_leases(
-        self, place: _Place, leases: list[PulledLease], deadline: Deadline
+        self, queue_partition: _QueuePartition, leases: list[PulledLease], deadline: Deadline
     ) -> None:
-        subscription_id, partition = place
+        subscription_id, partition = queue_partition
         group_ids = self._group_ids(subscription_id)[partition : partition + 1]
         after = min(one.lease_id for one in leases) - 1
         last = max(one.lease_id for one in leases)
@@ -132,8 +145,10 @@ class Holdings:
         for one in leases:
             one.held = held.get(one.lease_id, 0)
 
-    async def _release(self, place: _Place, leases: list[PulledLease], deadline: Deadline) -> None:
-        subscription_id, partition = place
+    async def _release(
+        self, queue_partition: _QueuePartition, leases: list[PulledLease], deadline: Deadline
+    ) -> None:
+        subscription_id, partition = queue_partition
         request = pb.ReleaseLeasesRequest(subscription=subscription_id)
         for one in leases:
             request.leases.add(partition=partition, lease_id=one.lease_id)
@@ -151,7 +166,9 @@ class Holdings:
         await self._router.ask(group_id, self._views.kick, request, deadline)
 
 
-def _add_by_place(leases: Iterable[PulledLease], places: dict[_Place, list[PulledLease]]) -> None:
+def _add_by_partition(
+    leases: Iterable[PulledLease], by_partition: dict[_QueuePartition, list[PulledLease]]
+) -> None:
     for lease in leases:
         if lease.held:
-            places.setdefault((lease.subscription_id, lease.partition), []).append(lease)
+            by_partition.setdefault((lease.subscription_id, lease.partition), []).append(lease)

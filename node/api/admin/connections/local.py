@@ -41,12 +41,13 @@ _CONSUMER_FIELDS = [field.name for field in fields(ConsumerState)]
 QueueNamer = Callable[[str, str], str]
 # Lists are ordered by negated held messages or 0, node, connection, and place in the connection.
 SortKey = tuple[int, ...]
-_Listed = tuple[SortKey, int, LiveConnection, ConsumerState | None]
+_Listed = tuple[SortKey, int, LiveConnection, ConsumerState | None]  # The int is its number.
 
 
 @dataclass(eq=False, repr=False)
 class LocalConnections:
-    """Lists in steps, so that thousands of connections do not stall the node."""
+    """Serves the calls on this node's connections. A listing yields to the event loop regularly, so
+    that thousands of connections do not stall the node."""
 
     router: PartitionRouter
     table: ConnectionTable
@@ -73,19 +74,21 @@ class LocalConnections:
         names = cache(self.queue_name)
         await self.table.refresh()
         admitted = [
-            (number, one)
-            for number, one in self.table.snapshot().items()
-            if selection.admits(f"{self._prefix}{number}", one)
+            (number, connection)
+            for number, connection in self.table.snapshot().items()
+            if selection.admits(f"{self._prefix}{number}", connection)
         ]
-        await self.holdings.count(one.activity for _, one in admitted)
-        found = [item async for item in self._matches(query, selection, admitted, names)]
+        await self.holdings.count(connection.activity for _, connection in admitted)
+        matches = [item async for item in self._matches(query, selection, admitted, names)]
         after = tuple(query.after)
-        later = (item for item in found if item[0] > after)
-        page = own.ConnectionPage(total=len(found))
+        later = (item for item in matches if item[0] > after)
+        page = own.ConnectionPage(total=len(matches))
         infos = {}
-        for key, number, one, consumer in nsmallest(query.count, later, key=lambda item: item[0]):
+        for key, number, connection, consumer in nsmallest(
+            query.count, later, key=lambda item: item[0]
+        ):
             if number not in infos:
-                infos[number] = self._info(number, one, names)
+                infos[number] = self._info(number, connection, names)
             if consumer is None:
                 page.items.add(key=key, connection=infos[number])
             else:
@@ -101,18 +104,18 @@ class LocalConnections:
         await self.table.refresh()
         if (found := self.find(request.connection_id)) is None:
             return pb.DescribeConnectionResponse()
-        number, one = found
+        number, connection = found
         names = cache(self.queue_name)
-        await self.holdings.count([one.activity])
-        consumers = islice(_consumers_of(one, names), DESCRIBED_CONSUMERS_MAX)
+        await self.holdings.count([connection.activity])
+        consumers = islice(_consumers_of(connection, names), DESCRIBED_CONSUMERS_MAX)
         return pb.DescribeConnectionResponse(
-            connection=self._info(number, one, names),
-            channels=one.channels(),
+            connection=self._info(number, connection, names),
+            channels=connection.channels(),
             consumers=[_consumer_info(consumer, None) for consumer in consumers],
         )
 
     async def close(self, request: own.ConnectionEviction) -> own.ConnectionEvicted:
-        """Completes even if the operator stops waiting."""
+        """Closes a connection in a task of its own, so cancelling the call does not interrupt it."""
         try:
             return await asyncio.shield(self.tasks.start(self._close(request), name="eviction"))
         except TaskGroupClosing:  # The node is closing all connections.
@@ -122,18 +125,20 @@ class LocalConnections:
         await self.table.refresh()
         if (found := self.find(request.connection_id)) is None:
             return own.ConnectionEvicted()
-        number, one = found
+        number, connection = found
         holdings = self.holdings
         deadline = Deadline(CLOSE_S)
-        await holdings.count([one.activity])
-        info = self._info(number, one, self.queue_name)
-        what = f"{one.protocol} connection {info.connection_id} from {address_text(*one.peer)}"
+        await holdings.count([connection.activity])
+        info = self._info(number, connection, self.queue_name)
+        what = f"{connection.protocol} connection {info.connection_id} from {address_text(*connection.peer)}"
         logger.info("%r closes the %s of user %r: %r", request.by, what, info.user, request.why)
         # A session ends first, because its stream carries the reason. Pulled messages return
         # last, because a poll that waits on this connection would receive them again.
-        refusals = await holdings.run(holdings.session_steps(one.activity, request.why, deadline))
-        await one.evict(request.why)
-        refusals += await holdings.run(holdings.release_steps(one.activity, deadline))
+        refusals = await holdings.run(
+            holdings.session_steps(connection.activity, request.why, deadline)
+        )
+        await connection.evict(request.why)
+        refusals += await holdings.run(holdings.release_steps(connection.activity, deadline))
         problem = refusals[0].error.message if refusals else ""
         return own.ConnectionEvicted(connection=info, problem=problem)
 
@@ -148,76 +153,84 @@ class LocalConnections:
         work = 0
         lists_consumers = query.lists_consumers
         most_held_first = query.most_held_first
-        for number, one in admitted:
+        for number, connection in admitted:
             connection_id = f"{self._prefix}{number}"
-            consumers = _consumers_of(one, names)
+            consumers = _consumers_of(connection, names)
             if lists_consumers:
-                has_text = selection.has_text(connection_id, one)
+                has_text = selection.has_text(connection_id, connection)
                 for place, consumer in enumerate(consumers):
                     work += 1
                     if selection.matches_consumer(consumer, has_text):
-                        yield (0, node_id, number, place), number, one, consumer
-            elif selection.matches(connection_id, one, consumers):
-                rank = -one.held_messages() if most_held_first else 0
-                yield (rank, node_id, number, 0), number, one, None
-            if (work := work + 1) >= _ITEMS_PER_TURN:
+                        yield (0, node_id, number, place), number, connection, consumer
+            elif selection.matches(connection_id, connection, consumers):
+                rank = -connection.held_messages() if most_held_first else 0
+                yield (rank, node_id, number, 0), number, connection, None
+            work += 1
+            if work >= _ITEMS_PER_TURN:
                 work = 0
                 await asyncio.sleep(0)
 
-    def _info(self, number: int, one: LiveConnection, names: QueueNamer) -> pb.ConnectionInfo:
-        consumers = list(_consumers_of(one, names))
-        totals = {name: int(count) for name, count in one.traffic()._asdict().items()}
+    def _info(
+        self, number: int, connection: LiveConnection, names: QueueNamer
+    ) -> pb.ConnectionInfo:
+        consumers = list(_consumers_of(connection, names))
+        totals = {name: int(count) for name, count in connection.traffic()._asdict().items()}
         info = pb.ConnectionInfo(
             connection_id=f"{self._prefix}{number}",
             node_id=self.router.catalog.machine_of(self.router.node_id),
             worker=worker_of(self.router.catalog, self.router.node_id),
-            protocol=one.protocol,
-            host=one.peer[0],
-            port=one.peer[1],
-            user=client_text(one.user),
-            client_name=client_text(one.activity.name),
-            client_library=client_text(one.activity.library),
-            connected_at_ms=one.since_ms,
+            protocol=connection.protocol,
+            host=connection.peer[0],
+            port=connection.peer[1],
+            user=client_text(connection.user),
+            client_name=client_text(connection.activity.name),
+            client_library=client_text(connection.activity.library),
+            connected_at_ms=connection.since_ms,
             state="running",
-            namespace=one.namespace,
+            namespace=connection.namespace,
             consumer_count=len(consumers),
             sources=islice(dict.fromkeys(map(_source_name, consumers)), _SOURCES_MAX),
-            held_messages=one.held_messages(),
+            held_messages=connection.held_messages(),
             totals=pb.ConnectionTraffic(**totals),
             rates=pb.ConnectionRates(**self.table.rates(number)._asdict()),
         )
-        one.add_details(info)
+        connection.add_details(info)
         if consumers and not info.wait_reason:
-            info.wait_reason = self._wait_reason(one, consumers)
+            info.wait_reason = self._wait_reason(connection, consumers)
         return info
 
     def _wait_reason(self, connection: LiveConnection, consumers: list[ConsumerState]) -> str:
-        """Returns a cause that all protocols share. It names no source, which a right may hide."""
+        """Returns why deliveries are paused, for the causes that all protocols share. The text
+        names no topic or queue, since the caller may not be allowed to see it."""
         if self.quotas.is_delaying(connection.user, Traffic.CONSUME):
             return "its user has exceeded the quota of consumed bytes"
-        for one in consumers:
-            if one.prefetch and (one.held_messages or 0) >= one.prefetch:
-                return f"a consumer's window of {one.prefetch} unacknowledged messages is full"
+        for consumer in consumers:
+            if consumer.prefetch and (consumer.held_messages or 0) >= consumer.prefetch:
+                return f"a consumer's window of {consumer.prefetch} unacknowledged messages is full"
         for channel in connection.channels():
-            if 0 < (prefetch := channel.channel_prefetch) <= channel.held_messages:
+            prefetch = channel.channel_prefetch
+            if 0 < prefetch <= channel.held_messages:
                 return f"a channel's window of {prefetch} unacknowledged messages is full"
         return ""
 
 
 def _consumers_of(connection: LiveConnection, names: QueueNamer) -> Iterator[ConsumerState]:
-    for one in connection.consumers():
-        if one.topic and one.subscription and not one.queue:
-            one.queue = names(one.topic, one.subscription)
-        yield one
+    for consumer in connection.consumers():
+        if consumer.topic and consumer.subscription and not consumer.queue:
+            consumer.queue = names(consumer.topic, consumer.subscription)
+        yield consumer
 
 
-def _source_name(one: ConsumerState) -> str:
-    topic = one.topic.removeprefix("default/")
-    native = f"{topic}: {one.subscription}" if one.subscription else topic
-    return client_text(one.queue or one.group or native or one.name)
+def _source_name(consumer: ConsumerState) -> str:
+    topic = consumer.topic.removeprefix("default/")
+    native = f"{topic}: {consumer.subscription}" if consumer.subscription else topic
+    return client_text(consumer.queue or consumer.group or native or consumer.name)
 
 
-def _consumer_info(one: ConsumerState, connection: pb.ConnectionInfo | None) -> pb.ConsumerInfo:
-    values = {name: getattr(one, name) for name in _CONSUMER_FIELDS}
-    values["name"], values["selector"] = client_text(one.name), client_text(one.selector)
+def _consumer_info(
+    consumer: ConsumerState, connection: pb.ConnectionInfo | None
+) -> pb.ConsumerInfo:
+    values = {name: getattr(consumer, name) for name in _CONSUMER_FIELDS}
+    values["name"] = client_text(consumer.name)
+    values["selector"] = client_text(consumer.selector)
     return pb.ConsumerInfo(**values, connection=connection)

@@ -20,19 +20,22 @@ from node.v1 import connections_pb2 as own
 from quorumq.v1 import connections_pb2 as pb
 
 REASON_BYTES_MAX = 200
-_ANSWER_S = 3.0
+_ANSWER_TIMEOUT_S = 3.0
 _PAGE = peer_method("connections.page", own.ConnectionQuery, own.ConnectionPage)
 _DESCRIBE = peer_method(
     "connections.describe", pb.DescribeConnectionRequest, pb.DescribeConnectionResponse
 )
 _CLOSE = peer_method("connections.close", own.ConnectionEviction, own.ConnectionEvicted)
-_ID = re.compile(r"([0-9]{1,19})-[0-9a-f]{6}-[0-9]{1,18}")
-_KEY = re.compile(r"-?[0-9]{1,18}(?: [0-9]{1,18}){3}")
+_ID = re.compile(r"([0-9]{1,19})-[0-9a-f]{6}-[0-9]{1,18}")  # node, start time, connection number
+_KEY = re.compile(r"-?[0-9]{1,18}(?: [0-9]{1,18}){3}")  # a SortKey of local.py, in a page token
 _OLDER = "runs an older version that cannot list connections"
 
 
 class AdminConnections:
-    """Needs no controller and no partition leader to list. The methods raise RequestRefused."""
+    """Merges the connection lists of all nodes, and passes a call on one connection to its node.
+
+    Listing needs no controller and no partition leader. The methods raise RequestRefused.
+    """
 
     def __init__(self, cluster: Cluster, catalog: TopicCatalog, local: LocalConnections) -> None:
         self._cluster = cluster
@@ -62,7 +65,9 @@ class AdminConnections:
     ) -> pb.DescribeConnectionResponse:
         node_id = self._node_of(request.connection_id)
         with self._asking(node_id, request.connection_id, "NO_LEADER"):
-            response = await self._cluster.calls.ask_member(node_id, _DESCRIBE, request, _ANSWER_S)
+            response = await self._cluster.calls.ask_member(
+                node_id, _DESCRIBE, request, _ANSWER_TIMEOUT_S
+            )
         if not response.HasField("connection"):
             raise no_connection(request.connection_id)
         return response
@@ -76,8 +81,12 @@ class AdminConnections:
         if len(reason.encode()) > REASON_BYTES_MAX:
             raise bad_request("reason", f"is longer than {REASON_BYTES_MAX} bytes")
         node_id = self._node_of(connection_id)
-        if (found := self._local.find(connection_id)) and found[1].activity is through:
-            raise bad_request("connection_id", "names the connection on which this request arrived")
+        if found := self._local.find(connection_id):
+            _, connection = found
+            if connection.activity is through:
+                raise bad_request(
+                    "connection_id", "names the connection on which this request arrived"
+                )
         why = f"closed by an operator: {reason}" if reason else "closed by an operator"
         eviction = own.ConnectionEviction(connection_id=connection_id, why=why, by=by)
         with self._asking(node_id, connection_id, "OUTCOME_UNKNOWN"):
@@ -138,7 +147,7 @@ class AdminConnections:
             message = f"silent for {self._cluster.silence_ms(node_id) / 1000:.0f} s"
             return pb.UnlistedNode(node_id=node_id, message=message)
         try:
-            return await self._cluster.calls.ask_member(node_id, _PAGE, query, _ANSWER_S)
+            return await self._cluster.calls.ask_member(node_id, _PAGE, query, _ANSWER_TIMEOUT_S)
         except PeerError as error:
             is_older = error.code == "UNIMPLEMENTED"
             message = _OLDER if is_older else name_workers(str(error))

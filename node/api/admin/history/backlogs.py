@@ -1,4 +1,7 @@
-"""Turns the sample of all partitions into the figures of topics and subscriptions."""
+"""Turns the sample of all partitions into the history's figures of topics and subscriptions.
+
+HistoryRecorder reads them once per slot. Points, slots and scopes are defined in points.py.
+"""
 
 from __future__ import annotations
 
@@ -43,15 +46,18 @@ class BacklogMeter:
         self._catalog = catalog
         self._statistics = statistics
         self._now = asyncio.get_running_loop().time
-        self._point = _unknown_point()
-        self._taken_at = self._renew_at = -inf
-        self._covered: object = None  # The cluster was in this state before the sample.
+        self._point = _unknown_point()  # the figures of the latest sample
+        self._taken_at = -inf
+        self._renew_at = -inf  # the earliest time for the next sample
+        # The catalog's version and the members' change counters that the sample fully reflects.
+        self._covered: object = None
+        # The cumulative counts of topics and subscriptions at `_counted_at`, for computing rates.
         self._appended: _Counts = {}
         self._accounts: _Counts = {}
         self._counted_at = -inf
 
     async def read(self, members: Sequence[own.MemberActivity]) -> own.HistoryPoint:
-        """Returns a new point without a slot, rates of nodes and latencies."""
+        """Returns a new point. The caller adds its slot, and the nodes' rates and latencies."""
         now = self._now()
         state = self._catalog.version, [(one.node_id, one.progress) for one in members]
         if state == self._covered:
@@ -91,7 +97,8 @@ class BacklogMeter:
         self._covered = state if taken_at >= began_at and not sample.has_unread else None
 
     async def _add_subscriptions(self, point: own.HistoryPoint, sample: ClusterSample) -> None:
-        """The sample lists those with failures first, and then by backlog."""
+        """Adds the first SUBSCRIPTIONS_MAX subscriptions that may have unsettled records. The sample
+        lists those with failures first, and the others by backlog."""
         point.omits_subscriptions = sample.omitted > 0
         room = points.SUBSCRIPTIONS_MAX
         async for one in PacedItems(sample.subscriptions, ITEMS_PER_TURN):
@@ -104,7 +111,8 @@ class BacklogMeter:
                 room -= 1
                 values = point.scopes[f"{points.SUBSCRIPTION}{row.number}"].values
                 for name in SUBSCRIPTION_FIGURES:
-                    if value := UNKNOWN if one.is_partial else getattr(one, name):
+                    value = UNKNOWN if one.is_partial else getattr(one, name)
+                    if value:
                         values[name] = value
 
     async def _add_rates(
@@ -112,12 +120,10 @@ class BacklogMeter:
     ) -> None:
         seconds = taken_at - self._counted_at
         self._counted_at = taken_at
-        appended = {
-            (one.name, ""): (one.appended_records,)
-            if one.reported_partitions == one.partitions
-            else None
-            async for one in PacedItems(sample.topics, ITEMS_PER_TURN)
-        }
+        appended: dict[_Names, tuple[int, ...] | None] = {}
+        async for figures in PacedItems(sample.topics, ITEMS_PER_TURN):
+            is_complete = figures.reported_partitions == figures.partitions
+            appended[figures.name, ""] = (figures.appended_records,) if is_complete else None
         rates = await _rates(appended, self._appended, (TOPIC_RATE,), seconds)
         self._appended = appended
         point.omits_topics = len(rates) > points.TOPICS_MAX or sample.omitted > 0
@@ -150,7 +156,7 @@ class BacklogMeter:
 
 
 async def _rates(now: _Counts, before: _Counts, series: Sequence[str], seconds: float) -> _Rates:
-    """Leaves out what has not changed."""
+    """Returns the change per second of each count that has changed. `series` names the rates."""
     rates: _Rates = {}
     async for names, counts in PacedItems(list(now.items()), ITEMS_PER_TURN):
         earlier = before.get(names)

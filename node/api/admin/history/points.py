@@ -1,4 +1,8 @@
-"""Defines the points of the history, and how they are combined over time."""
+"""Defines the points of the statistics history, and how they are combined over time.
+
+A *point* holds the figures of one time *slot*, grouped by *scope*: the cluster, a node, a topic or a
+subscription. The fine tier covers an hour, and is rolled up into the coarse tier, which covers a day.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +11,14 @@ from typing import NamedTuple
 
 from node.v1.monitoring_pb2 import HistoryPoint
 
-# A scope lacks the figures that are 0, and has this value for one that is not known.
+# Figures that are 0 are not stored, so an unknown figure needs a value of its own.
 UNKNOWN = -1.0
 CLUSTER = "cluster"
-NODE, TOPIC, SUBSCRIPTION = "node ", "topic ", "subscription "  # A number follows.
-RATES = "rates "  # of the subscription whose number follows
+# The other scopes are named by one of these prefixes and a number.
+NODE = "node "
+TOPIC = "topic "
+SUBSCRIPTION = "subscription "
+RATES = "rates "  # of a subscription
 # These bound the size of a point, whatever the number of topics and subscriptions.
 TOPICS_MAX = 100
 SUBSCRIPTIONS_MAX = 100
@@ -20,7 +27,7 @@ _RATE_SUFFIX = "_per_s"
 
 
 class Tier(NamedTuple):
-    """Has `length` points, each of which covers one slot. Slot n begins at n * step_ms."""
+    """A resolution of the history, with `length` points. Slot n begins at n * step_ms."""
 
     step_ms: int
     length: int
@@ -32,7 +39,8 @@ COARSE = Tier(60_000, 1_440)
 
 def combined(name: str, values: Sequence[float]) -> float:
     """Returns the mean of a rate, and the peak of anything else, which a mean would hide."""
-    if not (known := [value for value in values if value != UNKNOWN]):
+    known = [value for value in values if value != UNKNOWN]
+    if not known:
         return UNKNOWN
     return sum(known) / len(known) if name.endswith(_RATE_SUFFIX) else max(known)
 
@@ -58,6 +66,7 @@ def rolled_up(points: Sequence[HistoryPoint], slot: int) -> HistoryPoint:
     scopes: dict[str, dict[str, float]] = {}
     for scope in sorted({scope for point in points for scope in point.scopes}):
         rows = [dict(point.scopes[scope].values) for point in points if scope in point.scopes]
+        # A point that lacks the scope counts as zeros, unless it has omitted the scope.
         rows += [{} for p in points if scope not in p.scopes and not is_omitted(p, scope)]
         names = {name for row in rows for name in row}
         scopes[scope] = {n: combined(n, [row.get(n, 0.0) for row in rows]) for n in names}
@@ -71,7 +80,7 @@ def rolled_up(points: Sequence[HistoryPoint], slot: int) -> HistoryPoint:
 
 
 def _keep_largest(scopes: dict[str, dict[str, float]], kind: str, count: int) -> bool:
-    """Returns whether it has removed any scope of this kind."""
+    """Keeps the `count` largest scopes with the prefix `kind`. Returns whether any was removed."""
 
     def size(scope: str) -> tuple[float, ...]:
         names = "failing_records", "backlog_records", "leased_records"

@@ -28,8 +28,8 @@ from quorumq.v1 import admin_pb2 as pb
 logger = logging.getLogger(__name__)
 
 _ACTIVITY = peer_method("history.activity", own.HistorySlots, own.MemberActivity)
-_ANSWER_S = 1.0
-_STANDBY_S = 3.0
+_ANSWER_TIMEOUT_S = 1.0
+_STANDBY_S = 3.0  # how long a node waits for each lower node to record a slot
 _STANDBY_RANK_MAX = 2
 _FINE_PER_COARSE = COARSE.step_ms // FINE.step_ms
 
@@ -64,7 +64,8 @@ class HistoryRecorder:
         while True:
             slot, elapsed_ms = divmod(self.cluster.time.now_ms(), FINE.step_ms)
             await asyncio.sleep((FINE.step_ms - elapsed_ms + 1) / 1000)
-            if self.cluster.node_id not in (storing_members := self.store.storing_members()):
+            storing_members = self.store.storing_members()
+            if self.cluster.node_id not in storing_members:
                 continue
             rank = min(storing_members.index(self.cluster.node_id), _STANDBY_RANK_MAX)
             await asyncio.sleep(rank * _STANDBY_S)
@@ -82,7 +83,9 @@ class HistoryRecorder:
         async def ask(member: Member) -> own.MemberActivity | None:
             if not self.cluster.is_alive(member.node_id):
                 return None
-            return await self.cluster.calls.try_ask(member.node_id, _ACTIVITY, request, _ANSWER_S)
+            return await self.cluster.calls.try_ask(
+                member.node_id, _ACTIVITY, request, _ANSWER_TIMEOUT_S
+            )
 
         answers = await ask_each(self._catalog.members(), ask)
         members = [one for one in answers if one is not None]
@@ -104,7 +107,10 @@ class HistoryRecorder:
         if self._recorded_slot >= first:
             return []
         last = next((one for one in earlier if self.store.get(FINE, one) is not None), None)
-        if last is None or self.store.get(COARSE, minute := last // _FINE_PER_COARSE) is not None:
+        if last is None:
+            return []
+        minute = last // _FINE_PER_COARSE
+        if self.store.get(COARSE, minute) is not None:
             return []
         slots = range(minute * _FINE_PER_COARSE, last + 1)
         found = (self.store.get(FINE, one) for one in slots)
@@ -174,12 +180,13 @@ def figures_of(members: Sequence[own.MemberActivity]) -> dict[str, float]:
 
 def _quantile_ms(bounds_s: Iterable[float], counts: Sequence[int], share: float) -> float:
     """Interpolates within a bucket, as Prometheus and the console do."""
-    if not (rank := share * sum(counts)):
+    rank = share * sum(counts)
+    if not rank:
         return UNKNOWN
     lower_s = 0.0
     for upper_s, count in zip(bounds_s, counts, strict=False):
         if rank <= count:
             return 1000 * (lower_s + (upper_s - lower_s) * rank / count)
         lower_s = upper_s
-        rank = rank - count
+        rank -= count
     return 1000 * lower_s

@@ -1,4 +1,4 @@
-"""Implements GetStatisticsHistory."""
+"""Implements GetStatisticsHistory, which turns stored points (see points.py) into time series."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ RANGE_MS = FINE.step_ms * FINE.length
 RANGE_MS_MAX = COARSE.step_ms * COARSE.length
 VALUES_MAX = 360
 
-_FETCH_S = 4.0
+_FETCH_TIMEOUT_S = 4.0
 _SLOTS_PER_TURN = 20
 _SUMMED = ("backlog_records", "leased_records")
 
@@ -32,8 +32,10 @@ Selection = Callable[[HistoryPoint], Mapping[str, float] | None]
 
 
 class AdminHistory:
-    """Rights apply when the history is read. It names topics and subscriptions by their numbers,
-    so one that takes the name of a deleted one does not inherit its figures."""
+    """Serves the history, filtered by the caller's current rights.
+
+    Points name topics and subscriptions by number, so a reused name inherits no figures.
+    """
 
     def __init__(
         self, cluster: Cluster, router: PartitionRouter, statistics: AdminStatistics
@@ -52,21 +54,23 @@ class AdminHistory:
         begin_ms = max(end_ms - (request.range_ms or RANGE_MS), now_ms - RANGE_MS_MAX)
         tier = FINE if begin_ms >= now_ms - RANGE_MS else COARSE
         slots = range(begin_ms // tier.step_ms, end_ms // tier.step_ms)
-        per_value = max(1, -(-len(slots) // VALUES_MAX))
+        slots_per_value = max(1, (len(slots) + VALUES_MAX - 1) // VALUES_MAX)
         response = pb.GetStatisticsHistoryResponse(
-            start_ms=(slots.start + per_value) * tier.step_ms,
-            step_ms=per_value * tier.step_ms,
+            start_ms=(slots.start + slots_per_value) * tier.step_ms,
+            step_ms=slots_per_value * tier.step_ms,
             now_ms=now_ms,
         )
         if (select := self._selection(request, call)) is None:
             return response
         await self._store.fetch(
-            tier, slots, Deadline(min(_FETCH_S, Deadline.of(call).left_s() / 2))
+            tier, slots, Deadline(min(_FETCH_TIMEOUT_S, Deadline.of(call).left_s() / 2))
         )
         series: dict[str, list[float]] = {}
         absent: list[float] = []  # These are the values of a figure that has not appeared yet.
-        for first in range(0, len(slots), per_value):
-            stored = (self._store.get(tier, slot) for slot in slots[first : first + per_value])
+        for first in range(0, len(slots), slots_per_value):
+            stored = (
+                self._store.get(tier, slot) for slot in slots[first : first + slots_per_value]
+            )
             selected = (select(point) for point in stored if point is not None)
             rows = [row for row in selected if row is not None]
             for name in {name for row in rows for name in row} - series.keys():
@@ -74,7 +78,7 @@ class AdminHistory:
             for name, values in series.items():
                 values.append(points.combined(name, [row.get(name, 0.0) for row in rows]))
             absent.append(0.0 if rows else UNKNOWN)
-            if first % _SLOTS_PER_TURN < per_value:
+            if first % _SLOTS_PER_TURN < slots_per_value:
                 await asyncio.sleep(0)
         response.is_recorded.extend(value != UNKNOWN for value in absent)
         for name in sorted(series):
@@ -82,7 +86,8 @@ class AdminHistory:
         return response
 
     def _selection(self, request: pb.GetStatisticsHistoryRequest, call: Call) -> Selection | None:
-        """Returns None both for what does not exist and for what the caller may not describe."""
+        """Returns the function that picks the requested figures from a point, or None if the
+        resource does not exist or the caller may not describe it."""
         if not request.topic:
             if call.may_list(None):
                 scope = f"{points.NODE}{request.node_id}" if request.node_id else points.CLUSTER
@@ -104,7 +109,10 @@ class AdminHistory:
 
         def select(point: HistoryPoint) -> Mapping[str, float]:
             rates = _figures(point, scope)
-            return {**(sums(point) or {}), **({TOPIC_RATE: UNKNOWN} if rates is None else rates)}
+            if rates is None:
+                rates = {TOPIC_RATE: UNKNOWN}
+            backlogs = sums(point) or {}
+            return {**backlogs, **rates}
 
         return _since(topic.created_at_ms, select)
 

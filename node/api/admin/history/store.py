@@ -67,14 +67,19 @@ class HistoryStore:
         missing = {slot: None async for slot in paced if self.get(tier, slot) is None}
         for node_id in self._others():
             after = -1
-            while (wanted := [slot for slot in missing if slot > after]) and deadline.left_s():
+            while deadline.left_s():
+                wanted = [slot for slot in missing if slot > after]
+                if not wanted:
+                    break
                 request = own.HistorySlots(step_ms=tier.step_ms, slots=wanted)
                 timeout_s = min(_PEER_TIMEOUT_S, deadline.left_s())
-                if (page := await self._calls.try_ask(node_id, _GET, request, timeout_s)) is None:
+                page = await self._calls.try_ask(node_id, _GET, request, timeout_s)
+                if page is None:
                     break
                 self._put(page.points)
                 for point in page.points:
-                    del missing[after := point.slot]
+                    del missing[point.slot]
+                    after = point.slot
                 if len(page.points) < _PAGE_POINTS:
                     break
 

@@ -135,7 +135,7 @@ def _retained_rule(
 
 
 def _mapping_rule(request: _MappingRequest, context: RequestContext) -> Iterator[Permission]:
-    """Messages cross a mapping without any further check of rights."""
+    """Requires `admin` on the whole namespace, because messages cross a mapping unchecked."""
     yield Permission(Action.ADMIN, f"{_qualified(request.mapping, context).namespace}/*")
 
 

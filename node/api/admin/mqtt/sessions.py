@@ -28,8 +28,8 @@ from quorumq.v1.queues_pb2 import DeleteQueueRequest
 
 LISTED_SUBSCRIPTIONS_MAX = 10
 
-_PAGE_SESSIONS_MAX = 200  # The leader of each has to load it.
-_COUNTS_S = 3.0  # A session without a leader must not hide the others.
+_PAGE_SESSIONS_MAX = 200  # Each listed session has to be loaded by its leader.
+_COUNTS_TIMEOUT_S = 3.0  # A session without a leader must not hide the others.
 _SESSION_US = 50
 _SUBSCRIPTION_US = 3
 
@@ -38,7 +38,10 @@ _SessionRequest = pb.DescribeMqttSessionRequest | pb.DeleteMqttSessionRequest
 
 @dataclass(eq=False, repr=False)
 class SessionAdmin:
-    """Its methods raise RequestRefused. None of them counts as a use of a session."""
+    """Serves the session calls of MqttAdminApi. Each session is stored as a named queue.
+
+    The methods raise RequestRefused, and none of them counts as a use of the session.
+    """
 
     catalog: TopicCatalog
     queues: NamedQueues
@@ -80,15 +83,16 @@ class SessionAdmin:
         self, request: pb.DescribeMqttSessionRequest, context: RequestContext
     ) -> pb.DescribeMqttSessionResponse:
         queue = await self._find(request, context)
-        for session in await self._described([queue], context, None) if queue else ():
-            return pb.DescribeMqttSessionResponse(session=session)
+        sessions = await self._described([queue], context, None) if queue else []
+        if sessions:
+            return pb.DescribeMqttSessionResponse(session=sessions[0])
         text = f"there is no persistent session of {request.client_id[:200]!r}"
         raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
 
     async def delete(
         self, request: pb.DeleteMqttSessionRequest, context: RequestContext
     ) -> pb.DeleteMqttSessionResponse:
-        """The node of a connected client sees the deletion, and closes the connection."""
+        """Deletes the session's queue. If the client is connected, its node then disconnects it."""
         if (queue := await self._find(request, context)) is None:
             return pb.DeleteMqttSessionResponse(existed=False)
         count = await self.queues.delete(
@@ -112,14 +116,15 @@ class SessionAdmin:
     async def _described(
         self, queues: Sequence[NamedQueue], context: RequestContext, subscriptions_max: int | None
     ) -> list[pb.MqttSession]:
-        """Leaves out the sessions that have been deleted meanwhile."""
-        deadline = Deadline(min(_COUNTS_S, Deadline.of(context).left_s()))
+        """Asks the leaders for each session's counts, and skips the sessions deleted meanwhile."""
+        deadline = Deadline(min(_COUNTS_TIMEOUT_S, Deadline.of(context).left_s()))
         views = await ask_all(queues, lambda queue: self.sessions.describe(queue, deadline))
         described = []
         pace = WorkPace()
         for queue, view in zip(queues, views, strict=True):
             if not self.catalog.is_deleted(queue.subscription_id):
-                described.append(session := _session(queue, subscriptions_max))
+                session = _session(queue, subscriptions_max)
+                described.append(session)
                 if isinstance(view, RequestRefused):
                     session.error.CopyFrom(view.error)
                 else:

@@ -1,4 +1,8 @@
-"""Explains why a record has left its partition or a subscription, as far as the accounts know."""
+"""Explains why a record has left its partition or a subscription.
+
+Accounts remember recent removals as *runs* of offsets with one cause. For an older record, the text
+lists the possible causes.
+"""
 
 from __future__ import annotations
 

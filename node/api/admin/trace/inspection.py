@@ -52,7 +52,7 @@ _NO_ORIGINAL = "The original is not known: an earlier release redrove it, or its
 
 @dataclass(frozen=True, slots=True)
 class _Stored:
-    """Holds a record that could be read. `addressee` is the subscription id of a redriven copy."""
+    """A record that could be read. A redriven copy is only for the subscription id `addressee`."""
 
     row: RecordRow
     record: records_pb2.Record
@@ -70,12 +70,13 @@ class Inspection:
     find_leader: Callable[[str], QueueLeader | None]
 
     def __post_init__(self) -> None:
-        self._catalog = catalog = self.router.catalog
-        topic = catalog.topic(self.local.topic)
+        self._catalog = self.router.catalog
+        topic = self._catalog.topic(self.local.topic)
+        # Whether the partition was added after the topic's creation.
         self._is_added = topic is not None and topic.growth_of(self.local.partition) is not None
 
     async def run(self, subscription_ids: list[str]) -> own.InspectResponse:
-        """Raises CorruptRow or CorruptEntry."""
+        """Describes the record in these subscriptions. Raises CorruptRow or CorruptEntry."""
         response = own.InspectResponse()
         machine = self.local.store.machine
         if self.offset >= machine.visible_end:
@@ -104,6 +105,7 @@ class Inspection:
         return response
 
     def _read(self, response: own.InspectResponse) -> _Stored | None:
+        """Adds the record's content, producer and origin. Returns None if it is not stored."""
         store = self.local.store
         offset = self.offset
         row = store.find(offset) if store.machine.live_offset(offset) == offset else None
@@ -119,8 +121,8 @@ class Inspection:
                 causes = deleter_of(store.machine, offset)
                 response.notes.append(f"The record was deleted by {causes}. {start}")
             return None
-        place = offset - row.base_offset
-        body = records_of(store.batch(row))[place]
+        index_in_batch = offset - row.base_offset
+        body = records_of(store.batch(row))[index_in_batch]
         record = records_pb2.Record.FromString(body)
         append = provenance.append_of(self.local, row)
         response.append_time_ms = row.append_time_ms
@@ -140,10 +142,9 @@ class Inspection:
             producer.sequence = append.producer.base_sequence + produced_place(row, offset)
             if named := self._catalog.producer_by_id(producer.producer_id):
                 producer.name = named.name
-        if (
-            redrive := provenance.redrive_of(store.machine, row)
-        ) is not None and not provenance.is_given_up(append):
-            self._add_redrive(response, *redrive, place)
+        redrive = provenance.redrive_of(store.machine, row)
+        if redrive is not None and not provenance.is_given_up(append):
+            self._add_redrive(response, *redrive, index_in_batch)
         elif (letter := provenance.details_of(record, append)) is not None:
             self._add_letter(response, *letter)
         elif not response.HasField("producer"):
@@ -151,7 +152,11 @@ class Inspection:
         return _Stored(row, record, redrive[0] if redrive else "")
 
     def _add_redrive(
-        self, response: own.InspectResponse, addressee: str, notes: own.RedriveNotes, place: int
+        self,
+        response: own.InspectResponse,
+        addressee: str,
+        notes: own.RedriveNotes,
+        index_in_batch: int,
     ) -> None:
         origin = response.origin
         topic = self._catalog.topic(self.local.topic)
@@ -162,9 +167,10 @@ class Inspection:
         rows = self._catalog.queues_of(self.local.topic)
         origin.subscription = next((r.name for r in rows if id_in(machine, r) == addressee), "")
         if notes.source_offsets and topic is not None:
-            details = notes.details[notes.details_indexes[place]]
+            details = notes.details[notes.details_indexes[index_in_batch]]
             if provenance.is_from(details, topic):
-                origin.partition, origin.offset = details.partition, notes.source_offsets[place]
+                origin.partition = details.partition
+                origin.offset = notes.source_offsets[index_in_batch]
                 return
         response.notes.append(_NO_ORIGINAL)
 
@@ -185,8 +191,10 @@ class Inspection:
     async def _inspect(
         self, inspected: own.Inspected, row: Subscription, stored: _Stored | None
     ) -> None:
+        """Determines the record's state in one subscription."""
         delivery = inspected.delivery
-        if self._is_added and (leader := self.find_leader(row.subscription_id)) is not None:
+        leader = self.find_leader(row.subscription_id) if self._is_added else None
+        if leader is not None:
             await leader.planner.refresh_hold()
         member_id = await self._member_with_partition(row)
         known_id = id_in(self.local.store.machine, row)
@@ -328,7 +336,8 @@ class Inspection:
             return
         _add_history(delivery, row.history)
         if isinstance(row, Lease):
-            delivery.state, holder = pb.TRACE_STATE_LEASED, delivery.holder
+            delivery.state = pb.TRACE_STATE_LEASED
+            holder = delivery.holder
             holder.lease_id = row_id
             holder.session_id = sessions[row.session].session_id
             holder.consumer_name = sessions[row.session].consumer_name
@@ -364,7 +373,8 @@ def _inspect_pending(delivery: pb.DeliveryTrace, queue: Queue, offset: int, now_
     if queue.group is None or entry is None or not entry.holds:
         return False
     _add_history(delivery, history_of(entry))
-    delivery.state, holder = pb.TRACE_STATE_LEASED, delivery.holder
+    delivery.state = pb.TRACE_STATE_LEASED
+    holder = delivery.holder
     holder.lease_id = named.lease_id_of(entry)
     holder.session_id = named.holder_of(queue.group, entry.consumer)
     holder.consumer_name = holder.session_id.removeprefix(named.SESSION_PREFIX)

@@ -68,7 +68,8 @@ async def search(local: LocalReplica, request: own.ScanRequest) -> own.ScanRespo
         if response.scanned_bytes - yielded_at >= _BYTES_PER_TURN:
             yielded_at = response.scanned_bytes
             await asyncio.sleep(0)
-    scanned.first_offset, scanned.remaining_records = end, store.machine.count_records(0, end)
+    scanned.first_offset = end
+    scanned.remaining_records = store.machine.count_records(0, end)
     return response
 
 
@@ -96,7 +97,8 @@ async def _search_batch(
         ):
             record = records_pb2.Record.FromString(body)
             has_key = record.HasField("key") and record.key == wanted
-            if has_key if by_key else record.dedup_id == request.dedup_id:
+            is_match = has_key if by_key else record.dedup_id == request.dedup_id
+            if is_match:
                 response.offsets.append(offset)
                 if len(response.offsets) >= request.matches_max:
                     return offset
@@ -116,7 +118,8 @@ def _last_before(machine: PartitionMachine, end: int) -> int | None:
 async def find_letter(
     local: LocalReplica, request: own.LinkRequest, within: Deadline
 ) -> own.LinkResponse:
-    """Searches a dead-letter partition, and prefers a dead letter that has not left it."""
+    """Searches a dead-letter partition for the dead letter of one record. It prefers a dead letter
+    that has not been redriven or purged. `has_gaps` reports that one may have been deleted."""
     store = local.store
     position = max(request.from_offset, store.offset_appended_at(request.not_before_ms))
     machine = store.machine
@@ -125,7 +128,8 @@ async def find_letter(
         or bool(machine.holes.within(position - 1, machine.next_offset))
         or bool(machine.compacted)
     )
-    # The broker stores dead letters uncompressed, so most batches are rejected without parsing.
+    # `mark` is a byte string that the dead letter must contain. The broker stores dead letters
+    # uncompressed, so most batches are rejected without parsing.
     mark = encoded([("offset", request.offset)])
     size = 0
     turns = 0
@@ -142,7 +146,7 @@ async def find_letter(
         if mark in stored.batch and _match_letter(local, request, stored, mark, response):
             break
         position = stored.row.next_offset
-        size = size + len(stored.batch) + BATCH_COST_BYTES
+        size += len(stored.batch) + BATCH_COST_BYTES
         if size // _BYTES_PER_TURN > turns:
             turns = size // _BYTES_PER_TURN
             await asyncio.sleep(0)
@@ -158,17 +162,21 @@ def _match_letter(
 ) -> bool:
     """Puts a match into the response. Returns whether it is still in the dead-letter topic."""
     append = append_of(local, stored.row)
-    for place, body in enumerate(records_of(stored.batch)):
-        offset = stored.row.base_offset + place
+    for index, body in enumerate(records_of(stored.batch)):
+        offset = stored.row.base_offset + index
         if mark not in body or not local.store.machine.stored_bits(offset, 1):
             continue
         found = details_of(records_pb2.Record.FromString(body), append)
-        if found is None or found[1] != request.offset or not _is_from(found[0], request):
+        if found is None:
             continue
-        is_former = found[0].topic_id == request.former_topic_id  # So is the subscription's id.
-        if not is_former and found[0].subscription_id not in ("", request.subscription_id):
+        details, source_offset = found
+        if source_offset != request.offset or not _is_from(details, request):
             continue
-        response.details.CopyFrom(found[0])
+        # A dead letter with the topic's former id has a former subscription id too.
+        is_former = details.topic_id == request.former_topic_id
+        if not is_former and details.subscription_id not in ("", request.subscription_id):
+            continue
+        response.details.CopyFrom(details)
         response.dead_letter.partition = local.partition
         response.dead_letter.offset = offset
         response.has_departed = not local.store.machine.redrives.present(offset, 1)
@@ -180,7 +188,7 @@ def _match_letter(
 async def find_copy(
     local: LocalReplica, request: own.LinkRequest, within: Deadline
 ) -> own.LinkResponse:
-    """Searches the record index, beginning with the batches of the latest redrive."""
+    """Searches the record index for a redriven copy, beginning with the latest redrive's batches."""
     response = own.LinkResponse()
     batches = 0
     fetcher = Fetcher()
@@ -197,7 +205,7 @@ async def find_copy(
             row = None
             for row in await fetcher.rows(local.store, position, _BATCHES_PER_TURN):
                 position = row.next_offset
-                batches = batches + 1
+                batches += 1
                 if row.base_offset >= end:
                     break
                 if _match_copy(local.store.machine, request, row, response):
@@ -213,12 +221,15 @@ async def find_copy(
 def _match_copy(
     machine: PartitionMachine, request: own.LinkRequest, row: RecordRow, response: own.LinkResponse
 ) -> bool:
+    """Returns whether a batch holds the wanted copy, and if so describes it in the response."""
     redrive = redrive_of(machine, row)
     # A mirror's copy has the ids of its source, so the names in the notes decide there.
     wanted = "" if machine.mirror.role == Role.COPY else request.subscription_id
-    if redrive is None or wanted not in ("", redrive[0]):
+    if redrive is None:
         return False
-    notes = redrive[1]
+    addressee, notes = redrive
+    if wanted not in ("", addressee):
+        return False
     response.has_gaps |= not notes.source_offsets
     offsets = notes.source_offsets
     if request.by_dead_letter:
@@ -226,15 +237,15 @@ def _match_copy(
         if not is_topic or notes.dead_letter_partition != request.partition:
             return False
         offsets = notes.dead_letter_offsets
-    for place in (place for place, offset in enumerate(offsets) if offset == request.offset):
-        details = notes.details[notes.details_indexes[place]]
+    for index in (index for index, offset in enumerate(offsets) if offset == request.offset):
+        details = notes.details[notes.details_indexes[index]]
         if request.by_dead_letter or _is_from(details, request):
             response.details.CopyFrom(details)
             response.dead_letter_topic = notes.dead_letter_topic
             response.dead_letter.partition = notes.dead_letter_partition
-            response.dead_letter.offset = notes.dead_letter_offsets[place]
-            response.source_offset = notes.source_offsets[place]
-            response.copy_offset = row.base_offset + place
+            response.dead_letter.offset = notes.dead_letter_offsets[index]
+            response.source_offset = notes.source_offsets[index]
+            response.copy_offset = row.base_offset + index
             return True
     return False
 

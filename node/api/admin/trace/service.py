@@ -21,7 +21,7 @@ RECORDS_PER_PAGE = 200_000
 BYTES_PER_PAGE = 32 << 20
 # Clients accept 4 MiB by default. Beyond this size, subscriptions are omitted.
 RESPONSE_BYTES_MAX = 3 << 20
-_WINDOWS_S = 3.0
+_DEDUP_LOOKUP_TIMEOUT_S = 3.0
 
 _Position = tuple[int, int]  # A partition and an offset.
 
@@ -44,7 +44,7 @@ class AdminTraces:
         if request.subscription:
             await self._access.known_subscription(topic, request.subscription, None, deadline)
         if request.HasField("partition"):
-            self._router.group_id(topic, request.partition)
+            self._router.group_id(topic, request.partition)  # raises if there is no such partition
         response = pb.TraceRecordResponse()
         positions = [(request.partition, request.offset)]
         if not request.HasField("offset"):
@@ -53,21 +53,21 @@ class AdminTraces:
         traces = await ask_each(
             positions, lambda position: tracer.trace(topic, *position, request.subscription)
         )
-        originals = {
-            (found[0].number, *found[1:]): found
-            for candidates in await ask_each(traces, tracer.originals_of)
-            for found in candidates
-            if found[0].number != topic.number or found[1:] not in positions
-        }
+        # Dead letters and redriven copies have originals, each of which is traced once.
+        originals: dict[tuple[int, int, int], tuple[Topic, int, int]] = {}
+        for candidates in await ask_each(traces, tracer.originals_of):
+            for source, partition, offset in candidates:
+                is_traced = source.number == topic.number and (partition, offset) in positions
+                if not is_traced:
+                    originals[source.number, partition, offset] = source, partition, offset
+
+        async def trace_original(original: tuple[Topic, int, int]) -> pb.RecordTrace:
+            source, partition, offset = original
+            subscription = request.subscription if source.number == topic.number else ""
+            return await tracer.trace(source, partition, offset, subscription)
+
         response.traces.extend(traces)
-        response.originals.extend(
-            await ask_each(
-                list(originals.values()),
-                lambda found: tracer.trace(
-                    *found, request.subscription if found[0].number == topic.number else ""
-                ),
-            )
-        )
+        response.originals.extend(await ask_each(list(originals.values()), trace_original))
         _shorten(response)
         return response
 
@@ -88,15 +88,15 @@ class AdminTraces:
             partitions = [request.partition]
         if request.HasField("key"):
             scan.key = request.key
-            # Producers may choose another partition, so the key's own is only the first.
+            # The key's partition is searched first, but a producer may have chosen another.
             key_partition = topic.partition_of_slot(crc32(request.key) % topic.hash_slots)
             partitions.sort(key=lambda partition: partition != key_partition)
         else:
             scan.dedup_id = request.dedup_id
-            if not request.page_token and (
-                found := await self._look_up(topic, partitions, scan, response, deadline)
-            ):
-                return found
+            if not request.page_token:
+                positions = await self._look_up(topic, partitions, scan, response, deadline)
+                if positions:
+                    return positions
         answers = await scan_page(
             self._router,
             topic,
@@ -119,7 +119,7 @@ class AdminTraces:
     ) -> list[_Position]:
         """Returns the matches in the deduplication windows, unless they exceed one page."""
         request = own.ScanRequest(dedup_id=scan.dedup_id, window_only=True)
-        within = Deadline(min(_WINDOWS_S, deadline.left_s() / 3))
+        within = Deadline(min(_DEDUP_LOOKUP_TIMEOUT_S, deadline.left_s() / 3))
 
         async def ask(partition: int) -> own.ScanResponse:
             group_id = topic.group_ids[partition]

@@ -85,7 +85,7 @@ class Tracer:
 
     async def originals_of(self, trace: pb.RecordTrace) -> list[tuple[Topic, int, int]]:
         """Follows dead letters and copies backwards. Returns the earliest record in each topic."""
-        found: dict[int, tuple[Topic, int, int]] = {}
+        originals: dict[int, tuple[Topic, int, int]] = {}
         for _ in range(2 * REDRIVES_MAX):
             origin = trace.origin
             topic = self._catalog.topic_by_name(trace.origin.topic)
@@ -102,9 +102,9 @@ class Tracer:
                 self._known_letters[link] = _LetterPosition(
                     trace.topic, trace.partition, trace.offset
                 )
-            found[topic.number] = topic, origin.partition, origin.offset
-            trace = (await self._inspect(*found[topic.number], []))[0]
-        return list(found.values())
+            originals[topic.number] = topic, origin.partition, origin.offset
+            trace, _ = await self._inspect(topic, origin.partition, origin.offset, [])
+        return list(originals.values())
 
     async def _inspect(
         self, topic: Topic, partition: int, offset: int, rows: Sequence[Subscription]
@@ -219,19 +219,19 @@ class Tracer:
     ) -> own.LinkResponse:
         """Returns the first dead letter that it finds, since an exchange may have made several."""
         names = self._targets.targets_of(row)
-        places: list[tuple[Topic, int]] = []
+        candidates: list[tuple[Topic, int]] = []
         if known is not None and known.topic in names:
             names = [known.topic]
             request.from_offset = known.offset
         for target in filter(None, map(self._catalog.topic_by_name, names)):
             if known is not None and known.topic == target.name:
-                places.append((target, known.partition))
+                candidates.append((target, known.partition))
             elif request.is_routed:
-                places += [(target, partition) for partition in range(target.partitions)]
+                candidates += [(target, partition) for partition in range(target.partitions)]
             else:
-                places.append((target, request.partition % target.initial_partitions))
-        found = own.LinkResponse(has_gaps=bool(names) and not places)
-        for target, partition in places[:LINK_PARTITIONS_MAX]:
+                candidates.append((target, request.partition % target.initial_partitions))
+        found = own.LinkResponse(has_gaps=bool(names) and not candidates)
+        for target, partition in candidates[:LINK_PARTITIONS_MAX]:
             group_id = target.group_ids[partition]
             operation = self._operations.letter
             answer = await ask_briefly(self._router, group_id, operation, request, self._deadline)
@@ -245,7 +245,7 @@ class Tracer:
                 answer.dead_letter_topic = target.name
                 return answer
             found.has_gaps |= answer.has_gaps
-        if len(places) > LINK_PARTITIONS_MAX:
+        if len(candidates) > LINK_PARTITIONS_MAX:
             caveats.append(
                 f"Only {LINK_PARTITIONS_MAX} partitions were searched for a dead letter."
             )
@@ -254,18 +254,23 @@ class Tracer:
     async def _search_copy(
         self, topic: Topic, request: own.LinkRequest, known: _Position | None, caveats: list[str]
     ) -> tuple[int, own.LinkResponse]:
-        """A copy is in the partition of its original, or has followed its key to an added one."""
+        """Returns the partition and the link of a redriven copy. The copy is in its original's
+        partition, or has followed its key to a partition that was added later."""
         added = range(max(topic.initial_partitions, request.partition + 1), topic.partitions)
-        places = [(request.partition, request.offset + 1), *((partition, 0) for partition in added)]
+        candidates = [
+            (request.partition, request.offset + 1),
+            *((partition, 0) for partition in added),
+        ]
         request.is_hinted = known is not None
         has_gaps = False
-        for partition, offset in [known] if known else places[:LINK_PARTITIONS_MAX]:
+        searched = [known] if known else candidates[:LINK_PARTITIONS_MAX]
+        for partition, offset in searched:
             request.from_offset = offset
             copy = await self._find_copy(topic.group_ids[partition], request, caveats)
             if copy.HasField("details"):
                 return partition, copy
             has_gaps |= copy.has_gaps
-        if len(places) > LINK_PARTITIONS_MAX:
+        if len(candidates) > LINK_PARTITIONS_MAX:
             caveats.append(f"Only {LINK_PARTITIONS_MAX} partitions were searched for a copy.")
         return request.partition, own.LinkResponse(has_gaps=has_gaps)
 
@@ -283,7 +288,7 @@ class Tracer:
 
     async def _find_origin_of_deleted(self, trace: pb.RecordTrace, topic: Topic) -> None:
         """Finds the origin of a deleted dead letter in the notes of its redriven copy."""
-        groups: dict[int, Topic] = {}
+        groups: dict[int, Topic] = {}  # the Raft groups of the partitions that may hold the copy
         shared = await surveyed_shared(self._catalog)
         rows = [*self._catalog.subscriptions(), *(r for one in shared for r in one.subscriptions)]
         async for row in PacedItems(rows, _SUBSCRIPTIONS_PER_TURN):
@@ -332,7 +337,9 @@ class Tracer:
     def _explain_transit(
         self, row: Subscription, partition: int, delivery: pb.DeliveryTrace
     ) -> None:
-        name = delivery.dead_letter.topic = _dead_letter_topic(row)
+        """Adds why a record that was given up has not reached its dead-letter target yet."""
+        name = _dead_letter_topic(row)
+        delivery.dead_letter.topic = name
         target = self._catalog.topic_by_name(name)
         rules = settings_with_policies(self._catalog, row).rules
         if rules is not None and rules.dead_letter_exchange is not None:

@@ -111,7 +111,9 @@ def _policy_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWai
                 message=f"Its key is held up by the record at offset {blocker}.",
                 behind_offset=blocker,
             )
-    if not backlog.oversized.eligible(row_id, row) >> (subject.offset - row.base_offset) & 1:
+    eligible_bits = backlog.oversized.eligible(row_id, row)  # one bit for each offset of the row
+    is_eligible = (eligible_bits >> (subject.offset - row.base_offset)) & 1
+    if not is_eligible:
         text = "It exceeds the message size limit of every consumer that it was offered to."
         yield pb.TraceWait(reason=pb.WAIT_REASON_TOO_LARGE, message=text)
     if backlog.needs_isolation(row_id, row):
@@ -145,12 +147,13 @@ def _group_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait
 
 
 def _selecting(consumers: list[AttachedConsumer], subject: Subject) -> Iterator[AttachedConsumer]:
-    """Yields those that select the record. Beyond a bound on the work, all are assumed to."""
+    """Yields the consumers whose selector matches the record. After _SELECTORS_US_MAX of work, the
+    remaining selectors are assumed to match."""
     values = selector_lookup(subject.record, subject.row.history.delivery_count + 1)
-    for one in consumers:
-        is_assumed = not one.selector or values.spent_us > _SELECTORS_US_MAX
-        if is_assumed or compile_selector(one.selector).selects(values):
-            yield one
+    for consumer in consumers:
+        is_assumed = not consumer.selector or values.spent_us > _SELECTORS_US_MAX
+        if is_assumed or compile_selector(consumer.selector).selects(values):
+            yield consumer
 
 
 def _consumer_waits(
@@ -203,7 +206,8 @@ def transaction_waits(machine: PartitionMachine, offset: int) -> Iterator[pb.Tra
 def prepared_waits(
     machine: PartitionMachine, indexes: Iterable[int], what: str
 ) -> Iterator[pb.TraceWait]:
-    """Names the transactions that have prepared an input. Inputs know them by their log index."""
+    """Yields a wait for each open transaction with one of these log indexes. `what` names the
+    settlement or position that the transaction has prepared."""
     wanted = set(indexes)
     for one in machine.transactions.open.values():
         if one.index in wanted:
