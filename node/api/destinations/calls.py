@@ -85,7 +85,7 @@ __all__ = [
 # A subscriber that is not durable may fall this far behind.
 TOPIC_RETENTION_MS = 3_600_000
 _ATTEMPTS_MAX = 5  # if other callers create or delete the destination meanwhile
-# A client repeats a send as soon as it has noticed that its node is gone.
+# The deduplication window can be short, as a client resends as soon as it has lost its node.
 _STORAGE = pb.TopicConfig(record_bytes_max=BYTES_LIMIT, dedup_window_ms=600_000)
 # As in ActiveMQ, messages that are not persistent are dropped instead of being dead-lettered.
 _DEAD_LETTER_SELECTOR = (
@@ -101,12 +101,13 @@ class SendTarget(NamedTuple):
     is_replicated: bool
     takes_dedup_ids: bool
     takes_priorities: bool = True
-    # A holding queue has the limits of its topic here, if they are lower than its own.
+    # For a holding queue, these are its topic's limits, if they differ from the queue's own.
     limits: BatchLimits | None = None
 
 
 class DestinationApi:
-    """Takes names as clients give them, in the caller's namespace. It raises RequestRefused.
+    """Finds, creates and deletes destinations. The methods take names as clients give them, in the
+    caller's namespace, and raise RequestRefused.
 
     Creating a queue needs `admin` on it, a topic `create`, and a subscriber's queue `consume` on
     its topic. Finding a destination needs no right, because each use of it is checked.
@@ -269,7 +270,8 @@ class DestinationApi:
         return SendTarget(route, resource, is_replicated=False, takes_dedup_ids=False)
 
     def topic_target(self, namespace: str, name: str, *, is_open: bool) -> SendTarget | None:
-        """Returns None if `open_topic` has work left, unless it has just been called."""
+        """Returns None if the caller must call `open_topic` first. `is_open` means that it just
+        has, so subscribers that still lack a member are ignored."""
         topic = self.directory.topic(namespace, name)
         if topic is None or (not is_open and any(self.directory.lacking_member(namespace, name))):
             return None
@@ -322,7 +324,8 @@ class DestinationApi:
     async def open_queue(
         self, name: str, context: RequestContext, settings: QueueConfig | None = None
     ) -> NamedQueue:
-        """Creates a missing queue. With checked `settings`, also one whose deletion is due."""
+        """Returns the queue, and creates it if missing. With `settings`, which must be validated
+        already, a queue whose deletion is due is created anew."""
         if (queue := await self.find_queue(name, context)) is not None:
             with AS_REFUSALS:
                 if settings is None or await self.handle(queue).claim(context):
@@ -335,7 +338,7 @@ class DestinationApi:
         return await self._declare_audited(name, spec, needed, context)
 
     async def open_dead_letter_queue(self, context: RequestContext) -> None:
-        """Needs no right, as the broker uses this queue on its own account."""
+        """Creates ActiveMQ.DLQ if missing. This needs no right, as the broker itself uses it."""
         queue = self.directory.queue(context.namespace, DEAD_LETTER_QUEUE)
         if queue is None or queue.is_opening:
             spec = queue_spec(DEAD_LETTER_QUEUE, context)
@@ -343,7 +346,7 @@ class DestinationApi:
                 await self._declare(DEAD_LETTER_QUEUE, spec, context)
 
     async def open_topic(self, name: str, context: RequestContext) -> Topic:
-        """Also gives the topic a queue for each subscriber whose patterns match it."""
+        """Creates the topic if missing, and a member for each subscriber whose patterns match."""
         topic = await self._topic(name, context)
         for queue, subscriber in list(self.directory.lacking_member(context.namespace, name)):
             with ignoring("QUOTA"):  # The subscriber gets this error when it connects.
@@ -381,7 +384,10 @@ class DestinationApi:
     async def add_members(self, name: str, context: RequestContext) -> None:
         """Gives an existing subscriber a queue on each matching topic that has none yet."""
         queue = self.directory.queue(context.namespace, name)
-        if queue is not None and (stored := subscriber_of(queue)) and stored.has_members:
+        if queue is None:
+            return
+        stored = subscriber_of(queue)
+        if stored and stored.has_members:
             for topic, member in self.directory.members(context.namespace, stored).items():
                 if member is None or member.is_opening:
                     await self._add_member(queue, stored, topic, context)
@@ -389,9 +395,12 @@ class DestinationApi:
     async def delete_queue(self, name: str, context: RequestContext) -> None:
         """Needs `admin`, and fails with OPERATION_CONFLICT if the queue has a consumer."""
         queue = await self.find_queue(name, context)
-        is_shared = queue is not None and subscriber_of(queue) is not None
-        for one in (name, name + DIRECT_SUFFIX) if is_shared else (name,):
-            await self._named.delete_queue(DeleteQueueRequest(name=one, if_unused=True), context)
+        names = [name]
+        if queue is not None and subscriber_of(queue) is not None:
+            names.append(name + DIRECT_SUFFIX)
+        for queue_name in names:
+            request = DeleteQueueRequest(name=queue_name, if_unused=True)
+            await self._named.delete_queue(request, context)
 
     async def delete_topic(self, name: str, context: RequestContext) -> None:
         """Needs `delete`, and fails with OPERATION_CONFLICT if the topic has a subscription."""
@@ -415,11 +424,13 @@ class DestinationApi:
             await self._admission.changes.observe("DeleteQueue", request, context, run)
 
         async def delete_members() -> None:
-            """Among many topics, one search finds only some. A sender may create them again."""
+            """Repeats the search, which is bounded. Each name is deleted only once, so the loop
+            ends even if a sender keeps creating the member again."""
             deleted = set[str]()
             while subscriber.has_members:
                 members = filter(None, self.directory.members(namespace, subscriber).values())
-                if not (names := [one.name for one in members if one.name not in deleted]):
+                names = [member.name for member in members if member.name not in deleted]
+                if not names:
                     return
                 deleted.update(names)
                 for name in names:
@@ -467,7 +478,8 @@ class DestinationApi:
     ) -> TemporaryTopic:
         """Turns a queue from `hold` into a topic, which lasts until the queue is closed."""
         topic = TemporaryTopic(self._queues, self._live, queue.storage_id)
-        topic.wake = (await ConsumingApi(self._admission).consume(queue, topic, context)).wake
+        consumption = await ConsumingApi(self._admission).consume(queue, topic, context)
+        topic.wake = consumption.wake
         topic.wake()
         return topic
 
@@ -531,7 +543,8 @@ class DestinationApi:
         declarations = self._queues.declarations
         for _ in range(_ATTEMPTS_MAX):
             queue = await declarations.declare(key, name, with_chosen_name(key, spec), context)
-            if queue := queue or await declarations.find(key, context, fresh=True):
+            queue = queue or await declarations.find(key, context, fresh=True)
+            if queue:
                 await self.barrier.spread()
                 return queue
         raise QueueLocked(name)
@@ -564,21 +577,24 @@ class DestinationApi:
     async def _add_member(
         self, queue: NamedQueue, subscriber: Subscriber, name: str, context: RequestContext
     ) -> None:
-        """Needs no right, because the subscriber's creator had one for all matching topics."""
+        """Creates the subscriber's queue on the topic `name`. This needs no right, because the
+        subscriber's creator had the right on all matching topics."""
         topic = self.directory.topic(context.namespace, name)
-        own = self._catalog.topic_by_id(queue.topic_id)
-        if topic is None or own is None:
+        subscriber_topic = self._catalog.topic_by_id(queue.topic_id)
+        if topic is None or subscriber_topic is None:
             return
         start = StartPosition(time_ms=queue.created_at_ms)
-        if topic.number > own.number and not topic.restored_by:
+        if topic.number > subscriber_topic.number and not topic.restored_by:
             start = StartPosition(earliest=Earliest())
         member = subscriber.member(name)
         with AS_REFUSALS:
             await self._declare(member.name, _subscriber_spec(member, topic.name, start), context)
 
     def _allowed_part(self, pattern: str, context: RequestContext) -> str:
-        """An entry on `a.*` suffices for the pattern `a.>`, but does not cover the topic `a`."""
-        if (narrower := with_further_word(pattern)) == pattern:
+        """Narrows `a.>` to `a.*.>` unless the caller may consume the topic `a`, which the pattern
+        matches but an ACL entry on `a.*` does not cover."""
+        narrower = with_further_word(pattern)
+        if narrower == pattern:
             return pattern
         name = literal_start(pattern).removesuffix(".")
         is_allowed = not name or self.may_consume(
@@ -611,7 +627,8 @@ def _seeing(topic: str, subscription: str | None = None) -> Permission:
 def _subscription_config(
     name: str, settings: QueueConfig | None = None, *, has_groups: bool
 ) -> pb.SubscriptionConfig:
-    """Puts the settings into the policy, so that the plain declaration of an AMQP client fits."""
+    """Builds a queue's config. ActiveMQ's defaults go into its policy rather than its declaration,
+    so that an AMQP client's plain declaration of the queue still matches."""
     policy = QueueConfig(priority_max=PRIORITY_MAX)
     declared = QueueConfig(durable=True, message_groups=has_groups)
     if settings is not None and name != DEAD_LETTER_QUEUE:  # That has other clients' messages.

@@ -1,4 +1,4 @@
-"""Finds what stands behind the names of ActiveMQ's destinations, in this node's catalog.
+"""Resolves ActiveMQ's destination names to the queues and topics in this node's catalog.
 
 Names consist of words separated by dots. In a *pattern*, `*` matches one word and `>` all remaining
 words. Searches are cached until the catalog changes.
@@ -35,9 +35,9 @@ QUEUE_SUFFIX = "__queue"
 TOPIC_SUFFIX = "__topic"
 # A subscriber's queue shares its topic, so messages for it alone go to a queue with this suffix.
 DIRECT_SUFFIX = "__direct"
-ATTRIBUTE = "activemq"
+ATTRIBUTE = "activemq"  # the queue attribute that stores a Subscriber
 
-_PATTERN_KEYS = ("/durable.3A", "/Consumer.2E")
+_PATTERN_KEYS = ("/durable.3A", "/Consumer.2E")  # `durable:` and `Consumer.`, escaped
 _CACHED_MAX = 1_000
 
 
@@ -111,8 +111,8 @@ class _Names(NamedTuple):
 
 
 class DestinationDirectory:
-    """Takes names as clients give them. It raises RequestRefused for one that cannot be escaped,
-    and for a pattern with whose beginning too many destinations begin."""
+    """Looks up destinations by the names that clients give. The methods raise RequestRefused for a
+    name that cannot be escaped, and for a pattern whose literal prefix has too many matches."""
 
     def __init__(
         self, catalog: TopicCatalog, queues: QueueDirectory, transient: TransientDirectory
@@ -121,10 +121,11 @@ class DestinationDirectory:
         self._queues = queues
         self._transient = transient
         self._generation: tuple[int, ...] = ()
-        # These are by namespace and the beginning of names.
+        # These three caches are keyed by namespace and name prefix.
         self._names: dict[tuple[str, str], _Names] = {}
-        self._beginnings: dict[tuple[str, str], bool] = {}
-        self._crowded: dict[tuple[str, str], int] = {}  # the namespace's shared topics back then
+        self._beginnings: dict[tuple[str, str], bool] = {}  # results of `has_name_beginning`
+        # The number of shared topics in the namespace when a prefix was found to have too many.
+        self._crowded: dict[tuple[str, str], int] = {}
         self._subscribers: dict[str, list[Subscriber]] = {}  # by namespace
 
     @property
@@ -184,7 +185,8 @@ class DestinationDirectory:
     def topics(self, namespace: str, pattern: str) -> Iterator[tuple[str, Topic]]:
         """Yields the matching topics with their names."""
         for name in _matching(self._names_in(namespace, _start_of(pattern)).topics, pattern):
-            if (topic := self.topic(namespace, name)) is not None and is_live(self._catalog, topic):
+            topic = self.topic(namespace, name)
+            if topic is not None and is_live(self._catalog, topic):
                 yield name, topic
 
     def queues(self, namespace: str, pattern: str) -> Iterator[NamedQueue]:
@@ -255,13 +257,16 @@ class DestinationDirectory:
             self._subscribers = {}
 
     def _names_in(self, namespace: str, start: str) -> _Names:
-        """All consumers with a pattern scan these after each change, so they are shared."""
+        """Returns the candidate names for a prefix. They are cached, because all consumers with a
+        pattern scan them after each catalog change."""
         self._forget_outdated()
         if (names := self._names.get((namespace, start))) is None:
             if self._is_crowded(namespace, start):
-                most = survey.SURVEYED_MAX
-                text = f"more than {most} destinations begin with {start!r}; use a longer beginning"
-                raise RequestRefused("QUOTA", text, limit=("destinations_per_pattern", most))
+                limit = survey.SURVEYED_MAX
+                text = (
+                    f"more than {limit} destinations begin with {start!r}; use a longer beginning"
+                )
+                raise RequestRefused("QUOTA", text, limit=("destinations_per_pattern", limit))
             topics, queues = self._candidates(namespace, start)
             names = _Names(sorted(set(topics) - {""}), sorted(filter(None, queues)))
             self._names[namespace, start] = names
@@ -278,15 +283,15 @@ class DestinationDirectory:
         """Returns whether too many shared topics begin like this. That is checked again only after
         a tenth of the allowed number may have been deleted."""
         shared = self._catalog.shared
-        most = survey.SURVEYED_MAX
-        if (count := shared.count_in(namespace)) <= most:
+        limit = survey.SURVEYED_MAX
+        if (count := shared.count_in(namespace)) <= limit:
             return False
-        if abs(count - self._crowded.get((namespace, start), -most)) < most // 10:
+        if abs(count - self._crowded.get((namespace, start), -limit)) < limit // 10:
             return True
         if len(self._crowded) > _CACHED_MAX:
             self._crowded.clear()
         names = chain.from_iterable(map(shared.names, key_prefixes(namespace, start)))
-        if next(islice(names, most, None), None) is None:
+        if next(islice(names, limit, None), None) is None:
             self._crowded.pop((namespace, start), None)
             return False
         self._crowded[namespace, start] = count
@@ -298,16 +303,16 @@ class DestinationDirectory:
         return "" if _is_internal(name) or held_for(self._catalog, key) else name
 
     def _subscribers_in(self, namespace: str) -> list[Subscriber]:
-        """Returns those that have members. Only they own a topic, so the search passes over the
-        ordinary subscribers, of which each of a million topics may have one."""
+        """Returns the subscribers that have members. Only their queues own a topic, so a search of
+        topic names skips the ordinary subscribers, which can be very many."""
         self._forget_outdated()
-        if (found := self._subscribers.get(namespace)) is None:
-            found = self._subscribers[namespace] = []
+        if (subscribers := self._subscribers.get(namespace)) is None:
+            subscribers = self._subscribers[namespace] = []
             for beginning in _PATTERN_KEYS:
                 for name in list(topic_names(self._catalog, namespace + beginning)):
                     owners = (queue for queue in self._queues.of_topic(name) if queue.owns_topic)
-                    found += filter(None, map(subscriber_of, owners))
-        return found
+                    subscribers += filter(None, map(subscriber_of, owners))
+        return subscribers
 
     def _belongs_to_queue(self, topic: Topic) -> bool:
         if settings_of(topic).retention_keeps_backlog:
@@ -319,11 +324,11 @@ def _matching(names: list[str], pattern: str) -> Iterator[str]:
     """Scans only the sorted names that begin like the pattern."""
     start = _start_of(pattern)
     wanted = pattern.split(".")
-    for place in range(bisect_left(names, start), len(names)):
-        if not names[place].startswith(start):
+    for index in range(bisect_left(names, start), len(names)):
+        if not names[index].startswith(start):
             return
-        if has_words(wanted, names[place]):
-            yield names[place]
+        if has_words(wanted, names[index]):
+            yield names[index]
 
 
 def _start_of(pattern: str) -> str:

@@ -22,28 +22,34 @@ _COPY_US = 20
 
 @dataclass(slots=True, eq=False)
 class _MailboxSubscriber:
-    """Misses a message if its mailbox is full. `derived` has the values for selectors."""
+    """Copies matching messages into a subscriber's mailbox, which drops them when it is full."""
 
     transient: TransientQueues
     mailbox: ExclusiveQueue
     selector: Selector | None
 
     def deliver_live(self, message: LiveMessage, _matches: Sequence[LiveSubscription], /) -> int:
-        is_selected = self.selector is None or self.selector.selects(message.derived)
-        message.spent_us += message.derived.take_spent_us() + _COPY_US * is_selected
+        values = message.derived  # the record's values for selectors
+        is_selected = self.selector is None or self.selector.selects(values)
+        message.spent_us += values.take_spent_us()
         if is_selected:
+            message.spent_us += _COPY_US
             self.transient.submit(self.mailbox.target, message.data, lambda _refused: None)
         return is_selected
 
 
 class TemporaryTopic:
-    """Implements `PushReceiver` for the topic's queue, in which messages await their transaction
-    or their delay. All subscribers belong to the topic's connection, and are on this node."""
+    """Consumes an exclusive queue as a `PushReceiver`, and fans out one message at a time.
+
+    Senders write to that queue, where messages await their transaction or delay. Each subscriber
+    has a *mailbox*, an exclusive queue of its own. All subscribers belong to the connection that
+    created the topic, so they are on this node.
+    """
 
     priority = 0
     is_auto_ack = True
 
-    wake: Callable[[], None]  # of its consumption
+    wake: Callable[[], None]  # asks the queue for more messages; set by DestinationApi
 
     def __init__(self, queues: NamedQueues, live: LiveFanOut, storage_id: str) -> None:
         self._subscriptions: dict[ExclusiveQueue, LiveSubscription] = {}
@@ -52,7 +58,7 @@ class TemporaryTopic:
         # In a space of its own, its costly selectors delay no other topic.
         self._space = Space(SpaceKind.TEMPORARY_TOPIC, storage_id)
         self._is_delivering = False
-        self._is_waiting = False
+        self._is_waiting = False  # The fan-out outlasted `deliver`, so its end must call `wake`.
 
     def subscribe(self, owner: QueueOwner, selector: Selector | None) -> ExclusiveQueue:
         """Returns the subscriber's mailbox, which ends with its consumer."""
