@@ -1,4 +1,7 @@
-"""Records what the audited changes of every protocol did to messages and their limits."""
+"""Writes to the event log what an administrative change did to messages or to their limits.
+
+Admission passes the changes of every protocol through `ChangeEvents.observe`.
+"""
 
 from __future__ import annotations
 
@@ -121,6 +124,7 @@ class ChangeEvents:
     def __init__(self, access: CatalogAccess, log: EventLog) -> None:
         self.log = log
         self._access = access
+        # Counts the messages of an exclusive queue, given its key.
         self.count_exclusive: Callable[[str], Awaitable[int | None]] | None = None
 
     async def observe(
@@ -165,6 +169,7 @@ class ChangeEvents:
         return _Before(event, target)
 
     async def _after(self, before: _Before, response: object) -> StoredEvent | None:
+        """Returns the event for a successful operation, or None if there is nothing to record."""
         event = before.event
         target = before.target
         current = target.current() if target else None
@@ -217,6 +222,7 @@ def _queue_deletion(before: _Before, response: queues_pb2.DeleteQueueResponse) -
 
 
 def _in_doubt(before: _Before) -> StoredEvent | None:
+    """Returns the event for an operation that failed with an unknown outcome."""
     if before.target is None:
         return None
     if before.target.current() is None and _EFFECTS[before.event.operation] is _Effect.DELETES:

@@ -102,13 +102,14 @@ class EventReader:
         raise RequestRefused.from_error(error) from None
 
     def _deletion(self, request: Message, context: RequestContext) -> StoredEvent | None:
+        """Returns the event that deleted the resource which the request names, if any."""
         named = named_in(request, context)
         if isinstance(request, GetExchangeRequest):
             namespace = context.resolve_namespace(request.namespace)
             named = EventResource(Scope.EXCHANGE, namespace, request.name)
         elif named is None or find_target(self._catalog, named) is not None:
             return None
-        # An existing topic is not the one whose deletion the log has.
+        # If the topic exists, a logged deletion is of an earlier topic with the same name.
         has_topic = self._catalog.topic_by_name(named.topic) is not None
         for event in self._catalog.deletions_like(named):
             scope = event.resource.scope
@@ -120,7 +121,8 @@ class EventReader:
 
 
 def _position(event: StoredEvent | pb.Event) -> int:
-    """Sorts by time first, because nodes write their events after different delays."""
+    """Returns an event's sort key, which is also its page token. The time comes first, because
+    nodes write their events after different delays."""
     return event.at_ms << 64 | event.number
 
 
@@ -193,7 +195,7 @@ def _may_see(event: StoredEvent, context: RequestContext) -> bool:
 
 
 def _may_see_key(resource: EventResource, key: str, context: RequestContext) -> bool:
-    """A key is part of a message, so it takes the right to receive that."""
+    """A routing key is part of a message, so seeing it needs the right to consume the message."""
     if resource.scope is Scope.MQTT:
         channel = Channel(MQTT_TOPIC_PREFIX, resource.namespace, key, False, "")
         return context.has(Permission(Action.CONSUME, channel=channel))

@@ -40,7 +40,7 @@ _SUBSCRIPTION_REQUESTS = (
 
 
 def named_in(request: Message, context: RequestContext) -> EventResource | None:
-    """Uses only the request, since the resource may be gone. Raises RequestRefused BAD_NAME."""
+    """Returns the resource that a request names, existing or not. Raises RequestRefused."""
     if isinstance(request, _QUEUE_REQUESTS):
         return queue_resource(context.queue_key(request.name, request.namespace))
     if isinstance(request, AuditedQueue):
@@ -70,8 +70,9 @@ def part_of_topic(topic: str, subscription: str) -> EventResource:
 
 
 def find_target(catalog: TopicCatalog, named: EventResource) -> Target | None:
-    """Takes a result of `named_in`. An exclusive queue has no target."""
-    if named.scope is Scope.QUEUE and (stored := catalog.object_by_name(QUEUE_KIND, named.topic)):
+    """Looks up a result of `named_in`. Returns None for a missing resource or an exclusive queue."""
+    stored = catalog.object_by_name(QUEUE_KIND, named.topic) if named.scope is Scope.QUEUE else None
+    if stored:
         return Target.of_subscription(catalog, stored.subscription_id)
     if (topic := catalog.topic_by_name(named.topic)) is None:
         return None
