@@ -80,7 +80,7 @@ class RoutingApi:
         self.purge_queue = queues.purge_queue
 
     def seal_keys(self, keys: Sequence[str]) -> bytes:
-        """Returns the value of `ExtraKeys.blind`."""
+        """Seals blind (BCC) routing keys, to be stored in `ExtraKeys.blind`."""
         return seal_keys(self._admission.catalog.cluster_id, keys)
 
     async def bind(
@@ -137,7 +137,8 @@ class RoutingApi:
         """A unary call cannot be paused like a connection, so it is refused instead."""
         if not self._core.copies.has_room(self._core.copies.topics_of(messages)):
             raise no_room()
-        if (user := context.restricted_user) and not self.inflight_shares.fits(user):
+        user = context.restricted_user
+        if user and not self.inflight_shares.fits(user):
             raise self.inflight_shares.refusal(user)
 
     async def route(
@@ -253,29 +254,32 @@ def _publishing_context(request: pb.PublishRequest, context: RequestContext) -> 
 
 
 async def _routed(publisher: ExchangePublisher, request: pb.PublishRequest) -> list[RoutedMessage]:
+    """Validates and routes each record of a request."""
     check_within("records", len(request.records), 1, RECORDS_MAX)
     exchange = forms.checked_text("exchange", request.exchange)
-    more = [
+    extra_keys = [
         forms.checked_text("additional_routing_keys", k) for k in request.additional_routing_keys
     ]
     messages: list[RoutedMessage] = []
     copies = 0
     headers = 0
     for record in request.records:
-        if (headers := headers + len(record.headers)) > _HEADERS_PER_TURN:
+        headers += len(record.headers)
+        if headers > _HEADERS_PER_TURN:
             headers = 0
             await asyncio.sleep(0)
-        keys = forms.checked_text("subject", record.subject), *more
+        keys = forms.checked_text("subject", record.subject), *extra_keys
         if len(record.headers) <= HEADERS_MAX + 1:
             remove_route(record)
-            if more:
-                add_extra_keys(record, ExtraKeys(more))
+            if extra_keys:
+                add_extra_keys(record, ExtraKeys(extra_keys))
         else:  # The record is refused when it is stored, and must cost little until then.
             del record.headers[HEADERS_MAX + 1 :]
         address = exchange, keys, partial(_headers_of, record), partial(_itself, record)
         route = publisher.route(*address) or await publisher.resolve(*address)
         # Each key costs about as much as a copy.
-        if (copies := copies + len(route.destinations) + len(more)) > COPIES_MAX and messages:
+        copies += len(route.destinations) + len(extra_keys)
+        if copies > COPIES_MAX and messages:
             text = f"one call can make {COPIES_MAX} copies: send fewer records at a time"
             raise RequestRefused("BATCH_TOO_LARGE", text)
         messages.append(RoutedMessage(route, record.SerializeToString(), bool(record.dedup_id)))
@@ -296,6 +300,7 @@ class PublishReport:
 
     def __init__(self, context: RequestContext) -> None:
         self._context = context
+        # By the message's `id`, and the queue's storage id or None for all its queues.
         self._refusals: dict[int, dict[str | None, RequestRefused]] = {}
 
     def note_refusal(
@@ -318,7 +323,8 @@ class PublishReport:
             elif route in stored_by_all:
                 result = stored_by_all[route]
             else:
-                result = stored_by_all[route] = yield from self._result(route, {})
+                result = yield from self._result(route, {})
+                stored_by_all[route] = result
             results.append(result)
         return results
 
@@ -330,7 +336,8 @@ class PublishReport:
             if len(result.queues) == NAMES_MAX and not refusals:
                 break
             refused = refusals.get(queue.storage_id) or refusals.get(None)
-            result.refused_count += refused is not None
+            if refused is not None:
+                result.refused_count += 1
             listed = len(result.queues if refused is None else result.refusals)
             if listed < NAMES_MAX and self._context.has(describe_right(queue)):
                 if refused is None:

@@ -95,7 +95,8 @@ class ExchangePublisher(OrderedPublisher):
         self._namespace = ticket.context.namespace
         self._barrier = core.barrier
         self._router = core.router
-        self._missing: deque[int] = deque(maxlen=_MISSING_MAX)  # See `_refresh_if_unknown`.
+        # Hashes of routing keys that named no queue when the controller was last asked about them.
+        self._missing: deque[int] = deque(maxlen=_MISSING_MAX)
         self._is_closed = False
         # The latest route that no deny entry covers, with the catalog's `edits` at that time.
         self._undenied: tuple[Route, int] | None = None
@@ -131,7 +132,9 @@ class ExchangePublisher(OrderedPublisher):
             return None
         if not is_current:
             return _provisional(route, keys)
-        return route if route.is_routed or exchange or hash(keys) in self._missing else None
+        # The default exchange may lack a queue only because this node's catalog is behind.
+        is_final = route.is_routed or exchange or hash(keys) in self._missing
+        return route if is_final else None
 
     async def resolve(
         self, exchange: str, keys: tuple[str, ...], headers: Headers, record: LazyRecord = Record
@@ -139,11 +142,12 @@ class ExchangePublisher(OrderedPublisher):
         """Works like `route`, after catching up with the controller. Raises RequestRefused."""
         if len(keys) > KEYS_MAX:
             raise bad_request("routing_keys", f"at most {KEYS_MAX} are allowed")
-        await asyncio.sleep(0)  # Nothing below need wait, and each step of it has a cost.
+        await asyncio.sleep(0)  # The steps below are costly, and may all finish without yielding.
         with AS_REFUSALS:
             deadline = self._deadline()
             await self._authorize(lambda *_: self._rights(exchange, keys))
-            if exchange == DEFAULT_EXCHANGE and (route := await self._while_cut_off(keys)):
+            route = await self._while_cut_off(keys) if exchange == DEFAULT_EXCHANGE else None
+            if route:
                 return route
             await self._core.topology.exchange(self._namespace, exchange, deadline)
             if exchange == DEFAULT_EXCHANGE:
@@ -173,8 +177,8 @@ class ExchangePublisher(OrderedPublisher):
         is_valid = self._barrier.is_current() or route.is_provisional
         if not is_valid or self._ticket.revocation is not None:
             return False
-        is_free = self._context.authorizer is None
-        return is_free or all(map(self._context.has, _sending_rights(route)))
+        is_unrestricted = self._context.authorizer is None
+        return is_unrestricted or all(map(self._context.has, _sending_rights(route)))
 
     async def admit(self, route: Route) -> None:
         """Raises RequestRefused unless the caller may send to the topic or queue."""
@@ -200,10 +204,10 @@ class ExchangePublisher(OrderedPublisher):
         if (authorizer := self._context.authorizer) is not None:
             size = 0
             has_denies = authorizer.has_denies(self._context.principal)
-            for place, (route, data, _) in enumerate(messages):
-                failures[place] = failures[place] or self._reply_denial(data)
+            for index, (route, data, _) in enumerate(messages):
+                failures[index] = failures[index] or self._reply_denial(data)
                 if has_denies:
-                    failures[place] = failures[place] or self._route_denial(route)
+                    failures[index] = failures[index] or self._route_denial(route)
                 size += len(data) * max(1, len(route.destinations))
             self._admission.quotas.charge(self._context.principal, Traffic.PRODUCE, size)
         # Replicated queues have budgets of their own, so only copies for transient queues count.

@@ -92,7 +92,7 @@ def _check_hash_settings(config: pb.ExchangeConfig) -> None:
 def stored_bindings(
     request: pb.BindRequest | pb.UnbindRequest, context: RequestContext
 ) -> list[StoredBinding]:
-    """Leaves out the arguments, which no right depends on. `with_arguments` adds them."""
+    """Returns the rows without their arguments, which suffices for checking rights."""
     namespace = context.resolve_namespace(request.namespace)
     check_within("bindings", len(request.bindings), 1, BINDINGS_PER_COMMAND_MAX)
     return [_stored_binding(namespace, binding) for binding in request.bindings]
@@ -116,11 +116,13 @@ def _stored_binding(namespace: str, binding: pb.Binding) -> StoredBinding:
 async def with_arguments(
     request: pb.BindRequest | pb.UnbindRequest, context: RequestContext
 ) -> list[StoredBinding]:
+    """Returns the complete rows of a request's bindings."""
     rows = []
     count = 0
     for row, binding in zip(stored_bindings(request, context), request.bindings, strict=True):
         rows.append(replace(row, arguments=stored_arguments(binding.arguments)))
-        if (count := count + len(binding.arguments)) > _ARGUMENTS_PER_TURN:
+        count += len(binding.arguments)
+        if count > _ARGUMENTS_PER_TURN:
             count = 0
             await asyncio.sleep(0)
     return rows
@@ -158,7 +160,9 @@ def exchange_page(
         (x.namespace, x.name) for x in catalog.exchanges.values() if x.namespace in namespaces
     ]
     visible = sorted(
-        name for name in names if name[1].startswith(request.prefix) and _may_see(context, *name)
+        (namespace, name)
+        for namespace, name in names
+        if name.startswith(request.prefix) and _may_see(context, namespace, name)
     )
     # A space sorts before every character of a namespace.
     chosen, token = paging.page(visible, " ".join, size=request.page_size, token=request.page_token)
@@ -202,11 +206,10 @@ def _selected(
     for number in sorted(number for number in rows if number > after):
         row = rows[number]
         destination = "queue" if row.queue_key else "exchange", row.destination
-        if (
-            (request.all_namespaces or row.namespace == namespace)
-            and request.source in ("", row.source)
-            and (kind is None or destination == (kind, getattr(request, kind)))
-        ):
+        in_namespace = request.all_namespaces or row.namespace == namespace
+        if not in_namespace or request.source not in ("", row.source):
+            continue
+        if kind is None or destination == (kind, getattr(request, kind)):
             yield row
 
 
