@@ -1,4 +1,9 @@
-"""Stores the catalog rows of the groups that a mirror copies from a Kafka source."""
+"""Stores the catalog rows of the groups that a mirror copies from a Kafka source.
+
+A group has a record, optional configs, and a subscription on each topic that it reads. The driver
+passes the source's current state, and the sink sends only the rows that differ. A MirroredRow with
+nothing but a key deletes its row. Committed offsets are stored by log_sink.py.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +47,7 @@ class CopiedGroup(NamedTuple):
     """Describes a group of the source. `name` is spelled as clients do."""
 
     name: str
-    is_shared: bool
+    is_shared: bool  # a share group, as opposed to a consumer group
 
 
 class GroupSink:
@@ -74,7 +79,8 @@ class GroupSink:
         catalog = self._catalog
         if is_shared and catalog.counters.machine_version < features.SHARE_GROUPS:
             return _NOT_UPGRADED
-        if (known := stored_group(catalog, key)) is None or _is_shared(known) == is_shared:
+        known = stored_group(catalog, key)
+        if known is None or _is_shared(known) == is_shared:
             return ""
         others = (catalog.topic_by_name(t) for t in known.topics if self._run.is_name_taken(t))
         is_used = any(one and catalog.subscription_by_name(one.number, key) for one in others)
@@ -91,15 +97,17 @@ class GroupSink:
         return "this cluster has other configs for the group"
 
     async def put_configs(self, configs: Mapping[str, GroupConfigs], kept: Collection[str]) -> None:
-        """Deletes the copied configs of other groups, unless those are `kept`."""
+        """Stores the configs, and deletes the copied configs of all other groups but the `kept`."""
         rows = []
         values = {}
         for row in list(self._catalog.objects_of(GROUP_CONFIG_KIND)):
-            if (key := key_of(row)) not in configs and key not in kept and self._is_copied(row):
+            key = key_of(row)
+            if key not in configs and key not in kept and self._is_copied(row):
                 rows.append(MirroredRow(key=mirrored_row(row).key))
             await self._pace.spend(_CHECK_US)
-        for key, one in configs.items():
-            value = values[key] = one.SerializeToString(deterministic=True)
+        for key, group_configs in configs.items():
+            value = group_configs.SerializeToString(deterministic=True)
+            values[key] = value
             known = config_row(self._catalog, key)
             if value != (known.value if known else self._sent_configs.get(key)):
                 rows.append(_object_row(GROUP_CONFIG_KIND, key, value))
@@ -111,34 +119,37 @@ class GroupSink:
     async def put_groups(
         self, places: Collection[Place], groups: Mapping[str, CopiedGroup]
     ) -> None:
-        """Leaves exactly these subscriptions, as the Kafka listener would create them with the
-        present configs. Those of other groups than `groups` stay as they are."""
-        known = self._subscriptions()
+        """Creates a subscription for each place, as the Kafka listener would, and deletes all
+        others. A place whose group is not in `groups` keeps its subscription unchanged."""
+        existing = self._subscriptions()
         rows = []
-        wanted = set()
+        wanted_ids = set()
         sent = set()
-        topics = defaultdict[str, set[str]](set)
+        topics_by_group = defaultdict[str, set[str]](set)
         for topic_id, key in sorted(places):
-            old = known.get((topic_id, key))
+            old = existing.get((topic_id, key))
             topic = self._run.copy_of(topic_id)
             if topic is None or key not in groups:
-                wanted.add(old.source_id if old else "")
+                wanted_ids.add(old.source_id if old else "")
                 continue
             is_shared = groups[key].is_shared
-            wanted.add(own_id := subscription_id(topic_id, key, is_shared))
+            own_id = subscription_id(topic_id, key, is_shared)
+            wanted_ids.add(own_id)
             settings = self._queue_settings(key, topic) if is_shared else GROUP_SETTINGS
-            sent.add(state := (topic.number, own_id, settings))
+            state = topic.number, own_id, settings
+            sent.add(state)
             is_stored = old is not None and (old.source_id, old.settings) == (own_id, settings)
             if not is_stored and state not in self._sent:
                 rows.append(self._subscription_row(topic_id, key, is_shared, settings))
-            topics[key].add(topic.name)
+            topics_by_group[key].add(topic.name)
             await self._pace.spend(_CHECK_US if is_stored and not is_shared else _ROW_US)
-        for key, used in sorted(topics.items()):
+        for key, used in sorted(topics_by_group.items()):
             rows += self._group_rows(key, groups[key], used)
             await self._pace.spend(_ROW_US)
-        present = {row.source_id for row in known.values()}
-        gone = present.union(self._topics.refused(keys.SUBSCRIPTION)) - wanted
-        rows[:0] = (MirroredRow(key=keys.key(keys.SUBSCRIPTION, one)) for one in sorted(gone))
+        present = {row.source_id for row in existing.values()}
+        gone = present.union(self._topics.refused(keys.SUBSCRIPTION)) - wanted_ids
+        deletions = [MirroredRow(key=keys.key(keys.SUBSCRIPTION, one)) for one in sorted(gone)]
+        rows = deletions + rows
         if rows:
             await self._run.copy_rows(rows)
         self._sent = sent
@@ -167,8 +178,8 @@ class GroupSink:
         return mirrored_row(row, topic_id)
 
     def _group_rows(self, key: str, group: CopiedGroup, topics: set[str]) -> list[MirroredRow]:
-        """Adds topics to a group's record, by which it is listed. The coordinator deletes unused
-        records, and alone writes that of a group with members here."""
+        """Returns a row that adds topics to the group's record, if needed. Only the coordinator
+        deletes unused records, and writes the record of a group with members in this cluster."""
         known = stored_group(self._catalog, key) or GroupRecord()
         is_listed = topics.issubset(known.topics) and _is_shared(known) == group.is_shared
         if has_members(known) or is_listed:
@@ -177,7 +188,8 @@ class GroupSink:
         record.cluster_id = self._catalog.cluster_id
         record.protocol_type = CONSUMER_PROTOCOL_TYPE
         if group.is_shared:
-            record.type, record.protocol_type = GroupType.SHARE.value, GroupType.SHARE.name.lower()
+            record.type = GroupType.SHARE.value
+            record.protocol_type = GroupType.SHARE.name.lower()
         record.topics.extend(sorted(topics.union(known.topics)))
         record.committed_topics.extend(sorted(topics.union(known.committed_topics)))
         return [_object_row(GROUP_KIND, key, encode_group(record))]

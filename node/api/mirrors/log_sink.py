@@ -1,4 +1,8 @@
-"""Stores the topics, records and group offsets that a mirror copies from a partitioned log."""
+"""Stores the topics, records and group offsets that a mirror copies from a Kafka source.
+
+The *driver*, in node/protocols/, reads the source. It keeps the catalog in step through a LogSink,
+and writes each partition through a PartitionSink, at the source's offsets.
+"""
 
 from __future__ import annotations
 
@@ -92,9 +96,9 @@ class LogSink:
         self._pace = WorkPace()
 
     def copies(self) -> list[Topic]:
-        """Returns the mirror's topics. A dry run has the number 0, like ordinary topics, and
-        none."""
-        return self._catalog.dedicated_copies(number) if (number := self._run.row.number) else []
+        """Returns the mirror's topics. A dry run, whose mirror number is 0, has none."""
+        number = self._run.row.number
+        return self._catalog.dedicated_copies(number) if number else []
 
     def first_refusal(self) -> str:
         """Says what the catalog has refused, or returns an empty string."""
@@ -118,8 +122,8 @@ class LogSink:
         self._sent = dict(topics)
 
     def mark(self) -> tuple[int, int]:
-        """Returns an epoch and a sequence for group offsets that are about to be read. Those of a
-        deposed leader of the controller, and late ones of this node, then have no effect."""
+        """Returns an epoch and a sequence for group offsets that are about to be read. They fence
+        the commits of a deposed controller leader, and this node's own delayed commits."""
         router = self._run.context.router
         node_id, term = router.leadership(CONTROLLER_GROUP_ID) or (0, 0)
         if node_id != router.node_id:
@@ -203,8 +207,10 @@ class PartitionSink:
         self.stored = await self._run.write(self.topic, self._partition, commands)
 
     def append(self, copied: CopiedBatch) -> Steps[Command]:
-        """Dates the batch by its records, as Kafka's retention does, but never in the future.
-        Raises RequestRefused."""
+        """Builds the command for a batch. Raises RequestRefused.
+
+        The batch is dated by its records, as for Kafka's retention, but never in the future.
+        """
         base_offset = copied.base_offset
         span = copied.next_offset - copied.base_offset
         if not copied.offsets:
@@ -214,13 +220,14 @@ class PartitionSink:
         except BatchRefused as refused:
             raise RequestRefused(refused.reason, refused.message) from refused
         if append.record_count < span:
-            places = [offset - base_offset for offset in copied.offsets]
+            deltas = [offset - base_offset for offset in copied.offsets]
             append.batch = (
-                copied.batch + OpaqueRecordBatch(offset_deltas=places).SerializeToString()
+                copied.batch + OpaqueRecordBatch(offset_deltas=deltas).SerializeToString()
             )
             if append.created_count == append.record_count:
                 append.created_count = span
-            append.record_count, append.kept = span, bits_at(places, span)
+            append.record_count = span
+            append.kept = bits_at(deltas, span)
         if copied.has_append_times:
             mark_batch(append, SOURCE_TIMED)
         now_ms = self._run.context.now_ms()
@@ -255,19 +262,19 @@ class PartitionSink:
         commits = []
         commands: list[Command] = []
         for name, given in offsets.items():
-            one = given and self._storable(given)
-            if one is None or one == self._committed.get((name, one.is_shared)):
+            copied = given and self._storable(given)
+            if copied is None or copied == self._committed.get((name, copied.is_shared)):
                 continue
-            changed[name, one.is_shared] = one
-            key = subscription_id(topic_id, name, one.is_shared)
-            if one.is_shared:
-                commands += _start_queue(key, one.offset)
+            changed[name, copied.is_shared] = copied
+            key = subscription_id(topic_id, name, copied.is_shared)
+            if copied.is_shared:
+                commands += _start_queue(key, copied.offset)
             else:
-                position = self.stored.first_offset if one.offset < 0 else one.offset
-                group_mark = c.GroupMark(*mark, one.offset, one.leader_epoch)
-                commits.append(c.PositionCommit(key, position, None, one.metadata, group_mark))
-        for some in slices(commits, _COMMITS_PER_COMMAND):
-            commands.append(c.CommitPositions(OWN_STAMP, tuple(some)))
+                position = self.stored.first_offset if copied.offset < 0 else copied.offset
+                group_mark = c.GroupMark(*mark, copied.offset, copied.leader_epoch)
+                commits.append(c.PositionCommit(key, position, None, copied.metadata, group_mark))
+        for batch in slices(commits, _COMMITS_PER_COMMAND):
+            commands.append(c.CommitPositions(OWN_STAMP, tuple(batch)))
         gone = [
             (name, is_shared)
             for name, is_shared in self._committed
@@ -276,8 +283,9 @@ class PartitionSink:
         if gone:
             ids = tuple(subscription_id(topic_id, *one) for one in gone)
             commands.append(c.DropPositions(OWN_STAMP, ids))
-        for place in gone:
-            del self._committed[place]
+        for group in gone:
+            del self._committed[group]
+        # If the write fails, its outcome is unknown and the next call must repeat it.
         self._committed.update(dict.fromkeys(changed, _UNKNOWN_OFFSET))
         if commands:
             await self._run.write(self.topic, self._partition, commands)

@@ -43,8 +43,8 @@ class UnstorableMessage(Exception):
 class SourceHistory(NamedTuple):
     """Holds what the source knows about a message, apart from its record.
 
-    The producer's `dedup_id` cannot be that of the record: it may recur after the source's window,
-    which a backlog passes here in less time.
+    The producer's `dedup_id` is kept out of the record. An id may validly recur after the source's
+    deduplication window, and a backlog is copied so fast that both uses could fall into one window.
     """
 
     dedup_id: str = ""
@@ -62,7 +62,7 @@ def own_context(run: MirrorRun) -> RequestContext:
 
 
 def refuse_own_cluster(run: MirrorRun, cluster_id: object) -> None:
-    """Takes what the source has said about itself. Raises SourceError."""
+    """Raises SourceError if the cluster id that the source has reported is this cluster's."""
     if cluster_id == shown(run.context.catalog.cluster_id):
         raise SourceError("the address leads to this cluster, which cannot drain itself")
 
@@ -82,11 +82,12 @@ class QueueSink:
         self._name = name
         self._session = secrets.token_hex(8)
         self._numbers = count()
-        # No leader reports the bytes of a backlog. This bounds them while nobody else has appended.
+        # No leader reports the bytes of a backlog, so this counts the bytes appended since the queue
+        # was empty. It is None if unknown, as after another producer has moved `_next_offset`.
         self._backlog_bytes: int | None = None
         self._next_offset = 0
-        self._has_letters = False  # The leader checks no length limit for those.
-        self._kept_id = ""  # the subscription that cannot expire
+        self._has_letters = False  # Dead letters were stored, which bypass the length limit.
+        self._kept_id = ""  # the subscription that this sink has protected from expiry
 
     async def has_limit(self) -> bool:
         return self._rules(await self._queue()).has_length_limit
@@ -263,5 +264,6 @@ class QueueSink:
 
 
 def _run_length(histories: Sequence[SourceHistory]) -> int:
+    """Returns how many messages at the start are all dead letters, or all not."""
     _, first_run = next(groupby(histories, lambda one: bool(one.dead_letter_source)))
     return len(list(first_run))

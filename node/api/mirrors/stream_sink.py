@@ -1,4 +1,8 @@
-"""Gives the driver of a Redis source the topics, subscriptions and partitions of its copies."""
+"""Stores the streams and consumer groups that a mirror copies from a Redis source.
+
+The mirror's *driver*, in node/protocols/, reads the source and calls a StreamSink. A stream becomes
+a topic with one partition, and each of its groups a queue subscription.
+"""
 
 from __future__ import annotations
 
@@ -102,30 +106,34 @@ class StreamSink:
         that a deposed driver and its successor choose the same one.
         """
         catalog = self._catalog
-        full = f"{self.namespace}/{name}"
-        wish = admin.TopicConfig(replication_factor=self._run.config.replication_factor or None)
-        subject = named_subject(full, ResourceKind.TOPIC)
-        is_shared = is_placed_shared(catalog, wish, subject, by_default=True)
+        topic_name = f"{self.namespace}/{name}"
+        requested = admin.TopicConfig(
+            replication_factor=self._run.config.replication_factor or None
+        )
+        subject = named_subject(topic_name, ResourceKind.TOPIC)
+        is_shared = is_placed_shared(catalog, requested, subject, by_default=True)
         config = admin.TopicConfig(feature_level=topic_settings.feature_level_of(catalog))
         config.MergeFrom(self._config)
         factor, final = shared_factors(catalog)
-        if final > factor and (is_shared or not wish.replication_factor):
+        if final > factor and (is_shared or not requested.replication_factor):
             config.replication_factor = final  # It is pending until the cluster has more nodes.
-        mark = StoredRedisKey(redis_key=key).SerializeToString()
+        key_field = StoredRedisKey(redis_key=key).SerializeToString()
         row = Topic(
             number=0,
-            name=full,
+            name=topic_name,
             replication_factor=0,
             group_ids=(),
             topic_id=name,
             partitions=1,
-            settings=config.SerializeToString(deterministic=True) + mark,
+            settings=config.SerializeToString(deterministic=True) + key_field,
             settings_version=0,
             created_at_ms=replaced.created_at_ms + 1 if replaced else self._run.row.created_at_ms,
             is_shared=is_shared,
         )
-        await self._store([copied := mirrored_row(row)])
-        if (topic := self._run.copy_of(name)) is None or topic.created_at_ms != row.created_at_ms:
+        copied = mirrored_row(row)
+        await self._store([copied])
+        topic = self._run.copy_of(name)
+        if topic is None or topic.created_at_ms != row.created_at_ms:
             raise self._not_copied(copied)
         return topic
 
@@ -134,9 +142,15 @@ class StreamSink:
 
     async def put_groups(self, topic: Topic, names: Sequence[str]) -> bool:
         """Gives a topic exactly these subscriptions. Returns whether that is a change."""
-        known = {row.name: row for row in self._catalog.subscriptions_of(topic.number)}
-        added = {name: _group_row(topic, name) for name in names if known.pop(name, None) is None}
-        gone = [MirroredRow(key=keys.key(keys.SUBSCRIPTION, r.source_id)) for r in known.values()]
+        unwanted = {row.name: row for row in self._catalog.subscriptions_of(topic.number)}
+        added = {}
+        for name in names:
+            if unwanted.pop(name, None) is None:
+                added[name] = _group_row(topic, name)
+        # A row with nothing but a key is a deletion.
+        gone = [
+            MirroredRow(key=keys.key(keys.SUBSCRIPTION, r.source_id)) for r in unwanted.values()
+        ]
         if not (added or gone):
             return False
         await self._store([*gone, *added.values()])
@@ -157,7 +171,7 @@ class StreamSink:
         batch = self._batch
         batch.rows += rows
         async with self._storing:
-            if batch is self._batch:
+            if batch is self._batch:  # No other caller has taken this batch yet.
                 self._batch = _RowBatch()
                 if batch.rows:
                     await self._run.copy_rows(batch.rows)
