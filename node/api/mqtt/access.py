@@ -30,7 +30,11 @@ from node.v1.authors_pb2 import Authorship
 
 @dataclass(slots=True, eq=False, repr=False)
 class MqttAccess:
-    """The synchronous methods run for every message. The coroutines raise RequestRefused."""
+    """Checks a connection's CONNECT, subscriptions, published messages and deliveries.
+
+    The synchronous methods are the fast path, which runs for every message. The coroutines may
+    refresh the catalog or wait for a quota, and raise RequestRefused.
+    """
 
     admission: Admission
     usage: NamespaceUsage
@@ -39,8 +43,8 @@ class MqttAccess:
     client_id: str
     namespace: str = field(init=False)
     rights: ChannelRights = field(init=False)
-    is_denying: bool = False  # The latest message for the client has lacked its right.
-    # Messages that wait for the connection may have been accepted under earlier rights.
+    is_denying: bool = False  # The latest delivery was denied.
+    # Rights have changed, so DeliveryQueue must check its waiting messages again.
     has_changed: bool = False
     _seen_changes: int = -1  # the catalog's `access_changes`
 
@@ -51,7 +55,8 @@ class MqttAccess:
         )
 
     def renew(self, context: RequestContext) -> None:
-        self.context = self.rights.context = context
+        self.context = context
+        self.rights.context = context
         self._seen_changes = -1
 
     async def check_connect(self, request: ConnectRequest) -> ConnectRequest:
@@ -71,8 +76,8 @@ class MqttAccess:
         return request
 
     def _is_discarded(self, message: MqttMessage) -> bool:
-        """Returns whether the message is the state of a Mosquitto bridge that lacks the right to
-        it. A bridge reports that unasked, and could never connect if it were an error."""
+        """Returns whether this is a Mosquitto bridge's state notification that it may not publish.
+        Bridges send these by default, and could never connect if that were an error."""
         is_state = message.topic == f"{system_topics.PREFIX}connection/{self.client_id}/state"
         return is_state and not self.rights.may_publish(message.topic)
 
@@ -141,7 +146,8 @@ class MqttAccess:
         )
 
     def _storage_refusal(self, message: MqttMessage) -> RequestRefused | None:
-        """A full namespace still takes what it will not store, and what frees space."""
+        """Returns the refusal of a full namespace, which still accepts messages that it will not
+        store and deletions of retained messages."""
         namespace = self.namespace
         router = self.router
         try:

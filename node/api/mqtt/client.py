@@ -131,13 +131,14 @@ class MqttClient:
         self._counts.connects += 1
         self._is_counted = True
         self._counts.clients += 1
-        self._counts.persistent_clients += self._session is not None
+        if self._session is not None:
+            self._counts.persistent_clients += 1
 
     async def _open_session(self, clean_start: bool) -> None:
         parts = self._parts
         access = self._access
         deliveries = self._deliveries
-        self._session = session = await parts.sessions.open(
+        session = await parts.sessions.open(
             access.namespace,
             self.client_id,
             _SessionOutput(deliveries, access, self._receiver),
@@ -147,6 +148,7 @@ class MqttClient:
             user=access.context.principal.name,
             owner=_owner(access.context.principal),
         )
+        self._session = session
         if session is not None:
             self.is_present = session.is_present
             deliveries.defer_live = session.window.defer_live
@@ -216,8 +218,8 @@ class MqttClient:
         return self._session is not None and len(self._subscriptions.by_filter) >= _MANY_FILTERS
 
     def listen_early(self, requests: Sequence[SubscribeRequest]) -> None:
-        """Starts what it can of the `subscribe` that follows, so that a message which reaches this
-        node right after the request is not missed."""
+        """Starts live delivery ahead of the `subscribe` that follows, where possible, so that a
+        message which reaches this node right after the request is not missed."""
         self._subscriptions.listen_early(requests)
 
     async def subscribe(self, requests: Sequence[SubscribeRequest]) -> list[int | RequestRefused]:
@@ -232,7 +234,7 @@ class MqttClient:
 
     async def _flush(self) -> None:
         """Waits for the client's earlier messages, which its earlier subscriptions must route."""
-        if "_publisher" in self.__dict__:
+        if "_publisher" in self.__dict__:  # Reading the cached property would create it.
             await self._publisher.drain()
         self.check_held()
 
@@ -289,11 +291,13 @@ class MqttClient:
         return "" if self._session is None else self._session.window.wait_reason()
 
     def consumers(self) -> Iterator[ConsumerState]:
-        """Yields one for each subscription, named after its filter."""
-        own = "" if self._session is None else self._session.queue.name
-        for one in islice(self._subscriptions.by_filter, LISTED_SUBSCRIPTIONS_MAX):
-            queue = share_name(one) if one.startswith(SHARE_PREFIX) else own
-            yield ConsumerState(CONSUMER_KIND_PUSH, one, self._access.namespace, queue)
+        """Yields a consumer for each subscription, named after its filter."""
+        session_queue = "" if self._session is None else self._session.queue.name
+        for topic_filter in islice(self._subscriptions.by_filter, LISTED_SUBSCRIPTIONS_MAX):
+            queue = (
+                share_name(topic_filter) if topic_filter.startswith(SHARE_PREFIX) else session_queue
+            )
+            yield ConsumerState(CONSUMER_KIND_PUSH, topic_filter, self._access.namespace, queue)
 
     # --- closing
 
@@ -305,7 +309,8 @@ class MqttClient:
         if self._is_counted:
             self._is_counted = False
             self._counts.clients -= 1
-            self._counts.persistent_clients -= self._session is not None
+            if self._session is not None:
+                self._counts.persistent_clients -= 1
         if "_publisher" in self.__dict__:
             self._publisher.withdraw()
         self._subscriptions.stop()

@@ -21,7 +21,7 @@ from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.routing.shares import ShareMember
 from node.messaging.mqtt.sessions.in_flight import SPARE_IDS
 
-IN_FLIGHT_MAX = 1_024  # A client that allows more unacknowledged deliveries still gets so many.
+IN_FLIGHT_MAX = 1_024  # caps a client's Receive Maximum
 # These bound the live messages that wait for one connection, and for all those of a node. Retained
 # messages count toward the second.
 WAITING_BYTES_MAX = 32 << 20
@@ -31,7 +31,8 @@ _SMALL_BYTES = 64 << 10
 _MESSAGE_OVERHEAD_BYTES = 300
 _PROPERTY_OVERHEAD_BYTES = 150
 _REVOKED_PER_TURN = 256
-OWN_IDS = range(32_768, SPARE_IDS.start)  # A persistent session has the others.
+# The packet ids that DeliveryQueue assigns. A persistent session assigns the others.
+OWN_IDS = range(32_768, SPARE_IDS.start)
 
 
 class Lease(NamedTuple):
@@ -69,13 +70,13 @@ class _WaitingLive:
 
     messages: deque[tuple[MqttMessage, int]] = field(default_factory=deque)
     size_bytes: int = 0
-    due: int = 0  # So many at the front must be sent before any further stored message.
-    deferred: int = 0  # So many near the end wait until the backlog has reached their place.
-    unplaced: int = 0  # So many follow those. The session has yet to decide whether they wait.
+    due: int = 0  # the number at the front that must be sent before any further stored message
+    deferred: int = 0  # the number near the end that wait for older messages of the backlog
+    unplaced: int = 0  # the number at the very end that the session may still defer
 
 
 class DeliveryQueue:
-    """Takes messages from three kinds of sources.
+    """Merges the stored, live and retained messages of one connection.
 
     Queues deliver only while there is `room`. Live messages cannot wait anywhere else, so they
     wait here, within a bound. The retained messages of a new subscription overtake both, so that a
@@ -89,15 +90,17 @@ class DeliveryQueue:
         self.in_flight: dict[int, Lease | None] = {}  # by packet id
         self.retained = WaitingRetained()
         self.on_room: Callable[[], None] | None = None
+        # Asks the persistent session whether this many new live messages must wait for its backlog.
         self.defer_live: Callable[[int], bool] | None = None
         self._receiver = receiver
         self._access = access
         self._parts = parts
         self._window = min(receive_max, IN_FLIGHT_MAX)
-        # These already have their packet ids. The lease is that of a message of QoS 0.
+        # Stored messages and PUBRELs, with their sizes. A shared message of QoS 0 has its lease
+        # here, because it is acknowledged when it is sent.
         self._ready: list[tuple[Delivery, int, Lease | None]] = []
         self._live = _WaitingLive()
-        self._releasing: set[int] = set()  # A PUBREL for each is among the ready ones.
+        self._releasing: set[int] = set()  # the packet ids with a PUBREL in `_ready`
         self._ready_bytes = 0
         self._ids_used = 0
         self._owes_room = True  # A queue has asked for room since the last call of `on_room`.
@@ -122,8 +125,12 @@ class DeliveryQueue:
         is_buffering = self._parts.counters.read_ahead_bytes_now > _SMALL_BYTES
         if is_buffering and self._parts.read_ahead.is_scarce and not self._receiver.is_writable:
             return 0
-        is_awaited = bool(self._live.messages) and self._live.messages[0][0].qos > 0
-        return max(self._window - len(self.in_flight) - is_awaited, 0)
+        room = self._window - len(self.in_flight)
+        if self._live.messages:
+            next_live, _ = self._live.messages[0]
+            if next_live.qos > 0:
+                room -= 1  # Stored messages must not take the slot that it waits for.
+        return max(room, 0)
 
     def add_stored(self, delivery: Delivery) -> None:
         """Takes a delivery of the persistent session, which has chosen its packet id."""
@@ -138,6 +145,7 @@ class DeliveryQueue:
             self._add_ready(Delivery(message), lease)
 
     def add_release(self, packet_id: int) -> None:
+        """Queues a PUBREL, unless one with this packet id is waiting."""
         self.in_flight.setdefault(packet_id)
         if packet_id not in self._releasing:
             self._releasing.add(packet_id)
@@ -156,7 +164,8 @@ class DeliveryQueue:
                 text = "the client is too slow for a session that ends with its connection"
                 self._receiver.lose(RequestRefused("QUOTA", text))
             return False
-        self._live.messages.append((message, size := size_of(message)))
+        size = size_of(message)
+        self._live.messages.append((message, size))
         self._hold_live(size)
         if self.defer_live is not None:
             self._live.unplaced += 1
@@ -279,9 +288,10 @@ class DeliveryQueue:
         self.retained.is_wanted |= has_window
         self._place_live()
         while len(self._live.messages) > self._live.deferred and not self.retained.is_reading:
-            if self._live.messages[0][0].qos and not has_window:
+            message, size = self._live.messages[0]
+            if message.qos and not has_window:
                 return None
-            message, size = self._live.messages.popleft()
+            self._live.messages.popleft()
             self._hold_live(-size)
             if self._live.due:
                 self._live.due -= 1
@@ -311,8 +321,8 @@ class DeliveryQueue:
         for lease in (*self.in_flight.values(), *(lease for _, _, lease in self._ready)):
             if lease is not None:
                 receipts.setdefault(lease.member, []).append(lease.receipt)
-        for member, some in receipts.items():
-            member.requeue(some)
+        for member, member_receipts in receipts.items():
+            member.requeue(member_receipts)
         self._parts.counters.read_ahead_bytes_now -= self._ready_bytes
         self._ready_bytes = 0
         self._hold_live(-self._live.size_bytes)

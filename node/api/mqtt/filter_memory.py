@@ -6,9 +6,10 @@ from node.base.filters.topic_filters import has_wildcards
 from node.base.rpc.errors import RequestRefused
 from node.base.shares import UserShares
 
-# So much of each connection is not counted, so that a few greedy ones cannot lock out a fleet.
+# Each connection has this much for free, so that a few greedy ones cannot lock out a user's others.
 FREE_BYTES = 16 << 10
-_SUBSCRIPTION_BYTES, _LEVEL_BYTES = 1_000, 600  # A filter with wildcards is in two tries.
+_SUBSCRIPTION_BYTES = 1_000
+_LEVEL_BYTES = 600  # Each level of a filter with wildcards has a node in two tries.
 
 
 def memory_of(topic_filter: str) -> int:
@@ -49,4 +50,5 @@ class FilterMemory:
         self._held += size
 
     def _counted(self, size: int) -> int:
+        """Returns how the user's charge changes if the connection holds `size` more bytes."""
         return max(self._held + size, FREE_BYTES) - max(self._held, FREE_BYTES)

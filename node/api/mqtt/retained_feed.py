@@ -25,9 +25,10 @@ from node.messaging.mqtt.sessions.session import PersistentSession
 
 _FIRST_POLL_S = 0.002
 _LONGEST_POLL_S = 1.0
-_PATIENT_POLLS = 5  # A client that reads has its page by then, or at least a part of it.
-_PORTION_US = 4_000
-_CORRECTIONS_MAX = 3  # A topic that changes this often is soon corrected by its next message.
+_PATIENT_POLLS = 5  # A page may be shed after this many polls.
+_PORTION_US = 4_000  # bounds the conversion work of one `enqueue`
+# How often `_store` repeats changed values. A busier topic is soon corrected by its next message.
+_CORRECTIONS_MAX = 3
 
 
 class _Selection:
@@ -44,9 +45,11 @@ class _Selection:
 
 @dataclass(eq=False, repr=False)
 class RetainedFeed:
-    """Reads the retained messages of one subscription after the other, in a task. A persistent
-    session stores those above QoS 0, so that they are sent again if necessary. With a backlog it
-    stores all, because they would otherwise overtake older values."""
+    """Reads the retained messages of one subscription after the other, in a task.
+
+    A persistent session stores messages above QoS 0 in its queue, so that they can be redelivered.
+    If it has a backlog it stores QoS 0 too, which would otherwise overtake older values.
+    """
 
     parts: MqttParts
     access: MqttAccess
@@ -79,9 +82,10 @@ class RetainedFeed:
     async def _run(self) -> None:
         try:
             while self._wanted:
-                await self._send(wanted := self._next_selection())
-                for one in filter(self._is_wanted, wanted.by_filter.values()):
-                    self.remove(one.filter)
+                selection = self._next_selection()
+                await self._send(selection)
+                for subscription in filter(self._is_wanted, selection.by_filter.values()):
+                    self.remove(subscription.filter)
         except Exception as failure:
             self.lose(refused_of(failure))
         finally:
@@ -97,16 +101,16 @@ class RetainedFeed:
     def _is_wanted(self, subscription: MqttSubscription) -> bool:
         return self._wanted.get(subscription.filter) is subscription
 
-    async def _send(self, wanted: _Selection) -> None:
-        after = ""
+    async def _send(self, selection: _Selection) -> None:
+        after = ""  # Pages are ordered by topic name, and the next one begins after this name.
         stored_until = ""
         while True:
-            page, next_after, _ = await self._read(wanted, after)
-            if not any(map(self._is_wanted, wanted.by_filter.values())):
+            page, next_after, _ = await self._read(selection, after)
+            if not any(map(self._is_wanted, selection.by_filter.values())):
                 return
             if page:
                 self.deliveries.retained.last_topic = after
-                await self._offer(page, wanted, stored_until)
+                await self._offer(page, selection, stored_until)
                 stored_until = max(stored_until, page[-1].topic)
                 del page  # Only the delivery queue counts what waits for the client.
                 if not await self._caught_up():
@@ -116,18 +120,24 @@ class RetainedFeed:
                 return
             after = next_after
 
-    async def _read(self, wanted: _Selection, after: str) -> RetainedMessagePage:
+    async def _read(self, selection: _Selection, after: str) -> RetainedMessagePage:
         return await self.parts.retained.page(
-            self.access.namespace, wanted.filter, Deadline(PAGE_S), after=after, names=wanted.names
+            self.access.namespace,
+            selection.filter,
+            Deadline(PAGE_S),
+            after=after,
+            names=selection.names,
         )
 
-    async def _offer(self, page: list[MqttMessage], wanted: _Selection, stored_until: str) -> None:
+    async def _offer(
+        self, page: list[MqttMessage], selection: _Selection, stored_until: str
+    ) -> None:
         """Adds a page to the session's queue or to the delivery queue. The topics up to
         `stored_until` were stored before the page was read again."""
         stored: list[MqttMessage] = []
         session = self.session
         for message in page:
-            subscription = wanted.subscription_of(message)
+            subscription = selection.subscription_of(message)
             if self._is_wanted(subscription) and self.access.may_receive(message.topic):
                 copy = _copy(message, subscription)
                 needs_storing = session and (copy.qos or session.window.has_backlog)
@@ -136,27 +146,27 @@ class RetainedFeed:
                 elif not (session and copy.qos):
                     self.deliveries.add_retained(copy)
         if stored:
-            await self._store(stored, wanted, max(stored_until, stored[0].topic[:-1]))
+            await self._store(stored, selection, max(stored_until, stored[0].topic[:-1]))
             self.deliveries.retained.is_reading = False  # The session's queue now has the order.
         self.deliveries.wake()
 
-    async def _store(self, messages: list[MqttMessage], wanted: _Selection, after: str) -> None:
-        """Stores a page that follows a topic. A newer message may have reached the session's queue
-        since the page was read, so what has changed is stored again behind it."""
+    async def _store(self, messages: list[MqttMessage], selection: _Selection, after: str) -> None:
+        """Stores the page that begins after the topic `after`. A newer value may have reached the
+        session's queue first, so the page is read again, and changed values are stored again."""
         assert self.session is not None
         for _ in range(_CORRECTIONS_MAX + 1):
-            for some in _portions(messages):
-                await self.session.enqueue(some)
+            for portion in _portions(messages):
+                await self.session.enqueue(portion)
             stored = {one.topic: one for one in messages}
-            page = await self._read(wanted, after)
-            current = (_copy(one, wanted.subscription_of(one)) for one in page.messages)
+            page = await self._read(selection, after)
+            current = (_copy(one, selection.subscription_of(one)) for one in page.messages)
             messages = [one for one in current if stored.get(one.topic, one) != one]
             if not messages:
                 return
 
     async def _caught_up(self) -> bool:
-        """Waits until the client has been sent the last page. That is rarely long. Returns False if
-        the node has needed the page's memory, and the client is ready for the rest of it."""
+        """Waits until the client has been sent the page. If the page was shed, it returns False once
+        the client is ready for more."""
         polls = 0
         deliveries = self.deliveries
         is_shed = False

@@ -50,6 +50,7 @@ class _Share:
         self._queue = owner.access.rights.share_key(options.filter)
 
     def room(self) -> int:
+        # The share can ask for room before `join` has returned the member.
         return self._owner.deliveries.room() if hasattr(self, "member") else 0
 
     def deliver(self, message: MqttMessage, receipt: Any) -> bool:
@@ -71,7 +72,11 @@ class _Share:
 
 @dataclass(eq=False, repr=False)
 class Subscriptions:
-    """Implements `Subscriber`. A persistent session gets live only what has QoS 0 for it."""
+    """The subscriptions of one connection, and its `Subscriber` in the live fan-out.
+
+    A persistent session takes only QoS 0 deliveries from the fan-out, and the others from its queue.
+    `lose` ends the connection.
+    """
 
     parts: MqttParts
     access: MqttAccess
@@ -97,19 +102,19 @@ class Subscriptions:
         assert self.session is not None
         await self.parts.router.routing.barrier.join()  # Another node may have changed them.
         pace = WorkPace()
-        for one in self.parts.subscriptions.of(self.session.queue):
-            await pace.spend(_LEVEL_US * _levels(one.filter))
-            self._memory.take(memory_of(one.filter))
-            if _is_shared(one) and self.access.rights.may_subscribe(one.filter):
-                await self._join(one)
-            elif _is_shared(one):
-                self._withheld += (one.filter,)
+        for subscription in self.parts.subscriptions.of(self.session.queue):
+            await pace.spend(_LEVEL_US * _levels(subscription.filter))
+            self._memory.take(memory_of(subscription.filter))
+            if _is_shared(subscription) and self.access.rights.may_subscribe(subscription.filter):
+                await self._join(subscription)
+            elif _is_shared(subscription):
+                self._withheld += (subscription.filter,)
                 self.access.watch(self._review_withheld)
-            await self._activate(one)
+            await self._activate(subscription)
         await self.parts.live.announced()
 
     def _review_withheld(self) -> None:
-        """Ends the connection when it may use such a share again. The next one joins it."""
+        """Ends the connection once a withheld share is allowed again, so that it rejoins."""
         if any(map(self.access.rights.may_subscribe, self.withheld_shares)):
             self.access.unwatch(self._review_withheld)
             self.lose(RequestRefused("NO_LEADER", "reconnect to resume a shared subscription"))
@@ -117,72 +122,74 @@ class Subscriptions:
     def listen_early(self, requests: Sequence[SubscribeRequest]) -> None:
         """Begins to receive live messages for subscriptions that need no write, and that `add` is
         going to accept."""
-        levels = sum(_levels(one.filter) for one in requests)
+        levels = sum(_levels(request.filter) for request in requests)
         count = len(self.by_filter) + len(requests)
         fits = count <= self.parts.subscriptions.count_max
-        fits = fits and self._memory.fits(sum(memory_of(one.filter) for one in requests))
+        fits = fits and self._memory.fits(sum(memory_of(request.filter) for request in requests))
         if not fits or levels > _EARLY_LEVELS_MAX or self.session is not None:
             return
-        for one in requests:
-            if not _is_shared(one) and self.access.rights.may_subscribe(one.filter):
-                self._listen(0, options := _options_of(one))
+        for request in requests:
+            if not _is_shared(request) and self.access.rights.may_subscribe(request.filter):
+                options = _options_of(request)
+                self._listen(0, options)
                 self._listen(1, options)
 
     async def add(self, requests: Sequence[SubscribeRequest]) -> list[int | RequestRefused]:
         """Returns the granted QoS of each subscription, or why it was refused."""
         wanted = [_options_of(request) for request in requests]
         refusals, admitted = await self._admit(wanted)
-        accepted = [place for place, refused in enumerate(refusals) if refused is None]
+        accepted = [index for index, refused in enumerate(refusals) if refused is None]
         if self.session is not None and accepted:
-            some = [wanted[place] for place in accepted]
+            to_store = [wanted[index] for index in accepted]
             context = self.access.context
             queue = self.session.queue
-            outcomes = await self.parts.subscriptions.add(queue, some, self.fence, context)
-            for place, refused in zip(accepted, outcomes, strict=True):
-                refusals[place] = refused
-        unread = []
+            outcomes = await self.parts.subscriptions.add(queue, to_store, self.fence, context)
+            for index, refused in zip(accepted, outcomes, strict=True):
+                refusals[index] = refused
+        needing_retained = []
         pace = WorkPace()
-        for request, one, refused in zip(requests, wanted, refusals, strict=True):
-            is_new = one.filter not in self.by_filter
+        for request, subscription, refused in zip(requests, wanted, refusals, strict=True):
+            is_new = subscription.filter not in self.by_filter
             if refused is None:
-                wants_retained = request.retain_handling in ((0, 1) if is_new else (0,))
-                if wants_retained and not _is_shared(one):
+                handling = request.retain_handling  # See SubscribeRequest.
+                wants_retained = handling == 0 or (handling == 1 and is_new)
+                if wants_retained and not _is_shared(subscription):
                     self.deliveries.retained.is_reading = True
-                    unread.append(one)
-                await self._activate(one)
-                await pace.spend(_LEVEL_US * _levels(one.filter))
+                    needing_retained.append(subscription)
+                await self._activate(subscription)
+                await pace.spend(_LEVEL_US * _levels(subscription.filter))
             elif is_new:
-                await self._leave(one.filter)
+                await self._leave(subscription.filter)
         self._memory.give(sum(memory_of(one) for one in admitted if one not in self.by_filter))
         await self.parts.live.announced()
-        await self._send_figures(unread)
-        if unread:
+        await self._send_figures(needing_retained)
+        if needing_retained:
             self._feed = self._feed or RetainedFeed(
                 self.parts, self.access, self.deliveries, self.session, self.lose
             )
-            await self._feed.add(unread)
+            await self._feed.add(needing_retained)
         return [refused or one.qos for one, refused in zip(wanted, refusals, strict=True)]
 
     async def _admit(
         self, wanted: list[MqttSubscription]
     ) -> tuple[list[RequestRefused | None], list[str]]:
-        """Checks rights and limits, and joins the shares. Also returns the filters for which it has
-        taken memory."""
+        """Checks rights and limits, and joins the shares. Returns each subscription's refusal or
+        None, and the filters for which memory was taken."""
         admitted: list[str] = []
         refusals: list[RequestRefused | None] = []
         added: set[str] = set()
         pace = WorkPace()
-        for one in wanted:
+        for subscription in wanted:
             await pace.spend(_ADMISSION_US)
-            is_new = one.filter not in self.by_filter and one.filter not in added
+            is_new = subscription.filter not in self.by_filter and subscription.filter not in added
             try:
-                await self.access.check_subscribe(one.filter)
+                await self.access.check_subscribe(subscription.filter)
                 if is_new:
                     self._check_count(len(self.by_filter) + len(added) + 1)
-                    self._memory.take(memory_of(one.filter))
-                    admitted.append(one.filter)
-                if _is_shared(one):
-                    await self._join(one)
+                    self._memory.take(memory_of(subscription.filter))
+                    admitted.append(subscription.filter)
+                if _is_shared(subscription):
+                    await self._join(subscription)
             except RequestRefused as refused:
                 if refused.error.retriable:
                     raise
@@ -190,17 +197,19 @@ class Subscriptions:
             else:
                 refusals.append(None)
                 if is_new:
-                    added.add(one.filter)
+                    added.add(subscription.filter)
         return refusals, admitted
 
     def _check_count(self, count: int) -> None:
-        if count > (most := self.parts.subscriptions.count_max):
+        most = self.parts.subscriptions.count_max
+        if count > most:
             text = f"a session can have at most {most} subscriptions (mqtt_subscriptions_max)"
             raise RequestRefused("QUOTA", text, retriable=False)
 
     async def _send_figures(self, new: list[MqttSubscription]) -> None:
         """New subscriptions get the present figures as retained messages."""
-        if not (wanted := [one for one in new if one.filter in self._system_subscriptions]):
+        wanted = [one for one in new if one.filter in self._system_subscriptions]
+        if not wanted:
             return
         for topic, payload in (await self.parts.system.current()).items():
             self._send_figure(MqttMessage(topic, payload), wanted, is_retained=True)
@@ -254,8 +263,10 @@ class Subscriptions:
         if self._listens_above_qos_0:
             self._listen(1, options)
         elif not options.qos:
-            # All filters must listen, as a message is stored if any above QoS 0 matches it.
-            self._listens_above_qos_0, pace = True, WorkPace()
+            # A QoS 0 subscription needs messages of any QoS live. All other filters must listen too,
+            # so that `deliver_live` can skip a message that one of them has the session store.
+            self._listens_above_qos_0 = True
+            pace = WorkPace()
             for one in sorted(self.by_filter.values(), key=lambda one: -one.qos):
                 if not _is_shared(one):
                     self._listen(1, one)
@@ -263,9 +274,12 @@ class Subscriptions:
 
     def _listen(self, qos: int, options: MqttSubscription) -> None:
         """Subscribes to the live messages that are published at QoS 0, or at QoS 1 and 2."""
-        if (live := self._live.get((qos, text := options.filter))) is None:
+        text = options.filter
+        live = self._live.get((qos, text))
+        if live is None:
             space = live_space(self.access.namespace, qos)
-            live = self._live[qos, text] = LiveSubscription(space, text, has_wildcards(text), self)
+            live = LiveSubscription(space, text, has_wildcards(text), self)
+            self._live[qos, text] = live
             self.parts.live.subscribe(live)
         live.options = options
         live.on_gap = self._on_gap if qos and options.qos and not self.session else None
@@ -278,32 +292,34 @@ class Subscriptions:
     async def remove(self, filters: Sequence[str]) -> list[bool]:
         """Returns whether each subscription existed."""
         # A connection that ended uncleanly may have added one since the session was resumed.
-        may_exist = self.fence.unclean_epoch or any(one in self.by_filter for one in filters)
+        may_exist = self.fence.unclean_epoch or any(
+            topic_filter in self.by_filter for topic_filter in filters
+        )
         if self.session is not None and may_exist:
             queue = self.session.queue
             context = self.access.context
             await self.parts.subscriptions.remove(queue, filters, self.fence, context)
         existed = []
         pace = WorkPace()
-        for one in filters:
-            await pace.spend(_LEVEL_US * _levels(one))
-            existed.append(self.by_filter.pop(one, None) is not None)
+        for topic_filter in filters:
+            await pace.spend(_LEVEL_US * _levels(topic_filter))
+            existed.append(self.by_filter.pop(topic_filter, None) is not None)
             if existed[-1]:
                 self.parts.system.counts.subscriptions -= 1
-                self._memory.give(memory_of(one))
+                self._memory.give(memory_of(topic_filter))
             if self._feed is not None:
-                self._feed.remove(one)
-            await self._leave(one)
+                self._feed.remove(topic_filter)
+            await self._leave(topic_filter)
         return existed
 
     def deliver_live(self, message: LiveMessage, matches: Sequence[LiveSubscription]) -> int:
-        found = live_message(message)
+        published = live_message(message)
         access = self.access
-        is_own = found.origin == access.client_id
+        is_own = published.origin == access.client_id
         wanted = [one.options for one in matches if not (is_own and one.options.no_local)]
-        if not wanted or not access.may_receive(found.topic):
+        if not wanted or not access.may_receive(published.topic):
             return 0
-        copy = _copy(found, wanted)
+        copy = _copy(published, wanted)
         return 0 if copy.qos and self.session else self.deliveries.add_live(copy)
 
     @property
@@ -330,7 +346,8 @@ class Subscriptions:
 
     def _unsubscribing(self) -> Iterator[int]:
         while self._live:
-            self.parts.live.unsubscribe(live := self._live.popitem()[1])
+            _, live = self._live.popitem()
+            self.parts.live.unsubscribe(live)
             yield _LEVEL_US * _levels(live.pattern)
 
 

@@ -29,7 +29,7 @@ INTERVAL_S = 10.0
 PREFIX = "$SYS/broker/"
 
 _COUNTS = peer_method("mqtt.counts", Empty, MqttNodeCounts)
-_ANSWER_S = 2.0
+_ANSWER_TIMEOUT_S = 2.0
 _FRESH_S = 1.0  # New subscribers share figures of this age.
 _LOAD_MINUTES = (1, 5, 15)
 # These two name the field of MqttCounts behind each topic.
@@ -92,7 +92,7 @@ def matches_figures(topic_filter: str) -> bool:
 
 
 class SystemTopics:
-    """Checks no rights. A node that does not answer is left out of the sums."""
+    """Sums the MqttCounts of the nodes that answer. Callers check their subscribers' rights."""
 
     def __init__(
         self, cluster: Cluster, catalog: TopicCatalog, retained: RetainedMessages, tasks: TaskGroup
@@ -143,7 +143,7 @@ class SystemTopics:
     async def _collect(self) -> dict[str, int | str]:
         figures: dict[str, int | str] = {"version": f"quorumq version {__version__}"}
         with suppress(RequestRefused):  # All MQTT clients are in this namespace.
-            page = await self._retained.page("default", PREFIX, Deadline(_ANSWER_S))
+            page = await self._retained.page("default", PREFIX, Deadline(_ANSWER_TIMEOUT_S))
             figures["retained messages/count"] = page.total_count
         by_node = await self._ask_nodes()
         self._update_averages(by_node)
@@ -161,22 +161,24 @@ class SystemTopics:
         by_node: dict[int, Counter[str]] = {}
 
         async def ask(node_id: int) -> None:
-            if answer := await cluster.calls.try_ask(node_id, _COUNTS, Empty(), _ANSWER_S):
+            if answer := await cluster.calls.try_ask(node_id, _COUNTS, Empty(), _ANSWER_TIMEOUT_S):
                 by_node[node_id] = Counter(dict(answer.counts))
 
         await ask_each([cluster.node_id, *filter(cluster.is_alive, cluster.peers)], ask)
         return by_node
 
     def _update_averages(self, by_node: dict[int, Counter[str]]) -> None:
-        """Compares each node with itself, because one that restarts counts from zero again."""
+        """Updates the exponential moving averages of the rates per minute. Increases are computed
+        per node, because a node that restarts counts from zero again."""
         added = Counter[str]()
         for node_id, counts in by_node.items():
             added += counts - self._by_node.get(node_id, counts)
         elapsed_minutes = (self._now() - self._collected_at) / 60
-        for name, (count, minutes) in _AVERAGES.items() if self._by_node else ():
-            rate = added[count] / elapsed_minutes
-            former = self._averages.get(name, rate)
-            self._averages[name] = rate + (former - rate) * exp(-elapsed_minutes / minutes)
+        if self._by_node:
+            for name, (count, minutes) in _AVERAGES.items():
+                rate = added[count] / elapsed_minutes
+                former = self._averages.get(name, rate)
+                self._averages[name] = rate + (former - rate) * exp(-elapsed_minutes / minutes)
         self._by_node = by_node
         self._collected_at = self._now()
 
