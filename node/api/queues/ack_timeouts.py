@@ -16,12 +16,12 @@ from node.base.work.runners import PacedItems
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.matching import policies_of
 
-_CHECK_S = 1.0
+_CHECK_INTERVAL_S = 1.0
 _WATCHES_PER_TURN = 200
 
 
 class TimedConsumer(Protocol):
-    """Describes the first field of a ledger's deliveries."""
+    """The adapter's consumer, which is the first field of each delivery in a DeliveryLedger."""
 
     def ack_timeout_ms(self) -> int:
         """Returns the timeout that applies now, or 0."""
@@ -37,51 +37,71 @@ class AckWatch:
         self._ledger = ledger
         self._on_overdue = on_overdue
         self._outstanding = ledger.outstanding
-        self._last_tag = 0
-        self._added = 0  # the tags that were found since `_prune`
-        # For each consumer, the tags that each check has found, with the time of that check.
-        self._found: dict[TimedConsumer, deque[tuple[int, array[int]]]] = {}
+        self._last_tag = 0  # the highest tag that has been dated
+        self._added = 0  # the number of tags dated since `_prune`
+        # For each consumer, the time of each check and the tags that it first saw, newest tag first.
+        self._dated: dict[TimedConsumer, deque[tuple[int, array[int]]]] = {}
 
     def check(self, now_ms: int) -> None:
-        if self._outstanding is not (outstanding := self._ledger.outstanding):
-            self._outstanding, self._last_tag = outstanding, 0  # A rollback has restored some.
-        new: dict[TimedConsumer, array[int]] = {}
-        for tag in takewhile(self._last_tag.__lt__, reversed(outstanding)):
-            new.setdefault(outstanding[tag][0], array("q")).append(tag)
-        self._last_tag = max(self._last_tag, next(reversed(outstanding), 0))
-        for consumer, tags in new.items():
-            self._found.setdefault(consumer, deque()).append((now_ms, tags))
-            self._added += len(tags)
-        if self._added > 2 * len(outstanding):
+        """Calls `on_overdue` for at most one consumer, whose oldest delivery has timed out."""
+        self._date_new_deliveries(now_ms)
+        if self._added > 2 * len(self._outstanding):
             self._prune()
-        for consumer, found in list(self._found.items()):
-            while found and found[0][1][-1] not in outstanding:
-                found[0][1].pop()
-                if not found[0][1]:
-                    found.popleft()
-            if not found or not (timeout_ms := consumer.ack_timeout_ms()):
-                del self._found[consumer]
-            elif now_ms - found[0][0] >= timeout_ms:
-                del self._found[consumer]
+        for consumer, batches in list(self._dated.items()):
+            oldest_ms = self._oldest_unsettled_ms(batches)
+            if oldest_ms is None:
+                del self._dated[consumer]
+                continue
+            timeout_ms = consumer.ack_timeout_ms()
+            if not timeout_ms:
+                del self._dated[consumer]
+            elif now_ms - oldest_ms >= timeout_ms:
+                del self._dated[consumer]
                 self._on_overdue(consumer, timeout_ms)
                 return
 
+    def _date_new_deliveries(self, now_ms: int) -> None:
+        outstanding = self._ledger.outstanding
+        if outstanding is not self._outstanding:  # A rollback has restored earlier tags.
+            self._outstanding = outstanding
+            self._last_tag = 0
+        new: dict[TimedConsumer, array[int]] = {}
+        for tag in takewhile(self._last_tag.__lt__, reversed(outstanding)):
+            consumer = outstanding[tag][0]
+            new.setdefault(consumer, array("q")).append(tag)
+        self._last_tag = max(self._last_tag, next(reversed(outstanding), 0))
+        for consumer, tags in new.items():
+            self._dated.setdefault(consumer, deque()).append((now_ms, tags))
+            self._added += len(tags)
+
+    def _oldest_unsettled_ms(self, batches: deque[tuple[int, array[int]]]) -> int | None:
+        """Returns the date of the oldest unsettled tag, and drops the settled tags before it."""
+        while batches:
+            at_ms, tags = batches[0]
+            if tags[-1] in self._outstanding:
+                return at_ms
+            tags.pop()
+            if not tags:
+                batches.popleft()
+        return None
+
     def _prune(self) -> None:
         """Forgets settled tags, which would pile up behind one that is held for a long time."""
-        self._added, is_held = 0, self._outstanding.__contains__
-        for consumer, found in self._found.items():
-            held = ((at_ms, array("q", filter(is_held, tags))) for at_ms, tags in found)
-            self._found[consumer] = deque(one for one in held if one[1])
+        self._added = 0
+        is_held = self._outstanding.__contains__
+        for consumer, batches in self._dated.items():
+            held = ((at_ms, array("q", filter(is_held, tags))) for at_ms, tags in batches)
+            self._dated[consumer] = deque((at_ms, tags) for at_ms, tags in held if tags)
 
     def restart(self) -> None:
-        """Scans all deliveries again, because one without a timeout may have got one."""
+        """Makes the next check scan all deliveries, because a policy may have added a timeout."""
         self._last_tag = 0
 
 
 class AckTimeouts:
     """Checks the ledgers of a node, but only while a timeout may apply to them.
 
-    The time is that for which the event loop has run, so a paused node blames no consumer.
+    Only time in which the event loop runs is counted, so a paused node blames no consumer.
     """
 
     def __init__(self, router: PartitionRouter, tasks: TaskGroup) -> None:
@@ -93,7 +113,7 @@ class AckTimeouts:
         tasks.start(self._run(), name="acknowledgement timeouts")
 
     def add(self, watch: AckWatch, consumer: TimedConsumer) -> None:
-        """Must follow each new consumer of the watch's ledger."""
+        """Registers the watch. Call this for each new consumer of its ledger."""
         self._all[watch] = None
         if consumer.ack_timeout_ms():
             self._timed[watch] = None
@@ -114,9 +134,10 @@ class AckTimeouts:
         now_ms = 0
         policy_changes = self._catalog.policy_changes
         while await self._is_needed.wait():
-            async for elapsed_ms in every(_CHECK_S):
+            async for elapsed_ms in every(_CHECK_INTERVAL_S):
                 now_ms += elapsed_ms
-                if not (watched := list(self._watched())):
+                watched = list(self._watched())
+                if not watched:
                     break
                 has_changed = policy_changes != self._catalog.policy_changes
                 policy_changes = self._catalog.policy_changes

@@ -58,8 +58,8 @@ class QueueApi(NamedQueueApi):
         infos = await self._service.describe_all(chosen, context, with_counts=request.with_counts)
         await self._members.complete(chosen, infos, context, with_counts=request.with_counts)
         if request.order:
-            places = {(namespace_of(one.key), one.name): n for n, one in enumerate(chosen)}
-            infos = sorted(infos, key=lambda info: places[info.namespace, info.name])
+            ranks = {(namespace_of(one.key), one.name): n for n, one in enumerate(chosen)}
+            infos = sorted(infos, key=lambda info: ranks[info.namespace, info.name])
         return queues_pb2.ListQueuesResponse(queues=infos, next_page_token=token)
 
     async def find(
@@ -84,8 +84,8 @@ class QueueApi(NamedQueueApi):
         prefix: str = "",
         after: str = "",
     ) -> Sequence[Queue]:
-        """Returns the first accepted queues that the caller may see and whose keys follow that of
-        the name `after`. It sorts them by name."""
+        """Returns up to `count` visible queues that pass `accepts`, sorted by name. The scan runs in
+        key order, and begins after the queue named `after`."""
         with AS_REFUSALS, await self._admission.admit("ListQueues", context):
             await self._declarations.refresh(context)
             prefixes = key_prefixes(context.namespace, prefix)

@@ -107,11 +107,11 @@ class Consumption:
     def _metered_room(self) -> int:
         if self._ticket is None or not self._ticket.is_valid():
             return 0
-        if self._pause is None and (
-            wait_s := self._quotas.wait_s(self._principal, Traffic.CONSUME)
-        ):
-            loop = asyncio.get_running_loop()
-            self._pause = loop.call_later(min(max(wait_s, 0.001), _PAUSE_STEP_S), self._resume)
+        if self._pause is None:
+            wait_s = self._quotas.wait_s(self._principal, Traffic.CONSUME)
+            if wait_s:
+                loop = asyncio.get_running_loop()
+                self._pause = loop.call_later(min(max(wait_s, 0.001), _PAUSE_STEP_S), self._resume)
         return self._receiver.room() if self._pause is None else 0
 
     def _metered_deliver(self, message: SourcedMessage) -> None:
@@ -125,7 +125,7 @@ class Consumption:
 
 
 class ConsumingApi:
-    """Needs the right `consume`, except for a reply mailbox."""
+    """Pushes or pulls the messages of a queue. That needs `consume`, except on a reply mailbox."""
 
     def __init__(self, admission: Admission) -> None:
         self._admission = admission
@@ -189,9 +189,11 @@ class ConsumingApi:
             await self._authorize(queue, ticket)
             source = queue.source(0)
             message, ready = await source.take()
-            if message is None and (successor := queue.source(0)) is not source:
-                source = successor  # The queue has turned out to have message groups.
-                message, ready = await source.take()
+            if message is None:
+                successor = queue.source(0)
+                if successor is not source:  # The queue has turned out to have message groups.
+                    source = successor
+                    message, ready = await source.take()
             if message is not None and context.authorizer is not None:
                 self._quotas.charge(context.principal, Traffic.CONSUME, message.record.ByteSize())
             return source, message, ready

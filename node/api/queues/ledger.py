@@ -64,10 +64,11 @@ class DeliveryLedger(Generic[D]):
 def by_consumer(taken: Tagged[D]) -> dict[Any, list[D]]:
     groups: dict[Any, list[D]] = {}
     for _, delivery in taken:
-        if (same := groups.get(delivery[0])) is None:
-            groups[delivery[0]] = [delivery]
+        consumer = delivery[0]
+        if consumer in groups:
+            groups[consumer].append(delivery)
         else:
-            same.append(delivery)
+            groups[consumer] = [delivery]
     return groups
 
 
@@ -85,9 +86,13 @@ async def enlist(
     for taken, disposition, reason in settlements:
         # A lost lease has the effect of a requeue, which therefore cannot fail and is not enlisted.
         is_ack = disposition is Disposition.ACKNOWLEDGE
-        for one in taken:
-            is_enlisted = is_ack or (disposition is Disposition.REJECT and source_rejects(one[1]))
-            groups.setdefault((one[1][0].source, disposition, reason, is_enlisted), []).append(one)
+        for tagged in taken:
+            _, delivery = tagged
+            consumer = delivery[0]
+            is_enlisted = is_ack or (disposition is Disposition.REJECT and source_rejects(delivery))
+            groups.setdefault((consumer.source, disposition, reason, is_enlisted), []).append(
+                tagged
+            )
     acks = []
     afterwards = []
     for (source, disposition, reason, is_enlisted), taken in groups.items():
@@ -100,10 +105,15 @@ async def enlist(
                 receipts = [receipt_of(delivery) for _, delivery in part]
                 request = stack.enter_context(source.enlist(receipts, disposition))
             if request is not None:
-                for added in request.settlements if reason else ():
-                    if added.HasField("dead_letter"):
-                        added.dead_letter.reason = reason
+                if reason:
+                    _set_dead_letter_reasons(request, reason)
                 acks.append(request)
             outcome = disposition if request is None else Disposition.COMMITTED
             afterwards.append(Settlement(part, outcome, reason))
     return acks, afterwards
+
+
+def _set_dead_letter_reasons(request: AckRequest, reason: str) -> None:
+    for settlement in request.settlements:
+        if settlement.HasField("dead_letter"):
+            settlement.dead_letter.reason = reason

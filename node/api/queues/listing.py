@@ -1,7 +1,7 @@
 """Chooses the queues of one page of ListQueues.
 
-Pages are in the order of names. The catalog's index has the order of escaped names, so each page
-passes all keys. Among many shared topics that is too slow, and pages follow the index instead.
+Pages are sorted by name. The catalog's index is sorted by *key* (namespace and escaped name), so each
+page has to scan all keys. With many shared topics that is too slow, and pages are in key order.
 """
 
 from __future__ import annotations
@@ -57,14 +57,14 @@ class QueueListing:
         count = shared.counters.topics if scope is None else shared.count_in(scope)
         if self._names or (not after and count <= survey.SURVEYED_MAX):
             return await self._by_name(after)
-        if "\0" not in after:
+        if "\0" not in after:  # Only the token of a listing by name contains this separator.
             return await self._by_key()
         if count > _GROWTH_MAX * survey.SURVEYED_MAX:
             raise bad_request("page_token", "too many queues were created since; list them anew")
         return await self._by_name(after)
 
     async def ranked(self, ranking: Ranking) -> list[QueueHandle]:
-        """Returns the highest queues. Exclusive ones have no statistics, and come last."""
+        """Returns the top-ranked queues. Exclusive queues have no statistics, and come last."""
         directory = self._queues.declarations.directory
         listed: list[Ranked] = []
         exclusive: list[QueueHandle] = []
@@ -79,7 +79,8 @@ class QueueListing:
             rows = directory.of_topic(one.topic)
             for key in (row.key for row in rows if row.subscription == one.subscription):
                 is_wanted = self._namespace in (None, namespace_of(key)) and self._is_wanted(key)
-                if is_wanted and (queue := self._visible(key)):
+                queue = self._visible(key) if is_wanted else None
+                if queue:
                     yield queue
 
         found = await ranking.page(self._request, listed, select, self._context)
@@ -87,21 +88,23 @@ class QueueListing:
 
     async def _by_name(self, after: str) -> tuple[list[QueueHandle], str]:
         size = page_size(size_by_name(self._request))
-        places = dict[str, str]()
+        by_sort_name = dict[str, str]()
         keys = (
             PacedItems(self._named_keys(), ROWS_PER_TURN)
             if self._names
             else scan_queue_keys(self._catalog, self._prefixes, per_turn=NAMES_PER_TURN)
         )
         async for key in keys:
-            places[self._place(key)] = key
-        places.update((self._place(key), key) for key in self._exclusive_keys())
-        later = sorted(place for place in places if place > after)
+            by_sort_name[self._sort_name(key)] = key
+        by_sort_name.update((self._sort_name(key), key) for key in self._exclusive_keys())
+        later = sorted(sort_name for sort_name in by_sort_name if sort_name > after)
         chosen = list[QueueHandle]()
-        async for place in PacedItems(later, ROWS_PER_TURN):
-            if self._is_wanted(key := places[place]) and (queue := self._visible(key)):
+        async for sort_name in PacedItems(later, ROWS_PER_TURN):
+            key = by_sort_name[sort_name]
+            queue = self._visible(key) if self._is_wanted(key) else None
+            if queue:
                 if len(chosen) == size:
-                    return chosen, token_of(self._place(chosen[-1].key))
+                    return chosen, token_of(self._sort_name(chosen[-1].key))
                 chosen.append(queue)
         return chosen, ""
 
@@ -138,12 +141,13 @@ class QueueListing:
         return sorted(key for key in keys if self._namespace in (None, namespace_of(key)))
 
     def _name(self, key: str) -> str:
-        """Looks a queue up only if its key is hashed."""
+        """Returns a queue's name. Only a hashed key, which cannot be unescaped, needs a lookup."""
         if (name := unescape(key.partition("/")[2])) is not None:
             return name
-        return queue.name if (queue := self._queues.known(key)) else ""
+        queue = self._queues.known(key)
+        return queue.name if queue else ""
 
-    def _place(self, key: str) -> str:
+    def _sort_name(self, key: str) -> str:
         return f"{namespace_of(key)}\0{self._name(key)}"
 
     def _is_wanted(self, key: str) -> bool:

@@ -153,7 +153,8 @@ class NamedQueueApi:
         target = self._service.transient.find(context.namespace, name)
         if target is None or target.is_mailbox or not context.may_list(target.key):
             return False
-        return (queue := await self.open(name, context, owner)) is not None and queue.is_exclusive
+        queue = await self.open(name, context, owner)
+        return queue is not None and queue.is_exclusive
 
     def open_replies(self, owner: QueueOwner) -> QueueHandle:
         """Returns a mailbox that ends with its consumer. Its name is an address that anybody can
@@ -233,7 +234,8 @@ class NamedQueueApi:
         members = self._members.of(queue) if queue is not None and owner is None else []
         for member in members:
             require_on_queue(action, context, member)
-        if queue is None or (count := await queue.purge(context)) is None:
+        count = None if queue is None else await queue.purge(context)
+        if count is None:
             raise _no_queue(request, context)
         for member in members:
             count += await member.purge(context) or 0
@@ -246,9 +248,10 @@ class NamedQueueApi:
         key = context.queue_key(request.name, request.namespace)
         service = self._service
         inspects = request.force if isinstance(request, pb.PurgeQueueRequest) else owner is None
-        queue = await (
-            service.inspect(key, context) if inspects else service.find(key, owner, context)
-        )
+        if inspects:
+            queue = await service.inspect(key, context)
+        else:
+            queue = await service.find(key, owner, context)
         if queue is not None:
             require_on_queue(action, context, queue)
         return queue
@@ -264,8 +267,10 @@ class NamedQueueApi:
         self, is_server_named: bool, request: pb.DeclareQueueRequest, context: RequestContext
     ) -> Iterator[Permission]:
         key = context.queue_key(request.name, request.namespace)
-        if (queue := self._service.known(key)) is None and not is_server_named:
-            right = Permission(Action.ADMIN, key)  # Anybody can compute a name with its own hash.
+        queue = self._service.known(key)
+        if queue is None and not is_server_named:
+            # A client can imitate a generated name, so its owner's suffix grants nothing here.
+            right = Permission(Action.ADMIN, key)
         else:
             right = queue_right(Action.ADMIN, key, queue, context)
         yield declaring(right, exists=queue is not None, forwards=_may_forward(request))
@@ -294,7 +299,8 @@ class MemberQueues:
     def of(self, queue: QueueHandle) -> list[QueueHandle]:
         """Returns the members in the order of their names. Other queues have none."""
         row = self._rows.get(queue.key)
-        if row is None or (subscriber := subscriber_of(row)) is None or not subscriber.has_members:
+        subscriber = None if row is None else subscriber_of(row)
+        if subscriber is None or not subscriber.has_members:
             return []
         namespace = namespace_of(queue.key)
         keys = set[str]()
@@ -316,26 +322,32 @@ class MemberQueues:
         """Adds the members that the caller may describe. `infos` may have any order."""
         members = {
             _identity(queue): [
-                one
-                for one in self.of(queue)
-                if context.has(queue_right(Action.DESCRIBE, one.key, one, context))
+                member
+                for member in self.of(queue)
+                if context.has(queue_right(Action.DESCRIBE, member.key, member, context))
             ]
             for queue in queues
         }
         known = {(info.namespace, info.name): info for info in infos}
-        others = [one for group in members.values() for one in group if _identity(one) not in known]
+        others = [
+            member
+            for group in members.values()
+            for member in group
+            if _identity(member) not in known
+        ]
         if with_counts and others:
             for info in await self._queues.describe_all(others, context, with_counts=True):
                 known[info.namespace, info.name] = info
         for info in infos:
             if group := members.get((info.namespace, info.name)):
-                info.member_queues.extend(one.name for one in group)
+                info.member_queues.extend(member.name for member in group)
                 if with_counts:
-                    _add_counts(info, [known[_identity(one)] for one in group])
+                    _add_counts(info, [known[_identity(member)] for member in group])
 
 
 def _add_counts(info: QueueInfo, members: Sequence[QueueInfo]) -> None:
-    """A sum that lacks a part would pass for a small backlog, so it is left out."""
+    """Adds the members' counts to `info`. If any are missing, all counts are cleared, because a
+    partial sum would look like a small backlog."""
     parts = [info, *members]
     is_counted = all(one.HasField("ready_messages") for one in parts)
     total = total_counts(parts) if is_counted else QueueInfo()
