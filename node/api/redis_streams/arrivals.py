@@ -1,4 +1,4 @@
-"""Lets blocked readers wait for the topics that their missing keys may come to name."""
+"""Wakes a blocked Redis reader when a stream that it is waiting for is created."""
 
 from __future__ import annotations
 
@@ -10,11 +10,15 @@ from node.store.metadata.partition_router import PartitionRouter
 
 
 class TopicArrivals:
-    """An edit of the catalog costs one lookup for each awaited name, and wakes no other reader. A
-    change of a shared topic costs only its own."""
+    """Watches the catalog for changes of the topics with certain names.
+
+    A catalog edit costs one lookup for each awaited name. For a change of shared topics, only the
+    names of those topics are looked up.
+    """
 
     def __init__(self, router: PartitionRouter) -> None:
         self._catalog = router.catalog
+        # By name: the topic's row (or None) when the wait began, and the waiters' events.
         self._awaited: dict[str, tuple[object, dict[asyncio.Event, None]]] = {}
         router.watch_edits(lambda: self._wake(self._awaited))
         router.watch_catalog(self._wake_shared)
@@ -41,7 +45,9 @@ class TopicArrivals:
             self._wake({topic.name: None for topic in changed if topic.name in awaited})
 
     def _wake(self, names: Iterable[str]) -> None:
-        find = self._catalog.topic_by_name
-        for name in [name for name in names if find(name) is not self._awaited[name][0]]:
-            for changed in self._awaited.pop(name)[1]:
-                changed.set()
+        for name in list(names):
+            former_row, events = self._awaited[name]
+            if self._catalog.topic_by_name(name) is not former_row:
+                del self._awaited[name]
+                for changed in events:
+                    changed.set()

@@ -78,8 +78,8 @@ _CHOSEN_IDS = (IdMode.EXPLICIT, IdMode.NEXT_SEQUENCE)
 class EntryWriter:
     """Adds entries to one stream for one caller, without admitting each of them anew.
 
-    It is valid until the catalog changes in more than other shared topics, and at most until
-    credentials are next reviewed.
+    It becomes invalid when credentials are due for review, or when the catalog changes. Changes of
+    other shared topics do not count. A *run* is a series of plain XADDs that is queued as a whole.
     """
 
     def __init__(
@@ -115,15 +115,13 @@ class EntryWriter:
 
     def offer(self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T] | None:
         """Queues an entry, or returns None if it needs `StreamEntriesApi.open_writer`."""
-        if not self._accepts(len(entry.record)) or (
-            self._context.authorizer is not None
-            and (
-                (entry.trim is not None and not self._may_trim)
-                or (entry.mode in _CHOSEN_IDS and not self._may_choose_ids)
-                or may_name_reply(entry.record)
-            )
-        ):
+        if not self._accepts(len(entry.record)):
             return None
+        if self._context.authorizer is not None:
+            needs_trim_right = entry.trim is not None and not self._may_trim
+            needs_id_right = entry.mode in _CHOSEN_IDS and not self._may_choose_ids
+            if needs_trim_right or needs_id_right or may_name_reply(entry.record):
+                return None
         return self.queue(entry, report)
 
     def offer_run(self, records: Sequence[bytes], report: Reporter[T]) -> asyncio.Future[T] | None:
@@ -149,6 +147,7 @@ class EntryWriter:
             self._quotas.charge(context.principal, Traffic.PRODUCE, size)
 
     def _accepts(self, size: int) -> bool:
+        """Returns whether this writer is still valid, and may queue so many bytes at once."""
         context = self._context
         return (
             (self._catalog.version == self._catalog_version or self._revalidate())
@@ -201,7 +200,8 @@ def _retried_in_successor(method: _StreamCall[P, T]) -> _StreamCall[P, T]:
 
 @dataclass(eq=False, repr=False)
 class StreamEntriesApi:
-    """Names a stream by its topic and partition. All methods raise RequestRefused."""
+    """Serves the commands on entries. The methods take a stream as its topic and partition, and
+    raise RequestRefused."""
 
     _service: RedisStreamService
     _router: PartitionRouter
@@ -267,8 +267,9 @@ class StreamEntriesApi:
         with AS_REFUSALS:
             for writer, entries in additions:
                 writer.count(len(entries), sum(len(entry.record) for entry in entries))
-            if not acks and (only := _as_one_change(additions, expiries)) is not None:
-                result = await self._service.change(*only, Deadline.of(context))
+            single_change = None if acks else _as_one_change(additions, expiries)
+            if single_change is not None:
+                result = await self._service.change(*single_change, Deadline.of(context))
                 for expiry in expiries:
                     expiry.outcomes[:] = result.expiry_outcomes
                 return [list(added_of(result)) for _ in additions]
@@ -394,7 +395,7 @@ class StreamEntriesApi:
     def _planned(
         self, writer: EntryWriter, batch: EntryBatch, added: list[IdOrFailure]
     ) -> PlannedBatch:
-        """The batches of a partition are written in order, so `added` is too.
+        """Returns a batch of a transaction, which appends its outcomes to `added` when written.
 
         An acknowledgement that is refused aborts the transaction. Chosen ids are not used until
         that is ruled out, because other entries could take higher ones before the retry."""
@@ -456,10 +457,12 @@ def _as_one_change(
     if not additions:
         change = pb.EntryChange(set_expiry=pb.ExpiryTransaction())
         request = pb.ChangeEntriesRequest(change=change, topic=expiries[0].topic.name)
-    elif len(batch := next(_batches(*additions[0]))) == len(additions[0].entries):
-        request = batch.request()
     else:
-        return None
+        writer, entries = additions[0]
+        batch = next(_batches(writer, entries))
+        if len(batch) != len(entries):
+            return None
+        request = batch.request()
     for expiry in expiries:
         request.change.expiry_rules.extend(expiry.rules)
     return groups.pop(), request
@@ -476,8 +479,9 @@ def _batches(writer: EntryWriter, entries: Iterable[NewEntry]) -> Iterator[Entry
 
 
 def _check_record(record: bytes, writer: EntryWriter) -> None:
-    """The leader would refuse the whole batch, which other clients share."""
-    if len(record) > (allowed := writer.record_bytes_max):
+    """Refuses a bad entry early. The leader would refuse its whole batch, which clients share."""
+    allowed = writer.record_bytes_max
+    if len(record) > allowed:
         text = f"the entry has {len(record)} bytes, and the topic allows {allowed}"
         raise RequestRefused("RECORD_TOO_LARGE", text)
     if writer.limits.requires_keys and not Record.FromString(record).HasField("key"):

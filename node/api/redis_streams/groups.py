@@ -87,7 +87,7 @@ class GroupRef(NamedTuple):
 
 @dataclass(slots=True)
 class StreamRead:
-    """Is one stream's part of a read. Once tried, it has an `outcome` or is `refused`."""
+    """One stream's part of an XREADGROUP. Once tried, it has an `outcome` or is `refused`."""
 
     ref: GroupRef
     step: own.GroupStep
@@ -121,7 +121,7 @@ class StreamGroupApi:
     # --- groups ----------------------------------------------------------------------------------
 
     async def create(self, ref: GroupRef, step: own.GroupStep, context: RequestContext) -> bool:
-        """Returns False if the subscription exists, which a mere consumer may find out."""
+        """Creates a group. Returns False if it exists, which needs only the right `consume`."""
         deadline = Deadline.of(context)
         with AS_REFUSALS, await self._admission.admit("CreateSubscription", context) as ticket:
             await self._authorize(ticket, ref, Action.CONSUME)
@@ -165,7 +165,7 @@ class StreamGroupApi:
         await self._admin.delete_subscription(request, context)
 
     async def check(self, ref: GroupRef, context: RequestContext) -> None:
-        """Returns if the group exists."""
+        """Raises RequestRefused unless the group exists."""
         with AS_REFUSALS, await self._admission.admit("DescribeSubscription", context) as ticket:
             await self._authorize(ticket, ref, Action.DESCRIBE)
             await self._access.fresh(Deadline.of(context))
@@ -181,9 +181,10 @@ class StreamGroupApi:
 
         async def ask(group: Group) -> own.GroupInfoResponse:
             request.subscription_ids[:] = [group.subscription_id]
-            if not (found := await self._service.info(group.group_id, request, deadline)).groups:
+            response = await self._service.info(group.group_id, request, deadline)
+            if not response.groups:
                 raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{ref.name} was deleted")
-            return found
+            return response
 
         with AS_REFUSALS, await self._admission.admit("DescribeSubscription", context) as ticket:
             await self._authorize(ticket, ref, Action.DESCRIBE)
@@ -273,48 +274,49 @@ class StreamGroupApi:
         """Performs the reads, until one is refused or the reply is full. If none has a reply, it
         waits for `block_ms`, where 0 means for ever and None not at all."""
         with AS_REFUSALS, await self._admission.admit("Pull", context) as ticket:
-            for count, one in enumerate(reads, 1):
+            for count, read in enumerate(reads, 1):
                 if not count % _STREAMS_PER_TURN:
                     await asyncio.sleep(0)
-                await self._authorize(ticket, one.ref, Action.CONSUME)
-                context.client.poll(full_name(context.qualify(one.ref.topic)), one.ref.name)
+                await self._authorize(ticket, read.ref, Action.CONSUME)
+                context.client.poll(full_name(context.qualify(read.ref.topic)), read.ref.name)
                 try:
-                    await self._resolve(one.ref, context)
+                    await self._resolve(read.ref, context)
                 except RequestRefused as refused:
-                    one.refused = refused
+                    read.refused = refused
                     return
             await self._await_quota(ticket)
             since_ms = self._wall_ms()
             began = asyncio.get_running_loop().time()
             size = 0
-            for one in reads:
-                if size >= REPLY_BYTES_MAX or not await self._read(one, ticket):
+            for read in reads:
+                if size >= REPLY_BYTES_MAX or not await self._read(read, ticket):
                     return
-                size += 0 if one.outcome is None else one.outcome.size
+                size += 0 if read.outcome is None else read.outcome.size
                 if size > UNRESERVED_BYTES_MAX:
-                    await one.room.await_room()
-            if block_ms is not None and not any(one.has_reply for one in reads):
+                    await read.room.await_room()
+            if block_ms is not None and not any(read.has_reply for read in reads):
                 until = began + block_ms / 1000 if block_ms else None
                 with ExitStack() as waiting:
-                    for one in reads:
-                        self._note_waiting(one, context, waiting)
+                    for read in reads:
+                        self._note_waiting(read, context, waiting)
                     await self._block(reads, ticket, since_ms, until)
 
-    def _note_waiting(self, one: StreamRead, context: RequestContext, until: ExitStack) -> None:
+    def _note_waiting(self, read: StreamRead, context: RequestContext, until: ExitStack) -> None:
         """Keeps a blocked reader among the connected consumers, however long it waits."""
-        assert one.group is not None, "a read that was not tried"
-        topic = full_name(context.qualify(one.ref.topic))
+        assert read.group is not None, "a read that was not tried"
+        topic = full_name(context.qualify(read.ref.topic))
         client = context.client
-        until.enter_context(client.poll(topic, one.ref.name))
-        until.enter_context(self._service.consumers.waiting(one.group, one.step.consumer, client))
+        until.enter_context(client.poll(topic, read.ref.name))
+        until.enter_context(self._service.consumers.waiting(read.group, read.step.consumer, client))
 
     async def _block(
         self, reads: Sequence[StreamRead], ticket: Ticket, since_ms: int, until: float | None
     ) -> None:
-        """The timeout interrupts only the wait, because a read that has begun delivers entries."""
+        """Waits for a stream to have entries and reads it, until a read has a reply or is refused.
+        The timeout interrupts only the wait, because a read that has begun delivers entries."""
         backoff_s = 0.0
         while True:
-            queues = {_wait_queue(one, ticket.context): one for one in reversed(reads)}
+            queues = {_wait_queue(read, ticket.context): read for read in reversed(reads)}
             wait = partial(self._service.wait, list(queues), since_ms, reads[0].step.count)
             woken = None
             with suppress(TimeoutError):
@@ -327,25 +329,27 @@ class StreamGroupApi:
                 return
             backoff_s = min(max(2 * backoff_s, _BACKOFF_S_MIN), _BACKOFF_S_MAX)
 
-    async def _read(self, one: StreamRead, ticket: Ticket, *, is_woken: bool = False) -> bool:
+    async def _read(self, read: StreamRead, ticket: Ticket, *, is_woken: bool = False) -> bool:
         """Returns False if the read is refused."""
         context = ticket.context
         if is_woken:  # The ticket lasts while the caller may read any one of its streams.
-            await self._authorize(ticket, one.ref, Action.CONSUME)
+            await self._authorize(ticket, read.ref, Action.CONSUME)
 
         def run(group: Group) -> Awaitable[StepReply]:
-            one.group = group
-            self._service.consumers.note(group, one.step.consumer, context.client)
-            if one.step.kind == _Step.KIND_READ_HISTORY:
-                return self._service.step(group, one.step, one.room)
-            return self._service.read_new(group, one.step, one.room, one.encode, is_woken=is_woken)
+            read.group = group
+            self._service.consumers.note(group, read.step.consumer, context.client)
+            if read.step.kind == _Step.KIND_READ_HISTORY:
+                return self._service.step(group, read.step, read.room)
+            return self._service.read_new(
+                group, read.step, read.room, read.encode, is_woken=is_woken
+            )
 
         try:
-            one.outcome = await self._in_group(one.ref, context, run)
+            read.outcome = await self._in_group(read.ref, context, run)
         except RequestRefused as refused:
-            one.refused = refused
+            read.refused = refused
             return False
-        self._count_sent(one.outcome, context)
+        self._count_sent(read.outcome, context)
         return True
 
     async def pending(

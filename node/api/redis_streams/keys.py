@@ -42,7 +42,7 @@ def key_of_stream(topic: Topic) -> bytes | None:
 
 @dataclass(eq=False, repr=False)
 class StreamKeysApi:
-    """Takes full topic names. The coroutines raise RequestRefused."""
+    """Serves the commands on keys. It takes full topic names, and raises RequestRefused."""
 
     _service: AdminService
     _admission: Admission
@@ -60,7 +60,8 @@ class StreamKeysApi:
         )
 
     async def ensure_version(self) -> None:
-        """Precedes each use of a key. It also makes deletions wait for this node."""
+        """Checks that the cluster supports streams, and makes deletions wait for this node. Call it
+        before each use of a key."""
         with AS_REFUSALS:
             await self._definitions.ensure_streams()
         await self._barrier.join()
@@ -76,7 +77,7 @@ class StreamKeysApi:
         return topic.partitions if topic is not None and context.may_list(name) else 0
 
     def is_stream(self, name: str) -> bool:
-        """Returns whether a Redis client has created a topic for which `partitions` is not 0."""
+        """Returns whether a Redis client created the topic. Check `partitions` first, for rights."""
         topic = self._catalog.topic_by_name(name)
         return topic is not None and key_of_stream(topic) is not None
 
@@ -86,19 +87,21 @@ class StreamKeysApi:
             await self._service.topology.catch_up(Deadline.of(context))
 
     def topics(self, namespace: str, starts: Iterable[str], after: str = "") -> Scan[SharedRows]:
-        """Scans the topics whose unescaped names may begin with one of `starts`, whoever asks."""
+        """Scans the topics after the name `after` whose unescaped names may begin with one of
+        `starts`. It checks no rights."""
         prefixes = [prefix for start in starts for prefix in key_prefixes(namespace, start)]
         return scan_topics(self._catalog, prefixes, after)
 
     def resume(self, cursor: int) -> str | None:
-        """Returns the `after` for a `bookmark`, or None if there has been no such topic. The scan
-        starts over if the topic is gone."""
+        """Converts a SCAN cursor (a `bookmark`) to the `after` of `topics`. Returns None if its topic
+        never existed. The scan starts over if the topic was deleted."""
         if bookmarked_number(cursor) >= self._catalog.numbers.next_topic:
             return None
         return before_bookmark(self._catalog, cursor)
 
     def random_start(self, namespace: str, random: int) -> str:
-        """Returns an `after` in the namespace, which is empty if that has few topics."""
+        """Returns a random topic name at which to start a scan. The result is empty if the namespace
+        is small enough to scan whole, or if the random pick is not in it."""
         topic = self._catalog.topic(random % self._catalog.numbers.next_topic)
         is_within = topic is not None and namespace_of(topic.name) == namespace
         return topic.name if topic and is_within and self.uncounted(namespace) else ""
@@ -112,12 +115,13 @@ class StreamKeysApi:
         return [topic for topic in self._catalog.topics_in(namespace) if not topic.is_hidden]
 
     async def find(self, names: Sequence[str], context: RequestContext) -> list[Topic | None]:
-        """Is refused if the caller may not describe one of the topics."""
+        """Returns each topic, or None if it is missing. Raises if one may not be described."""
         found = await self._topology.find_topics(names, context, within_s=1.0, is_for_sending=False)
         for one in found.values():
             if isinstance(one, RequestRefused) and one.reason != "TOPIC_NOT_FOUND":
                 raise one
-        return [topic if isinstance(topic := found[name], Topic) else None for name in names]
+        results = (found[name] for name in names)
+        return [result if isinstance(result, Topic) else None for result in results]
 
     async def create(self, name: str, key: bytes, context: RequestContext) -> None:
         await self._create(own.DefineStreamRequest(name=name, redis_key=key), context)
@@ -169,7 +173,7 @@ class StreamRenamingApi:
 def _renaming_rights(
     request: RenameStreamRequest, _context: RequestContext
 ) -> Iterator[Permission]:
-    """These would allow the caller to copy the entries and to delete the original."""
+    """Requires the rights with which the caller could copy the entries and delete the original."""
     for action in (Action.CONSUME, Action.DELETE):
         yield Permission(action, request.name)
     for action in (Action.CREATE, Action.PRODUCE):
