@@ -1,4 +1,4 @@
-"""Lets adapters define topics with configs of their own, place replicas and inspect the disk."""
+"""Serves Kafka's admin requests that define topics, place replicas and describe the disk."""
 
 from __future__ import annotations
 
@@ -64,13 +64,14 @@ class DefinitionsApi:
     def policy_retention(self, topic: Topic) -> dict[str, int]:
         """Returns the retention settings that policies put in place of the topic's own."""
         catalog = self._admission.catalog
-        if not (policies := policies_of(catalog)).sets(*TOPIC_LIMITS):
+        policies = policies_of(catalog)
+        if not policies.sets(*TOPIC_LIMITS):
             return {}
         subject = topic_subject(catalog, topic)
         return {
-            name: one.value
-            for name, one in topic_values(topic, subject, policies.matching(subject)).items()
-            if name in TOPIC_LIMITS and one.source in (POLICY, OPERATOR)
+            name: setting.value
+            for name, setting in topic_values(topic, subject, policies.matching(subject)).items()
+            if name in TOPIC_LIMITS and setting.source in (POLICY, OPERATOR)
         }
 
     async def require_cluster_admin(
@@ -81,22 +82,23 @@ class DefinitionsApi:
 
     def check_configs_shown(self, topic: str | None, context: RequestContext) -> None:
         """Raises RequestRefused if a deny entry hides the configs of the topic or the cluster."""
-        if context.is_denied(right := Permission(Action.DESCRIBE_CONFIGS, topic)):
+        right = Permission(Action.DESCRIBE_CONFIGS, topic)
+        if context.is_denied(right):
             refused = missing_right(context, right)
             self._admission.record_denial("DescribeConfigs", context, refused)
             raise refused
 
     async def local_storage(self, context: RequestContext) -> LocalStorage:
         await self._require("DescribeLogDirs", context, DESCRIBE_CLUSTER)
-        found = {}
+        partition_bytes = {}
         pace = WorkPace()
         with AS_REFUSALS:
             for topic in await surveyed_topics(self._admission.catalog):
                 if context.may_list(topic.name):
-                    found[topic.name] = self._placement.local_bytes(topic)
+                    partition_bytes[topic.name] = self._placement.local_bytes(topic)
                 await pace.spend(topic.partitions * _PARTITION_US)
             disk = self._placement.disk
-            return LocalStorage(disk.total_bytes, disk.free_bytes, found)
+            return LocalStorage(disk.total_bytes, disk.free_bytes, partition_bytes)
 
     async def _require(self, operation: str, context: RequestContext, rule: Rule) -> None:
         with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:

@@ -42,13 +42,13 @@ from node.v1.objects_pb2 import AuditedObject
 
 T = TypeVar("T")
 
-# A group with members serves these without the controller.
+# For a group with members, operations with these endings need not catch up with the controller.
 _ROUTINE = ("Heartbeat", "SyncGroup", "LeaveGroup")
 
 
 @dataclass(eq=False, repr=False)
 class GroupCalls:
-    """Is the base of the APIs whose calls run on a group's coordinator."""
+    """The base of GroupApi and ShareGroupApi, whose calls run on a group's coordinator."""
 
     _coordinator: GroupCoordinator
     _admission: Admission
@@ -63,7 +63,8 @@ class GroupCalls:
         claims: Sequence[MemberClaim] = (),
         commits: Collection[PartitionName] = (),
     ) -> AsyncIterator[tuple[CoordinatorTerm, HostedGroup]]:
-        """Admits the call, and checks `action` on the group unless it is None.
+        """Admits the call, loads the group, and checks `action` on it unless that is None. `claims`
+        are the members that the request names, and `commits` the partitions that it commits.
 
         Nothing is awaited between the check and the block, so the group cannot gain a topic in
         between."""
@@ -105,7 +106,10 @@ class GroupCalls:
         run: Callable[[], Awaitable[T]],
         topics: Iterable[str] | None = None,
     ) -> T:
-        """`topics` are those that the change concerns, if not all of the group's."""
+        """Runs and audits an authorized change of `topics`, by default all of the group's.
+
+        Admission understands only RequestRefused, so a GroupRefused passes through it as a cause.
+        """
 
         async def translated() -> T:
             try:
@@ -126,7 +130,8 @@ class GroupCalls:
         if not is_allowed:
             # The denial does not name the topic, which the caller may not know.
             text = f"{context.principal.name} lacks a right on the consumer group or on its topics"
-            self._admission.record_denial(operation, context, refused := denied(text))
+            refused = denied(text)
+            self._admission.record_denial(operation, context, refused)
             raise refused
 
     def _require_offset_deletion(
@@ -146,7 +151,8 @@ class GroupCalls:
         named: Iterable[str],
         is_allowed: bool,
     ) -> None:
-        """Blames a topic if that is the cause, because librdkafka gives up at a denied group."""
+        """Works like `_require`, but reports a denied topic as such, because librdkafka gives up
+        when its group is denied."""
         try:
             self._require(operation, context, is_allowed)
         except RequestRefused:
@@ -170,4 +176,4 @@ class GroupCalls:
             self._admission.record_denial(operation, context, missing_right(context, lacking[0]))
         topics = {right.topic for right in lacking}
         refused = GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED)
-        return {name: refused for name in partitions if name[0] in topics}
+        return {(topic, number): refused for topic, number in partitions if topic in topics}

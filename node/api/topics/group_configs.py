@@ -42,8 +42,8 @@ _GROUPS_PER_TURN = 500
 
 
 class GroupConfigApi:
-    """Admits an ACL entry on the group, a right on the cluster, or `admin` on all subscriptions
-    that the group has. The calls raise RequestRefused."""
+    """Reads and changes group configs. The caller needs an ACL entry on the group, a right on the
+    cluster, or `admin` on all of the group's subscriptions. The calls raise RequestRefused."""
 
     def __init__(self, changes: GroupConfigChanges, admission: Admission) -> None:
         self._changes = changes
@@ -65,7 +65,8 @@ class GroupConfigApi:
     async def configured_groups(self, context: RequestContext) -> list[str]:
         with await self._admission.admit("ListConfigResources", context):
             await self._changes.refresh(Deadline.of(context))
-            if not context.has(needed := Permission(Action.DESCRIBE_CONFIGS)):
+            needed = Permission(Action.DESCRIBE_CONFIGS)
+            if not context.has(needed):
                 self._deny("ListConfigResources", context, missing_right(context, needed))
             rows = PacedItems(list(self._catalog.objects_of(GROUP_CONFIG_KIND)), _GROUPS_PER_TURN)
             return sorted([GroupConfigs.FromString(row.value).name async for row in rows])
@@ -79,16 +80,20 @@ class GroupConfigApi:
         *,
         validate_only: bool,
     ) -> None:
-        """`names` are the configs that `edit` sets or removes."""
+        """Applies `edit`, which sets or removes the configs in `names`.
+
+        A dead-letter topic can receive the group's records. Naming one therefore needs the right to
+        read those, and stores the caller as its author for later checks.
+        """
         key = escape(name)
         deadline = Deadline.of(context)
         with await self._admission.admit("AlterGroupConfigs", context):
             await self._changes.refresh(deadline)
             self._require("AlterGroupConfigs", Action.ALTER_CONFIGS, name, context)
-            target = (await self._changes.check(key, edit)).dead_letter_topic
+            dead_letter_topic = (await self._changes.check(key, edit)).dead_letter_topic
             copies = group_settings(self._catalog, key).errors_deadletterqueue_copy_record_enable
             may_begin_copying = COPY_RECORD_CONFIG in names and not copies
-            if target and (DEAD_LETTER_CONFIG in names or may_begin_copying):
+            if dead_letter_topic and (DEAD_LETTER_CONFIG in names or may_begin_copying):
                 self._require_reading(key, context)
 
         def edit_as_author(configs: GroupConfigs) -> None:
@@ -97,14 +102,14 @@ class GroupConfigApi:
                 configs.ClearField("dead_letter_author")
                 # An older node would keep the author when it changes the topic.
                 is_upgraded = self._catalog.counters.machine_version >= features.AUTHORS
-                if target and context.restricted_user and is_upgraded:
+                if dead_letter_topic and context.restricted_user and is_upgraded:
                     configs.dead_letter_author.CopyFrom(author_of(context.principal))
 
         def needs() -> Iterator[Permission]:
-            if target and DEAD_LETTER_CONFIG in names:
+            if dead_letter_topic and DEAD_LETTER_CONFIG in names:
                 # The target will get records of whichever topics the group subscribes to.
                 effects = (Permission(Action.CONSUME, ALL_TOPICS, key),)
-                yield Permission(Action.PRODUCE, target, effects=effects)
+                yield Permission(Action.PRODUCE, dead_letter_topic, effects=effects)
 
         async def run() -> None:
             if not validate_only:
@@ -133,7 +138,7 @@ class GroupConfigApi:
         return context.has(on_cluster) or (bool(rights) and all(map(context.has, rights)))
 
     def _require_reading(self, key: str, context: RequestContext) -> None:
-        """Covers the group's present topics. `admit_share_target` decides on each later one."""
+        """Requires `consume` on the group's topics. `admit_share_target` checks later topics."""
         if not all(map(context.has, self._topic_rights(Action.CONSUME, key))):
             text = f"{context.principal.name} lacks 'consume' on a topic of the group"
             self._deny("AlterGroupConfigs", context, denied(text))

@@ -112,8 +112,8 @@ _WAITING_INTERVAL_MS = 500
 class GroupApi(GroupCalls):
     """Serves groups on the node that `find_coordinators` names. Topic names are full names.
 
-    Calls raise GroupRefused for what the group protocol has an error for, and RequestRefused for
-    the rest. Those that concern partitions return the ones that failed.
+    Calls raise GroupRefused where Kafka's group protocol has an error code, and RequestRefused
+    otherwise. Calls on partitions return the partitions that failed.
     """
 
     def __init__(self, coordinator: GroupCoordinator, admission: Admission) -> None:
@@ -187,15 +187,16 @@ class GroupApi(GroupCalls):
             # A member may repeat its topics. Other ones are checked when they are resolved.
             if is_join and not (request.epoch and may_stay(group, request.member_id, context)):
                 require_join(request.names or ())
-            given = group_settings(self._admission.catalog, group.key)
-            timeout_ms, interval_ms = (
-                (given.share_session_timeout_ms, given.share_heartbeat_interval_ms)
-                if is_share
-                else (given.consumer_session_timeout_ms, given.consumer_heartbeat_interval_ms)
-            )
-            rights = member_principal(context)
+            settings = group_settings(self._admission.catalog, group.key)
+            if is_share:
+                timeout_ms = settings.share_session_timeout_ms
+                interval_ms = settings.share_heartbeat_interval_ms
+            else:
+                timeout_ms = settings.consumer_session_timeout_ms
+                interval_ms = settings.consumer_heartbeat_interval_ms
+            principal = member_principal(context)
             handler = HeartbeatHandler(
-                request=replace(request, principal=rights, session_timeout_ms=timeout_ms),
+                request=replace(request, principal=principal, session_timeout_ms=timeout_ms),
                 term=term,
                 group=group,
                 machine_type=machine,

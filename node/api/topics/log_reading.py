@@ -1,4 +1,4 @@
-"""Admits fetches, for protocols whose clients keep their own offsets and poll."""
+"""Admits the fetches of Kafka clients, which keep their own offsets and poll."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from node.store.metadata.topics.model import Topic
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
-_STEP_PARTITIONS = 500
+_PARTITIONS_PER_TURN = 500
 
 
 @dataclass(eq=False, repr=False)
 class LogReadingApi:
-    """Offers a fetch in two steps, so that a caller reads only what fits into its response."""
+    """Splits a fetch into `wait` and `read`, so that the caller reads only what it can send."""
 
     _service: FetchService
     _newest: NewestRecords
@@ -61,21 +61,22 @@ class LogReadingApi:
             await ticket.guard(partial(wait, partitions, context))
 
     def conditions(self, context: RequestContext) -> object:
-        """Returns a value that changes whenever `wait` might resolve or admit a topic otherwise."""
+        """Returns a value that changes whenever `wait` might resolve or authorize differently."""
         catalog = self._admission.catalog
         return context.principal, catalog.access_changes, catalog.alterations
 
     async def read(
-        self, one: FetchedPartition, context: RequestContext, bytes_max: int
+        self, fetched: FetchedPartition, context: RequestContext, bytes_max: int
     ) -> list[wire.Delivery]:
-        """Continues a partition that `wait` has accepted; see `FetchService.read`."""
+        """Reads a partition that `wait` has accepted; see `FetchService.read`."""
         with AS_REFUSALS:
             if context.authorizer is not None:  # The right may have ended during the wait.
                 with await self._admission.admit("Read", context) as ticket:
-                    request = pb.ReadRequest(topic=one.name)
+                    request = pb.ReadRequest(topic=fetched.name)
                     await self._admission.authorize(ticket, request, READ_TOPIC)
-            deliveries = await self._service.read(one, context, bytes_max)
-            if one.topic and (renamed := renaming_of(self._admission.catalog, one.topic)):
+            deliveries = await self._service.read(fetched, context, bytes_max)
+            renamed = renaming_of(self._admission.catalog, fetched.topic) if fetched.topic else None
+            if renamed:
                 raise renamed
             return deliveries
 
@@ -86,28 +87,30 @@ class LogReadingApi:
             self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
 
     async def _resolve_all(self, partitions: Sequence[FetchedPartition], ticket: Ticket) -> None:
+        """Sets the topic and the Raft group of each partition, or its refusal."""
         deadline = Deadline(ASK_S)
         topics: dict[str, Topic | RequestRefused] = {}
         groups: set[int] = set()
-        for count, one in enumerate(partitions, 1):
-            if count % _STEP_PARTITIONS == 0:
+        for count, fetched in enumerate(partitions, 1):
+            if count % _PARTITIONS_PER_TURN == 0:
                 await asyncio.sleep(0)
-            if one.refused is not None:
+            if fetched.refused is not None:
                 continue
-            if (topic := topics.get(one.name)) is None:
-                topic = topics[one.name] = await self._topic(one.name, ticket, deadline)
+            if (topic := topics.get(fetched.name)) is None:
+                topic = topics[fetched.name] = await self._topic(fetched.name, ticket, deadline)
             if isinstance(topic, RequestRefused):
-                one.refused = topic
+                fetched.refused = topic
                 continue
             try:
-                if one.partition >= topic.partitions:
-                    topic = await self._router.with_partition(topic, one.partition, deadline)
-                one.topic, one.group_id = topic, self._router.group_id(topic, one.partition)
-                if one.group_id in groups:
-                    raise bad_request("partitions", f"{one.partition} is asked for twice")
-                groups.add(one.group_id)
+                if fetched.partition >= topic.partitions:
+                    topic = await self._router.with_partition(topic, fetched.partition, deadline)
+                fetched.group_id = self._router.group_id(topic, fetched.partition)
+                fetched.topic = topic
+                if fetched.group_id in groups:
+                    raise bad_request("partitions", f"{fetched.partition} is asked for twice")
+                groups.add(fetched.group_id)
             except RequestRefused as refused:
-                one.refused = refused.with_traceback(None)
+                fetched.refused = refused.with_traceback(None)
 
     async def _topic(self, name: str, ticket: Ticket, deadline: Deadline) -> Topic | RequestRefused:
         request = pb.ReadRequest(topic=name)

@@ -175,7 +175,8 @@ def _token(cluster_id: str, producer_id: int, principal: str) -> int:
     # Clients only ever see a hash of the cluster id, so it can serve as the key.
     text = f"producer token {producer_id} {principal}"
     mac = hmac.digest(cluster_id.encode(), text.encode(), "sha256")
-    return int.from_bytes(mac[:4]) >> (32 - _MAC_BITS) << _ID_BITS | producer_id
+    short_mac = int.from_bytes(mac[:4]) >> (32 - _MAC_BITS)
+    return (short_mac << _ID_BITS) | producer_id
 
 
 def _identify(producer: wire.ProducerIdentity, sequence: SelfFencedSequence) -> None:

@@ -21,7 +21,8 @@ __all__ = ["ShareGroupApi", "ShareGroupMachine", "ShareOffset"]
 
 @dataclass(eq=False, repr=False)
 class ShareGroupApi(GroupCalls):
-    """Works like GroupApi, whose `beat` serves the members of a share group with this `opener`."""
+    """Describes, resets and deletes the offsets of share groups. Heartbeats go to `GroupApi.beat`,
+    which needs this `opener` for a share group."""
 
     _offsets: ShareOffsets
     opener: TopicOpener

@@ -1,4 +1,4 @@
-"""Admits the members of share groups to the queues of their group's name.
+"""Admits the fetches of Kafka share groups, which consume the queues named after the group.
 
 A source (`FetchSource`) is one partition of such a queue. `QueueFetcher` leases its records, and
 this module adds the rights, the quota and the group's settings.
@@ -75,9 +75,9 @@ class ShareApi:
 
 @dataclass(eq=False, repr=False)
 class ShareConsumer:
-    """Needs the right to consume the group's subscription of each topic, in every request.
+    """One member's fetches on one connection. Each request needs `consume` on the group's queues.
 
-    It does not ask the group's coordinator. Leases keep consumers apart, whoever is a member.
+    Membership is not checked with the coordinator, because leases alone keep consumers apart.
     """
 
     _service: ConsumeService
@@ -108,17 +108,17 @@ class ShareConsumer:
     async def sources(
         self, asked: Mapping[str, Collection[int]], context: RequestContext
     ) -> dict[str, Sources]:
-        """Takes partitions by the full names of their topics. Raises RequestRefused only if the
-        whole call is refused."""
-        found: dict[str, Sources] = {}
+        """Returns a source or a refusal for each partition, by full topic name. Raises
+        RequestRefused only if the whole call is refused."""
+        sources: dict[str, Sources] = {}
         with AS_REFUSALS, await self._admission.admit("ShareFetch", context) as ticket:
             deadline = Deadline(_CATCH_UP_S)
             async for name in PacedItems(asked, _TOPICS_PER_TURN):
                 try:
-                    found[name] = await self._sources_of(name, asked[name], ticket, deadline)
+                    sources[name] = await self._sources_of(name, asked[name], ticket, deadline)
                 except RequestRefused as refused:
-                    found[name] = dict.fromkeys(asked[name], refused.with_traceback(None))
-        return found
+                    sources[name] = dict.fromkeys(asked[name], refused.with_traceback(None))
+        return sources
 
     async def _sources_of(
         self, name: str, partitions: Collection[int], ticket: Ticket, deadline: Deadline
@@ -130,18 +130,19 @@ class ShareConsumer:
         settings = settings_with_policies(self._catalog, row)
         lease_ms = settings.lease_ms or self.settings.share_record_lock_duration_ms
         lease_ms = min(lease_ms, settings.ack_timeout_ms or lease_ms)
-        found = Sources()
+        sources = Sources()
         missing = None
         for partition in partitions:
             if not 0 <= partition < topic.partitions:
-                found[partition] = missing = missing or no_partition(topic, highest)
+                missing = missing or no_partition(topic, highest)
+                sources[partition] = missing
             elif source := self._sources.get((row.subscription_id, partition)):
-                found[partition] = source
+                sources[partition] = source
                 source.topic = topic
                 source.lease_ms = lease_ms
             else:
-                found[partition] = FetchSource(topic, row.subscription_id, partition, lease_ms)
-        return found
+                sources[partition] = FetchSource(topic, row.subscription_id, partition, lease_ms)
+        return sources
 
     async def fetch(
         self,
@@ -168,7 +169,7 @@ class ShareConsumer:
                 sent = await send(leased)
                 await self._fetcher.return_unsent(leased, sent.ends)
             if sent.records:
-                self._record_bytes = -(-sent.size_bytes // sent.records)
+                self._record_bytes = (sent.size_bytes + sent.records - 1) // sent.records
             for source, deliveries in leased.items():
                 polled = context.client.poll(source.topic.name, self._key)
                 for delivery in deliveries:
@@ -185,8 +186,8 @@ class ShareConsumer:
             await ticket.guard(serve)
 
     def _keep(self, fetched: Sequence[FetchSource]) -> None:
-        """Forgets the other sources once they hold nothing. The member may fetch them through
-        another node meanwhile."""
+        """Remembers the fetched sources, and the earlier sources that still hold leases. Those are
+        reset, because the member may fetch them through another node meanwhile."""
         kept = {(source.subscription_id, source.partition): source for source in fetched}
         for key, source in self._sources.items():
             if key not in kept and source.held:

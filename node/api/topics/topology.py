@@ -62,7 +62,7 @@ class TopologyApi:
         return self._topology.controller
 
     async def all_topics(self, context: RequestContext) -> list[Topic]:
-        """Returns the surveyed topics that the caller may describe."""
+        """Returns the visible topics, without the shared topics if there are too many of those."""
         with AS_REFUSALS, await self._admission.admit("ListTopics", context):
             await self._topology.catch_up(Deadline.of(context))
             topics = PacedItems(await surveyed_topics(self._catalog), _NAMES_PER_TURN)
@@ -101,7 +101,8 @@ class TopologyApi:
             Action.DESCRIBE, name, via_subscription=True, is_for_sending=is_for_sending
         )
         may_list = context.has(needed)
-        if may_list and (topic := self._catalog.topic_by_name(name)) is not None:
+        topic = self._catalog.topic_by_name(name) if may_list else None
+        if topic is not None:
             return topic
         if not is_fresh:
             text = f"topic {name} is not known here, and the controller has no leader"
