@@ -12,7 +12,7 @@ from node.base.shares import UserShares
 TRANSACTION_BYTES_MAX = 32 << 20
 TRANSACTION_MESSAGES_MAX = 100_000
 SERVER_TRANSACTION_BYTES_MAX = 128 << 20  # for one user
-# There, each message counts this much more for the objects that track it.
+# Toward the server's limit, each message counts this much more, for the objects that track it.
 OVERHEAD_BYTES = 512
 
 
@@ -63,7 +63,8 @@ class TransactionBuffer:
 
     def clear(self) -> list[RoutedMessage]:
         """Returns the messages, and gives their room back to the budget."""
-        messages, self.messages = self.messages, []
+        messages = self.messages
+        self.messages = []
         self._budget.shares.add(self._budget.user, -self._held_bytes)
         self._held_bytes = 0
         return messages

@@ -216,7 +216,7 @@ class TransactionApi:
         messages: Sequence[RoutedMessage],
         run: Callable[[], Awaitable[pb.TransactResponse]],
     ) -> pb.TransactResponse:
-        """Runs a step within the user's share. One without records is never throttled."""
+        """Runs a step within the user's share of in-flight bytes, if the step has any records."""
         size = sum(records.ByteSize() for records in step.records)
         size += sum(len(data) * len(route.topic_ids) for route, data, _ in messages)
         with self._routing.inflight_shares.taken(user if size else "", size):
@@ -308,7 +308,8 @@ def _check_step(step: pb.TransactRequest) -> None:
         check_within("timeout_ms", step.timeout_ms, TIMEOUT_MS_MIN, TIMEOUT_MS_MAX)
     count = 0
     for items in _item_counts(step):
-        if (count := count + items) > STEP_ITEMS_MAX:
+        count += items
+        if count > STEP_ITEMS_MAX:
             text = f"a step may have {STEP_ITEMS_MAX} entries: divide it into several steps"
             raise RequestRefused("BATCH_TOO_LARGE", text)
 
@@ -323,11 +324,12 @@ def _merge_acks(step: pb.TransactRequest) -> None:
         receipt = next((one.receipts[0] for one in acks.settlements if one.receipts), "")
         names = acks.topic, acks.topic_id, acks.subscription, acks.subscription_id
         key = *names, receipt and subscription_of(receipt, "acks.settlements.receipts")
-        known = latest.get(key)
-        if known is None or len(known.settlements) + len(acks.settlements) > SETTLEMENTS_MAX:
-            merged.append(known := AckRequest())
-            latest[key] = known
-        known.MergeFrom(acks)
+        target = latest.get(key)
+        if target is None or len(target.settlements) + len(acks.settlements) > SETTLEMENTS_MAX:
+            target = AckRequest()
+            merged.append(target)
+            latest[key] = target
+        target.MergeFrom(acks)
     del step.acks[:]
     step.acks.extend(merged)
 
@@ -337,5 +339,6 @@ def _item_counts(step: pb.TransactRequest) -> Iterator[int]:
     yield from (max(1, len(one.records)) for one in step.publishes)
     yield from (max(1, len(one.positions)) for one in step.positions)
     for acks in step.acks:
-        yield not acks.settlements
+        if not acks.settlements:
+            yield 1
         yield from (max(1, len(one.ranges) + len(one.receipts)) for one in acks.settlements)
