@@ -27,12 +27,18 @@ __all__ = ["ChannelApi", "ChannelRights", "LiveMessage", "LiveSubscription", "Sp
 
 MESSAGE_BYTES_MAX = 8 << 20
 SUBSCRIPTION_BYTES_MAX = 64 << 20  # of one user on one node
-_SUBSCRIPTION_BYTES, _BYTES_PER_PATTERN_BYTE = 600, 20  # A pattern is compiled.
+# Estimates of a subscription's memory. A pattern takes more than a name, because it is compiled.
+_SUBSCRIPTION_BYTES = 600
+_BYTES_PER_PATTERN_BYTE = 20
 _CHECK_US = 10
 
 
 class ChannelApi:
-    """The coroutines raise RequestRefused."""
+    """Publishes and subscribes through the live fan-out, which stores nothing.
+
+    To publish, call the fast `offer`, and await `queue` if that returns None. The coroutines raise
+    RequestRefused.
+    """
 
     def __init__(
         self, live: LiveFanOut, counts: SubscriptionCounts, admission: Admission, work: PacedWork
@@ -46,7 +52,7 @@ class ChannelApi:
         self._subscribed = UserShares(SUBSCRIPTION_BYTES_MAX)
 
     def rights(self, context: RequestContext, namespace: str) -> ChannelRights:
-        """The context is that of a login."""
+        """Returns the rights of a connection, whose context must be authenticated already."""
         return ChannelRights(self._admission, context, REDIS_PREFIX, namespace)
 
     # --- publishing
@@ -94,9 +100,12 @@ class ChannelApi:
             return rights.may_subscribe(one.pattern, is_glob=one.has_wildcards)
 
         verdicts = await self._work.run(mapped(is_allowed, wanted, _CHECK_US))
-        for one in (one for one, verdict in zip(wanted, verdicts, strict=True) if not verdict):
-            is_glob = one.has_wildcards
-            await rights.require(Action.CONSUME, one.pattern, "RedisSubscribe", is_glob=is_glob)
+        for subscription, verdict in zip(wanted, verdicts, strict=True):
+            if not verdict:  # `require` checks again with a refreshed catalog.
+                is_glob = subscription.has_wildcards
+                await rights.require(
+                    Action.CONSUME, subscription.pattern, "RedisSubscribe", is_glob=is_glob
+                )
         size = sum(await self._work.run(mapped(_memory_of, wanted, 1)))
         if not self._subscribed.fits(rights.context.principal.name, size):
             raise _too_many_subscriptions()
@@ -131,7 +140,7 @@ class ChannelApi:
     # --- listings, which omit what the caller may not describe
 
     async def channels(self, space: Space, glob: str, rights: ChannelRights) -> list[str]:
-        """Returns those that have subscribers on any node. Patterns do not count."""
+        """Returns the channels that have subscribers on any node. Patterns do not count."""
         with AS_REFUSALS:
             return await self._work.run(_visible(await self._counts.topics(space, glob), rights))
 

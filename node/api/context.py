@@ -50,7 +50,7 @@ class RequestContext:
     # Calls record their traffic and consumers here. All calls of a connection share one.
     client: ClientActivity = field(default_factory=ClientActivity)
     is_call: bool = False  # The request counts toward `calls_max`.
-    # With this, a call is only authorized, also by these rights, and then raises TrialPassed.
+    # Makes the call a dry run. It must pass these rights too, and then raises TrialPassed.
     trial: Authorizer | None = None
 
     def time_remaining(self) -> float | None:
@@ -68,16 +68,16 @@ class RequestContext:
 
     def resolve_namespace(self, requested: str) -> str:
         """Returns the namespace that a request names, or else the caller's."""
-        if not is_short_name(namespace := requested or self.namespace):
+        namespace = requested or self.namespace
+        if not is_short_name(namespace):
             text = f"{namespace[:200]!r} is not a namespace: 1 to 200 characters of A-Za-z0-9._-"
             raise RequestRefused("BAD_NAME", text)
         return namespace
 
     def queue_key(self, name: str, namespace: str = "") -> str:
         """Returns the name under which the catalog and ACL entries know a client's queue."""
-        return (
-            f"{self.resolve_namespace(namespace) if namespace else self.namespace}/{escape(name)}"
-        )
+        namespace = self.resolve_namespace(namespace) if namespace else self.namespace
+        return f"{namespace}/{escape(name)}"
 
     def has(self, permission: Permission) -> bool:
         return self.authorizer is None or self.authorizer.allows(self.principal, permission)
@@ -96,6 +96,8 @@ class RequestContext:
         return self.may_list(None) and self.may_list(ALL_TOPICS, ALL_SUBSCRIPTIONS)
 
     def may_list(self, topic: str | None, subscription: str | None = None) -> bool:
+        """Returns whether the caller may describe a subscription, a topic, or for None the cluster.
+        A right on any one subscription makes its topic visible."""
         return self.authorizer is None or self.has(
             Permission(Action.DESCRIBE, topic, subscription, via_subscription=subscription is None)
         )

@@ -71,7 +71,10 @@ class PolicyApi:
             and context.has(Permission(Action.DESCRIBE, f"{policy.namespace}/*"))
         ]
         chosen, token = page(
-            sorted(visible, key=_place), _place, size=request.page_size, token=request.page_token
+            sorted(visible, key=_sort_key),
+            _sort_key,
+            size=request.page_size,
+            token=request.page_token,
         )
         return pb.ListPoliciesResponse(policies=chosen, next_page_token=token)
 
@@ -127,7 +130,8 @@ class PolicyApi:
         """A queue's settings include those of the topic that stores its messages."""
         catalog = self._catalog
         topic = require_topic(catalog, name, None)
-        matched = policies.matching(subject := topic_subject(catalog, topic))
+        subject = topic_subject(catalog, topic)
+        matched = policies.matching(subject)
         settings = topics.attainable_values(
             catalog, topic, topics.topic_values(topic, subject, matched)
         )
@@ -170,7 +174,7 @@ def _topic_name(request: pb.GetEffectiveSettingsRequest, namespace: str) -> str:
     return full_name(request.topic if "/" in request.topic else f"{namespace}/{request.topic}")
 
 
-def _place(policy: pb.Policy) -> str:
+def _sort_key(policy: pb.Policy) -> str:
     return f"{policy.namespace}\0{policy.name}\0{int(policy.is_operator)}"
 
 

@@ -61,7 +61,8 @@ class ScheduleApi:
         """Returns the schedules of the transaction that `commit_buffered` will run in `session`."""
 
         async def store(request: pb.CreateScheduleRequest, context: RequestContext) -> Schedule:
-            return (await self._store(request, context, session_caller(session, context).key))[0]
+            schedule, _ = await self._store(request, context, session_caller(session, context).key)
+            return schedule
 
         create = self._admission.change("CreateSchedule", store, self._create_rule)
         return PendingSchedules(self._service, create)
@@ -71,10 +72,12 @@ class ScheduleApi:
     ) -> Iterator[Permission]:
         """The name of a queue that this node does not know counts as a topic name."""
         _qualify(request, context)
-        topic = key = request.topic
+        topic = request.topic
+        key = request.topic
         if request.HasField("queue"):
             key = f"{request.namespace}/{escape(request.queue)}"
-            topic = queue.topic if (queue := self._service.queues.get(key)) else key
+            queue = self._service.queues.get(key)
+            topic = queue.topic if queue else key
         yield rights.sending_right(topic, key)
         self._admission.reply_rule.check_record(request.record.SerializeToString(), topic, context)
 
@@ -87,6 +90,9 @@ class ScheduleApi:
     async def _store(
         self, request: pb.CreateScheduleRequest, context: RequestContext, awaited_session: str
     ) -> tuple[Schedule, bool]:
+        """Returns the schedule, and whether it existed already. With `awaited_session`, it stays
+        pending until that session's transaction commits."""
+
         def check(topic: Topic) -> None:
             require(context, [rights.sending_right(topic.name)])
             self._usage.check(topic.name)
@@ -113,7 +119,10 @@ class ScheduleApi:
             if _is_selected(schedule, request) and rights.may_see(schedule, context)
         ]
         chosen, token = page(
-            sorted(visible, key=_place), _place, size=request.page_size, token=request.page_token
+            sorted(visible, key=_sort_key),
+            _sort_key,
+            size=request.page_size,
+            token=request.page_token,
         )
         response = pb.ListSchedulesResponse(next_page_token=token)
         size = 0
@@ -126,7 +135,7 @@ class ScheduleApi:
                 size += info.record_bytes
             response.schedules.append(info)
             if size >= _PAGE_RECORD_BYTES and schedule is not chosen[-1]:
-                response.next_page_token = token_of(_place(schedule))
+                response.next_page_token = token_of(_sort_key(schedule))
                 break
         return response
 
@@ -167,7 +176,7 @@ def _is_selected(schedule: Schedule, request: pb.ListSchedulesRequest) -> bool:
     )
 
 
-def _place(schedule: Schedule) -> str:
+def _sort_key(schedule: Schedule) -> str:
     return f"{namespace_of(schedule.row.name)}\0{schedule.stored.schedule_id}"
 
 

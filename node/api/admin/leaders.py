@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from cluster.api import Cluster, Leadership, PeerError
+from cluster.api import Cluster, PeerError
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.base.background.timing import QUICK_RETRY_S
 from node.base.rpc.call import Call, Deadline

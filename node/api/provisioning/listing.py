@@ -1,4 +1,8 @@
-"""Groups the catalog's rows into resources, and tells those of operators from those of clients."""
+"""Groups the catalog's rows into the resources of a definitions file.
+
+A *resource* is a topic, a subscription or a named queue. Its *role* (ResourceRole in
+provisioning.proto) tells whether it belongs to operators, to clients or to the broker.
+"""
 
 from __future__ import annotations
 
@@ -54,23 +58,29 @@ class ResourceListing:
         page = Page[list[pb.Resource]](self.catalog, request.page_size, request.page_token)
         is_administrator = context.has(Permission(Action.ADMIN))
 
-        def is_visible(one: pb.Resource) -> bool:
-            alias = context.queue_key(one.queue, one.topic.partition("/")[0]) if one.queue else ""
-            subscription = None if one.HasField("storage") else one.subscription
-            return context.has(Permission(Action.DESCRIBE, one.topic, subscription, alias=alias))
+        def is_visible(resource: pb.Resource) -> bool:
+            alias = (
+                context.queue_key(resource.queue, resource.topic.partition("/")[0])
+                if resource.queue
+                else ""
+            )
+            subscription = None if resource.HasField("storage") else resource.subscription
+            return context.has(
+                Permission(Action.DESCRIBE, resource.topic, subscription, alias=alias)
+            )
 
         def select(rows: SharedRows) -> Iterator[tuple[str, list[pb.Resource]]]:
             page.count_row()
             if visible := list(filter(is_visible, self.of_topic(rows.topic))):
                 yield rows.topic.name, visible
 
-        prefixes = sorted({f"{context.resolve_namespace(one)}/" for one in request.namespaces})
+        prefixes = sorted({f"{context.resolve_namespace(name)}/" for name in request.namespaces})
         await page.fill(scan_topics(self.catalog, prefixes or "", page.start), select)
         groups, token = page.result()
-        resources = [one for group in groups for one in group]
+        resources = [resource for group in groups for resource in group]
         if not is_administrator:
-            for one in resources:
-                one.ClearField("session_user")
+            for resource in resources:
+                resource.ClearField("session_user")
         return pb.ListResourcesResponse(
             resources=resources, next_page_token=token, is_mirrored=self._is_mirrored(request)
         )
@@ -146,6 +156,7 @@ class ResourceListing:
         return pb.RESOURCE_ROLE_UNSPECIFIED
 
     def _is_mirrored(self, request: pb.ListResourcesRequest) -> bool:
+        """Returns whether an unpromoted mirror copies users or any of the requested namespaces."""
         mirrors = (one for one in self.catalog.mirrors.values() if one.is_unpromoted)
         return any(
             selection.includes_security
