@@ -286,7 +286,7 @@ def _reply_addresses(batch: bytes) -> list[str]:
 def _hidden_addresses(data: bytes) -> Iterator[bytes]:
     """Yields the addresses in a record's protocol data, which any producer can write.
 
-    AMQP 1.0's data is skipped, because its adapter ignores it unless the headers show its addresses.
+    AMQP 1.0's data is skipped: its adapter ignores it unless the headers show its addresses.
     """
     if data.startswith(_AMQP):
         if data[1:2] and data[1] & _AMQP_REPLY_TO:

@@ -145,7 +145,8 @@ class AdminPartitions:
         for cutoff, answer in zip(request.before, answers, strict=True):
             if isinstance(answer, RequestRefused):
                 if answer.reason == "OPERATION_CONFLICT":
-                    text = f"nothing was deleted in partition {cutoff.partition}: {answer.error.message}"
+                    why = answer.error.message
+                    text = f"nothing was deleted in partition {cutoff.partition}: {why}"
                     raise RequestRefused("OPERATION_CONFLICT", text) from answer
                 text = f"some records may be deleted, others not: {answer}"
                 raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from answer

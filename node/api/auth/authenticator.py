@@ -211,7 +211,7 @@ class Authenticator:
                 raise
 
     async def _attempt_proof(self, proof: ScramProof, host: str) -> Principal:
-        """Checks a SCRAM proof. Each wrong proof counts as a failure, as repeats cannot be detected.
+        """Checks a SCRAM proof. Each wrong proof is counted, because repeats cannot be detected.
 
         The proof of a former password is refused without being counted. It still waits its turn,
         or the speed of the answer would let a throttled host guess that password.

@@ -1,8 +1,8 @@
 """Matches the ACL entries that name MQTT topics or Redis channels.
 
 Such an entry has the resource `mqtt-topic:NAMESPACE/FILTER` or `redis-channel:NAMESPACE/PATTERN`,
-where a pattern is a name, or a prefix and `*`. Both may contain the variable `${user}`, and a filter
-also `${client_id}`.
+where a pattern is a name, or a prefix and `*`. Both may contain the variable `${user}`, and a
+filter also `${client_id}`.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ CHANNEL_BYTES_MAX = 1_024
 _USER = "${user}"
 _CLIENT_ID = "${client_id}"
 _VARIABLE = re.compile(r"\$\{(?:user|client_id)\}")
-# A variable's value is unfit if it is empty, would change the levels of a filter, or would reach the
-# `$` topics, which wildcards do not match.
+# A variable's value is unfit if it is empty, would change the levels of a filter, or would reach
+# the `$` topics, which wildcards do not match.
 _UNFIT_VALUE = re.compile(r"\A\Z|\A\$|[/+#]")
 
 

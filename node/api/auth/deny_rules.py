@@ -144,7 +144,7 @@ class DenyRules:
             yield from (rule for name, rule in self._on_topics if name.startswith(start))
 
     def _leads_to_denied(self, namespace: str, first: str) -> bool:
-        """Returns whether the exchange `first` can route to a destination where `produce` is denied.
+        """Returns whether the exchange `first` can reach a destination where `produce` is denied.
         The search follows all bindings, whatever their routing keys."""
         if not self._limits_producing or (namespace, first) in self._harmless:
             return False

@@ -5,8 +5,8 @@ no user and serve other consumers too, so they keep running, and the principal i
 destinations instead. The search goes backwards from the resource being read. Routes that no longer
 exist are covered by the *denied sources* that source_recorder.py has stored in the topics.
 
-An *inbound* mapping passes MQTT messages to a topic or exchange, and an *outbound* mapping publishes
-records to MQTT. Places and forwards are defined in forwards.py.
+An *inbound* mapping passes MQTT messages to a topic or exchange, and an *outbound* mapping
+publishes records to MQTT. Places and forwards are defined in forwards.py.
 """
 
 from __future__ import annotations

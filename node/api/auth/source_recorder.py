@@ -1,6 +1,6 @@
 """Records the denied sources of each topic while the routes to it still exist.
 
-A *denied source* is a resource on which a deny entry refuses `consume`, and whose messages can reach
+A *denied source* is a resource on which `consume` is denied, and whose messages can reach
 the topic. The messages stay in the topic after the route is removed, so RoutedDenies needs this
 record to keep refusing them. Places and arrivals are defined in forwards.py.
 
@@ -234,7 +234,7 @@ class SourceRecorder:
             await self._add([destination.topic_id], merged_sources((), sources), deadline)
 
     async def _record_unmapping(self, topic_id: str, kept: set[str], deadline: Deadline) -> None:
-        """Records a topic's denied sources in the MQTT queues, for each outbound filter that is being
+        """Records a topic's denied sources in the MQTT queues, for each outbound filter being
         removed (not `kept`). Those queues may still hold its messages, and sessions come and go too
         often to record that in advance."""
         target = self._mappings.outbound().get(topic_id)

@@ -70,7 +70,7 @@ def part_of_topic(topic: str, subscription: str) -> EventResource:
 
 
 def find_target(catalog: TopicCatalog, named: EventResource) -> Target | None:
-    """Looks up a result of `named_in`. Returns None for a missing resource or an exclusive queue."""
+    """Looks up a result of `named_in`. Returns None for a missing resource or exclusive queue."""
     stored = catalog.object_by_name(QUEUE_KIND, named.topic) if named.scope is Scope.QUEUE else None
     if stored:
         return Target.of_subscription(catalog, stored.subscription_id)

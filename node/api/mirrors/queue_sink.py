@@ -82,7 +82,7 @@ class QueueSink:
         self._name = name
         self._session = secrets.token_hex(8)
         self._numbers = count()
-        # No leader reports the bytes of a backlog, so this counts the bytes appended since the queue
+        # No leader reports the bytes of a backlog, so this counts those appended since the queue
         # was empty. It is None if unknown, as after another producer has moved `_next_offset`.
         self._backlog_bytes: int | None = None
         self._next_offset = 0

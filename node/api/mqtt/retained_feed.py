@@ -165,8 +165,8 @@ class RetainedFeed:
                 return
 
     async def _caught_up(self) -> bool:
-        """Waits until the client has been sent the page. If the page was shed, it returns False once
-        the client is ready for more."""
+        """Waits until the client has been sent the page. If the page was shed, it returns False
+        once the client is ready for more."""
         polls = 0
         deliveries = self.deliveries
         is_shed = False

@@ -74,7 +74,7 @@ class _Share:
 class Subscriptions:
     """The subscriptions of one connection, and its `Subscriber` in the live fan-out.
 
-    A persistent session takes only QoS 0 deliveries from the fan-out, and the others from its queue.
+    A persistent session takes only QoS 0 deliveries from the fan-out, and the rest from its queue.
     `lose` ends the connection.
     """
 
@@ -263,7 +263,7 @@ class Subscriptions:
         if self._listens_above_qos_0:
             self._listen(1, options)
         elif not options.qos:
-            # A QoS 0 subscription needs messages of any QoS live. All other filters must listen too,
+            # A QoS 0 subscription needs messages of any QoS live. Other filters must listen too,
             # so that `deliver_live` can skip a message that one of them has the session store.
             self._listens_above_qos_0 = True
             pace = WorkPace()

@@ -39,7 +39,7 @@ class AckWatch:
         self._outstanding = ledger.outstanding
         self._last_tag = 0  # the highest tag that has been dated
         self._added = 0  # the number of tags dated since `_prune`
-        # For each consumer, the time of each check and the tags that it first saw, newest tag first.
+        # For each consumer, the time of each check and the tags that it first saw, in reverse.
         self._dated: dict[TimedConsumer, deque[tuple[int, array[int]]]] = {}
 
     def check(self, now_ms: int) -> None:

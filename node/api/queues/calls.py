@@ -84,8 +84,8 @@ class QueueApi(NamedQueueApi):
         prefix: str = "",
         after: str = "",
     ) -> Sequence[Queue]:
-        """Returns up to `count` visible queues that pass `accepts`, sorted by name. The scan runs in
-        key order, and begins after the queue named `after`."""
+        """Returns up to `count` visible queues that pass `accepts`, sorted by name. The scan runs
+        in key order, and begins after the queue named `after`."""
         with AS_REFUSALS, await self._admission.admit("ListQueues", context):
             await self._declarations.refresh(context)
             prefixes = key_prefixes(context.namespace, prefix)

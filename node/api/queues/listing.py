@@ -1,7 +1,7 @@
 """Chooses the queues of one page of ListQueues.
 
-Pages are sorted by name. The catalog's index is sorted by *key* (namespace and escaped name), so each
-page has to scan all keys. With many shared topics that is too slow, and pages are in key order.
+Pages are sorted by name. The catalog's index is sorted by *key* (namespace and escaped name), so
+each page must scan all keys. With many shared topics that is too slow, and pages are in key order.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ class StreamKeysApi:
         return topic.partitions if topic is not None and context.may_list(name) else 0
 
     def is_stream(self, name: str) -> bool:
-        """Returns whether a Redis client created the topic. Check `partitions` first, for rights."""
+        """Returns whether a Redis client created the topic. It checks no rights."""
         topic = self._catalog.topic_by_name(name)
         return topic is not None and key_of_stream(topic) is not None
 
@@ -93,15 +93,15 @@ class StreamKeysApi:
         return scan_topics(self._catalog, prefixes, after)
 
     def resume(self, cursor: int) -> str | None:
-        """Converts a SCAN cursor (a `bookmark`) to the `after` of `topics`. Returns None if its topic
-        never existed. The scan starts over if the topic was deleted."""
+        """Converts a SCAN cursor (a `bookmark`) to the `after` of `topics`. Returns None if its
+        topic never existed. The scan starts over if the topic was deleted."""
         if bookmarked_number(cursor) >= self._catalog.numbers.next_topic:
             return None
         return before_bookmark(self._catalog, cursor)
 
     def random_start(self, namespace: str, random: int) -> str:
-        """Returns a random topic name at which to start a scan. The result is empty if the namespace
-        is small enough to scan whole, or if the random pick is not in it."""
+        """Returns a random topic name at which to start a scan. The result is empty if the
+        namespace is small enough to scan whole, or if the random pick is not in it."""
         topic = self._catalog.topic(random % self._catalog.numbers.next_topic)
         is_within = topic is not None and namespace_of(topic.name) == namespace
         return topic.name if topic and is_within and self.uncounted(namespace) else ""

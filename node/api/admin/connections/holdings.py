@@ -105,9 +105,8 @@ class Holdings:
         held: Counter[str] = Counter()
 
         async def ask(group_id: int) -> None:
-            after = min(session_ids)[
-                :-1
-            ]  # A page begins after its token, and a prefix sorts first.
+            # A page begins after its token, and a prefix of an id sorts before the id.
+            after = min(session_ids)[:-1]
             last = max(session_ids)
             while after < last:
                 request = pb.ListSessionsRequest(

@@ -115,7 +115,7 @@ class LocalConnections:
         )
 
     async def close(self, request: own.ConnectionEviction) -> own.ConnectionEvicted:
-        """Closes a connection in a task of its own, so cancelling the call does not interrupt it."""
+        """Closes a connection in a separate task, so cancelling the call does not interrupt it."""
         try:
             return await asyncio.shield(self.tasks.start(self._close(request), name="eviction"))
         except TaskGroupClosing:  # The node is closing all connections.
@@ -130,7 +130,8 @@ class LocalConnections:
         deadline = Deadline(CLOSE_S)
         await holdings.count([connection.activity])
         info = self._info(number, connection, self.queue_name)
-        what = f"{connection.protocol} connection {info.connection_id} from {address_text(*connection.peer)}"
+        address = address_text(*connection.peer)
+        what = f"{connection.protocol} connection {info.connection_id} from {address}"
         logger.info("%r closes the %s of user %r: %r", request.by, what, info.user, request.why)
         # A session ends first, because its stream carries the reason. Pulled messages return
         # last, because a poll that waits on this connection would receive them again.

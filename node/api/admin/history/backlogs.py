@@ -97,7 +97,7 @@ class BacklogMeter:
         self._covered = state if taken_at >= began_at and not sample.has_unread else None
 
     async def _add_subscriptions(self, point: own.HistoryPoint, sample: ClusterSample) -> None:
-        """Adds the first SUBSCRIPTIONS_MAX subscriptions that may have unsettled records. The sample
+        """Adds up to SUBSCRIPTIONS_MAX subscriptions that may have unsettled records. The sample
         lists those with failures first, and the others by backlog."""
         point.omits_subscriptions = sample.omitted > 0
         room = points.SUBSCRIPTIONS_MAX

@@ -1,7 +1,7 @@
 """Defines the points of the statistics history, and how they are combined over time.
 
-A *point* holds the figures of one time *slot*, grouped by *scope*: the cluster, a node, a topic or a
-subscription. The fine tier covers an hour, and is rolled up into the coarse tier, which covers a day.
+A *point* holds the figures of one time *slot*, grouped by *scope*: the cluster, a node, a topic or
+a subscription. The fine tier covers an hour, and is rolled up into a coarse tier that covers a day.
 """
 
 from __future__ import annotations

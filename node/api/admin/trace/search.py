@@ -188,7 +188,7 @@ def _match_letter(
 async def find_copy(
     local: LocalReplica, request: own.LinkRequest, within: Deadline
 ) -> own.LinkResponse:
-    """Searches the record index for a redriven copy, beginning with the latest redrive's batches."""
+    """Searches the record index for a redriven copy, beginning with the latest redrive."""
     response = own.LinkResponse()
     batches = 0
     fetcher = Fetcher()
