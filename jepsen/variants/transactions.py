@@ -42,7 +42,7 @@ TRANSACTIONS = (
                 "        async def tell(group_id: int) -> bool:\n",
                 "        if commit and self._terms.get(key) != local.store.leader_term:\n"
                 "            return True\n"
-                "        remaining = list(filter(self.router.reaches_leader, remaining))\n\n"
+                "        group_ids = list(filter(self.router.reaches_leader, group_ids))\n\n"
                 "        async def tell(group_id: int) -> bool:\n",
             ),
         ),
