@@ -24,11 +24,11 @@ from node.v1 import transactions_pb2 as own
 # The leader holds a command this long. The router then sends it again, until its deadline.
 _WAIT_S = 1.0
 _POLL_S = 0.02
-_ENDED = {rows.COMMITTING: rows.COMMITTED, rows.ABORTING: rows.ABORTED}
+_FINAL_STATE_OF = {rows.COMMITTING: rows.COMMITTED, rows.ABORTING: rows.ABORTED}
 
 
 class Caller(NamedTuple):
-    """Names a row, and who uses it. Without a `principal`, ownership does not apply."""
+    """A row's key, and the client that uses it. Without a `principal`, the owner is not checked."""
 
     key: str
     principal: str = ""
@@ -37,7 +37,7 @@ class Caller(NamedTuple):
 
 @dataclass(eq=False)
 class Coordinators:
-    """Every command may be repeated, so a change of leader only delays it."""
+    """The calls to coordinators. Every command is idempotent, so a failover only delays it."""
 
     router: PartitionRouter
     placement: CoordinatorPlacement
@@ -92,26 +92,30 @@ class Coordinators:
             else:
                 await asyncio.wait([ending], timeout=deadline.left_s())
         transaction = reply.transaction
-        # Kafka's clients do not expect to read their records as soon as the commit returns.
-        waits = transaction.state in _ENDED and not command.HasField("decide")
+        # The reply waits briefly for the participants. Kafka's `decide` does not, because its
+        # clients do not expect to read their records as soon as the commit returns.
+        waits = transaction.state in _FINAL_STATE_OF and not command.HasField("decide")
         if waits and ending is not None:
             await asyncio.wait([ending], timeout=_WAIT_S)
             if ending.done() and ending.result():
-                transaction.state = _ENDED[transaction.state]
+                transaction.state = _FINAL_STATE_OF[transaction.state]
         return reply
 
     async def _apply(
         self, local: LocalReplica, command: own.CoordinatorCommand
     ) -> own.CoordinatorReply:
-        """Writes to the log only if the command changes something."""
+        """Returns the command's reply, and writes to the log only if it changes something."""
         reply = self._preview(local, command)
         # A deposed leader may answer a join with an ended transaction, whose records partitions
         # refuse. Any other final answer must be current.
-        is_final = reply is not None and reply.verdict == rows.DONE
-        if is_final and not (command.HasField("join") and reply and not reply.HasField("error")):
-            await local.group.read_index()
-            reply = self._preview(local, command)
-        return await self.driver.propose(local, command) if reply is None else reply
+        if reply is not None and reply.verdict == rows.DONE:
+            may_be_stale = command.HasField("join") and not reply.HasField("error")
+            if not may_be_stale:
+                await local.group.read_index()
+                reply = self._preview(local, command)
+        if reply is None:
+            return await self.driver.propose(local, command)
+        return reply
 
     def _preview(
         self, local: LocalReplica, command: own.CoordinatorCommand

@@ -1,6 +1,9 @@
-"""Does the work that follows from the state of the coordinators that this node leads.
+"""Does the background work of the transaction coordinators that this node leads.
 
-It tells participants the decisions, aborts late and abandoned transactions, and removes idle rows.
+A coordinator has a *row*, named by a *key*, for each transactional id or session. The driver sends
+each decision to the *participants*, the partitions that the transaction has changed. It also aborts
+late and abandoned transactions, and removes idle rows.
+
 Nothing here is stored, so a new leader continues wherever its predecessor stopped.
 """
 
@@ -42,16 +45,16 @@ from quorumq.v1.errors_pb2 import REASON_NO_LEADER
 R = TypeVar("R")
 
 TICK_S = 0.25
-_MARKER_S = 3.0
+_REQUEST_TIMEOUT_S = 3.0
 _PROBE_MS = 1_000  # A step is checked when it has run this long, and then at this interval.
-_NOT_LED = (RaftRefused, ProposalLost, ProposalOutcomeUnknown)
+_LEADERSHIP_ERRORS = (RaftRefused, ProposalLost, ProposalOutcomeUnknown)
 
 _IS_RUNNING = peer_method("transaction.is_running", UInt64Value, BoolValue)
-_ANSWER_S = 3.0
+_PROBE_TIMEOUT_S = 3.0
 
 
 class RunningAttempts:
-    """Tells a coordinator whether the node that began a step is still running it.
+    """Tells a coordinator whether a node is still running its attempt at a step (steps.py).
 
     Without it, the death of a node would hold back readers until its transactions time out.
     """
@@ -70,9 +73,9 @@ class RunningAttempts:
             del self._attempts[attempt]
 
     async def is_running(self, node_id: int, attempt: int) -> bool:
-        """A node that does not answer counts as dead, which can only cause an abort."""
+        """Asks the node. If it does not answer it counts as dead, which can only cause an abort."""
         request = UInt64Value(value=attempt)
-        answer = await self._cluster.calls.try_ask(node_id, _IS_RUNNING, request, _ANSWER_S)
+        answer = await self._cluster.calls.try_ask(node_id, _IS_RUNNING, request, _PROBE_TIMEOUT_S)
         return answer is not None and answer.value
 
     async def _serve(self, request: UInt64Value) -> BoolValue:
@@ -81,7 +84,7 @@ class RunningAttempts:
 
 @dataclass(eq=False, repr=False)
 class CoordinatorDriver:
-    """Serves one node. Each key belongs to one coordinator, so keys identify its work."""
+    """Drives all coordinators that one node leads. A key is unique across them."""
 
     router: PartitionRouter
     access: CatalogAccess
@@ -95,6 +98,7 @@ class CoordinatorDriver:
         self._proposing: Counter[str] = Counter()
         # By key and number. A future tells whether all participants know the decision.
         self._endings: dict[tuple[str, int], asyncio.Future[bool]] = {}
+        # Set once the coordinators' topic exists.
         self._exists = asyncio.Event()
         self.router.watch_catalog(self._catalog_changed)
         self._catalog_changed()
@@ -107,7 +111,7 @@ class CoordinatorDriver:
     async def propose(
         self, local: LocalReplica, command: own.CoordinatorCommand
     ) -> own.CoordinatorReply:
-        """Raises the errors of `partition_router.propose`."""
+        """Logs a command and returns its reply. Raises the errors of `partition_router.propose`."""
         self._proposing[command.key] += 1
         try:
             reply = await propose(
@@ -119,10 +123,10 @@ class CoordinatorDriver:
                 del self._proposing[command.key]
         assert isinstance(reply, Coordinated), f"{reply}"
         assert isinstance(reply.result, own.CoordinatorReply), f"{reply}"
-        self._count(local)
+        self._update_counters(local)
         return reply.result
 
-    def _count(self, local: LocalReplica) -> None:
+    def _update_counters(self, local: LocalReplica) -> None:
         """Only the leader counts, so that sums over the nodes are right."""
         counts = local.store.machine.coordinator.take_counts()
         counters = self.counters
@@ -134,9 +138,10 @@ class CoordinatorDriver:
                 aborted[reason] = aborted.get(reason, 0) + count
 
     def ending(self, local: LocalReplica, key: str) -> asyncio.Future[bool] | None:
-        """Returns the progress of ending the row's transaction, which this starts if it is due."""
+        """Starts to tell the participants of a decided transaction, unless that is under way.
+        Returns its future in `_endings`, or None if the row has no such transaction."""
         table = local.store.machine.coordinator
-        if table.due_ms.get(key) != 0:
+        if table.due_ms.get(key) != 0:  # A decided transaction is due at once.
             return None
         transaction = table.row(key).transaction
         if (ended := self._endings.get((key, transaction.number))) is None:
@@ -161,7 +166,7 @@ class CoordinatorDriver:
             if not transaction.is_delegated:
                 ended.set_result(True)
             finish = own.FinishTransaction(number=transaction.number, is_committed=is_committed)
-            with suppress(*_NOT_LED):
+            with suppress(*_LEADERSHIP_ERRORS):
                 await self.propose(local, own.CoordinatorCommand(key=key, finish=finish))
         finally:
             del self._endings[key, transaction.number]
@@ -171,7 +176,7 @@ class CoordinatorDriver:
     async def _tell_participants(
         self, local: LocalReplica, key: str, transaction: own.CoordinatedTransaction
     ) -> bool | None:
-        """Returns whether any has committed, or None if another node has to continue."""
+        """Returns whether any participant has committed, or None if this node no longer leads."""
         ref = ref_of(key, transaction)
         commit = transaction.state == rows.COMMITTING
         group_ids = list(transaction.participants)
@@ -179,16 +184,18 @@ class CoordinatorDriver:
         places: tuple[LogPlace, ...] = ()
 
         async def note(group_id: int) -> int:
-            return await self.participants.note_decision(group_id, ref, places, Deadline(_MARKER_S))
+            return await self.participants.note_decision(
+                group_id, ref, places, Deadline(_REQUEST_TIMEOUT_S)
+            )
 
         async def tell(group_id: int) -> bool:
-            deadline = Deadline(_MARKER_S)
+            deadline = Deadline(_REQUEST_TIMEOUT_S)
             return await self.participants.end(group_id, ref, deadline, commit=commit, after=places)
 
         # A standby commits nowhere until it has the decision everywhere.
         if commit and len(group_ids) > 1 and catalog.is_mirrored:
             if not all(map(catalog.place_of, group_ids)):
-                await self.access.fresh(Deadline(_MARKER_S))
+                await self.access.fresh(Deadline(_REQUEST_TIMEOUT_S))
             places = log_places(catalog, ((group_id, 0) for group_id in group_ids))
             if (indexes := await self._ask_until_done(local, group_ids, note)) is None:
                 return None
@@ -206,7 +213,8 @@ class CoordinatorDriver:
             for group_id, answer in zip(group_ids, answers, strict=True):
                 if not isinstance(answer, RequestRefused):
                     answered[group_id] = answer
-            if not (group_ids := [one for one in group_ids if one not in answered]):
+            group_ids = [group_id for group_id in group_ids if group_id not in answered]
+            if not group_ids:
                 return answered
             await asyncio.sleep(RETRY_S)
         return None
@@ -223,12 +231,12 @@ class CoordinatorDriver:
             bucket = (bucket + 1) % BUCKETS
             for group_id in topic.group_ids if topic else ():
                 if (local := self.router.local(group_id)) is not None:
-                    self._count(local)
+                    self._update_counters(local)
                 if (local := self.router.led_here(group_id)) is not None:
-                    self._resume(local)
-                    self._expire(local, bucket)
+                    self._start_due_work(local)
+                    self._expire_idle_rows(local, bucket)
 
-    def _resume(self, local: LocalReplica) -> None:
+    def _start_due_work(self, local: LocalReplica) -> None:
         table = local.store.machine.coordinator
         now_ms = local.store.stamp().log_time_ms if table.due_ms else 0
         for key, due_ms in table.due_ms.items():
@@ -237,12 +245,13 @@ class CoordinatorDriver:
             elif due_ms <= now_ms and not self.is_changing(key):
                 # Every command for a row first aborts its transaction if that is late.
                 check = own.CoordinatorCommand(key=key, await_outcome=own.AwaitOutcome())
-                self.tasks.start(self._attempt(local, check), name="transaction timeout")
+                self.tasks.start(self._try_propose(local, check), name="transaction timeout")
         for key, since_ms in table.running_ms.items():
             if now_ms - since_ms >= _PROBE_MS:
                 self._probes.start(key, self._probe, local, key)
 
     async def _probe(self, local: LocalReplica, key: str) -> None:
+        """Aborts the row's transaction if the attempt that ran its current step is gone."""
         transaction = local.store.machine.coordinator.row(key).transaction
         attempt = transaction.running_attempt
         if not attempt or await self.attempts.is_running(transaction.running_node_id, attempt):
@@ -254,29 +263,31 @@ class CoordinatorDriver:
             cause=REASON_NO_LEADER,
             message=f"its step {transaction.steps} was interrupted",
         )
-        await self._attempt(local, own.CoordinatorCommand(key=key, abort=abort))
+        await self._try_propose(local, own.CoordinatorCommand(key=key, abort=abort))
 
-    def _expire(self, local: LocalReplica, bucket: int) -> None:
+    def _expire_idle_rows(self, local: LocalReplica, bucket: int) -> None:
         table = local.store.machine.coordinator
-        if not (found := list(table.rows_in(bucket))) or self.is_changing(""):
+        candidates = list(table.rows_in(bucket))
+        if not candidates or self.is_changing(""):  # The command that expires rows has no key.
             return
         stamp = local.store.stamp()
         now = table.circumstances("", stamp.log_time_ms, stamp.wall_time_ms)
-        idle = (row.key for row in found if rows.is_idle(row, now))
+        idle = (row.key for row in candidates if rows.is_idle(row, now))
         if keys := [key for key in idle if not serves_schedule(self.router.catalog, key)]:
-            self.tasks.start(self._forget(local, keys), name="transaction expiry")
+            self.tasks.start(self._delete_rows(local, keys), name="transaction expiry")
 
-    async def _forget(self, local: LocalReplica, keys: list[str]) -> None:
-        """Spares the sessions that pending schedules name, which a stale catalog may not show."""
+    async def _delete_rows(self, local: LocalReplica, keys: list[str]) -> None:
+        """Deletes idle rows, except for the sessions whose outcome a pending schedule awaits. A
+        stale catalog may not show those."""
         if spared := {key for key in keys if may_be_awaited(key)}:
-            if await self.access.fresh(Deadline(_MARKER_S)):
+            if await self.access.fresh(Deadline(_REQUEST_TIMEOUT_S)):
                 spared &= awaited_sessions(self.router.catalog)
             keys = [key for key in keys if key not in spared]
         if keys:
-            await self._attempt(local, own.CoordinatorCommand(expire=own.ExpireRows(keys=keys)))
+            await self._try_propose(local, own.CoordinatorCommand(expire=own.ExpireRows(keys=keys)))
 
-    async def _attempt(self, local: LocalReplica, command: own.CoordinatorCommand) -> None:
+    async def _try_propose(self, local: LocalReplica, command: own.CoordinatorCommand) -> None:
         """If the command is lost, it is due again at a later tick."""
-        with suppress(*_NOT_LED):
+        with suppress(*_LEADERSHIP_ERRORS):
             await self.propose(local, command)
             self.ending(local, command.key)

@@ -17,9 +17,10 @@ _POLL_S = 0.02
 
 
 class CommitHolds:
-    """A hold is in the coordinators' logs, so it survives a failover. It ends by itself.
+    """Sets and releases holds. A hold is in the coordinators' logs, so it survives a failover, and
+    it expires unless it is released.
 
-    `holder` is a random number of 1 to 2^64-1. The methods raise RequestRefused.
+    `holder` identifies it by a random number of 1 to 2^64-1. The methods raise RequestRefused.
     """
 
     def __init__(self, coordinators: Coordinators, inspector: TransactionInspector) -> None:
@@ -27,23 +28,23 @@ class CommitHolds:
         self._inspector = inspector
 
     async def hold(self, holder: int, duration_ms: int, deadline: Deadline) -> bool:
-        """Returns when no transaction has committed in only some of its partitions. The result
-        tells whether there were coordinators to hold, and must be passed to `release`."""
+        """Holds new commits, and waits for those in progress to reach all their partitions. Returns
+        whether there were coordinators to hold, which `release` needs as `was_held`."""
         check_within("duration_ms", duration_ms, 1, HOLD_MS_MAX)
         if not await self._tell_all(holder, duration_ms, deadline):
             return False
         while True:
-            found, missing = await self._inspector.find(own.FindRowsRequest(), deadline)
-            if missing:
-                raise missing[0]
-            if all(one.row.transaction.state != rows.COMMITTING for one in found):
+            unfinished, errors = await self._inspector.find(own.FindRowsRequest(), deadline)
+            if errors:
+                raise errors[0]
+            if all(one.row.transaction.state != rows.COMMITTING for one in unfinished):
                 return True
             if not deadline.left_s():
                 raise RequestRefused("NO_LEADER", "a commit waits for an unavailable partition")
             await asyncio.sleep(_POLL_S)
 
     async def release(self, holder: int, deadline: Deadline, *, was_held: bool) -> None:
-        """Raises OPERATION_CONFLICT unless commits have certainly been held until now."""
+        """Ends a hold. Raises OPERATION_CONFLICT unless it has certainly lasted until now."""
         if was_held:
             await self._tell_all(holder, 0, deadline)
         elif await self._coordinators.placement.existing(deadline):

@@ -32,7 +32,7 @@ from quorumq.v1 import transactions_pb2 as pb
 
 _TRANSACTION_ID = re.compile(r"([1-9][0-9]{0,15})-([1-9][0-9]{0,15})")
 _ROWS_PER_TURN = 1_000
-_LIST_S = 3.0  # A listing leaves out a coordinator that takes longer.
+_LIST_TIMEOUT_S = 3.0  # A listing leaves out a coordinator that takes longer.
 
 Visibility = Callable[[own.CoordinatorRow], bool]
 
@@ -42,6 +42,8 @@ SWEEP_EVERY_S = 15.0
 
 
 class Found(NamedTuple):
+    """A row, with the node that leads its coordinator."""
+
     row: own.CoordinatorRow
     participant_count: int
     node_id: int
@@ -89,8 +91,10 @@ class TransactionInspector:
         response = pb.ListTransactionsResponse()
         shown: list[Found] = []
         while len(shown) <= size:
-            found, missing = await self.find(query, Deadline(min(_LIST_S, deadline.left_s())))
-            response.unavailable_coordinators = max(response.unavailable_coordinators, len(missing))
+            found, errors = await self.find(
+                query, Deadline(min(_LIST_TIMEOUT_S, deadline.left_s()))
+            )
+            response.unavailable_coordinators = max(response.unavailable_coordinators, len(errors))
             shown += (one for one in found[: query.count_max] if is_visible(one.row))
             if len(found) < query.count_max:
                 break
@@ -103,17 +107,17 @@ class TransactionInspector:
     async def one(
         self, key: str, transaction_id: str, is_visible: Visibility, deadline: Deadline
     ) -> Found:
-        """Returns the row with this key, or else that of the unfinished transaction."""
+        """Returns the row with `key`, or without a key the row of an unfinished transaction."""
         query = own.FindRowsRequest(key=key, includes_idle=bool(key), with_participants=True)
         if not key:
             if (numbers := _TRANSACTION_ID.fullmatch(transaction_id)) is None:
                 raise bad_request("transaction_id", "must have the form PRODUCER-NUMBER")
             query.producer_id, query.number = map(int, numbers.groups())
-        found, missing = await self.find(query, deadline)
+        found, errors = await self.find(query, deadline)
         if found and is_visible(found[0].row):
             return found[0]
-        if missing and not found:
-            raise missing[0]
+        if errors and not found:
+            raise errors[0]
         text = f"transactional id {key}" if key else f"unfinished transaction {transaction_id}"
         raise RequestRefused("TRANSACTION_NOT_FOUND", f"there is no {text}")
 
@@ -155,8 +159,9 @@ class TransactionInspector:
             info.participant_count = found.participant_count
             info.abort_reason = latest.abort_message
         for place in map(catalog.place_of, latest.participants):
-            is_shown = place is not None and call.may_list(place[0])
-            topic, partition = place if place is not None and is_shown else ("", 0)
+            topic, partition = "", 0  # for a deleted topic, or one that the caller may not see
+            if place is not None and call.may_list(place[0]):
+                topic, partition = place
             info.participants.add(topic=topic, partition=partition)
         return info
 
@@ -175,14 +180,15 @@ class TransactionInspector:
             for bucket in range(BUCKETS):
                 candidates = list(table.rows_in(bucket))
                 found += _matching(candidates, query, now_ms)
-                if (seen := seen + len(candidates)) >= _ROWS_PER_TURN:
-                    found = _first(found, query)
+                seen += len(candidates)
+                if seen >= _ROWS_PER_TURN:
+                    found = _first_by_key(found, query)
                     seen = 0
                     await asyncio.sleep(0)
         response = own.FindRowsResponse(
             node_id=self._router.catalog.machine_of(self._router.node_id)
         )
-        for row in _first(found, query):
+        for row in _first_by_key(found, query):
             count = len(row.transaction.participants)
             if not query.with_participants:
                 del row.transaction.participants[:]
@@ -192,13 +198,14 @@ class TransactionInspector:
 
 @dataclass(eq=False)
 class OrphanSweeper:
-    """Checks the transactions that have stayed open from one sweep to the next.
+    """Aborts *orphans*: transactions that are open in a partition, but that no coordinator knows.
 
-    A coordinator logs a transaction before any partition opens it, and keeps it until all have
-    ended it. If one is missing from a later read, aborting it is either necessary or void.
+    A forced recovery can lose a coordinator's row or a participant's end of a transaction. The
+    orphan would then hold back the partition's readers for ever.
 
-    A forced recovery can lose a coordinator's row or a participant's marker. Such an orphan would
-    hold back the partition's readers for ever.
+    The sweeper checks the transactions that stay open from one sweep to the next. A coordinator
+    logs a transaction before any partition opens it, and keeps it until all have ended it. Aborting
+    one that no coordinator has is therefore either necessary or without effect.
     """
 
     router: PartitionRouter
@@ -220,8 +227,8 @@ class OrphanSweeper:
             earlier = present
 
     async def _sweep(self, old: list[tuple[int, TransactionRef]]) -> None:
-        found, missing = await self.inspector.find(own.FindRowsRequest(), Deadline(HOLD_S))
-        if missing:
+        found, errors = await self.inspector.find(own.FindRowsRequest(), Deadline(HOLD_S))
+        if errors:
             return
         known = {(one.row.transaction.producer_id, one.row.transaction.number) for one in found}
         for group_id, ref in old:
@@ -233,7 +240,9 @@ class OrphanSweeper:
                 await self.participants.end(group_id, ref, Deadline(HOLD_S), commit=False)
 
 
-def _first(found: list[own.CoordinatorRow], query: own.FindRowsRequest) -> list[own.CoordinatorRow]:
+def _first_by_key(
+    found: list[own.CoordinatorRow], query: own.FindRowsRequest
+) -> list[own.CoordinatorRow]:
     return heapq.nsmallest(query.count_max or len(found), found, key=lambda row: row.key)
 
 
@@ -245,12 +254,10 @@ def _matching(
         is_named = not rows.is_session(row.key)
         name = row.key.partition("/")[2] if is_named else ""
         is_unfinished = latest.state in rows.UNFINISHED
-        if (
-            row.key > query.after_key
-            and (is_unfinished or (query.includes_idle and (is_named or query.key)))
-            and query.producer_id in (0, latest.producer_id)
-            and query.number in (0, latest.number)
-            and name.startswith(query.id_prefix)
-            and (not query.older_than_ms or 0 < latest.started_ms <= now_ms - query.older_than_ms)
-        ):
+        is_wanted = is_unfinished or (query.includes_idle and (is_named or query.key))
+        if not is_wanted or row.key <= query.after_key or not name.startswith(query.id_prefix):
+            continue
+        has_id = query.producer_id in (0, latest.producer_id) and query.number in (0, latest.number)
+        is_old = not query.older_than_ms or 0 < latest.started_ms <= now_ms - query.older_than_ms
+        if has_id and is_old:
             yield row

@@ -1,4 +1,9 @@
-"""Sends the commands of transactions, other than appends, to the partitions that take part."""
+"""Sends the commands of transactions, other than appends, to the partitions that take part.
+
+A participant *stages* its work, and applies or discards it at the transaction's *end*. In a
+mirrored cluster, each first *notes* the decision to commit, and the ends name those log entries, so
+that a standby commits in all partitions or in none.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,7 @@ from node.v1 import transactions_pb2 as own
 
 
 def ref_of(key: str, transaction: own.CoordinatedTransaction) -> c.TransactionRef:
+    """Returns the reference by which partitions know the transaction of a coordinator's row."""
     name = "" if is_session(key) else key.removeprefix("default/")
     return c.TransactionRef(
         transaction.producer_id, transaction.number, transaction.started_ms, name
@@ -26,7 +32,7 @@ def ref_of(key: str, transaction: own.CoordinatedTransaction) -> c.TransactionRe
 
 
 class Participants:
-    """Works on any node. All calls may be repeated, and raise RequestRefused."""
+    """Calls the leaders of participants. All calls are idempotent, and raise RequestRefused."""
 
     def __init__(self, router: PartitionRouter) -> None:
         self._router = router
@@ -71,7 +77,7 @@ class Participants:
         try:
             return (await self._router.ask(group_id, self._note, request, deadline)).index
         except RequestRefused as refused:
-            if self._has_nothing(group_id, refused):
+            if self._has_no_work(group_id, refused):
                 return 0
             raise
 
@@ -84,7 +90,8 @@ class Participants:
         commit: bool,
         after: Sequence[c.LogPlace] = (),
     ) -> bool:
-        """Returns whether the transaction has committed there. A deleted partition obeys."""
+        """Ends the transaction in a partition, and returns whether it has committed there. For a
+        deleted partition it returns `commit`. A standby must first have the entries in `after`."""
         request = commands.EndTransaction(transaction=_message(ref), commit=commit)
         try:
             if after:
@@ -94,12 +101,13 @@ class Participants:
                 return ended.is_committed
             return (await self._router.ask(group_id, self._end, request, deadline)).is_committed
         except RequestRefused as refused:
-            if self._has_nothing(group_id, refused):
+            if self._has_no_work(group_id, refused):
                 return commit
             raise
 
-    def _has_nothing(self, group_id: int, refused: RequestRefused) -> bool:
-        """Only a mirror's copy refuses an end as read-only, and it has refused all work too."""
+    def _has_no_work(self, group_id: int, refused: RequestRefused) -> bool:
+        """Returns whether a refusal can be ignored, because the partition is deleted or is a
+        mirror's copy. Only such a copy refuses an end as read-only, and it took no work either."""
         return refused.reason == "READ_ONLY" or self._router.is_deleted(group_id)
 
     async def _stage_here(self, local: LocalReplica, request: commands.StageInputs) -> Empty:
@@ -129,6 +137,7 @@ class Participants:
         """Logs the entries that a standby must have first, and then ends the transaction."""
         command = c.AwaitPlaces(c.UNSTAMPED, codec.places_of(request.awaited.places))
         awaited = local.group.propose(codec.encode(command), expected_term=local.group.term)
+        # Nothing awaits this proposal, so its error is retrieved to prevent asyncio's warning.
         awaited.add_done_callback(lambda done: done.cancelled() or done.exception())
         return await self._end_here(local, request.end)
 

@@ -38,12 +38,14 @@ _BATCH_RECORDS_MAX = 1_000
 _BATCH_BYTES_MAX = 1 << 20
 _MESSAGES_PER_TURN = 1_000
 
-_Refusals = dict[int, list[tuple[Topic, RequestRefused]]]  # by the place of the message
+_Refusals = dict[int, list[tuple[Topic, RequestRefused]]]  # by the index of the message
+# (index of the message, record), by topic id and by the partition that a route names
+_Copies = dict[tuple[str, int | None], list[tuple[int, bytes]]]
 
 
 @dataclass(eq=False)
 class StepPlanner:
-    """Changes nothing. Its methods raise RequestRefused or BatchRefused."""
+    """Builds a StepWork without side effects. Its methods raise RequestRefused or BatchRefused."""
 
     router: PartitionRouter
     access: CatalogAccess
@@ -59,8 +61,8 @@ class StepPlanner:
         *,
         drops_refused: bool,
     ) -> StepWork:
-        """`messages` stand for the step's `publishes`, which the caller has routed. With
-        `drops_refused`, one that the settings of all its bound queues refuse is not an error."""
+        """Plans a step, whose `publishes` the caller has routed into `messages`. With
+        `drops_refused`, it is no error if all bound queues refuse a message by their settings."""
         work = StepWork(self.random)
         for number, records in enumerate(step.records):
             if number:
@@ -103,7 +105,7 @@ class StepPlanner:
         data = records.batch.SerializeToString()
         if records.HasField("partition"):
             topic = await self.router.with_partition(topic, records.partition, deadline)
-            self.router.group_id(topic, records.partition)
+            self.router.group_id(topic, records.partition)  # This raises if it does not exist.
             work.add(PlannedBatch(topic, records.partition, data, is_keyed=False))
         else:
             await work.split(topic, data)
@@ -116,13 +118,13 @@ class StepPlanner:
             topic, acks.subscription, acks.subscription_id or None, deadline
         )
         try:
-            found = acks_by_partition(self.router, topic, subscription, acks.settlements)
+            by_partition = acks_by_partition(self.router, topic, subscription, acks.settlements)
         except RequestRefused as refused:
             if refused.reason != "PARTITION_NOT_FOUND":
                 raise
             topic = await self.router.latest(topic)
-            found = acks_by_partition(self.router, topic, subscription, acks.settlements)
-        for partition, of_queue in found.items():
+            by_partition = acks_by_partition(self.router, topic, subscription, acks.settlements)
+        for partition, of_queue in by_partition.items():
             work.of(self.router.group_id(topic, partition)).acks.append(of_queue)
 
     async def _add_positions(
@@ -134,13 +136,11 @@ class StepPlanner:
             work.of(self.router.group_id(topic, one.partition)).positions.append(commit)
 
     async def _add_messages(self, work: StepWork, messages: Sequence[RoutedMessage]) -> _Refusals:
-        """Adds a copy of each message for every queue on its route, and returns the refused copies.
-        If a topic refuses a batch, its records are tried one by one."""
-        # This has the places and records, by topic id and by the partition that a route names.
-        copies: dict[tuple[str, int | None], list[tuple[int, bytes]]] = {}
+        """Adds a copy of each message for every queue on its route, and returns the refusals."""
+        copies: _Copies = {}
         size = 0
-        is_copy = True
-        for place, (route, data, has_dedup_id) in enumerate(messages):
+        is_copy = True  # whether a deleted queue merely drops its copies; see PlannedBatch
+        for index, (route, data, has_dedup_id) in enumerate(messages):
             is_copy &= not route.is_provisional
             if has_dedup_id:
                 raise bad_request("dedup_id", "cannot be used in a transaction")
@@ -156,9 +156,13 @@ class StepPlanner:
             delayed = delayed_copy(record) if route.delayed else record
             for topic_id in route.topic_ids:
                 copy = delayed if topic_id in route.delayed else record
-                copies.setdefault((topic_id, route.partition), []).append((place, copy))
-            if place % _MESSAGES_PER_TURN == _MESSAGES_PER_TURN - 1 or route.extra_copies > 100:
+                copies.setdefault((topic_id, route.partition), []).append((index, copy))
+            if index % _MESSAGES_PER_TURN == _MESSAGES_PER_TURN - 1 or route.extra_copies > 100:
                 await asyncio.sleep(0)
+        return await self._add_copies(work, copies, is_copy=is_copy)
+
+    async def _add_copies(self, work: StepWork, copies: _Copies, *, is_copy: bool) -> _Refusals:
+        """Adds the copies in batches. If a topic refuses a batch, its records are tried singly."""
         refusals: _Refusals = {}
         shared: dict[tuple[bytes, ...], bytes] = {}  # Queues with the same copies share batches.
         valid: set[tuple[bytes, bytes]] = set()  # batches, with the settings that accept them
@@ -174,28 +178,30 @@ class StepPlanner:
                     valid.add((batch, topic.settings))
                     await work.split(topic, batch, is_copy=is_copy, partition=partition)
                 else:
-                    for place, record in run:
+                    for index, record in run:
                         alone = batch_of([record])
                         if (refused := await _refusal(topic, alone)) is None:
                             await work.split(topic, alone, is_copy=is_copy, partition=partition)
                         else:
-                            refusals.setdefault(place, []).append((topic, refused))
+                            refusals.setdefault(index, []).append((topic, refused))
                 await asyncio.sleep(0)
         return refusals
 
     def _check_refusals(
         self, messages: Sequence[RoutedMessage], refusals: _Refusals, *, drops_refused: bool
     ) -> None:
-        """As outside transactions, the settings of one bound queue do not fail the publisher."""
-        for place, by_topic in refusals.items():
-            route, data, _ = messages[place]
+        """Raises a refusal if the publisher named the queue, or if every queue refused the message.
+        As outside transactions, the settings of one bound queue do not fail the publisher."""
+        for index, by_topic in refusals.items():
+            route, data, _ = messages[index]
+            _, first_refusal = by_topic[0]
             if route.exchange.name == DEFAULT_EXCHANGE:
-                raise by_topic[0][1]
+                raise first_refusal
             for topic, refused in by_topic:
                 self.refused.add(topic.topic_id, topic.name, refused)
             is_lost = len(by_topic) > route.extra_copies
             if is_lost and not (drops_refused and is_valid(data + route.field)):
-                raise by_topic[0][1]
+                raise first_refusal
 
 
 def _runs(copies: list[tuple[int, bytes]], bytes_max: int) -> Iterator[list[tuple[int, bytes]]]:

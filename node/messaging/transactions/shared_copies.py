@@ -1,4 +1,8 @@
-"""Writes a step's copies of large messages with one entry for each shared group."""
+"""Stores a transaction's large message once per shared group, instead of once per queue.
+
+An exchange can copy a message to many queues in the same shared Raft group, their *host*. One log
+entry then carries the batch for all of them. `StepRunner` tries this before its ordinary appends.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +30,13 @@ class SharedCopies:
     deadline: Deadline
 
     async def write(self, partitions: Mapping[int, PartitionWork]) -> None:
-        """Removes the stored batches from their work. Raises RequestRefused."""
+        """Stores the shared batches, and removes them from `partitions`. Raises RequestRefused."""
         by_host: dict[int, list[PartitionWork]] = {}
         for work in partitions.values():
             if self._has_large_copies(work):
                 by_host.setdefault(self.requests.host_of(work.batches[0].topic), []).append(work)
-        if hosts := [host_id for host_id, works in by_host.items() if host_id and len(works) > 1]:
+        hosts = [host_id for host_id, works in by_host.items() if host_id and len(works) > 1]
+        if hosts:
             await ask_each(hosts, lambda host_id: self._write_group(host_id, by_host[host_id]))
 
     def _has_large_copies(self, work: PartitionWork) -> bool:
@@ -40,16 +45,16 @@ class SharedCopies:
         return any(self.requests.stores_once(len(batch.data)) for batch in work.batches)
 
     async def _write_group(self, host_id: int, works: list[PartitionWork]) -> None:
-        """Each round writes the first remaining batch of the partitions that share theirs."""
+        """Each round groups the partitions by their next batch, and stores the shared batches."""
         while works:
             by_batch: dict[bytes, list[PartitionWork]] = {}
             for work in works:
                 by_batch.setdefault(bytes(work.batches[0].data), []).append(work)
             works = []
-            for batch, equal in by_batch.items():
-                if len(equal) > 1:
-                    for some in slices(equal, self.requests.copies_max(len(batch))):
-                        works += await self._store(host_id, batch, list(some))
+            for batch, sharers in by_batch.items():
+                if len(sharers) > 1:
+                    for chunk in slices(sharers, self.requests.copies_max(len(batch))):
+                        works += await self._store(host_id, batch, list(chunk))
 
     async def _store(
         self, host_id: int, batch: bytes, works: list[PartitionWork]

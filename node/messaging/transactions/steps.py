@@ -1,10 +1,10 @@
 """Runs the steps of native transactions on the node that receives them.
 
-The coordinator logs a step's participants and lets one attempt run it. That attempt writes to the
-participants in parallel, and reports the result. If one command holds the whole transaction, that
-command also commits it, and the coordinator learns the outcome afterwards.
-
 A *step* is one Transact request, and its *participants* are the partitions that it changes.
+
+The coordinator logs a step's participants and lets one attempt run it. That attempt writes to the
+participants in parallel, and reports the result. If one command holds the whole transaction, the
+commit is *delegated* to that command, and the coordinator learns the outcome afterwards.
 """
 
 from __future__ import annotations
@@ -47,20 +47,22 @@ from quorumq.v1 import transactions_pb2 as pb
 TIMEOUT_MS = 60_000
 TIMEOUT_MS_MIN = 1_000
 TIMEOUT_MS_MAX = 3_600_000
-RUNNING_BYTES_MAX, RUNNING_STEPS_MAX = 256 << 20, 10_000  # of one node
+# The limits of the steps that one node runs at a time.
+RUNNING_BYTES_MAX = 256 << 20
+RUNNING_STEPS_MAX = 10_000
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED")
 
 
 @dataclass(slots=True)
 class _Attempt:
-    """`command` is its BeginStep. Its batch numbers are unique within the transaction."""
+    """The state of one attempt to run a step."""
 
-    command: own.CoordinatorCommand
+    command: own.CoordinatorCommand  # its BeginStep
     ref: TransactionRef
     deadline: Deadline
-    batch_numbers: Iterator[int]
-    stale: list[PlannedBatch] = field(default_factory=list)
-    has_committed: bool = False
+    batch_numbers: Iterator[int]  # unique within the transaction
+    stale: list[PlannedBatch] = field(default_factory=list)  # Their topics have gained partitions.
+    has_committed: bool = False  # by a delegated commit
     failure: RequestRefused | None = None
 
 
@@ -124,7 +126,7 @@ class StepRunner:
         )
         command.begin_step.CopyFrom(begin)
         self._admit(work)
-        self._count(messages)
+        self._count_routed(messages)
         task = self.tasks.start(self._run(command, work, deadline), name="transaction step")
         size = work.held_bytes
         self._budget.take(size)
@@ -132,7 +134,8 @@ class StepRunner:
         await asyncio.wait([task], timeout=deadline.left_s() + 0.005)
         if not task.done() or task.cancelled():
             raise RequestRefused("OUTCOME_UNKNOWN", "the step is not complete yet", retriable=True)
-        if isinstance(result := task.result(), errors.Error):
+        result = task.result()
+        if isinstance(result, errors.Error):
             raise RequestRefused.from_error(result)
         return _response(result)
 
@@ -148,7 +151,7 @@ class StepRunner:
             raise no_room("this node runs as many steps of transactions as it may")
         self.transient.check_room(work.transient)
 
-    def _count(self, messages: Sequence[RoutedMessage]) -> None:
+    def _count_routed(self, messages: Sequence[RoutedMessage]) -> None:
         for route, _, _ in messages:
             if not route.is_routed:
                 self.unroutable.at_exchange(route.exchange, route.key)
@@ -158,13 +161,14 @@ class StepRunner:
     async def _run(
         self, command: own.CoordinatorCommand, work: StepWork, deadline: Deadline
     ) -> own.CoordinatedTransaction | errors.Error:
+        """Runs the step if the coordinator lets this attempt, or else returns the known outcome."""
         try:
             with self.attempts.running(command.attempt):
                 reply = await self.coordinators.ask(command, deadline)
                 if reply.verdict == rows.RUN:
                     patience = Deadline(max(HOLD_S, deadline.left_s()))
                     return await self._execute(command, reply.transaction, work, patience)
-            await self._conclude(command, reply.transaction)
+            await self._release_transient(command, reply.transaction)
             return _result(reply.transaction)
         except Exception as error:  # The caller may have left, and `refused_of` logs any bug.
             return refused_of(error).error
@@ -176,6 +180,7 @@ class StepRunner:
         work: StepWork,
         deadline: Deadline,
     ) -> own.CoordinatedTransaction | errors.Error:
+        """Writes the step's work, and reports its success or failure to the coordinator."""
         numbers = itertools.count(command.begin_step.step << 32)
         attempt = _Attempt(command, ref_of(command.key, transaction), deadline, numbers)
         try:
@@ -205,12 +210,12 @@ class StepRunner:
                 transaction.state = outcome.state
                 transaction.abort_cause = outcome.abort_cause
                 transaction.abort_message = outcome.abort_message
-            await self._conclude(command, transaction)
+            await self._release_transient(command, transaction)
         finally:
             self.transient.watch(command)
         return _result(transaction, attempt.failure)
 
-    async def _conclude(
+    async def _release_transient(
         self, command: own.CoordinatorCommand, transaction: own.CoordinatedTransaction
     ) -> None:
         if transaction.state != rows.OPEN:
@@ -220,7 +225,8 @@ class StepRunner:
     async def _report(
         self, report: own.CoordinatorCommand, deadline: Deadline
     ) -> own.CoordinatedTransaction:
-        """The step has had effects, so no failure here has a known outcome."""
+        """Sends a report, with retries. The step has had effects, so it fails only with
+        OUTCOME_UNKNOWN."""
         while True:
             try:
                 return (await self.coordinators.ask(report, deadline)).transaction
@@ -232,7 +238,7 @@ class StepRunner:
             await asyncio.sleep(QUICK_RETRY_S)
 
     async def _report_commit(self, report: own.CoordinatorCommand) -> None:
-        """Without this report, the coordinator finds the attempt gone and asks the participant."""
+        """Reports a delegated commit. If that fails, the coordinator asks the participant."""
         with suppress(RequestRefused):
             await self._report(report, Deadline(HOLD_S))
 
@@ -305,7 +311,7 @@ class StepRunner:
 
 
 def _cause(error: errors.Error) -> errors.Reason:
-    """After the abort nothing is in doubt, so a cause must not suggest that."""
+    """Returns the cause of an abort. It is never OUTCOME_UNKNOWN, since the outcome is known."""
     return (
         errors.REASON_NO_LEADER if error.reason == errors.REASON_OUTCOME_UNKNOWN else error.reason
     )

@@ -1,4 +1,8 @@
-"""Makes the messages for queues in the memory of nodes part of their transaction."""
+"""Includes the messages for transient queues, which exist only in a node's memory, in transactions.
+
+Such a queue has no log, so it cannot be a participant. Its node instead holds the messages as
+*prepared* copies, and enqueues or discards them when it learns the outcome.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,7 @@ class TransientCopies:
     tasks: TaskGroup
 
     def __post_init__(self) -> None:
-        self._sent: dict[bytes, _SentCopies] = {}
+        self._sent: dict[bytes, _SentCopies] = {}  # by `_transaction_name`
         self._watches = KeyedTasks(self.tasks, "transient copies")
         self._held_bytes = 0
         self.tasks.start(self._watch_overdue(), name="overdue copies")
@@ -63,10 +67,10 @@ class TransientCopies:
     async def prepare(
         self, step: own.CoordinatorCommand, messages: list[RoutedMessage], deadline: Deadline
     ) -> None:
-        """Raises RequestRefused unless every queue has room for its copies or no longer exists."""
+        """Sends the copies. Raises RequestRefused unless each queue has room or is deleted."""
         if not messages:
             return
-        name = _name(step)
+        name = _transaction_name(step)
         size = _size(messages)
         sent = self._sent.setdefault(name, _SentCopies())
         sent.size += size
@@ -76,23 +80,29 @@ class TransientCopies:
             return
         for route in {message.route: None for message in messages}:
             sent.targets.update(dict.fromkeys(route.targets))
-        for refused in filter(None, await self.copies.store(messages, deadline, name)):
-            raise refused
+        for refused in await self.copies.store(messages, deadline, name):
+            if refused is not None:
+                raise refused
 
     def watch(self, step: own.CoordinatorCommand) -> None:
-        """Releases the transaction's messages when it ends, which `step` has not seen."""
-        if self._sent and (name := _name(step)) in self._sent:
+        """Awaits the transaction's end in the background, if its copies are not released yet."""
+        if not self._sent:
+            return
+        name = _transaction_name(step)
+        if name in self._sent:
             self._watches.start(name, self._watch, name)
 
     async def release(self, step: own.CoordinatorCommand, *, is_committed: bool) -> None:
         if self._sent:
-            await self._release(_name(step), is_committed=is_committed)
+            await self._release(_transaction_name(step), is_committed=is_committed)
 
     async def _release(self, name: bytes, *, is_committed: bool) -> None:
-        """Calls may overlap. Each waits for the report, so that later messages come second."""
+        """Reports the outcome to the queues' nodes. Calls may overlap, and each waits for the
+        report, so that its caller's later messages do not overtake these."""
         if (sent := self._sent.get(name)) is None:
             return
-        unsent, sent.unsent = sent.unsent, []
+        unsent = sent.unsent
+        sent.unsent = []
         if unsent and is_committed:
             with suppress(RequestRefused):
                 await self.copies.store(unsent, Deadline(HOLD_S))
@@ -101,6 +111,7 @@ class TransientCopies:
             self._held_bytes -= self._sent.pop(name).size
 
     async def _watch_overdue(self) -> None:
+        """Watches the transactions whose copies have waited too long in this node's own queues."""
         while True:
             name = await self.prepared.overdue.get()
             self._watches.start(name, self._watch, name)
@@ -114,14 +125,14 @@ class TransientCopies:
                 if refused.error.retriable:
                     await asyncio.sleep(RETRY_S)
                     continue
-                reply = own.CoordinatorReply()
+                reply = own.CoordinatorReply()  # A permanent error counts as an abort.
             is_committed = reply.transaction.state in rows.COMMITS
             await self._release(name, is_committed=is_committed)
             await self.prepared.end(name, is_committed=is_committed)
 
 
-def _name(step: own.CoordinatorCommand) -> bytes:
-    """Returns the serialized command that awaits the outcome of the step's transaction."""
+def _transaction_name(step: own.CoordinatorCommand) -> bytes:
+    """Returns the transaction's name, which is the serialized command that asks for its outcome."""
     ask = own.CoordinatorCommand(key=step.key, client=step.client, await_outcome=own.AwaitOutcome())
     return ask.SerializeToString(deterministic=True)
 

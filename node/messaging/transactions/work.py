@@ -1,4 +1,8 @@
-"""Holds the work of one step of a native transaction, divided among the partitions."""
+"""Holds the work of one Transact request, a *step*, divided among the partitions.
+
+planner.py builds it, and steps.py writes it. A partition's work consists of batches to append and
+of *inputs*, the acknowledgements and stream positions of the records that were consumed.
+"""
 
 from __future__ import annotations
 
@@ -17,25 +21,23 @@ from node.partition.queues.turn import QueueAcks
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 
-_RUNS_PER_COMMAND = 20_000
+_RUNS_PER_COMMAND = 20_000  # A run is a range of acknowledged offsets.
 # These express the cost of records, and of a further request, as that of runs.
 _RECORDS_PER_RUN = 4
 _RUNS_PER_REQUEST = 10
 
 
 class PlannedBatch(NamedTuple):
-    """`is_keyed` means that the topic's slot map chose the partition. `is_copy` marks messages from
-    an exchange, which are dropped if their queue is deleted. `write` replaces the ordinary append,
-    and is given the batch's number and whether it commits. With `follows_inputs`, it is written
-    only once all acknowledgements and positions of the step have been accepted."""
+    """A batch of records for one partition."""
 
     topic: Topic
     partition: int
     data: bytes | memoryview
-    is_keyed: bool
-    is_copy: bool = False
+    is_keyed: bool  # The topic's slot map chose the partition.
+    is_copy: bool = False  # It comes from an exchange, and is dropped if its queue is deleted.
+    # Replaces the ordinary append. It gets the batch's number, and whether to commit.
     write: Callable[[TransactionRef, int, Deadline, bool], Awaitable[None]] | None = None
-    follows_inputs: bool = False
+    follows_inputs: bool = False  # It is written only after all inputs of the step are accepted.
 
 
 @dataclass(slots=True)
@@ -49,15 +51,19 @@ class PartitionWork:
         parts: list[tuple[list[QueueAcks], list[PositionCommit]]] = []
         runs = 0
         for acks in self.acks:
+            # `acknowledged` has three numbers for each run, of which the last is its length.
             count = len(acks.acknowledged) // 3 + len(acks.given_up) + _RUNS_PER_REQUEST
             count += sum(acks.acknowledged[2::3]) // _RECORDS_PER_RUN
-            if (runs := runs + count) > _RUNS_PER_COMMAND or not parts:
+            runs += count
+            if runs > _RUNS_PER_COMMAND or not parts:
                 parts.append(([], []))
                 runs = count
-            parts[-1][0].append(acks)
+            last_acks, _ = parts[-1]
+            last_acks.append(acks)
         if self.positions:
             parts = parts or [([], [])]
-            parts[-1][1].extend(self.positions)
+            _, last_positions = parts[-1]
+            last_positions.extend(self.positions)
         return parts
 
     @property
@@ -101,10 +107,10 @@ class StepWork:
         """Adds a batch whose records go to the partitions of their keys, unless one is given.
         Raises BatchRefused."""
         if partition is not None:
-            self.add(PlannedBatch(topic, partition, data, False, is_copy))
+            self.add(PlannedBatch(topic, partition, data, is_keyed=False, is_copy=is_copy))
             return
         if topic.partitions == 1:
-            self.add(PlannedBatch(topic, 0, data, True, is_copy))
+            self.add(PlannedBatch(topic, 0, data, is_keyed=True, is_copy=is_copy))
             return
         if topic.number not in self._keyless:
             self._keyless[topic.number] = self._random.randrange(0, topic.partitions)
@@ -115,11 +121,14 @@ class StepWork:
             keyless_partition=self._keyless[topic.number],
             uncompressed_bytes_max=settings_of(topic).limits.batch_bytes_max,
         )
-        for share in await in_turns(steps) if is_costly(data) else completed(steps):
-            self.add(PlannedBatch(topic, share.partition, share.batch, True, is_copy))
+        shares = await in_turns(steps) if is_costly(data) else completed(steps)
+        for share in shares:
+            self.add(
+                PlannedBatch(topic, share.partition, share.batch, is_keyed=True, is_copy=is_copy)
+            )
 
     def phases(self) -> list[dict[int, PartitionWork]]:
-        """Returns the work in the parts that must follow each other."""
+        """Returns the work as one phase, or as two if the inputs must precede the batches."""
         parts = self.partitions.items()
         if not any(batch.follows_inputs for _, work in parts for batch in work.batches):
             return [self.partitions]
