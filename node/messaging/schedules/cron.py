@@ -30,12 +30,13 @@ def next_match_ms(expression: str, time_zone: str, after_ms: int) -> int:
     zone = _zone(time_zone)
     fields = _parsed(standard, zone)
     after = datetime.fromtimestamp(after_ms // 1000, zone)
-    if standard != expression:
-        if time_zone or min(fields.days) < 1 or not _numbers(fields.weekdays):
+    if expression.startswith(ACTIVEMQ_PREFIX):
+        if time_zone or min(fields.days) < 1 or not _plain_numbers(fields.weekdays):
             raise bad_request("timing.cron", f"takes no time zone, L or # after {ACTIVEMQ_PREFIX}")
         return int(_activemq_match(fields, after).timestamp()) * 1000
     if not _has_a_day(fields):
         return 0
+    # CronSim is an iterator, so the cached one is copied and moved to the starting time.
     matches = copy(fields)
     matches.dt = after if matches.fixup_tz is None else after.replace(tzinfo=None)
     # During an hour that the clocks repeat, a fixed time refers to the first pass.
@@ -45,7 +46,7 @@ def next_match_ms(expression: str, time_zone: str, after_ms: int) -> int:
 
 @lru_cache(maxsize=64)
 def _parsed(expression: str, zone: tzinfo) -> CronSim:
-    """Parsing a long expression costs more than a search, and a schedule may need many in a row."""
+    """Parses an expression. It is cached, because parsing can cost more than a search."""
     fields = ["*" if field == "?" else field for field in expression.split()]
     if len(fields) != _FIELDS:
         text = "needs five fields: minute, hour, day of the month, month and day of the week"
@@ -62,16 +63,20 @@ def _has_a_day(fields: CronSim) -> bool:
     a search of 50 years would block the event loop."""
     seen = set()
     for year, month in product(_YEARS, fields.months):
-        if (form := monthrange(year, month)) not in seen:
-            seen.add(form)
-            if any(fields.match_day(date(year, month, day)) for day in range(1, form[1] + 1)):
+        first_weekday, days = monthrange(year, month)
+        if (first_weekday, days) not in seen:
+            seen.add((first_weekday, days))
+            if any(fields.match_day(date(year, month, day)) for day in range(1, days + 1)):
                 return True
     return False
 
 
 def _activemq_match(fields: CronSim, after: datetime) -> datetime:
-    """ActiveMQ requires neither one day field nor both to match. It takes a step toward a day that
-    matches both, moves on to a listed month, takes another step, and accepts the day it reaches."""
+    """Returns the next match as ActiveMQ computes it, which need not satisfy both day fields.
+
+    ActiveMQ steps toward a day that matches both, moves on to a listed month, steps once more, and
+    accepts the day that it reaches.
+    """
     start = after + timedelta(minutes=1)
     later = (
         time(hour, minute)
@@ -80,20 +85,23 @@ def _activemq_match(fields: CronSim, after: datetime) -> datetime:
         for minute in sorted(fields.minutes)
         if (hour, minute) >= (start.hour, start.minute)
     )
-    today = next(later, None)
-    day = _step(fields, start.date() + timedelta(days=today is None))
+    time_today = next(later, None)
+    day = start.date()
+    if time_today is None:
+        day += timedelta(days=1)
+    day = _step_to_day(fields, day)
     if months := _distance(day.month, fields.months, 12):
         years, month = divmod(day.month - 1 + months, 12)
         day = date(day.year + years, month + 1, 1)
-    day = _step(fields, day)
-    if today is not None and day == start.date():
-        return datetime.combine(day, today, UTC)
+    day = _step_to_day(fields, day)
+    if time_today is not None and day == start.date():
+        return datetime.combine(day, time_today, UTC)
     return datetime.combine(day, time(min(fields.hours), min(fields.minutes)), UTC)
 
 
-def _step(fields: CronSim, day: date) -> date:
+def _step_to_day(fields: CronSim, day: date) -> date:
     """Returns the nearest day that satisfies a day field which this day does not."""
-    weekdays = [weekday % 7 for weekday in _numbers(fields.weekdays)]
+    weekdays = [weekday % 7 for weekday in _plain_numbers(fields.weekdays)]
     distances = (
         _distance(day.isoweekday() % 7, weekdays, 7),
         _distance(day.day, fields.days, monthrange(day.year, day.month)[1]),
@@ -102,10 +110,11 @@ def _step(fields: CronSim, day: date) -> date:
 
 
 def _distance(current: int, values: Collection[int], cycle: int) -> int:
+    """Returns how far the next of the values is from `current`, wrapping around after `cycle`."""
     return min((one for one in values if one >= current), default=min(values) + cycle) - current
 
 
-def _numbers(values: Collection[object]) -> list[int]:
+def _plain_numbers(values: Collection[object]) -> list[int]:
     """Returns the values of a field, or none if it has others than plain numbers."""
     numbers = [one for one in values if isinstance(one, int)]
     return numbers if len(numbers) == len(values) else []

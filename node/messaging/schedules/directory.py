@@ -25,8 +25,8 @@ class Schedule:
     subscription: str  # It is empty unless the target is a queue.
     creator: str
     next_at_ms: int  # 0 means that it has finished.
-    planned_at_ms: int
-    blocked_at_ms: int
+    planned_at_ms: int  # when its next occurrences were last computed
+    blocked_at_ms: int  # since when its occurrences are refused, or 0
     is_pending: bool  # The transaction that creates it is not known to have committed.
 
     def replaced_by(self, stored: StoredSchedule, request_id: int) -> PutObject:
@@ -36,13 +36,14 @@ class Schedule:
 
 
 class ScheduleDirectory:
-    """A schedule's key is its namespace with its escaped id."""
+    """Caches decoded schedules until the catalog changes. A key is NAMESPACE/ESCAPED_ID."""
 
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
         self._version = 0
         self._schedules: dict[str, Schedule] = {}
-        self._writable: tuple[int, list[Schedule]] = 0, []
+        self._writable_version = 0
+        self._writable: list[Schedule] = []
 
     def get(self, key: str) -> Schedule | None:
         row = self._catalog.object_by_name(SCHEDULE_KIND, key)
@@ -51,8 +52,8 @@ class ScheduleDirectory:
     def all(self) -> Mapping[str, Schedule]:
         """Returns a snapshot by key, which includes pending and recently finished schedules."""
         if self._version != self._catalog.alterations:
-            rows = self._catalog.objects_of(SCHEDULE_KIND)
-            self._schedules = {row.name: one for row in rows if (one := self.decode(row))}
+            decoded = map(self.decode, self._catalog.objects_of(SCHEDULE_KIND))
+            self._schedules = {schedule.row.name: schedule for schedule in decoded if schedule}
             self._version = self._catalog.alterations
         return self._schedules
 
@@ -62,17 +63,19 @@ class ScheduleDirectory:
         catalog = self._catalog
         if not catalog.mirrors:
             return schedules
-        if self._writable[0] != catalog.alterations:
-            self._writable = catalog.alterations, [s for s in schedules if not self.is_read_only(s)]
-        return self._writable[1]
+        if self._writable_version != catalog.alterations:
+            self._writable = [schedule for schedule in schedules if not self.is_read_only(schedule)]
+            self._writable_version = catalog.alterations
+        return self._writable
 
     def is_read_only(self, schedule: Schedule) -> bool:
         topic = self._catalog.topic_by_id(schedule.row.topic_id) if self._catalog.mirrors else None
         return topic is not None and read_only_refusal(self._catalog, topic.number) is not None
 
     def decode(self, row: StoredObject) -> Schedule | None:
-        if (known := self._schedules.get(row.name)) is not None and known.row is row:
-            return known
+        cached = self._schedules.get(row.name)
+        if cached is not None and cached.row is row:
+            return cached
         # Only a restore can store an unchecked value, or one without a topic.
         try:
             stored = StoredSchedule.FromString(row.value)

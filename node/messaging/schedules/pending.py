@@ -33,6 +33,9 @@ async def outcome_of(
         return response.state in rows.COMMITS
     query = FindRowsRequest(key=session_key, includes_idle=True)
     found, _ = await transactions.inspector.find(query, deadline)
-    if not found or rows.is_undecided(transaction := found[0].row.transaction):
+    if not found:
+        return None
+    transaction = found[0].row.transaction
+    if rows.is_undecided(transaction):
         return None
     return transaction.state in rows.COMMITS

@@ -1,10 +1,11 @@
 """Publishes the due occurrences of one schedule, and then records its progress.
 
-The schedule names the transaction that stores its next occurrences. The coordinator runs that
-transaction at most once and remembers its outcome, so any node can repeat a round at any point.
+That is one *round*, and an *occurrence* is one scheduled message. The schedule stores the number of
+the transaction for its next occurrences. The coordinator runs that transaction at most once and
+remembers its outcome, so any node can repeat a round at any point.
 
-One such attempt is a *round*. A schedule whose last round was refused is *blocked*, and keeps the
-error until a round succeeds.
+A schedule whose last round was refused is *blocked*, and keeps the error until a round succeeds.
+A *pending* one still awaits the commit of the client's transaction that creates it.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ Admit = Callable[[Schedule, int], None]
 
 # Listings of transactions show this as the principal.
 PRINCIPAL = "$schedules"
-_STEP_S = 5.0
+_REQUEST_TIMEOUT_S = 5.0
 _ERROR_BYTES_MAX = 400
 _CONCLUDED_AT_ONCE = 64
 _CLOCK_SKEW_MS = 10_000  # The node that runs the rounds may be this far ahead.
@@ -56,17 +57,20 @@ class RoundRunner:
     counters: NodeCounters
 
     async def run(self, schedule: Schedule) -> bool:
-        """Returns False if the schedule is blocked or still pending. Raises RequestRefused."""
+        """Runs a round. Returns False if the schedule is blocked or still pending, and raises
+        RequestRefused."""
         # A node that is cut off from the controller must not publish for a cancelled schedule.
-        await self.access.current(Deadline(_STEP_S))
+        await self.access.current(Deadline(_REQUEST_TIMEOUT_S))
         if not self.service.is_current(schedule) or self.service.directory.is_read_only(schedule):
             return True
         if schedule.is_pending:
             is_abandoned = abs(self.wall_ms() - schedule.planned_at_ms) > PENDING_MS_MAX
-            return await self.service.resolve(schedule, Deadline(_STEP_S), aborts=is_abandoned)
+            return await self.service.resolve(
+                schedule, Deadline(_REQUEST_TIMEOUT_S), aborts=is_abandoned
+            )
         before = schedule.stored.progress
         try:
-            progress = await self._advance(schedule)
+            progress = await self._publish_due(schedule)
         except Exception as failure:  # One schedule must not stop the others.
             progress = self._blocked(before, refused_of(failure).error)
         if progress != before and await self._record(schedule, progress):
@@ -82,7 +86,10 @@ class RoundRunner:
         due_ms = self.wall_ms() + _CLOCK_SKEW_MS
 
         async def conclude(key: str) -> None:
-            while (schedule := directory.get(key)) and directory.is_read_only(schedule):
+            while True:
+                schedule = directory.get(key)
+                if schedule is None or not directory.is_read_only(schedule):
+                    return
                 topic = self.access.catalog.topic_by_id(schedule.row.topic_id)
                 if topic is None or topic.mirror or await self._conclude(schedule, deadline):
                     return
@@ -92,7 +99,8 @@ class RoundRunner:
         await for_each(keys, conclude, _CONCLUDED_AT_ONCE)
 
     async def _conclude(self, schedule: Schedule, deadline: Deadline) -> bool:
-        """Returns False if the schedule has changed meanwhile."""
+        """Aborts the schedule's transaction, or records its occurrences if it has committed.
+        Returns False if the schedule has changed meanwhile."""
         if schedule.is_pending:
             with ignoring("READ_ONLY"):  # An aborted one cannot be deleted, and is not copied.
                 await self.service.resolve(schedule, deadline, aborts=True)
@@ -109,8 +117,9 @@ class RoundRunner:
         stored.progress.CopyFrom(self._plan_next(schedule, timeline, has_published=True))
         return await self.service.update(schedule, stored, deadline)
 
-    async def _advance(self, schedule: Schedule) -> ScheduleProgress:
-        """Ends the schedule's transaction, and returns the progress that follows from that."""
+    async def _publish_due(self, schedule: Schedule) -> ScheduleProgress:
+        """Commits the planned occurrences, and returns the new progress. It aborts instead if they
+        are to be skipped, or if the clock was set back."""
         stored = schedule.stored
         unchanged = Timeline(stored.timing, stored.progress)
         advanced = Timeline(stored.timing, stored.progress)
@@ -130,7 +139,9 @@ class RoundRunner:
             records.batch.CopyFrom(RecordBatch.FromString(batch))
         caller = Caller(schedule_session(schedule.row), PRINCIPAL)
         try:
-            response = await self.transactions.steps.transact(caller, step, (), Deadline(_STEP_S))
+            response = await self.transactions.steps.transact(
+                caller, step, (), Deadline(_REQUEST_TIMEOUT_S)
+            )
         except RequestRefused as refused:
             return await self._after_failure(caller, stored.progress, refused)
         is_committed = response.state in rows.COMMITS
@@ -143,7 +154,8 @@ class RoundRunner:
     async def _after_failure(
         self, caller: Caller, before: ScheduleProgress, refused: RequestRefused
     ) -> ScheduleProgress:
-        """Keeps the transaction's number, unless that transaction is known to have ended."""
+        """Returns a blocked progress. It keeps the transaction's number, unless that transaction is
+        known to have ended."""
         if refused.reason == "TRANSACTION_ABORTED":
             progress = self._blocked(before, _cause_of(refused.error))
             # A single occurrence may fit where the batch did not.
@@ -153,7 +165,9 @@ class RoundRunner:
         progress = self._blocked(before, refused.error)
         if refused.reason == "OUTCOME_UNKNOWN" and not refused.error.retriable:
             inspector = self.transactions.inspector
-            row = (await inspector.one(caller.key, "", lambda _: True, Deadline(_STEP_S))).row
+            row = (
+                await inspector.one(caller.key, "", lambda _: True, Deadline(_REQUEST_TIMEOUT_S))
+            ).row
             if any(commit.number > before.transaction for commit in row.commits):
                 # A forced recovery has set the catalog back. Nothing says which occurrences the
                 # later transactions have stored, so they are repeated rather than lost.
@@ -163,6 +177,7 @@ class RoundRunner:
     def _plan_next(
         self, schedule: Schedule, timeline: Timeline, *, has_published: bool
     ) -> ScheduleProgress:
+        """Returns the progress with the next round's transaction and number of occurrences."""
         now_ms = self.wall_ms()
         progress = timeline.progress
         timeline.plan(now_ms)
@@ -175,7 +190,8 @@ class RoundRunner:
         return progress
 
     def _blocked(self, before: ScheduleProgress, error: Error) -> ScheduleProgress:
-        """Keeps the first error of each reason, so that a repeated refusal needs no write."""
+        """Marks the progress as blocked. An error with the same reason is not replaced, so that a
+        repeated refusal needs no write."""
         progress = deepcopy(before)
         if progress.blocked.reason != error.reason:
             message = error.message.encode()[:_ERROR_BYTES_MAX].decode(errors="ignore")
@@ -187,13 +203,14 @@ class RoundRunner:
         return progress
 
     async def _record(self, schedule: Schedule, progress: ScheduleProgress) -> bool:
+        """Stores the progress. Returns False if the schedule has changed meanwhile."""
         stored = deepcopy(schedule.stored)
         stored.progress.CopyFrom(progress)
-        if not next_at_ms(progress):
+        if not next_at_ms(progress):  # The schedule has finished.
             stored.record = b""
             if not stored.digest:  # No repeat of its creation can refer to it.
-                return await self.service.remove(schedule, Deadline(_STEP_S))
-        return await self.service.update(schedule, stored, Deadline(_STEP_S))
+                return await self.service.remove(schedule, Deadline(_REQUEST_TIMEOUT_S))
+        return await self.service.update(schedule, stored, Deadline(_REQUEST_TIMEOUT_S))
 
 
 def _cause_of(aborted: Error) -> Error:

@@ -1,4 +1,8 @@
-"""Creates, lists and cancels schedules. It checks no rights."""
+"""Creates, lists and cancels schedules. It checks no rights.
+
+A schedule is a catalog object with a record and the times at which timer.py publishes it. One that
+is created in a transaction is *pending* until that commits (see pending.py).
+"""
 
 from __future__ import annotations
 
@@ -31,12 +35,12 @@ ID_BYTES_MAX = 255
 # These count unfinished schedules. One principal can use half of each.
 SCHEDULES_MAX = 10_000
 SCHEDULES_BYTES_MAX = 32 << 20
-# The progress grows by its running series and the error that blocks it.
+# Room that is reserved for a schedule's progress, which grows after its creation.
 _PROGRESS_BYTES_MAX = 3_000
 
 
 def schedule_key(namespace: str, schedule_id: str) -> str:
-    """Raises RequestRefused."""
+    """Returns the name of a schedule's catalog object. Raises RequestRefused for a bad id."""
     if not 1 <= len(schedule_id.encode()) <= ID_BYTES_MAX:
         raise bad_request("schedule_id", f"must have 1 to {ID_BYTES_MAX} bytes")
     return f"{namespace}/{escape(schedule_id)}"
@@ -75,13 +79,13 @@ class ScheduleService:
             request.timing.cron = request.timing.cron.removeprefix(ACTIVEMQ_PREFIX)
         stored = self._new(request, creator, awaited_session)
         key = schedule_key(request.namespace, stored.schedule_id)
-        found: list[Schedule] = []
+        existing: list[Schedule] = []
 
         def make(request_id: int) -> PutObject | None:
             topic, subscription_id = self._target(request)
             check(topic)
             if (old := self.directory.get(key)) is not None:
-                found.append(old)
+                existing.append(old)
                 return None
             check_accepted(stored, topic)
             self._check_room(stored, creator.name if is_restricted else None)
@@ -98,14 +102,14 @@ class ScheduleService:
         version = features.PENDING_SCHEDULES if awaited_session else features.SCHEDULES
         await self.router.ensure_cluster_version(version)
         while (row := await self.objects.write(make, deadline)) is None:
-            if await self._is_repeat(found[-1], stored, deadline):
-                return found[-1], True
+            if await self._is_repeat(existing[-1], stored, deadline):
+                return existing[-1], True
         if (created := self.directory.decode(row)) is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the target has just been deleted")
         return created, False
 
     async def unfinished(self, deadline: Deadline) -> Iterable[Schedule]:
-        """Uses this node's catalog as it is if the controller does not answer."""
+        """Returns the active schedules, from this node's catalog if the controller is silent."""
         await self.router.ensure_cluster_version(features.SCHEDULES)
         await self.objects.refresh(deadline)
         return (
@@ -166,7 +170,8 @@ class ScheduleService:
         return row is not None and row.revision == schedule.row.revision
 
     async def _is_repeat(self, old: Schedule, new: StoredSchedule, deadline: Deadline) -> bool:
-        """Returns whether `old` stands for `new`. Otherwise the creation has to be tried again."""
+        """Returns whether `new` repeats the creation of `old`. Otherwise it resolves or removes
+        `old`, so that the creation can be retried, or raises ALREADY_EXISTS."""
         if old.is_pending and old.stored.awaited_session != new.awaited_session:
             # A client repeats a transaction after a failover, and cannot wait for the timer.
             await self.resolve(old, deadline, aborts=True)
@@ -197,7 +202,8 @@ class ScheduleService:
         stored.creator.CopyFrom(creator)
         stored.awaited_session = awaited_session
         stored.progress.CopyFrom(first_progress(request.timing, self.wall_ms()))
-        if (excess := stored.ByteSize() + _PROGRESS_BYTES_MAX - OBJECT_BYTES_MAX) > 0:
+        excess = stored.ByteSize() + _PROGRESS_BYTES_MAX - OBJECT_BYTES_MAX
+        if excess > 0:
             text = f"with its names and its creator's groups, it has {excess} bytes too many"
             raise RequestRefused("RECORD_TOO_LARGE", f"the schedule is too large: {text}")
         return stored
@@ -213,28 +219,35 @@ class ScheduleService:
         return require_topic(catalog, queue.topic, None), queue.subscription_id
 
     def _check_room(self, stored: StoredSchedule, principal: str | None) -> None:
-        """Simultaneous calls can exceed these limits, but not those on all catalog objects."""
+        """Raises RequestRefused if a new schedule exceeds a limit. Simultaneous calls can exceed
+        these limits, but not those on all catalog objects."""
         version = self.router.catalog.version
         if version < self._has_room_until.get(principal, 0):
             return
-        spare = SCHEDULES_MAX
-        running = [one for one in self.directory.all().values() if one.next_at_ms]
-        scopes = [("the cluster", "", 1, running)]
+        running = [schedule for schedule in self.directory.all().values() if schedule.next_at_ms]
+        spare = _spare_schedules(stored, running, "the cluster", suffix="", divisor=1)
         if principal is not None:
-            own = [one for one in running if one.creator == principal]
-            scopes.append((principal, "_per_principal", 2, own))
-        for owner, suffix, divisor, counted in scopes:
-            size = stored.ByteSize() + sum(len(one.row.value) for one in counted)
-            count_max = SCHEDULES_MAX // divisor
-            bytes_max = SCHEDULES_BYTES_MAX // divisor
-            for name, unit, used, limit, step in (
-                ("schedules", "schedules", len(counted) + 1, count_max, 1),
-                ("schedule_bytes", "bytes of schedules", size, bytes_max, OBJECT_BYTES_MAX),
-            ):
-                if used > limit:
-                    text = f"{owner} may have {limit} {unit}: cancel some"
-                    raise RequestRefused("QUOTA", text, limit=(name + suffix, limit))
-                spare = min(spare, (limit - used) // step)
+            own = [schedule for schedule in running if schedule.creator == principal]
+            own_spare = _spare_schedules(stored, own, principal, suffix="_per_principal", divisor=2)
+            spare = min(spare, own_spare)
         # Each version adds at most one schedule, so most calls need not count them all.
-        known = {name: until for name, until in self._has_room_until.items() if until > version}
-        self._has_room_until = known | {principal: version + spare}
+        valid = {name: until for name, until in self._has_room_until.items() if until > version}
+        self._has_room_until = valid | {principal: version + spare}
+
+
+def _spare_schedules(
+    new: StoredSchedule, existing: list[Schedule], owner: str, *, suffix: str, divisor: int
+) -> int:
+    """Returns how many more schedules certainly fit after `new`, within 1/`divisor` of the limits.
+    Raises RequestRefused, with `suffix` after the limit's name, if `new` does not fit."""
+    count = len(existing) + 1
+    count_max = SCHEDULES_MAX // divisor
+    if count > count_max:
+        text = f"{owner} may have {count_max} schedules: cancel some"
+        raise RequestRefused("QUOTA", text, limit=("schedules" + suffix, count_max))
+    size = new.ByteSize() + sum(len(schedule.row.value) for schedule in existing)
+    bytes_max = SCHEDULES_BYTES_MAX // divisor
+    if size > bytes_max:
+        text = f"{owner} may have {bytes_max} bytes of schedules: cancel some"
+        raise RequestRefused("QUOTA", text, limit=("schedule_bytes" + suffix, bytes_max))
+    return min(count_max - count, (bytes_max - size) // OBJECT_BYTES_MAX)

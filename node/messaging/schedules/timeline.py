@@ -22,7 +22,8 @@ PERIOD_MS_MIN = 100
 RAPID_REPEAT_MAX = 1_000
 CATCH_UP_MS = 86_400_000
 SERIES_MAX = 100
-# As in cron, time that goes back further than this was wrong, and nothing waits for it to return.
+# As in cron, a clock that is set back further than this is being corrected. Schedules then follow
+# the new time, instead of waiting for the old one.
 CORRECTION_MS = 3 * 3_600_000
 # These bound the time that one call of `plan` or `count_due` takes.
 _SKIPS_PER_CALL = 200
@@ -43,8 +44,10 @@ def first_progress(timing: ScheduleTiming, now_ms: int) -> ScheduleProgress:
     if timing.time_zone and not timing.cron:
         raise bad_request("timing.time_zone", "applies only to a cron expression")
     start_ms = now_ms
-    if timing.cron and not (start_ms := next_match_ms(timing.cron, timing.time_zone, now_ms)):
-        raise bad_request("timing.cron", f"{timing.cron!r} never matches")
+    if timing.cron:
+        start_ms = next_match_ms(timing.cron, timing.time_zone, now_ms)
+        if not start_ms:
+            raise bad_request("timing.cron", f"{timing.cron!r} never matches")
     return ScheduleProgress(
         next_series_at_ms=start_ms + timing.delay_ms,
         transaction=1,
@@ -75,7 +78,7 @@ class Timeline:
     def take(self) -> tuple[int, int]:
         """Counts the next occurrence as published, and returns its number and its time."""
         progress = self.progress
-        progress.last_at_ms = self._pass()
+        progress.last_at_ms = self._move_past_next()
         progress.published_count += 1
         return progress.published_count + progress.skipped_count, progress.last_at_ms
 
@@ -83,7 +86,7 @@ class Timeline:
         ahead = Timeline(self._timing, self.progress)
         count = 0
         while count < count_max and 0 < next_at_ms(ahead.progress) <= now_ms:
-            ahead._pass()
+            ahead._move_past_next()
             count += 1
             if ahead._searches >= _SEARCHES_PER_CALL:
                 break
@@ -110,7 +113,7 @@ class Timeline:
         if not is_late:
             return False
         ahead = Timeline(self._timing, self.progress)
-        ahead._pass()
+        ahead._move_past_next()
         return 0 < next_at_ms(ahead.progress) <= now_ms
 
     def _skip_missed(self, now_ms: int) -> None:
@@ -119,16 +122,16 @@ class Timeline:
         for _ in range(_SKIPS_PER_CALL):
             if self._searches >= searches_max or not self.has_missed(now_ms):
                 return
-            self._pass()
+            self._move_past_next()
             self.progress.skipped_count += 1
             for series in self.progress.series:
-                self._leap(series, self._horizon_ms(now_ms))
+                self._skip_to_horizon(series, self._horizon_ms(now_ms))
 
     def _horizon_ms(self, now_ms: int) -> int:
         timing = self._timing
         return now_ms - (timing.catch_up_ms if timing.HasField("catch_up_ms") else CATCH_UP_MS)
 
-    def _leap(self, series: ScheduleSeries, horizon_ms: int) -> None:
+    def _skip_to_horizon(self, series: ScheduleSeries, horizon_ms: int) -> None:
         """Skips to the last occurrence of the series before the horizon."""
         if series.next_at_ms >= horizon_ms:
             return
@@ -140,25 +143,27 @@ class Timeline:
         series.next_at_ms += count * period_ms
         self.progress.skipped_count += count
 
-    def _pass(self) -> int:
+    def _move_past_next(self) -> int:
         """Moves past the next occurrence, and returns its time."""
         running = self.progress.series
         at_ms = next_at_ms(self.progress)
         assert at_ms, "the schedule has finished"
         if all(series.next_at_ms != at_ms for series in running):
             self._begin_series()
-        place, series = next(one for one in enumerate(running) if one[1].next_at_ms == at_ms)
+        index = next(index for index, series in enumerate(running) if series.next_at_ms == at_ms)
+        series = running[index]
         if series.repeat:
             series.next_at_ms += self._timing.period_ms
             series.repeat = max(ENDLESS, series.repeat - 1)
         else:
-            del running[place]
+            del running[index]
         return at_ms
 
     def _begin_series(self) -> None:
         timing = self._timing
         progress = self.progress
-        at_ms, progress.next_series_at_ms = progress.next_series_at_ms, 0
+        at_ms = progress.next_series_at_ms
+        progress.next_series_at_ms = 0
         if len(progress.series) == SERIES_MAX:
             del progress.series[0]
         progress.series.add(next_at_ms=at_ms, repeat=ENDLESS if timing.endless else timing.repeat)
@@ -168,4 +173,4 @@ class Timeline:
     def _plan_series(self, after_ms: int) -> None:
         self._searches += 1
         match_ms = next_match_ms(self._timing.cron, self._timing.time_zone, after_ms)
-        self.progress.next_series_at_ms = match_ms and match_ms + self._timing.delay_ms
+        self.progress.next_series_at_ms = match_ms + self._timing.delay_ms if match_ms else 0

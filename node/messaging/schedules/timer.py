@@ -102,6 +102,7 @@ class ScheduleTimer:
     def _search(self, schedules: Collection[Schedule]) -> float:
         """Queues the due schedules, and returns the seconds until the next search."""
         now_ms = self.cluster.time.now_ms()
+        # These were created in transactions whose nodes have not reported an outcome in time.
         pending = [
             one
             for one in schedules
@@ -126,6 +127,7 @@ class ScheduleTimer:
         return min(_POLL_S, min(later_ms, default=math.inf) / 1000)
 
     def _queue(self, due: list[Schedule]) -> None:
+        """Replaces the queues with the schedules that may run now, and starts their workers."""
         now = self._now()
         retries = self._retries
         self._due = {}
@@ -145,7 +147,7 @@ class ScheduleTimer:
                 self.tasks.start(self._work(topic_id), name="schedule rounds")
 
     async def _work(self, topic_id: str) -> None:
-        """It ends after a few rounds, so that the topics take turns if workers are scarce."""
+        """Runs a few rounds of one topic, so that the topics take turns if workers are scarce."""
         try:
             for _ in range(_ROUNDS_PER_WORKER):
                 if not (waiting := self._due.get(topic_id)):
