@@ -1,4 +1,8 @@
-"""Stores the arguments of bindings, and reads them as conditions on headers."""
+"""Encodes the arguments of bindings, and interprets them for a headers exchange.
+
+As in RabbitMQ, `x-match` says whether a message needs all or any of the other arguments as headers.
+Names that begin with `x-` count only in the modes that end in `-with-x`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from node.store.metadata.routing.model import ARGUMENT_BYTES_MAX
 from node.v1.routing_pb2 import BindingArguments
 from quorumq.v1 import records_pb2 as pb
 
-# Each argument takes two bytes, so this many are certain to be refused.
+# Each argument takes at least two bytes, so reading this many is enough to refuse a longer list.
 ARGUMENTS_READ_MAX = ARGUMENT_BYTES_MAX // 2 + 1
 _MATCH = "x-match"
 _MODES = (b"all", b"any", b"all-with-x", b"any-with-x")
@@ -32,7 +36,7 @@ class HeaderCondition:
 
 
 def stored_arguments(arguments: Iterable[pb.Header]) -> bytes:
-    """Returns bytes that do not depend on the order. Raises RequestRefused BAD_REQUEST."""
+    """Serializes arguments in the order of their names. Raises RequestRefused BAD_REQUEST."""
     arguments = list(islice(arguments, ARGUMENTS_READ_MAX))
     ordered = sorted(arguments, key=lambda header: header.name)
     message = BindingArguments(arguments=ordered)
@@ -84,8 +88,10 @@ def _mode(arguments: Iterable[pb.Header]) -> bytes:
 
 
 def _comparable(header: pb.Header) -> Hashable:
-    """Strings equal bytes. As in RabbitMQ, an integer never equals a float or a boolean."""
+    """Returns a header's type and value, with a string typed as bytes. As in RabbitMQ, an integer
+    never equals a float or a boolean."""
     if not header.HasField("value"):
         return None
     is_text = header.type in (pb.HEADER_TYPE_UNSPECIFIED, pb.HEADER_TYPE_STRING)
-    return pb.HEADER_TYPE_BYTES if is_text else header.type, header.value
+    kind = pb.HEADER_TYPE_BYTES if is_text else header.type
+    return kind, header.value

@@ -5,6 +5,9 @@ with everything that was committed before it asked. A change is acknowledged whe
 a lease has either applied it or lost the lease. A lease outlasts an election, so publishing
 continues meanwhile, and a dead node delays changes only until its lease ends.
 
+Publishers call `is_current` or `catch_up` before they route. A request that changes the topology
+calls `spread` before it answers.
+
 A node that is cut off from the controller still sends to the replicated queues and topics that a
 message names, because that involves no binding.
 """
@@ -37,15 +40,15 @@ R = TypeVar("R")
 # All nodes must agree on this.
 LEASE_S = 3.0
 # Others count a lease as longer than its holder does, because clocks run at different rates.
-_OUTSTANDING_S = LEASE_S + 0.1
+_GRANTED_LEASE_S = LEASE_S + 0.1
 RENEW_EVERY_S = 0.25
 # A node that has not routed for so long lets its lease end.
 IDLE_S = 300.0
-_ATTEMPT_S = 1.0
+_ATTEMPT_TIMEOUT_S = 1.0
 
 _LEASE = peer_method("routing.lease", RoutingLeaseRequest, TopologyVersion)
 _SPREAD = peer_method("routing.spread", Empty, TopologyVersion)
-_SHOWS = peer_method("routing.shows", TopologyVersion, Empty)
+_AWAIT_VERSION = peer_method("routing.shows", TopologyVersion, Empty)
 
 
 class TopologyBarrier:
@@ -58,10 +61,11 @@ class TopologyBarrier:
         self.is_cut_off = False
         self._cluster = cluster
         self._now = asyncio.get_running_loop().time
-        self._valid_until = self._used_at = -math.inf
-        self._is_wanted = asyncio.Event()
+        self._valid_until = -math.inf  # the end of this node's lease
+        self._used_at = -math.inf
+        self._is_wanted = asyncio.Event()  # The lease is renewed while this is set.
         self._renewed = asyncio.Event()
-        self._spread_version = 0
+        self._spread_version = 0  # No node routes by an older catalog.
         self._spreads = SharedRounds(tasks, "spread", self._spread)
         self._granted_at: dict[int, float] = {}  # by node
         # Earlier leaders may have granted a lease to any node until this time.
@@ -69,7 +73,7 @@ class TopologyBarrier:
         cluster.watch_leaders(self._leader_changed)
         cluster.calls.serve(_LEASE, self._grant)
         cluster.calls.serve(_SPREAD, self._await_holders)
-        cluster.calls.serve(_SHOWS, self._shows)
+        cluster.calls.serve(_AWAIT_VERSION, self._await_version)
         tasks.start(self._renew(), name="routing lease")
 
     def is_current(self) -> bool:
@@ -95,7 +99,7 @@ class TopologyBarrier:
         """
         if not (self.is_current() or self.is_cut_off):
             with suppress(RequestRefused):
-                await self.catch_up(Deadline(_ATTEMPT_S))
+                await self.catch_up(Deadline(_ATTEMPT_TIMEOUT_S))
             self.is_cut_off = not self.is_current()
 
     async def spread(self) -> None:
@@ -107,12 +111,13 @@ class TopologyBarrier:
             return
         # After this time, every lease is younger than the change, whether or not a leader answers.
         with suppress(TimeoutError):
-            async with asyncio.timeout(_OUTSTANDING_S):
+            async with asyncio.timeout(_GRANTED_LEASE_S):
                 ask = partial(self._spreads.ask, version)
                 await retry(ask, on=PeerError, pause_s=QUICK_RETRY_S)
         self._spread_version = max(self._spread_version, version)
 
     async def _spread(self, versions: Sequence[int]) -> Sequence[int]:
+        """Makes one request to the leader for all concurrent callers of `spread`."""
         if max(versions) > self._spread_version:
             spread = await self._ask_leader(_SPREAD, Empty(), LEASE_S)
             self._spread_version = max(self._spread_version, spread.version)
@@ -131,7 +136,8 @@ class TopologyBarrier:
     async def _take_lease(self) -> None:
         asked_at = self._now()
         request = RoutingLeaseRequest(node_id=self._cluster.node_id)
-        await self._shows(await self._ask_leader(_LEASE, request, _ATTEMPT_S))
+        committed = await self._ask_leader(_LEASE, request, _ATTEMPT_TIMEOUT_S)
+        await self._await_version(committed)
         self._valid_until = asked_at + LEASE_S
         self.is_cut_off = False
 
@@ -141,7 +147,7 @@ class TopologyBarrier:
             raise PeerError("NO_LEADER", "the controller has no leader")
         return await self._cluster.calls.ask_member(leadership[0], method, request, wait_s)
 
-    async def _shows(self, wanted: TopologyVersion) -> Empty:
+    async def _await_version(self, wanted: TopologyVersion) -> Empty:
         try:
             async with asyncio.timeout(LEASE_S):
                 await self._cluster.controller.shows(wanted.version)
@@ -161,16 +167,23 @@ class TopologyBarrier:
         return await self._committed_version()
 
     async def _await_holders(self, _request: Empty) -> TopologyVersion:
+        """Waits until each holder of a lease has the committed catalog, or its lease has ended."""
         committed = await self._committed_version()
         now = self._now()
         ends_at = {}
         for node_id in (*self._granted_at, *self._cluster.peers):
             granted_at = max(self._granted_at.get(node_id, -math.inf), self._leader_changed_at)
-            if node_id != self._cluster.node_id and granted_at + _OUTSTANDING_S > now:
-                ends_at[node_id] = granted_at + _OUTSTANDING_S
+            if node_id != self._cluster.node_id and granted_at + _GRANTED_LEASE_S > now:
+                ends_at[node_id] = granted_at + _GRANTED_LEASE_S
 
         async def await_holder(node_id: int) -> None:
-            ask = partial(self._cluster.calls.ask, node_id, _SHOWS, committed, timeout_s=_ATTEMPT_S)
+            ask = partial(
+                self._cluster.calls.ask,
+                node_id,
+                _AWAIT_VERSION,
+                committed,
+                timeout_s=_ATTEMPT_TIMEOUT_S,
+            )
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(ends_at[node_id]):
                     await retry(ask, on=PeerError, pause_s=QUICK_RETRY_S)
@@ -184,7 +197,7 @@ class TopologyBarrier:
         leadership = cluster.leader_of(CONTROLLER_GROUP_ID)
         if leadership is not None and leadership[0] == cluster.node_id:
             with suppress(ControllerUnavailable):
-                await cluster.controller.refresh(timeout_ms=int(_ATTEMPT_S * 1000))
+                await cluster.controller.refresh(timeout_ms=int(_ATTEMPT_TIMEOUT_S * 1000))
                 if cluster.leader_of(CONTROLLER_GROUP_ID) == leadership:
                     return TopologyVersion(version=cluster.catalog.version)
         raise PeerError("NOT_LEADER", "this node does not lead the controller")

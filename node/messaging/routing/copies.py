@@ -4,6 +4,15 @@ A *submission* is the list of messages in one call of `send`, and a *place* is a
 list. Replicated queues are stored in topics; a *target* is a transient queue in a node's memory.
 The generators yield the estimated microseconds of their work, so that `PacedWork` can spread a
 large submission over iterations of the event loop.
+
+A submission is handed over in three steps:
+
+1. `_encode` serializes the copies, and sends those for transient queues.
+2. The topics that get the same messages form an *audience*, and share their batches.
+3. The copies for topics in one shared group, their *host*, travel together in a *lane*. The others
+   are submitted topic by topic.
+
+`_Completion` then combines the answers into one result for each message.
 """
 
 from __future__ import annotations
@@ -92,9 +101,9 @@ class _Completion:
     answer_by: float
     user: str
     unanswered: int = 1  # The submission itself is one part, until all copies are handed over.
-    # These hold, by place, how many copies were not stored without being a failure, and a queue's
-    # reason.
+    # By place: the number of copies that were dropped without failing their message.
     missing: dict[int, int] = field(default_factory=dict)
+    # By place: why a queue's settings refused such a copy.
     refused: dict[int, RequestRefused] = field(default_factory=dict)
 
     def fail(self, place: int, failure: RequestRefused) -> None:
@@ -170,12 +179,12 @@ class _Share(NamedTuple):
 
 @dataclass(slots=True)
 class _Part:
-    """Holds some messages of a submission, with their serialized copies by place."""
+    """Up to _MESSAGES_PER_STEP messages of a submission, with their serialized copies by place."""
 
     places: dict[Route, list[int]] = field(default_factory=dict)
     encoded: dict[int, bytes] = field(default_factory=dict)
-    delayed: dict[int, bytes] = field(default_factory=dict)
-    extra_bytes: int = 0
+    delayed: dict[int, bytes] = field(default_factory=dict)  # for queues behind a delayed exchange
+    extra_bytes: int = 0  # of all copies but the first of each message
 
     def audiences(self) -> Steps[dict[tuple[tuple[Route, bool], ...], list[str]]]:
         """Groups the topic ids by the routes that lead to them, each with or without a delay."""
@@ -195,6 +204,7 @@ class _Part:
     def runs(
         self, messages: Sequence[RoutedMessage], way: Sequence[tuple[Route, bool]]
     ) -> list[_Run]:
+        """Returns one audience's copies in order. `way` is its key in `audiences`."""
         copies = {
             place: (self.delayed if is_delayed else self.encoded)[place]
             for route, is_delayed in way
@@ -256,7 +266,7 @@ class CopySequence:
 
 
 class CopySender:
-    """Keeps the order of the calls of each sequence, and of their messages, in each queue."""
+    """Sends copies. Each queue gets the messages of one CopySequence in the order of the calls."""
 
     def __init__(
         self,
@@ -304,7 +314,8 @@ class CopySender:
             user=user,
             submitter=sequence,
         )
-        if len(messages) != 1 or sequence.submissions or not self._send_lone(completion, submit):
+        is_lone = len(messages) == 1 and not sequence.submissions
+        if not (is_lone and self._send_lone(completion, submit)):
             sequence.add(self._hand_over(completion, submit))
 
     def _send_lone(self, completion: _Completion, submit: Callable[..., None]) -> bool:
@@ -327,7 +338,8 @@ class CopySender:
         return True
 
     def _hand_over(self, completion: _Completion, submit: Callable[..., None]) -> Iterator[int]:
-        """The first copy of a few messages is one step, so it never waits for the budget."""
+        """Submits all copies. It does not yield before the first copy of a few messages, so that
+        copy never waits for the work budget."""
         count = len(completion.messages)
         completion.sequence.last_topics = []
         for first in range(0, count, _MESSAGES_PER_STEP):
@@ -346,7 +358,7 @@ class CopySender:
         copies = yield from self._encode(completion, part)
         audiences = yield from copies.audiences()
         count = sum(map(len, audiences.values()))
-        fan_out = None
+        fan_out = None  # names the exchange if there are so many copies that they are paced
         if is_wide(count, copies.extra_bytes):
             exchange = completion.messages[part.start].route.exchange
             fan_out = exchange.namespace, exchange.name
@@ -358,16 +370,17 @@ class CopySender:
                 shares.setdefault(key, []).append(_Share(runs, topics))
             if len(audiences) > 1:
                 yield _LOOKUP_US + sum([len(run.places) for run in runs])
-        for number, (lane, delay_s, some) in enumerate(
-            _lanes(completion.sequence, shares, fan_out)
-        ):
+        lanes = _lanes(completion.sequence, shares, fan_out)
+        for number, (lane, delay_s, lane_shares) in enumerate(lanes):
             if number:
                 yield _GROUP_US
-            is_shared = fan_out is not None or len(some) > 1 or len(some[0].topics) > 1
+            is_shared = (
+                fan_out is not None or len(lane_shares) > 1 or len(lane_shares[0].topics) > 1
+            )
             if lane.host_id and is_shared and self._publisher.takes_copies_of(completion.sequence):
-                yield self._submit_together(completion, some, lane, delay_s, submit)
+                yield self._submit_together(completion, lane_shares, lane, delay_s, submit)
             else:
-                yield from self._submit_each(completion, some, fan_out, submit)
+                yield from self._submit_each(completion, lane_shares, fan_out, submit)
 
     def _encode(self, completion: _Completion, part: range) -> Steps[_Part]:
         """Serializes the copies, and sends those for transient queues."""
@@ -380,9 +393,11 @@ class CopySender:
                 completion.report(place, None, failure)
                 continue
             route, data, _ = messages[place]
-            encoded[place] = data = data + route.field
-            self._counters.routed_messages += route.is_routed
-            if not route.is_routed:
+            data += route.field
+            encoded[place] = data
+            if route.is_routed:
+                self._counters.routed_messages += 1
+            else:
                 self.unroutable.at_exchange(route.exchange, route.key)
             if route.delayed:
                 delayed[place] = delayed_copy(data)
@@ -403,8 +418,8 @@ class CopySender:
     def _find_topics(
         self, completion: _Completion, runs: list[_Run], topic_ids: list[str]
     ) -> Steps[dict[tuple[bool, int], list[Topic]]]:
-        """Sorts topics by whether a consumer waits there, and by the shared group that takes their
-        copies, or 0."""
+        """Returns the topics by (whether a consumer waits there, id of the shared group that takes
+        their copies together or 0)."""
         groups = self._publisher.groups
         takes_any_size = len(topic_ids) > 1 and groups.requests.stores_once(BATCH_BYTES_MAX)
         is_plain = all(
@@ -433,7 +448,7 @@ class CopySender:
         delay_s: float,
         submit: Callable[..., None],
     ) -> int:
-        """Takes one step, so that the copies share a request. Returns its cost."""
+        """Submits a lane's copies at once, so that they share a request. Returns the cost."""
         cost_us = 0
         for runs, topics in shares:
             for run in chain.from_iterable(map(_Run.batches, runs)):
@@ -565,22 +580,22 @@ def _lanes(
 ) -> Iterator[tuple[Lane, float, list[_Share]]]:
     """Takes the shares as `_find_topics` has sorted them, and yields each lane with its delay and
     its shares. A few awaited copies of a wide fan-out come first, in lanes of their own."""
-    counts = {False: 0, True: 0}
+    counts = {False: 0, True: 0}  # of topics, by whether they are awaited
     if fan_out is not None:
-        for (is_awaited, _), some in shares.items():
-            counts[is_awaited] += sum([len(share.topics) for share in some])
-    are_first = 0 < counts[True] <= _AWAITED_SHARE_MAX * counts[False]
+        for (is_awaited, _), host_shares in shares.items():
+            counts[is_awaited] += sum([len(share.topics) for share in host_shares])
+    awaited_go_first = 0 < counts[True] <= _AWAITED_SHARE_MAX * counts[False]
     others: dict[int, list[_Share]] = {}
-    for (is_awaited, host_id), some in shares.items():
-        if is_awaited and are_first:
-            yield Lane(host_id, (fan_out, "awaited"), sequence.is_withdrawable), 0, some
+    for (is_awaited, host_id), host_shares in shares.items():
+        if is_awaited and awaited_go_first:
+            yield Lane(host_id, (fan_out, "awaited"), sequence.is_withdrawable), 0, host_shares
         else:
-            others.setdefault(host_id, []).extend(some)
+            others.setdefault(host_id, []).extend(host_shares)
     delay_s = 0.0
-    if are_first or sequence.is_awaited_live:
+    if awaited_go_first or sequence.is_awaited_live:
         delay_s = min(_DELAY_S_MAX, _DELAY_S_PER_COPY * counts[False])
-    for host_id, some in others.items():
-        yield Lane(host_id, fan_out, sequence.is_withdrawable), delay_s, some
+    for host_id, host_shares in others.items():
+        yield Lane(host_id, fan_out, sequence.is_withdrawable), delay_s, host_shares
 
 
 def deleted_while_cut_off() -> RequestRefused:
@@ -610,7 +625,8 @@ def _resolve(future: asyncio.Future[Failures], failures: Failures) -> None:
 
 
 def _slices(messages: Sequence[RoutedMessage]) -> Iterator[Sequence[RoutedMessage]]:
-    """Messages that each go to one replicated queue stay together, however many they are."""
+    """Divides messages by the size of their additional and transient copies. Messages that each go
+    to one replicated queue stay together, however many they are."""
     first = 0
     size = 0
     for place, (route, data, _) in enumerate(messages):

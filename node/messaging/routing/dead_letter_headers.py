@@ -25,7 +25,8 @@ _PROPERTY_HEADERS = frozenset(
 
 
 def matched_headers(record: Record) -> Iterator[Header]:
-    """Adds the summary of the record's deaths, and leaves out AMQP's standard properties."""
+    """Yields the record's headers and a summary of its dead-letter history, without the headers
+    that stand for AMQP's standard properties."""
     history = deaths_of(record)
     summary = {} if history is None else death_summary(history)
     for name, text in summary.items():
@@ -37,8 +38,11 @@ def matched_headers(record: Record) -> Iterator[Header]:
 
 
 def _copied_properties(data: bytes) -> set[str]:
-    """Both versions encode a publisher's header with its name, which follows its length, but a
-    property by position. A value that equals such a name merely keeps the property matchable."""
+    """Returns the names that can only be copied properties, since the publisher set no such header.
+
+    In the protocol data of both AMQP versions, a header appears with its length-prefixed name, but
+    a property only by position. If a value equals such a name, the property merely stays matchable.
+    """
     if not data.startswith(_AMQP_PROTOCOLS):
         return set()
     return {name for name in _PROPERTY_HEADERS if bytes([len(name)]) + name.encode() not in data}

@@ -27,7 +27,8 @@ _BINDINGS_PER_STEP = 200
 
 class HashMatcher:
     def __init__(self) -> None:
-        self._entries: dict[int, tuple[int, int, StoredBinding]] = {}  # with seed and weight
+        # (seed, weight, binding), by the binding's number
+        self._entries: dict[int, tuple[int, int, StoredBinding]] = {}
 
     def add(self, binding: StoredBinding) -> None:
         kind = "queue" if binding.queue_key else "exchange"
@@ -40,6 +41,7 @@ class HashMatcher:
     def match(
         self, value: bytes, is_skipped: Callable[[StoredBinding], bool] | None = None
     ) -> Steps[list[StoredBinding]]:
+        """Returns the binding with the highest score, if any. It yields its cost, for pacing."""
         digest = _digest(value) | 1
         entries = list(self._entries.values())
         best = list[StoredBinding]()
@@ -81,8 +83,10 @@ def check_weight(routing_key: str) -> None:
 
 def _weight(routing_key: str) -> int:
     """Returns 0 for an invalid key, which a restore can bind to an exchange of another type."""
-    is_number = routing_key.isascii() and routing_key.isdigit()
-    return weight if is_number and (weight := int(routing_key)) <= WEIGHT_MAX else 0
+    if not (routing_key.isascii() and routing_key.isdigit()):
+        return 0
+    weight = int(routing_key)
+    return weight if weight <= WEIGHT_MAX else 0
 
 
 def _value_of(headers: Iterable[Header], name: str) -> bytes:

@@ -1,5 +1,8 @@
 """Finds the bindings of one exchange that match a message, without a scan of all of them.
 
+There is a matcher for each kind of exchange that needs one. Its `match` is a generator that yields
+the estimated microseconds of each step, so that a costly match does not block the event loop.
+
 The catalog updates an exchange's `ExchangeIndex` with every bind and unbind. It may do so between
 the steps of a match, which then finds at least the bindings that exist throughout.
 """
@@ -87,41 +90,47 @@ class TopicMatcher:
 
 
 class HeadersMatcher:
-    """Files a binding under each pair that suffices for it, or under one of those that it needs."""
+    """Indexes bindings by (header name, value) pairs.
+
+    A binding that any one pair satisfies is filed under each of its pairs. One that needs several
+    is a *candidate* under the least used of them, and a match checks the others.
+    """
 
     def __init__(self) -> None:
         self._by_pair: dict[Pair | None, _Bindings] = {}  # None: those that match every message
         self._candidates: dict[Pair | None, _Bindings] = {}  # These need further pairs.
-        self._places: dict[int, Sequence[Pair | None]] = {}
-        self._needed: dict[int, tuple[Pair, ...]] = {}  # of the candidates
+        self._filed_under: dict[int, Sequence[Pair | None]] = {}  # by the binding's number
+        self._needed: dict[int, tuple[Pair, ...]] = {}  # all pairs of each candidate
 
     def add(self, binding: StoredBinding) -> None:
         condition = condition_of(binding.arguments)
-        groups = self._by_pair
-        places: Sequence[Pair | None] = condition.pairs
+        table = self._by_pair
+        keys: Sequence[Pair | None] = condition.pairs
         if condition.needs_all:
-            if len(places) > 1:
-                groups = self._candidates
+            if len(keys) > 1:
+                table = self._candidates
                 self._needed[binding.number] = condition.pairs
-            places = [min(places, key=lambda pair: len(groups.get(pair, ())), default=None)]
-        self._places[binding.number] = places
-        for place in places:
-            groups.setdefault(place, {})[binding.number] = binding
+            keys = [min(keys, key=lambda pair: len(table.get(pair, ())), default=None)]
+        self._filed_under[binding.number] = keys
+        for key in keys:
+            table.setdefault(key, {})[binding.number] = binding
 
     def remove(self, binding: StoredBinding) -> None:
-        groups = self._candidates if self._needed.pop(binding.number, None) else self._by_pair
-        for place in self._places.pop(binding.number):
-            _remove(groups, place, binding)
+        table = self._candidates if self._needed.pop(binding.number, None) else self._by_pair
+        for key in self._filed_under.pop(binding.number):
+            _remove(table, key, binding)
 
     def match(self, pairs: Mapping[Pair, None]) -> Steps[list[StoredBinding]]:
         found: _Bindings = {}
         is_present = pairs.__contains__
         cost_us = len(pairs)
-        for place in (None, *pairs):
-            if matching := self._by_pair.get(place):
+        for key in (None, *pairs):
+            if matching := self._by_pair.get(key):
                 found.update(matching)
                 yield len(matching) // 20
-            for row in list(self._candidates[place].values()) if place in self._candidates else ():
+            if key not in self._candidates:
+                continue
+            for row in list(self._candidates[key].values()):
                 needed = self._needed.get(row.number, ())
                 if needed and all(map(is_present, needed)):
                     found[row.number] = row
@@ -137,7 +146,7 @@ Matcher = DirectMatcher | TopicMatcher | HeadersMatcher | HashMatcher
 
 
 class ExchangeIndex:
-    """Implements `BindingIndex`. The messages that need its matcher fill it in steps."""
+    """Implements `BindingIndex`. New bindings are indexed lazily, when a message needs them."""
 
     def __init__(self, matcher: Matcher, bindings: Mapping[int, StoredBinding]) -> None:
         self._matcher = matcher

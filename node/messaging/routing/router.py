@@ -87,8 +87,8 @@ class RoutedQueue:
 class Route:
     """Lists the queues that receive a message. Instances are shared and must not be changed.
 
-    A route `is_provisional` if it was found without a lease. Its queue may have been replaced by
-    another of that name before the message was sent, so a deleted queue fails the message.
+    A route `is_provisional` if it was found without the lease of barrier.py. Its queue may have
+    been replaced by another of that name, so a deleted queue fails the message.
     """
 
     __slots__ = (
@@ -126,7 +126,7 @@ class Route:
         self.topic_ids = tuple({one.topic_id: None for one in destinations if one.topic_id})
         self.targets = tuple(one.target for one in destinations if one.target is not None)
         self.extra_copies = max(0, len(self.topic_ids) + len(self.targets) - 1)
-        self.field = exchange_field(exchange.name)
+        self.field = exchange_field(exchange.name)  # a serialized header, appended to each copy
         # These are the storage ids of the copies that get the delay of the message's header.
         self.delayed = {one.storage_id for one in destinations if one.is_delayed}
         if self.delayed:
@@ -146,7 +146,7 @@ class _Message:
     _record: LazyRecord
     budget: StepBudget
     is_cacheable: bool = True
-    misses_queue: bool = False
+    misses_queue: bool = False  # Its route names a queue that does not exist.
     is_skipped: Callable[[StoredBinding], bool] | None = None
     _pairs: dict[Pair, None] | None = None
 
@@ -169,9 +169,10 @@ class _Message:
 
 
 class ExchangeRouter:
-    """Caches the routes that do not depend on headers, until the catalog changes.
+    """Finds routes, and caches those that do not depend on headers until the catalog changes.
 
-    A new shared queue affects only those that name a missing queue, which are `_incomplete`.
+    A new shared queue changes the catalog's `version` but not its `alterations`. That drops only
+    the routes that name a missing queue, which are `_incomplete`.
     """
 
     def __init__(
@@ -197,10 +198,11 @@ class ExchangeRouter:
     def cached(self, namespace: str, exchange: str, keys: tuple[str, ...]) -> Route | None:
         if self._version != self._catalog.version:
             if self._alterations != self._catalog.alterations:
-                self._forget()
+                self._clear_cache()
             self._version = self._catalog.version
             while self._incomplete:
-                del self._routes[self._incomplete.popitem()[0]]
+                key, _ = self._incomplete.popitem()
+                del self._routes[key]
         return self._routes.get((namespace, exchange, keys))
 
     def route(
@@ -228,7 +230,7 @@ class ExchangeRouter:
         steps_max: float = math.inf,
         record: LazyRecord = Record,
     ) -> Route | None:
-        """Does the same for any route, as the work budget allows. Raises TooManySteps."""
+        """Returns a route of any cost, at the pace of the work budget. Raises TooManySteps."""
         return self.cached(namespace, exchange, keys) or await self._work.run(
             self._route(namespace, exchange, keys, headers, record, steps_max)
         )
@@ -256,7 +258,7 @@ class ExchangeRouter:
         if message.is_cacheable and not any(target.is_mailbox for target in route.targets):
             items = _ITEMS_PER_ROUTE + len(keys) + len(route.destinations) + len(seen) - 1
             if self._cached_items + items > CACHED_ITEMS_MAX:
-                self._forget()
+                self._clear_cache()
             self._cached_items += items
             self._routes[namespace, exchange, keys] = route
             if message.misses_queue:
@@ -271,7 +273,7 @@ class ExchangeRouter:
             return RoutedQueue(transient.name, key, target=transient)
         return None
 
-    def _forget(self) -> None:
+    def _clear_cache(self) -> None:
         self._version = self._catalog.version
         self._cached_items = 0
         self._alterations = self._catalog.alterations
@@ -281,8 +283,9 @@ class ExchangeRouter:
     def _walk_on_standby(
         self, first: StoredExchange, message: _Message, seen: set[str]
     ) -> Steps[list[RoutedQueue]]:
-        """Routes as if the mirrored bindings did not exist. A message that only copies would get is
-        meant for the source, so they are returned to refuse it, which keeps it from being lost."""
+        """Routes as if the mirrored bindings did not exist. A message that only mirrored queues
+        would get is meant for the source. Those queues are then returned, so that they refuse the
+        message and it is not silently lost."""
         catalog = self._catalog
         message.is_skipped = partial(awaits_promotion, catalog)
         own = yield from self._walk(first, message, seen)
@@ -308,12 +311,12 @@ class ExchangeRouter:
         found: dict[str, RoutedQueue | None] = {}
         postponed: list[StoredExchange] = []
         yield from self._follow([first], message, found, seen, postponed)
-        prompt = len(found)
+        undelayed_count = len(found)
         yield from self._follow(postponed, message, found, seen, None)
         message.misses_queue = None in found.values()
         return [
-            queue if place < prompt else replace(queue, is_delayed=True)
-            for place, queue in enumerate(found.values())
+            queue if index < undelayed_count else replace(queue, is_delayed=True)
+            for index, queue in enumerate(found.values())
             if queue is not None
         ]
 
@@ -325,7 +328,8 @@ class ExchangeRouter:
         seen: set[str],
         postponed: list[StoredExchange] | None,
     ) -> Steps[None]:
-        """Adds to `found` the queues behind the exchanges, but for those that it postpones."""
+        """Adds the queues behind the exchanges to `found`. Delayed exchanges are not followed but
+        added to `postponed`, unless that is None."""
         for exchange in exchanges:  # The list grows.
             if exchange.is_delayed and postponed is not None:
                 postponed.append(exchange)
@@ -338,7 +342,7 @@ class ExchangeRouter:
                     found[key] = queue
                     yield _QUEUE_US
                 continue
-            outbox = None
+            outbox = None  # the topic through which an MQTT mapping publishes the message
             if self._mappings is not None:
                 outbox = yield from self._mappings.outbox(namespace, exchange.name, message.keys)
             if outbox is not None:
@@ -356,17 +360,22 @@ class ExchangeRouter:
                 if not number % BINDINGS_PER_STEP:
                     yield BINDINGS_PER_STEP // 5
             for name in following:
-                if name not in seen and (row := self._catalog.exchange(namespace, name)):
+                if name in seen:
+                    continue
+                if row := self._catalog.exchange(namespace, name):
                     seen.add(name)
                     exchanges.append(row)
                     yield 1
 
     def _named(self, namespace: str, name: str) -> tuple[str, RoutedQueue | None]:
+        """Returns the key and the queue, or reply address, for a name at the default exchange."""
         try:
             key = resource_of(namespace, name)
         except RequestRefused:  # No queue can have this name.
             return "", None
-        if (queue := self.queue(key)) is None and (target := reply_target(name)) is not None:
+        queue = self.queue(key)
+        target = reply_target(name) if queue is None else None
+        if target is not None:
             return name, RoutedQueue(name, "", target=target)
         return key, queue
 
@@ -384,7 +393,8 @@ class ExchangeRouter:
         assert isinstance(index, ExchangeIndex)
         matcher = yield from index.completed()
         if isinstance(matcher, HeadersMatcher):
-            return (yield from matcher.match((yield from message.pairs())))
+            pairs = yield from message.pairs()
+            return (yield from matcher.match(pairs))
         if isinstance(matcher, HashMatcher):
             return (yield from matcher.match(message.hashed_by(exchange), message.is_skipped))
         return (yield from matcher.match(message.keys, message.budget))

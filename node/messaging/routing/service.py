@@ -1,4 +1,4 @@
-"""Puts the parts of routing together, and publishes the broker's own messages through exchanges."""
+"""Puts the parts of routing together, and publishes dead letters through exchanges."""
 
 from __future__ import annotations
 
@@ -30,7 +30,11 @@ from quorumq.v1.records_pb2 import Record
 
 
 class RoutingCore:
-    """Serves one node. It checks no rights or quotas."""
+    """A node's routing, which checks no rights or quotas.
+
+    `topology` changes exchanges and bindings, `barrier` keeps this node's view of them current,
+    `router` finds a message's queues, and `copies` stores it in them.
+    """
 
     def __init__(
         self,
@@ -88,7 +92,7 @@ class RoutingCore:
         """Publishes dead letters to queues that `route_letter` has returned. Returns the refusals
         of each by `storage_id`."""
         stored = StoredExchange(namespace=namespace, name=exchange, kind=ExchangeKind.FANOUT)
-        routes: dict[int, Route] = {}
+        routes: dict[int, Route] = {}  # Dead letters with the same list object share a route.
         messages = []
         for data, queues, has_dedup_id in copies:
             if (route := routes.get(id(queues))) is None:

@@ -1,4 +1,8 @@
-"""Declares and deletes exchanges and bindings, and waits until every node routes by them."""
+"""Declares and deletes exchanges and bindings, and waits until every node routes by them.
+
+Each change defines `make`, which derives its catalog command from the current catalog, or returns
+None if nothing is left to do. It is called again for every retry.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ from node.store.metadata.routing.model import (
 _DROPPED_AT_ONCE_MAX = 500
 
 
-class _AlreadySo(Exception):
+class _NoChange(Exception):
     """Ends the retries of a catalog command that has become unnecessary."""
 
 
@@ -120,13 +124,13 @@ class RoutingTopology:
                 raise RequestRefused("OPERATION_CONFLICT", text, violations=[("if_unused", text)])
             return r.DropExchange(number=row.number, if_unused=if_unused)
 
-        first = catalog.exchange(namespace, name)
-        if if_unused or first is None or not _part(bindings()):
+        original = catalog.exchange(namespace, name)
+        if if_unused or original is None or not _bindings_to_drop(bindings()):
             return await self._change(make, deadline) > 0
 
         def exists() -> bool:
             row = catalog.exchange(namespace, name)
-            return row is not None and row.number == first.number
+            return row is not None and row.number == original.number
 
         async def finish() -> None:
             await self._change(lambda: make() if exists() else None, Deadline(HOLD_S))
@@ -140,7 +144,7 @@ class RoutingTopology:
         """Calls `delete`, which takes the queue's bindings with it, once few of them are left."""
         catalog = self._catalog
         bindings = partial(catalog.bindings_to_queue, queue.key)
-        if not _part(bindings()):
+        if not _bindings_to_drop(bindings()):
             return await delete(call)
         return await self._delete_in_parts(
             lambda: catalog.subscription_by_id(queue.subscription_id) is not None,
@@ -156,10 +160,11 @@ class RoutingTopology:
         finish: Callable[[], Awaitable[None]],
         deadline: Deadline,
     ) -> None:
-        """Continues without its caller, so that nothing is left with only some of its bindings."""
+        """Drops many bindings in several commands, and then calls `finish`. It continues without
+        its caller, so that no exchange or queue is left with only some of its bindings."""
 
         def make() -> r.DropBindings | None:
-            numbers = _part(bindings()) if exists() else ()
+            numbers = _bindings_to_drop(bindings()) if exists() else ()
             return r.DropBindings(numbers=numbers) if numbers else None
 
         async def delete() -> None:
@@ -183,11 +188,12 @@ class RoutingTopology:
 
         def make() -> r.AddBindings | None:
             check()
-            known = self._catalog.binding_by_identity
+            existing = self._catalog.binding_by_identity
             rows = tuple(
-                self._resolved(row)
+                self._checked_binding(row)
                 for row in bindings
-                if row.identity not in known or self._catalog.mirrors_of(row)  # It becomes local.
+                if row.identity not in existing
+                or self._catalog.mirrors_of(row)  # It becomes local.
             )
             keys = (row.queue_key for row in rows if row.queue_key and not row.subscription_id)
             objects = tuple(self._catalog.objects[QUEUE_KIND, key].number for key in keys)
@@ -202,8 +208,10 @@ class RoutingTopology:
 
         def make() -> r.DropBindings | None:
             check()
-            known = self._catalog.binding_by_identity
-            numbers = tuple(known[row.identity].number for row in bindings if row.identity in known)
+            existing = self._catalog.binding_by_identity
+            numbers = tuple(
+                existing[row.identity].number for row in bindings if row.identity in existing
+            )
             return r.DropBindings(numbers=numbers) if numbers else None
 
         return await self._change(make, deadline)
@@ -217,19 +225,20 @@ class RoutingTopology:
 
         def required() -> CatalogCommand:
             if (command := make()) is None:
-                raise _AlreadySo
+                raise _NoChange
             return command
 
         await self._router.ensure_cluster_version(features.ROUTING)
         try:
             count = (await self._access.command(required, r.TopologyChanged, deadline)).count
-        except _AlreadySo:
+        except _NoChange:
             count = 0
-        # Even then, because the caller that made the same change may still be waiting for this.
+        # Wait even without a change: another caller may have made it, and still be waiting.
         await self._barrier.spread()
         return count
 
-    def _resolved(self, row: StoredBinding) -> StoredBinding:
+    def _checked_binding(self, row: StoredBinding) -> StoredBinding:
+        """Validates a binding, and adds the subscription id of a replicated destination queue."""
         kind = self._existing(row.namespace, row.source).kind
         if kind is ExchangeKind.HEADERS:
             check_match_mode(row.arguments)
@@ -250,7 +259,7 @@ class RoutingTopology:
         return row
 
 
-def _part(bindings: Iterable[int]) -> tuple[int, ...]:
+def _bindings_to_drop(bindings: Iterable[int]) -> tuple[int, ...]:
     """Returns the bindings to drop next, or none if a deletion can take them all with it."""
     numbers = tuple(islice(bindings, _DROPPED_AT_ONCE_MAX + 1))
     return numbers[:-1] if len(numbers) > _DROPPED_AT_ONCE_MAX else ()
@@ -281,6 +290,7 @@ def _shown(exchange: StoredExchange, setting: str) -> str:
     if setting == "alternate_exchange":
         return f"'{exchange.alternate[0]}'" if exchange.alternate else "none"
     if setting.startswith("hash_"):
-        return f"'{name}'" if (name := getattr(exchange, setting)) else "none"
+        name = getattr(exchange, setting)
+        return f"'{name}'" if name else "none"
     value = exchange.kind.name if setting == "type" else getattr(exchange, f"is_{setting}")
     return f"'{value}'".lower()
