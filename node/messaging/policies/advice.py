@@ -1,4 +1,4 @@
-"""Finds what a change of policies does that its author may not intend."""
+"""Builds the warnings for a change of policies: unused settings, and lost dead letters."""
 
 from __future__ import annotations
 
@@ -75,12 +75,12 @@ class DeadLetterDestinations:
 
     def __post_init__(self) -> None:
         self._finder = TargetFinder(self.catalog)
-        self._known: dict[tuple[str, str | None], Destination] = {}
+        self._cache: dict[tuple[str, str | None], Destination] = {}
 
     def of(self, exchange: str, key: str | None) -> Destination:
-        if (exchange, key) not in self._known:
-            self._known[exchange, key] = self._follow(exchange, key)
-        return self._known[exchange, key]
+        if (exchange, key) not in self._cache:
+            self._cache[exchange, key] = self._follow(exchange, key)
+        return self._cache[exchange, key]
 
     def topic_warning(self, name: str) -> str:
         """Returns why a dead-letter topic may not keep dead letters, or an empty string."""
@@ -88,24 +88,29 @@ class DeadLetterDestinations:
         if topic is None or (row := owning_queue(self.catalog, topic)) is None:
             return ""
         limits = self._limits_of(QueueAddress(topic.name, row.name))
-        return (
-            limits and f"the dead-letter topic {name!r} has {limits}, and may not keep dead letters"
-        )
+        if not limits:
+            return ""
+        return f"the dead-letter topic {name!r} has {limits}, and may not keep dead letters"
 
     def _follow(self, exchange: str, key: str | None) -> Destination:
-        is_named = exchange == DEFAULT_EXCHANGE and key
-        target = f"the dead-letter {f'queue {key!r}' if is_named else f'exchange {exchange!r}'}"
-        if self.catalog.exchange(self.namespace, exchange) is None or (
-            is_named and not self.is_queue(f"{self.namespace}/{escape(key or '')}")
-        ):
+        names_queue = exchange == DEFAULT_EXCHANGE and key
+        if names_queue:
+            target = f"the dead-letter queue {key!r}"
+        else:
+            target = f"the dead-letter exchange {exchange!r}"
+        is_missing = self.catalog.exchange(self.namespace, exchange) is None
+        if names_queue and not is_missing:
+            is_missing = not self.is_queue(f"{self.namespace}/{escape(key or '')}")
+        if is_missing:
             return Destination(
                 set(), f"{target} does not exist, so dead letters would be discarded"
             )
-        if not (queues := self._finder.queues_behind(self.namespace, exchange, key)):
+        queues = self._finder.queues_behind(self.namespace, exchange, key)
+        if not queues:
             return Destination(set(), f"{target} has no queue, so dead letters would be discarded")
         for queue in queues:
             if limits := self._limits_of(queue):
-                holder = target if is_named else f"a queue of {target}"
+                holder = target if names_queue else f"a queue of {target}"
                 return Destination(
                     set(queues), f"{holder} has {limits}, and may not keep dead letters"
                 )

@@ -2,6 +2,8 @@
 
 A restore, the promotion of a mirror and a drain of another broker all bring data under limits that
 have not applied to it so far. Operators see the estimate before they go ahead.
+
+As in impact.py, an estimate collects *questions* for the leaders of partitions, and then asks them.
 """
 
 from __future__ import annotations
@@ -51,8 +53,8 @@ class ArrivalEstimator:
         deadline: Deadline,
         expected: Sequence[pb.Policy] | None = None,
     ) -> pb.PolicyImpact:
-        """Takes `count` hidden or read-only topics, and returns what they lose once active.
-        With `expected`, only what other policies remove is counted."""
+        """Returns what hidden or read-only topics would lose once they are active. `numbers` yields
+        `count` topics. With `expected`, only the effect of other policies is counted."""
         policies = matching.policies_of(self._catalog)
         before = None if expected is None else matching.PolicySet(expected)
         estimate = self._estimator.begin(before, policies, is_passive=True)
@@ -62,36 +64,38 @@ class ArrivalEstimator:
             may_displace = bool(others) and before.sets(*precedence.DEAD_LETTER_FIELDS)
             if not (may_displace or others.sets(*REMOVING_FIELDS, *precedence.DEAD_LETTER_FIELDS)):
                 return estimate.impact
-        listing = Deadline(deadline.left_s() / 2)
+        listing_deadline = Deadline(deadline.left_s() / 2)
         shared_questions = 0
         async for number in PacedItems(numbers, matching.MATCHED_PER_TURN):
-            if shared_questions >= SHARED_QUESTIONS_MAX or not listing.left_s():
+            if shared_questions >= SHARED_QUESTIONS_MAX or not listing_deadline.left_s():
                 break
             count -= 1
             if (topic := self._catalog.topic(number)) is not None:
-                asked = len(estimate.questions)
+                questions_before = len(estimate.questions)
                 await self._estimator.add_with_queues(estimate, topic)
-                shared_questions += len(estimate.questions) - asked if topic.is_shared else 0
+                if topic.is_shared:
+                    shared_questions += len(estimate.questions) - questions_before
         if count > 0:
             estimate.leave_out(count, may_lose=True)
         await self._estimator.ask_leaders(estimate, deadline)
         return _concluded(estimate)
 
     async def of_ended_drain(self, numbers: Iterable[int], deadline: Deadline) -> pb.PolicyImpact:
-        """Takes the subscriptions that a drain has kept from expiring."""
+        """Returns what is lost if the subscriptions that a drain has kept from expiring do so."""
         catalog = self._catalog
         estimate = self._estimator.begin(None, matching.policies_of(catalog))
         async for row in PacedItems(map(catalog.subscription, numbers), matching.MATCHED_PER_TURN):
-            if row is None or (topic := catalog.topic(row.topic)) is None:
+            topic = None if row is None else catalog.topic(row.topic)
+            if row is None or topic is None:
                 continue
             expiry = self._values(row).get("idle_expiry_ms")
             rules = queue_settings(row.settings).rules
             if expiry or (rules and rules.auto_delete):
-                asked = PartitionImpactRequest(subscription_id=row.subscription_id)
-                asked.limits.idle_expiry_ms = expiry.value if expiry else 0
+                request = PartitionImpactRequest(subscription_id=row.subscription_id)
+                request.limits.idle_expiry_ms = expiry.value if expiry else 0
                 resource = self._estimator.resource_of(topic, row)
                 resource.expires = True
-                estimate.ask(resource, topic, asked)
+                estimate.ask(resource, topic, request)
         await self._estimator.ask_leaders(estimate, deadline)
         return _concluded(estimate)
 
@@ -101,17 +105,19 @@ class ArrivalEstimator:
         estimate = self._estimator.begin(None, matching.policies_of(self._catalog))
         async for backlog in PacedItems(backlogs, matching.MATCHED_PER_TURN):
             resource = pb.ResourceImpact(queue=backlog.name, is_partial=not backlog.messages)
-            is_kept = self._add_limits(estimate, resource, namespace, backlog)
+            is_dead_lettered = self._add_limits(estimate, resource, namespace, backlog)
             if not resource.settings:
                 continue
             estimate.resources.append(resource)
-            if is_kept:
+            if is_dead_lettered:
                 resource.dead_lettered_messages = backlog.messages
             else:
                 resource.deleted_messages = backlog.messages
                 resource.deleted_bytes = backlog.size
             # Even an empty queue may receive messages at the source.
-            estimate.impact.may_delete_data |= not is_kept or resource in estimate.endangered
+            estimate.impact.may_delete_data |= (
+                not is_dead_lettered or resource in estimate.endangered
+            )
         return estimate.concluded()
 
     def _add_limits(
@@ -120,27 +126,28 @@ class ArrivalEstimator:
         """Adds the settings that remove messages, and returns whether those become dead letters."""
         catalog = self._catalog
         config = backlog.config
-        there = precedence.with_source(
+        at_source = precedence.with_source(
             precedence.values_of(config, (_TTL, *precedence.DEAD_LETTER_FIELDS)), precedence.OWN
         )
         key = f"{namespace}/{escape(backlog.name)}"
         row = self._estimator.subscription_of(key)
-        if row is None or (topic := catalog.topic(row.topic)) is None:
+        topic = None if row is None else catalog.topic(row.topic)
+        if row is None or topic is None:  # The drain has yet to create the queue.
             subject = matching.Subject(namespace, backlog.name, queue_kind(config))
             here = exclusive_values(config, estimate.after.matching(subject))
-            if _is_sooner(here, there):
+            if _expires_sooner(here, at_source):
                 resource.settings.append(_TTL)
             return "dead_letter_exchange" in here  # Its target is checked once the queue exists.
         resource.settings.extend(self._retention(topic, config))
         here = self._values(row)
-        is_sooner = _is_sooner(here, there)
+        is_sooner = _expires_sooner(here, at_source)
         if resource.settings or _TTL not in here:
             return False
-        asked = self._estimator.subscription_change(estimate, resource, topic, row, ({}, here))
-        is_kept = asked is not None and asked.keeps_expired
-        if is_sooner or ("dead_letter_exchange" in there and not is_kept):
+        request = self._estimator.subscription_change(estimate, resource, topic, row, ({}, here))
+        is_dead_lettered = request is not None and request.keeps_expired
+        if is_sooner or ("dead_letter_exchange" in at_source and not is_dead_lettered):
             resource.settings.append(_TTL)
-        return is_kept
+        return is_dead_lettered
 
     def _retention(self, topic: Topic, source: QueueConfig) -> list[str]:
         """Returns the limits of a topic that can delete a backlog before the source would."""
@@ -158,7 +165,7 @@ class ArrivalEstimator:
         return subscription_values(self._catalog, row, matched)
 
 
-def _is_sooner(here: precedence.Settings, there: precedence.Settings) -> bool:
+def _expires_sooner(here: precedence.Settings, there: precedence.Settings) -> bool:
     """Returns whether messages expire sooner in this cluster than at their source."""
     return _TTL in here and (_TTL not in there or here[_TTL].value < there[_TTL].value)
 

@@ -20,9 +20,10 @@ _RECORDS_PER_STEP = 5_000
 
 
 async def mean_body_size(store: PartitionStore, first: int) -> Fraction | None:
-    """Reads evenly spaced local batches from an offset on. Each stands for those up to the next.
+    """Estimates the mean body size of the records from offset `first` on.
 
-    Returns None if there is none, or if one is damaged. Raises CorruptRow.
+    It samples evenly spaced local batches, and extrapolates from each to the unread records before
+    the next. Returns None if there is no batch, or if one is damaged. Raises CorruptRow.
     """
     machine = store.machine
     offset = first
@@ -34,24 +35,27 @@ async def mean_body_size(store: PartitionStore, first: int) -> Fraction | None:
         row = next(store.live_rows(offset), None) if offset < end else None
         if row is None:
             break
-        following = _batch_start(store, offset + (end - offset) // batches_left)
-        following = max(following, row.next_offset)
-        unread = live_records(store, row.next_offset, following)
+        next_sample = _batch_start(store, offset + (end - offset) // batches_left)
+        next_sample = max(next_sample, row.next_offset)
+        unread_records = live_records(store, row.next_offset, next_sample)
         later_bytes = store.stored_bytes(row.next_offset)
         read_bytes = max(1, store.stored_bytes(row.base_offset) - later_bytes)
-        unread_bytes = later_bytes - store.stored_bytes(following)
-        wanted = live_records(store, max(offset, row.base_offset), row.next_offset)
+        unread_bytes = later_bytes - store.stored_bytes(next_sample)
+        sampled_records = live_records(store, max(offset, row.base_offset), row.next_offset)
         try:
             sizes = await _body_sizes(store, row)
         except CorruptEntry:
             return None
-        # Compression scales a size, but headers add to it. The larger result is the safer one.
-        bodies = sum(sizes)
-        scaled = Fraction(unread_bytes * bodies, read_bytes)
-        shifted = unread_bytes - Fraction(unread * (read_bytes - bodies), max(1, len(sizes)))
-        total += sum(sizes[len(sizes) - wanted :]) + max(scaled, shifted)
-        records += wanted + unread
-        offset = following
+        # Stored sizes differ from body sizes by a factor (compression) or by an amount per record
+        # (headers). Both are tried, and the larger estimate is the safer one.
+        body_bytes = sum(sizes)
+        scaled = Fraction(unread_bytes * body_bytes, read_bytes)
+        shifted = unread_bytes - Fraction(
+            unread_records * (read_bytes - body_bytes), max(1, len(sizes))
+        )
+        total += sum(sizes[len(sizes) - sampled_records :]) + max(scaled, shifted)
+        records += sampled_records + unread_records
+        offset = next_sample
     return total / records if records else None
 
 

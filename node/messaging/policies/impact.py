@@ -83,25 +83,30 @@ class Estimate:
     resources: list[pb.ResourceImpact] = field(default_factory=list)
     questions: list[_Question] = field(default_factory=list)
     warnings: dict[str, None] = field(default_factory=dict)
-    skipped: dict[str, None] = field(default_factory=dict)  # These displace no warning of a loss.
+    # Warnings about settings that do not apply. They do not count towards _WARNINGS_MAX.
+    skipped: dict[str, None] = field(default_factory=dict)
     # The dead letters of these resources go to a queue with limits.
     endangered: list[pb.ResourceImpact] = field(default_factory=list)
     unexamined: int = 0  # shared topics that may lose data
     untiered: list[str] = field(default_factory=list)  # Local retention skips these.
 
-    def ask(self, resource: pb.ResourceImpact, topic: Topic, asked: PartitionImpactRequest) -> None:
+    def ask(
+        self, resource: pb.ResourceImpact, topic: Topic, request: PartitionImpactRequest
+    ) -> None:
         """Notes a question for each partition of the topic, if the request can remove anything."""
-        asked.is_passive = self.is_passive
-        if asked.limits.ByteSize() or asked.drops_dead_letters or asked.counts_deadlines:
+        request.is_passive = self.is_passive
+        if request.limits.ByteSize() or request.drops_dead_letters or request.counts_deadlines:
             self.resources.append(resource)
-            self.questions += (_Question(resource, group_id, asked) for group_id in topic.group_ids)
+            self.questions += (
+                _Question(resource, group_id, request) for group_id in topic.group_ids
+            )
 
-    def spare_backlog(self, subject: Subject | None, asked: PartitionImpactRequest) -> None:
+    def spare_backlog(self, subject: Subject | None, request: PartitionImpactRequest) -> None:
         """Removes a TTL from the request if it applies only to later messages."""
         if self.before is None or self.is_passive or subject is None:
             return
         if spares_backlog(self.before, self.after, subject):
-            asked.limits.ClearField("message_ttl_ms")
+            request.limits.ClearField("message_ttl_ms")
 
     def note_lost_exchange(self, subject: Subject, resource: pb.ResourceImpact) -> None:
         """Asks for a confirmation if an old policy keeps its dead-letter exchange, but its new rule
@@ -132,16 +137,20 @@ class Estimate:
         old: Settings,
         new: Settings,
     ) -> PartitionImpactRequest | None:
-        """Counts a queue, and returns what is stricter afterwards, unless nothing changes."""
-        if (before := _values(old)) == (after := _values(new)):
+        """Compares a queue's settings. Returns the request for its leaders, which has the limits
+        that become stricter, or None if nothing changes."""
+        before = _values(old)
+        after = _values(new)
+        if before == after:
             return None
         self.impact.changed_queues += 1
         limits = _lowered(before, after, ("message_ttl_ms", "idle_expiry_ms"))
         if not _rejects(after):
             limits |= _lowered({} if _rejects(before) else before, after, _LENGTHS)
-        exchange, key = target = tuple(map(after.get, DEAD_LETTER_FIELDS))
+        target = tuple(map(after.get, DEAD_LETTER_FIELDS))
+        exchange, key = target
         is_rerouted = target != tuple(map(before.get, DEAD_LETTER_FIELDS))
-        is_kept = False
+        is_kept = False  # whether removed messages reach a dead-letter queue
         if exchange is not None and (limits or is_rerouted):
             queues, warning = self.destinations(namespace).of(exchange, key)
             is_kept = any(one != source for one in queues)  # A cycle discards the letter.
@@ -175,9 +184,11 @@ class Estimate:
             setattr(impact, name, sum(getattr(one, name) for one in affected))
         impact.expiring_queues = sum(one.expires for one in affected)
         impact.incomplete_resources = self.unexamined + sum(r.is_incomplete for r in affected)
-        impact.may_delete_data |= bool(
+        may_delete = (
             impact.deleted_messages or impact.expiring_queues or impact.incomplete_resources
-        ) or any(one.dead_lettered_messages for one in self.endangered)
+        )
+        if may_delete or any(resource.dead_lettered_messages for resource in self.endangered):
+            impact.may_delete_data = True
         affected.sort(key=lambda one: (-one.deleted_messages, -one.dead_lettered_messages))
         impact.resources.extend(affected[:RESOURCES_MAX])
         impact.warnings.extend(list(self.warnings)[:_WARNINGS_MAX])
@@ -188,7 +199,7 @@ class Estimate:
 
 
 class ImpactEstimator:
-    """Asks only the leaders of those resources whose limits become stricter."""
+    """Makes estimates, and answers their questions for the partitions that this node leads."""
 
     def __init__(self, router: PartitionRouter, queues: NamedQueues, find_queue: FindQueue) -> None:
         self._router = router
@@ -208,7 +219,7 @@ class ImpactEstimator:
         return Estimate(before, after, changed, destinations, is_passive)
 
     def _is_queue(self, key: str) -> object:
-        """A restore reveals a queue before it moves dead letters there."""
+        """A hidden queue counts too, since a restore reveals it before it gets dead letters."""
         return self._queues.known(key) or self._catalog.hidden_topic(key)
 
     def subscription_of(self, key: str) -> Subscription | None:
@@ -254,9 +265,9 @@ class ImpactEstimator:
             matched = policies.matching(queue_subject(catalog, row))
             old, new = (subscription_values(catalog, one, matched) for one in (row, altered))
             resource = self.resource_of(topic, row)
-            if asked := self.subscription_change(estimate, resource, topic, altered, (old, new)):
-                resource.expires = asked.limits.HasField("idle_expiry_ms")
-                estimate.ask(resource, topic, asked)
+            if request := self.subscription_change(estimate, resource, topic, altered, (old, new)):
+                resource.expires = request.limits.HasField("idle_expiry_ms")
+                estimate.ask(resource, topic, request)
         await self.ask_leaders(estimate, deadline)
         return estimate.concluded()
 
@@ -291,17 +302,21 @@ class ImpactEstimator:
         after = _values(topic_values(topic, subject, matched))
         if estimate.before is not None:
             estimate.warn_of_skipped(type_warnings(estimate.changed, subject))
-            if (former := estimate.before.matching(subject)) == matched:
+            former = estimate.before.matching(subject)
+            if former == matched:
                 return
             before = _values(topic_values(topic, subject, former))
             estimate.warn_of_skipped(topic_warnings(self._catalog, topic, subject, matched))
             wants_tiering = any(asks_for_tiering(one.settings) for one in matched if one)
             if subject and wants_tiering and after.keys().isdisjoint(TIERING_FIELDS):
                 estimate.untiered.append(subject.name)
-        estimate.impact.changed_topics += before != after
-        asked = _retention_change(before, after)
-        asked.counts_deadlines = estimate.before is None and not owning_queue(self._catalog, topic)
-        estimate.ask(pb.ResourceImpact(topic=topic.name), topic, asked)
+        if before != after:
+            estimate.impact.changed_topics += 1
+        request = _retention_change(before, after)
+        request.counts_deadlines = estimate.before is None and not owning_queue(
+            self._catalog, topic
+        )
+        estimate.ask(pb.ResourceImpact(topic=topic.name), topic, request)
 
     def _add_queue(self, estimate: Estimate, topic: Topic, row: Subscription) -> None:
         if (subject := queue_subject(self._catalog, row)) is None:
@@ -309,7 +324,8 @@ class ImpactEstimator:
         matched = estimate.after.matching(subject)
         before: Settings = {}
         if estimate.before is not None:
-            if (former := estimate.before.matching(subject)) == matched:
+            former = estimate.before.matching(subject)
+            if former == matched:
                 return
             before = subscription_values(self._catalog, row, former)
             estimate.warn_of_skipped(queue_warnings(self._catalog, row, matched))
@@ -318,11 +334,11 @@ class ImpactEstimator:
         resource = self.resource_of(topic, row)
         if "dead_letter_exchange" in before and "dead_letter_exchange" not in after:
             estimate.note_lost_exchange(subject, resource)
-        if asked := self.subscription_change(estimate, resource, topic, row, (before, after)):
-            estimate.spare_backlog(subject, asked)
-            asked.counts_deadlines = estimate.before is None
-            resource.expires = asked.limits.HasField("idle_expiry_ms")
-            estimate.ask(resource, topic, asked)
+        if request := self.subscription_change(estimate, resource, topic, row, (before, after)):
+            estimate.spare_backlog(subject, request)
+            request.counts_deadlines = estimate.before is None
+            resource.expires = request.limits.HasField("idle_expiry_ms")
+            estimate.ask(resource, topic, request)
 
     def subscription_change(
         self,
@@ -336,15 +352,15 @@ class ImpactEstimator:
         before, after = change
         namespace = namespace_of(topic.name)
         source = QueueAddress(topic.name, row.name)
-        if asked := estimate.queue_change(resource, namespace, source, before, after):
+        if request := estimate.queue_change(resource, namespace, source, before, after):
             own = queue_settings(row.settings)
-            asked.subscription_id = row.subscription_id
-            asked.keeps_expired |= dead_letters_expired(own, after)
-            asked.keeps_excess |= bool(own.dead_letter_topic)
-            if own.dead_letter_topic and asked.limits.ByteSize():
+            request.subscription_id = row.subscription_id
+            request.keeps_expired |= dead_letters_expired(own, after)
+            request.keeps_excess |= bool(own.dead_letter_topic)
+            if own.dead_letter_topic and request.limits.ByteSize():
                 warning = estimate.destinations(namespace).topic_warning(own.dead_letter_topic)
                 estimate.endanger(resource, warning)
-        return asked
+        return request
 
     async def _add_exchanges(self, estimate: Estimate, namespace: str, former: PolicySet) -> None:
         catalog = self._catalog
@@ -356,7 +372,8 @@ class ImpactEstimator:
                     _values(exchange_values(exchange, policies.matching(subject)))
                     for policies in (former, estimate.after)
                 )
-                estimate.impact.changed_exchanges += before != after
+                if before != after:
+                    estimate.impact.changed_exchanges += 1
 
     async def _add_exclusive_queues(
         self, estimate: Estimate, namespace: str, former: PolicySet
@@ -371,13 +388,14 @@ class ImpactEstimator:
                 estimate.warn_of_skipped(exclusive_warnings(matched))
             source = address_of(self._catalog, namespace, target.name)
             resource = pb.ResourceImpact(queue=info.name)
-            asked = estimate.queue_change(resource, namespace, source, old, new)
-            if asked and asked.limits.ByteSize():
-                estimate.spare_backlog(subject, asked)
-                resource.MergeFrom(losses.exclusive_losses(info, asked))
+            request = estimate.queue_change(resource, namespace, source, old, new)
+            if request and request.limits.ByteSize():
+                estimate.spare_backlog(subject, request)
+                resource.MergeFrom(losses.exclusive_losses(info, request))
                 estimate.resources.append(resource)
 
     async def ask_leaders(self, estimate: Estimate, deadline: Deadline) -> None:
+        """Asks all questions, and adds each answer to its resource."""
         questions = estimate.questions
         router = self._router
         answers = await ask_all(
@@ -426,7 +444,7 @@ def _values(settings: Settings) -> dict[str, Any]:
 
 
 def _retention_change(before: dict[str, Any], after: dict[str, Any]) -> PartitionImpactRequest:
-    """A retention of 0 is no limit."""
+    """Returns a request with the retention limits that become stricter. 0 means no limit."""
     old_limits = {name: value for name, value in before.items() if value}
     new_limits = {name: value for name, value in after.items() if value}
     limits = pb.PolicySettings(**_lowered(old_limits, new_limits, RETENTION_FIELDS))

@@ -63,25 +63,25 @@ def topic_losses(
 
 
 async def queue_losses(
-    local: LocalReplica, leader: QueueLeader, asked: PartitionImpactRequest
+    local: LocalReplica, leader: QueueLeader, request: PartitionImpactRequest
 ) -> pb.ResourceImpact:
     """Counts what an active queue would lose. Sizes assume that all stored records are equally
     large. Raises NotLeader or CorruptRow."""
     store = local.store
     queue = leader.queue
-    limits = asked.limits
+    limits = request.limits
     body_size = await _body_size(store, queue, limits)
-    size = _mean_size(store, queue)
+    mean_size = _mean_size(store, queue)
     ready = leader.scheduler.ready_records
     expired = 0
     if limits.HasField("message_ttl_ms"):
         end = store.offset_appended_at(store.stamp().wall_time_ms - limits.message_ttl_ms + 1)
         expired = min(ready, _unleased_below(store, queue, end))
-    losses = _losses(asked, ready, expired, size, body_size)
-    if asked.drops_dead_letters:
-        _add_dead_letters(losses, queue, size)
+    losses = _losses(request, ready, expired, mean_size, body_size)
+    if request.drops_dead_letters:
+        _add_dead_letters(losses, queue, mean_size)
     if limits.HasField("idle_expiry_ms") and not (queue.sessions or leader.supply.watchers):
-        _add_expiry(losses, queue.pending_records(store.machine.stable_offset), size)
+        _add_expiry(losses, queue.pending_records(store.machine.stable_offset), mean_size)
     return losses
 
 
@@ -99,23 +99,23 @@ def stream_deadline_losses(local: LocalReplica) -> pb.ResourceImpact | None:
 
 
 async def passive_queue_losses(
-    catalog: TopicCatalog, local: LocalReplica, asked: PartitionImpactRequest
+    catalog: TopicCatalog, local: LocalReplica, request: PartitionImpactRequest
 ) -> pb.ResourceImpact:
     """Works like `queue_losses` for a hidden or read-only queue, whose leases will all end."""
     store = local.store
     machine = local.store.machine
-    limits = asked.limits
-    if (queue := machine.queues.get(stored_id(catalog, local, asked.subscription_id))) is None:
+    limits = request.limits
+    if (queue := machine.queues.get(stored_id(catalog, local, request.subscription_id))) is None:
         return pb.ResourceImpact()
     body_size = await _body_size(store, queue, limits)
     now_ms = store.stamp().wall_time_ms
-    end = 0
+    ttl_end = 0  # The records below this offset are older than the new TTL.
     if limits.HasField("message_ttl_ms"):
-        end = store.offset_appended_at(now_ms - limits.message_ttl_ms + 1)
-    size = _mean_size(store, queue)
+        ttl_end = store.offset_appended_at(now_ms - limits.message_ttl_ms + 1)
+    mean_size = _mean_size(store, queue)
     pending = queue.pending_records(machine.stable_offset)
-    aged = live_records(store, queue.cursor, end)
-    overdue = 0
+    aged = live_records(store, queue.cursor, ttl_end)  # expired by the new TTL
+    overdue = 0  # expired only by their own deadline
     delayed = 0
     rows: list[Row] = [*queue.waiting.values(), *queue.leases.values()]
     for some in slices(rows, _ROWS_PER_STEP):
@@ -123,28 +123,28 @@ async def passive_queue_losses(
             if isinstance(row, Waiting) and row.due_at_ms and not row.history.delivery_count:
                 delayed += row.bits.bit_count()
                 continue
-            old = below(row, end)
+            old = below(row, ttl_end)
             aged += old.bit_count()
-            if asked.counts_deadlines and 0 < row.history.expires_at_ms <= now_ms:
+            if request.counts_deadlines and 0 < row.history.expires_at_ms <= now_ms:
                 overdue += (row.bits ^ old).bit_count()
         await asyncio.sleep(0)
     is_partial = False
-    if asked.counts_deadlines:
-        unread, is_partial = await _overdue_from(store, max(end, queue.cursor), now_ms)
+    if request.counts_deadlines:
+        unread, is_partial = await _overdue_from(store, max(ttl_end, queue.cursor), now_ms)
         overdue += unread
     ready = max(0, pending - delayed)
-    losses = _losses(asked, ready, min(ready, aged + overdue), size, body_size)
+    losses = _losses(request, ready, min(ready, aged + overdue), mean_size, body_size)
     losses.is_partial = is_partial
-    if asked.drops_dead_letters:
-        _add_dead_letters(losses, queue, size)
+    if request.drops_dead_letters:
+        _add_dead_letters(losses, queue, mean_size)
     if overdue and ready:
         losses.settings.append(DEADLINE)
         if not aged:
             losses.settings.remove("message_ttl_ms")
     if limits.HasField("idle_expiry_ms"):
-        _add_expiry(losses, pending, size)
-    elif asked.counts_deadlines and pending and _is_expired_session(store, queue):
-        _add_expiry(losses, pending, size, DEADLINE)
+        _add_expiry(losses, pending, mean_size)
+    elif request.counts_deadlines and pending and _is_expired_session(store, queue):
+        _add_expiry(losses, pending, mean_size, DEADLINE)
     return losses
 
 
@@ -154,7 +154,8 @@ async def _overdue_from(store: PartitionStore, offset: int, now_ms: int) -> tupl
     count = 0
     offset = max(offset, store.machine.local_offset)
     for _ in range(_STEPS_MAX):
-        if not (rows := list(islice(store.index.local_rows(offset), _BATCHES_PER_STEP))):
+        rows = list(islice(store.index.local_rows(offset), _BATCHES_PER_STEP))
+        if not rows:
             return count, False
         decoded = 0
         for row in rows:
@@ -193,63 +194,70 @@ async def _body_size(
     return await mean_body_size(store, queue.done_below)
 
 
-def exclusive_losses(info: QueueInfo, asked: PartitionImpactRequest) -> pb.ResourceImpact:
-    """Knows neither ages nor sizes, so it assumes that such a limit removes every message."""
-    limits = asked.limits
+def exclusive_losses(info: QueueInfo, request: PartitionImpactRequest) -> pb.ResourceImpact:
+    """Counts what an exclusive queue would lose. The ages and sizes of its messages are unknown,
+    so a TTL or a byte limit is assumed to remove all of them."""
+    limits = request.limits
     ready = info.ready_messages
-    losses = _losses(asked, ready, ready if limits.HasField("message_ttl_ms") else 0, 0, None)
+    expired = ready if limits.HasField("message_ttl_ms") else 0
+    losses = _losses(request, ready, expired, mean_size=0, body_size=None)
     losses.is_incomplete = not info.HasField("ready_messages")
     if limits.HasField("idle_expiry_ms") and not (info.consumers or losses.is_incomplete):
         _add_expiry(losses, ready + info.delayed_messages, 0)
     return losses
 
 
-def _add_dead_letters(losses: pb.ResourceImpact, queue: Queue, size: float) -> None:
+def _add_dead_letters(losses: pb.ResourceImpact, queue: Queue, mean_size: float) -> None:
     """Counts the dead letters that still wait for their target as lost."""
     if queue.dead_letter_records:
         losses.settings.append("dead_letter_exchange")
         losses.deleted_messages += queue.dead_letter_records
-        losses.deleted_bytes += round(queue.dead_letter_records * size)
+        losses.deleted_bytes += round(queue.dead_letter_records * mean_size)
 
 
 def _add_expiry(
-    losses: pb.ResourceImpact, messages: int, size: float, setting: str = "idle_expiry_ms"
+    losses: pb.ResourceImpact, messages: int, mean_size: float, setting: str = "idle_expiry_ms"
 ) -> None:
-    """An expiring queue takes along all messages that have not left it as dead letters."""
+    """Counts the deletion of a queue, with all messages that have not left it as dead letters."""
     losses.settings.append(setting)
     losses.expires = True
     losses.deleted_messages = max(losses.deleted_messages, messages - losses.dead_lettered_messages)
-    losses.deleted_bytes = round(losses.deleted_messages * size)
+    losses.deleted_bytes = round(losses.deleted_messages * mean_size)
 
 
 def _losses(
-    asked: PartitionImpactRequest, ready: int, expired: int, size: float, body_size: Fraction | None
+    request: PartitionImpactRequest,
+    ready: int,
+    expired: int,
+    mean_size: float,
+    body_size: Fraction | None,
 ) -> pb.ResourceImpact:
-    """Applies the length limits to the messages that do not expire.
+    """Returns the loss of the `expired` messages, and of the others beyond the length limits.
 
-    `size` is their mean stored size. It stands in for an unknown `body_size`, and the result is
-    then incomplete.
+    The stored `mean_size` stands in for an unknown `body_size`, which makes the result incomplete.
     """
-    limits = asked.limits
-    left = ready - expired
+    limits = request.limits
+    unexpired = ready - expired
     counts = {"message_ttl_ms": expired}
     if limits.HasField("length_max"):
-        counts["length_max"] = max(0, left - limits.length_max)
+        counts["length_max"] = max(0, unexpired - limits.length_max)
     if limits.HasField("length_bytes_max"):
         if body_size is None:
-            fitting = int(limits.length_bytes_max / size) if size else 0
+            fitting = int(limits.length_bytes_max / mean_size) if mean_size else 0
         else:
-            fitting = limits.length_bytes_max // body_size if body_size else left
-        counts["length_bytes_max"] = max(0, left - fitting)
+            fitting = limits.length_bytes_max // body_size if body_size else unexpired
+        counts["length_bytes_max"] = max(0, unexpired - fitting)
     excess = max(counts.get("length_max", 0), counts.get("length_bytes_max", 0))
-    kept = expired * asked.keeps_expired + excess * asked.keeps_excess
-    deleted = expired + excess - kept
+    dead_lettered = expired if request.keeps_expired else 0
+    if request.keeps_excess:
+        dead_lettered += excess
+    deleted = expired + excess - dead_lettered
     return pb.ResourceImpact(
         settings=[name for name, count in counts.items() if count],
         deleted_messages=deleted,
-        deleted_bytes=round(deleted * size),
-        dead_lettered_messages=kept,
-        is_incomplete="length_bytes_max" in counts and body_size is None and left > 0,
+        deleted_bytes=round(deleted * mean_size),
+        dead_lettered_messages=dead_lettered,
+        is_incomplete="length_bytes_max" in counts and body_size is None and unexpired > 0,
     )
 
 

@@ -2,6 +2,9 @@
 
 A change that may delete data is refused unless its request allows that. impact.py makes the
 estimate.
+
+A policy's TTL may apply only to later messages, so the policy keeps a *history* of earlier TTLs.
+When its queues pass to other policies, those *successors* inherit the history.
 """
 
 from __future__ import annotations
@@ -100,7 +103,7 @@ class PolicyService:
         return pb.DeletePolicyResponse(existed=True, impact=impact)
 
     async def _storable_matching(self, policy: pb.Policy) -> pb.PolicyMatching:
-        """All nodes must match alike, and older ones know only the rule for UNSPECIFIED."""
+        """Returns the matching rule to store. It is UNSPECIFIED while older nodes know no other."""
         try:
             await self.router.ensure_cluster_version(features.POLICY_QUEUE_TYPES)
         except RequestRefused as error:
@@ -116,6 +119,8 @@ class PolicyService:
         added: list[pb.Policy],
         deadline: Deadline,
     ) -> pb.PolicyImpact | None:
+        """Estimates the change and refuses a loss of data. Returns None if a real change allows the
+        loss anyway."""
         if request.allow_data_loss and not request.validate_only:
             return None
         before = policies_of(self._catalog)
@@ -143,7 +148,7 @@ class PolicyService:
     async def _pass_on_history(
         self, former: pb.Policy, successors: list[pb.Policy], deadline: Deadline
     ) -> None:
-        """Precedes the change of `former`, so that a failure in between expires nothing."""
+        """Stores the successors before `former` changes, so a failure between expires nothing."""
 
         def put(successor: pb.Policy, request_id: int) -> PutObject | None:
             changed = self._inheriting(successor, former)
@@ -153,7 +158,8 @@ class PolicyService:
             await self.objects.write(partial(put, successor), deadline)
 
     def _inheriting(self, successor: pb.Policy, former: pb.Policy) -> pb.Policy | None:
-        """Reads both policies again, since another request may have changed them."""
+        """Returns the successor with the history of `former`, or None if it needs none. It reads
+        both policies again, since another request may have changed them."""
         changed = self._stored(successor)
         ending = self._stored(former)
         if changed is None or ending is None or not keeps_history(changed):
@@ -179,14 +185,14 @@ class PolicyService:
 
     def _refuse_if_full(self, policy: pb.Policy) -> None:
         policies = policies_of(self._catalog).policies
-        neighbours = sum(one.namespace == policy.namespace for one in policies)
-        for holder, count, limit in (
-            ("the cluster", len(policies), ("policies", POLICIES_MAX)),
-            ("the namespace", neighbours, ("namespace_policies", NAMESPACE_POLICIES_MAX)),
+        in_namespace = sum(other.namespace == policy.namespace for other in policies)
+        for holder, count, limit_name, limit in (
+            ("the cluster", len(policies), "policies", POLICIES_MAX),
+            ("the namespace", in_namespace, "namespace_policies", NAMESPACE_POLICIES_MAX),
         ):
-            if count >= limit[1] and self._row_of(policy) is None:
-                text = f"{holder} has {limit[1]} policies, the maximum"
-                raise RequestRefused("QUOTA", text, limit=limit)
+            if count >= limit and self._row_of(policy) is None:
+                text = f"{holder} has {limit} policies, the maximum"
+                raise RequestRefused("QUOTA", text, limit=(limit_name, limit))
 
 
 def _changed(before: PolicySet, removed: pb.Policy, added: list[pb.Policy]) -> PolicySet:

@@ -1,4 +1,8 @@
-"""Finds the TTL policies that must remember a policy which is deleted or matches other queues."""
+"""Finds the TTL policies that take over the queues of a deleted or changed policy.
+
+These *successors* inherit its history of TTLs, so that waiting messages keep the TTL under which
+they were stored.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +24,12 @@ async def ttl_successors(
     If the search is not complete at the deadline, it returns all that could.
     """
     candidates = {
-        one.name: one
-        for one in after.policies
-        if (one.namespace, one.is_operator) == (former.namespace, former.is_operator)
-        and one.name != former.name
-        and keeps_history(one)
-        and not one.mirrors  # A change would take the policy from its mirror.
+        policy.name: policy
+        for policy in after.policies
+        if (policy.namespace, policy.is_operator) == (former.namespace, former.is_operator)
+        and policy.name != former.name
+        and keeps_history(policy)
+        and not policy.mirrors  # A change would take the policy from its mirror.
     }
     if not candidates:
         return []
@@ -37,7 +41,8 @@ async def ttl_successors(
                 return list(candidates.values())
             async for row in PacedItems(catalog.queues_of(topic.number), MATCHED_PER_TURN):
                 subject = queue_subject(catalog, row)
+                # A match is a pair of the ordinary policy and the operator policy.
                 successor = after.matching(subject)[former.is_operator]
                 if successor is not None and any(only_former.matching(subject)):
                     names.add(successor.name)
-    return [one for one in candidates.values() if one.name in names]
+    return [policy for policy in candidates.values() if policy.name in names]

@@ -45,8 +45,9 @@ REMOVING_FIELDS = (
 TOPICS_PER_STEP = 64  # Every node decodes these to apply the step.
 _TURNS_PER_STEP = 32
 _PAUSE_S = 0.02  # between two turns
-_NOTICES_MAX = 512  # With more in one shared group, the sweep waits for its leader:
-_NOTICES_WAIT_S = 2.0  # but no longer than this for each step, since there may be none.
+# A step waits while a shared group has this many notices, but briefly, as it may have no leader.
+_NOTICES_MAX = 512
+_NOTICES_WAIT_S = 2.0
 
 
 class PolicySweeper:
@@ -66,12 +67,12 @@ class PolicySweeper:
                 await self._has_work.wait()
                 continue
             try:
-                await self._advance(sweep)
+                await self._take_step(sweep)
             except (RequestRefused, CorruptRow) as error:
                 logger.warning("waking the topics that a policy affects was interrupted: %s", error)
                 await asyncio.sleep(SLOW_RETRY_S)
 
-    async def _advance(self, sweep: Sweep) -> None:
+    async def _take_step(self, sweep: Sweep) -> None:
         await poll_until(self._has_room, RETRY_S, Deadline(_NOTICES_WAIT_S))
         after, topics = await self._next_topics(sweep)
         step = AdvanceSweep(
@@ -88,23 +89,23 @@ class PolicySweeper:
         """Returns the last name examined, or "" at the end, and the topics to wake up to there."""
         catalog = self._catalog
         after = sweep.after
-        found = list[int]()
+        to_wake = list[int]()
         changed = _ChangedPolicies(sweep)
         if not (sweep.wakes_all or changed.removing or policies_of(catalog).sets(*REMOVING_FIELDS)):
-            return "", found
+            return "", to_wake
         for _ in range(_TURNS_PER_STEP):
             await asyncio.sleep(_PAUSE_S)
             names = chain.from_iterable(catalog.shared.names(p, after) for p in changed.prefixes)
-            some = list(islice(names, MATCHED_PER_TURN))
-            for after in some:
+            page = list(islice(names, MATCHED_PER_TURN))
+            for after in page:
                 topic = catalog.topic_by_name(after)
                 if topic is not None and (sweep.wakes_all or self._is_affected(topic, changed)):
-                    found.append(topic.number)
-                    if len(found) == TOPICS_PER_STEP:
-                        return after, found
-            if len(some) < MATCHED_PER_TURN:
-                return "", found
-        return after, found
+                    to_wake.append(topic.number)
+                    if len(to_wake) == TOPICS_PER_STEP:
+                        return after, to_wake
+            if len(page) < MATCHED_PER_TURN:
+                return "", to_wake
+        return after, to_wake
 
     def _is_affected(self, topic: Topic, changed: _ChangedPolicies) -> bool:
         catalog = self._catalog
@@ -125,7 +126,8 @@ class _ChangedPolicies:
         self.prefixes = [""] if sweep.wakes_all else sorted(prefixes)
 
     def affect(self, subject: Subject | None, current: PolicySet) -> bool:
-        """Even a policy without settings may have hidden the one that applies now."""
+        """Returns whether the change may remove data of a resource. Even a policy without such
+        settings counts if it may have hidden the removing policy that applies now."""
         if self.removing.matching(subject) != UNMATCHED:
             return True
         return self._all.matching(subject) != UNMATCHED and _removes(current.matching(subject))
