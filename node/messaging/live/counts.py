@@ -1,4 +1,4 @@
-"""Counts the live subscriptions of the whole cluster, by topic or by pattern."""
+"""Counts the Pub/Sub subscriptions of the whole cluster, for Redis's PUBSUB command."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from node.v1 import live_pb2 as pb
 
 _COUNT = peer_method("live.census", pb.LiveCensusRequest, pb.LiveCensusResponse)
 
-NAMES_BYTES_MAX = 4 << 20  # of the names on one node, each with 8 bytes more
-_ANSWER_S = 2.0
+NAMES_BYTES_MAX = 4 << 20  # of the names on one node, with their overhead
+_NAME_OVERHEAD_BYTES = 8
+_ANSWER_TIMEOUT_S = 2.0
 
 
 class SubscriptionCounts:
@@ -30,8 +31,8 @@ class SubscriptionCounts:
         cluster.calls.serve(_COUNT, self._serve)
 
     async def topics(self, space: Space, glob: str) -> dict[str, int]:
-        """Returns the subscriptions of each topic that has some and matches the glob."""
-        compile_pattern(glob.encode("latin-1"))  # This refuses a long one.
+        """Returns the number of subscriptions of each subscribed topic that matches the glob."""
+        compile_pattern(glob.encode("latin-1"))  # This raises if the glob is too long.
         return await self._ask(space, pb.LiveCensusRequest(glob=glob))
 
     async def named(self, space: Space, topics: Iterable[str]) -> dict[str, int]:
@@ -46,10 +47,11 @@ class SubscriptionCounts:
         request.kind, request.namespace = space
 
         def add(counted: tuple[str, int]) -> None:
-            totals[counted[0]] = totals.get(counted[0], 0) + counted[1]
+            name, count = counted
+            totals[name] = totals.get(name, 0) + count
 
         async def ask(node_id: int) -> None:
-            if answer := await cluster.calls.try_ask(node_id, _COUNT, request, _ANSWER_S):
+            if answer := await cluster.calls.try_ask(node_id, _COUNT, request, _ANSWER_TIMEOUT_S):
                 if answer.is_too_large:
                     text = f"the names on one node exceed {NAMES_BYTES_MAX} bytes"
                     raise RequestRefused("QUOTA", text, retriable=False)
@@ -62,6 +64,7 @@ class SubscriptionCounts:
         return await self._work.run(self._counting(request))
 
     def _counting(self, request: pb.LiveCensusRequest) -> Steps[pb.LiveCensusResponse]:
+        """Counts this node's subscriptions. It yields its cost in microseconds, for pacing."""
         response = pb.LiveCensusResponse()
         subscribers = self._live.subscribers(Space(SpaceKind(request.kind), request.namespace))
         if subscribers is None:
@@ -72,13 +75,17 @@ class SubscriptionCounts:
         matches = compile_pattern(glob).fullmatch
         size = 0
         spent_us = 0
-        for name in dict.fromkeys(request.only.names) if is_named else list(table):
-            if (found := table.get(name)) and matches(name.encode("latin-1")):
-                if (size := size + len(name) + 8) > NAMES_BYTES_MAX:
+        names = dict.fromkeys(request.only.names) if is_named else list(table)
+        for name in names:
+            subscriptions = table.get(name)
+            if subscriptions and matches(name.encode("latin-1")):
+                size += len(name) + _NAME_OVERHEAD_BYTES
+                if size > NAMES_BYTES_MAX:
                     return pb.LiveCensusResponse(is_too_large=True)
                 response.names.append(name)
-                response.counts.append(len(found))
-            if (spent_us := spent_us + 1 + match_cost_us(len(glob), len(name))) >= STEP_US:
+                response.counts.append(len(subscriptions))
+            spent_us += 1 + match_cost_us(len(glob), len(name))
+            if spent_us >= STEP_US:
                 yield spent_us
                 spent_us = 0
         return response

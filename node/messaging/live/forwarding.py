@@ -1,4 +1,8 @@
-"""Sends live messages to one other node, unless that node has no subscribers in their space."""
+"""Sends live messages to one other node, unless that node has no subscribers in their space.
+
+A *live* message is never stored, and a *space* is one kind of subscription in one namespace. A
+space that the node has reported as empty is *quiet*. A message that it misses is a *gap*.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,9 @@ class _Forwarded(Parcel):
 
 
 class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResponse]):
+    """Forwards messages, and gives each publisher the node's number of deliveries. That is 0 if
+    the node does not answer, although the message may still arrive."""
+
     def __init__(
         self, node_id: int, cluster: Cluster, counters: NodeCounters, tasks: TaskGroup
     ) -> None:
@@ -46,24 +53,26 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
         self._counters = counters
         self._gaps = GapReporter(node_id, cluster, tasks)
         self._quiet_until: dict[Space, float] = {}
-        # It is 0 if an announcement has overtaken the answer to the request in flight.
-        self._answer_counts_until = 0.0
+        # Until when the answer to the request in flight may make spaces quiet. It is 0 if the
+        # announcement of a subscriber has overtaken that answer.
+        self._answer_valid_until = 0.0
 
     def is_quiet(self, space: Space) -> bool:
         """Returns whether the node has recently reported that it has no subscriber there."""
         return self._quiet_until.get(space, 0.0) > self._now()
 
     def accepts(self, message: LiveMessage) -> bool:
-        """Returns whether to submit a message. If the node has long been silent, it misses it."""
+        """Returns whether to submit a message. For a long-silent node, it notes a gap instead."""
         if self.is_quiet(message.space):
             return False
-        if is_silent := self._cluster.silence_ms(self._node_id) >= SILENCE_S_MAX * 1000:
+        is_silent = self._cluster.silence_ms(self._node_id) >= SILENCE_S_MAX * 1000
+        if is_silent:
             self._gaps.note(message, self._now())
         return not is_silent
 
     def subscriber_announced(self) -> None:
         self._quiet_until.clear()
-        self._answer_counts_until = 0.0
+        self._answer_valid_until = 0.0
 
     def submit(self, message: LiveMessage, done: Counted | None) -> None:
         parcel = _Forwarded(size_of(message), self._now(), False, message, done)
@@ -82,7 +91,7 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
     def _request(
         self, batch: Sequence[_Forwarded], token: bytes, sequence: int
     ) -> pb.LiveForwardRequest:
-        self._answer_counts_until = self._now() + QUIET_S
+        self._answer_valid_until = self._now() + QUIET_S
         request = pb.LiveForwardRequest(
             sender_token=token, sequence=sequence, node_id=self._cluster.node_id
         )
@@ -124,7 +133,7 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
             now = self._now()
             self._quiet_until = {one: at for one, at in self._quiet_until.items() if at > now}
             for parcel in parcels:
-                self._quiet_until[parcel.message.space] = self._answer_counts_until
+                self._quiet_until[parcel.message.space] = self._answer_valid_until
 
     def _drop(self, parcel: _Forwarded) -> None:
         if self._end(parcel):
@@ -134,6 +143,7 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
 
 
 def _report(parcel: _Forwarded, count: int) -> None:
+    """Gives the publisher its number of deliveries, unless it already has one."""
     if (done := parcel.done) is not None:
         parcel.done = None
         done(count)
@@ -170,6 +180,7 @@ class GapReporter:
         cluster = self._cluster
         try:
             while self._missed and self._node_id in cluster.peers:
+                # The node itself is tried first, and then each other node as a relay.
                 for via in sorted(cluster.peers, key=lambda one: one != self._node_id):
                     if cluster.is_alive(via) and await self._send(via):
                         break

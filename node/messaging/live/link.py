@@ -21,13 +21,13 @@ from node.base.background.timing import RETRY_S
 LINK_BYTES_MAX = 32 << 20
 
 _BATCH_BYTES = 512 << 10
-_ATTEMPT_S = 1.0
+_ATTEMPT_TIMEOUT_S = 1.0
 _SENDERS_MAX = 1_000
 
 
 @dataclass(slots=True, eq=False)
 class Parcel:
-    """Is one message on a link."""
+    """One message on a link. It *ends* when it is answered or given up, which frees its room."""
 
     size: int
     queued_at: float
@@ -52,13 +52,13 @@ class OrderedLink(ABC, Generic[P, Q, R]):
         hold_s: float,
     ) -> None:
         self.used_bytes = 0
-        self.is_answered = True  # the latest attempt
+        self.is_answered = True  # whether the latest attempt was
         self._node_id = node_id
         self._calls = cluster.calls
         self._method = method
-        self._hold_s = hold_s
+        self._hold_s = hold_s  # after which an unanswered parcel is overdue
         self._now = asyncio.get_running_loop().time
-        self._token = secrets.token_bytes(12)
+        self._token = secrets.token_bytes(12)  # identifies this sender to `LatestAnswers`
         self._sequence = 0
         self._waiting = Coalescer(tasks, f"{method.name} {node_id}", self._send_next, self._stopped)
         self._attempt_ended = asyncio.Event()
@@ -127,7 +127,9 @@ class OrderedLink(ABC, Generic[P, Q, R]):
         request = self._request(batch, self._token, self._sequence)
         while True:
             # The timeout grows with the wait so far, so that a slow node gets the time it needs.
-            timeout_s = max(_ATTEMPT_S, min(self._hold_s / 4, self._now() - batch[0].queued_at))
+            timeout_s = max(
+                _ATTEMPT_TIMEOUT_S, min(self._hold_s / 4, self._now() - batch[0].queued_at)
+            )
             try:
                 response = await self._calls.ask(
                     self._node_id, self._method, request, timeout_s=timeout_s
@@ -154,13 +156,16 @@ class LatestAnswers(Generic[R]):
     """Lets the receiver of links give a repeated request its first answer again."""
 
     def __init__(self) -> None:
-        self._latest: dict[bytes, tuple[int, R]] = {}  # by sender
+        self._latest: dict[bytes, tuple[int, R]] = {}  # (sequence, answer), by the sender's token
 
     def repeated(self, token: bytes, sequence: int) -> R | None:
-        """Returns None for a new request. Nobody waits for the answer to one that is older than the
-        latest, which would break the order."""
+        """Returns the latest answer for a repeated request, or None for a new one. An older request
+        also counts as a repeat: applying it would break the order, and nobody awaits its answer."""
         latest = self._latest.get(token)
-        return latest[1] if latest is not None and sequence <= latest[0] else None
+        if latest is None:
+            return None
+        latest_sequence, answer = latest
+        return answer if sequence <= latest_sequence else None
 
     def remember(self, token: bytes, sequence: int, answer: R) -> None:
         self._latest.pop(token, None)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, NamedTuple, Protocol
 
-# It gets the number of deliveries on all nodes that have answered.
+# A callback that gets a message's number of deliveries, on all nodes that have answered.
 Counted = Callable[[int], None]
 
 
@@ -27,7 +27,7 @@ class SpaceKind(IntEnum):
 
 
 class Space(NamedTuple):
-    """Contains topics. A message reaches only the subscribers of its own space."""
+    """A scope for topic names. A message reaches only the subscribers of its own space."""
 
     kind: SpaceKind
     namespace: str
@@ -35,17 +35,16 @@ class Space(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class LiveMessage:
-    """All subscribers of a node get the same object. They may keep what they derive from `data`
-    in `derived`, so that it is parsed or encoded once. One that does costly work adds that to
-    `spent_us`. `on_unmatched` gets the namespace and the topic if no node has a subscriber."""
+    """A published message. All subscribers of a node get the same object."""
 
     space: Space
     topic: str
     data: bytes
-    derived: Any = None
-    spent_us: int = 0
+    derived: Any = None  # a cache for subscribers, so that `data` is parsed or encoded once
+    spent_us: int = 0  # Subscribers add the cost of their work, by which delivery is paced.
+    # Called with the namespace and the topic if no node has a subscriber.
     on_unmatched: Callable[[str, str], None] | None = None
-    candidate_nodes: int = 1  # These may have a subscriber.
+    candidate_nodes: int = 1  # the number of nodes that may still have a subscriber
 
     def rule_out_node(self) -> None:
         self.candidate_nodes -= 1

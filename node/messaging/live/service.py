@@ -1,5 +1,7 @@
 """Publishes live messages to the subscribers of all nodes, and keeps those of this node.
 
+A *live* message is never stored, and a *space* is one kind of subscription in one namespace.
+
 A message goes to every node that may have subscribers in its space, and each node matches it
 against its own. Subscriptions therefore never leave their node. A node that has reported a space as
 empty announces its first subscriber there.
@@ -35,7 +37,7 @@ from node.v1 import live_pb2 as pb
 
 _ANNOUNCE = peer_method("live.announce", pb.LiveAnnouncement, Empty)
 
-# A node counts a report as valid for longer than its holder, because clocks run at different rates.
+# How long a sender may skip a space that was reported as empty. The margin allows for clock drift.
 _REPORTED_S = QUIET_S + 0.1
 _ROOM_POLL_S = 0.005
 _is_congested = attrgetter("is_congested")
@@ -56,7 +58,8 @@ class LiveFanOut:
         self._spaces: dict[Space, SpaceSubscribers] = {}
         self._links: dict[int, LiveLink] = {}
         self._answers = LatestAnswers[asyncio.Future[pb.LiveForwardResponse]]()
-        self._reported_until: dict[int, float] = {}  # by node, which may skip some space so long
+        self._reported_until: dict[int, float] = {}  # until when each node may skip some space
+        # This node may have reported empty spaces just before it restarted.
         self._earlier_run_until = self._now() + _REPORTED_S
         self._announcements: dict[asyncio.Task[None], None] = {}
         cluster.calls.serve(FORWARD, self._serve_forward)
@@ -78,7 +81,7 @@ class LiveFanOut:
         self._is_joining = False
         async with TaskGroup("live join") as tasks:
             for node_id in self._cluster.peers:
-                tasks.start(self._tell(node_id, _REPORTED_S), name=str(node_id))
+                tasks.start(self._announce_to(node_id, _REPORTED_S), name=str(node_id))
 
     # --- subscribing
 
@@ -116,12 +119,14 @@ class LiveFanOut:
         return self._spaces.get(space)
 
     def _announce(self) -> None:
+        """Tells the nodes that may be skipping a space that this node has a new subscriber."""
         reported = self._reported_until
         self._reported_until = {}
         now = self._now()
         for node_id in dict.fromkeys((*reported, *self._cluster.peers)):
-            if (left_s := max(reported.get(node_id, 0.0), self._earlier_run_until) - now) > 0:
-                self._start_announcement(self._tell(node_id, left_s))
+            left_s = max(reported.get(node_id, 0.0), self._earlier_run_until) - now
+            if left_s > 0:
+                self._start_announcement(self._announce_to(node_id, left_s))
 
     def _start_announcement(self, work: Coroutine[object, object, None]) -> None:
         with suppress(TaskGroupClosing):
@@ -129,7 +134,7 @@ class LiveFanOut:
             self._announcements[task] = None
             task.add_done_callback(self._announcements.pop)
 
-    async def _tell(self, node_id: int, within_s: float) -> None:
+    async def _announce_to(self, node_id: int, within_s: float) -> None:
         request = pb.LiveAnnouncement(node_id=self._cluster.node_id)
         ask = partial(self._cluster.calls.ask, node_id, _ANNOUNCE, request, timeout_s=within_s)
         await wait_at_most(within_s, retry(ask, on=PeerError, pause_s=QUICK_RETRY_S))
@@ -142,6 +147,7 @@ class LiveFanOut:
         return Empty()
 
     async def _serve_gaps(self, request: pb.LiveGaps) -> Empty:
+        """Tells subscribers that they have missed messages, or relays the report to its node."""
         cluster = self._cluster
         now = self._now()
         if request.node_id != cluster.node_id:
@@ -176,7 +182,7 @@ class LiveFanOut:
         self.deliver(message, done)
 
     def deliver(self, message: LiveMessage, done: Counted | None = None) -> None:
-        """Does the same for the subscribers of this node alone."""
+        """Delivers a message to this node's subscribers only, and calls `done` with the count."""
         subscribers = self._spaces.get(message.space)
         if subscribers is not None:
             if subscribers.waiting_bytes + size_of(message) <= LINK_BYTES_MAX:

@@ -1,4 +1,8 @@
-"""Finds the subscribers of one space on this node, and passes its messages to them in order."""
+"""Matches live messages to this node's subscribers in one space, and delivers them in order.
+
+model.py defines these terms. The generators yield their estimated cost in microseconds, so that
+`PacedWork` can spread a large fan-out over iterations of the event loop.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,8 @@ class SpaceSubscribers:
         subscription.is_active = True
 
     def remove(self, subscription: LiveSubscription) -> None:
-        subscription.is_active, pattern = False, subscription.pattern
+        subscription.is_active = False
+        pattern = subscription.pattern
         table = self.by_pattern if subscription.has_wildcards else self.by_topic
         del table[pattern][subscription]
         if table[pattern]:
@@ -82,30 +87,34 @@ class SpaceSubscribers:
                 done(count)
 
     def reporting_gap(self, topic: str, published_at: float) -> Steps[None]:
-        """Tells those that should have got a message. An empty topic stands for any."""
+        """Notifies the subscriptions that have missed a message. An empty topic stands for any."""
         if topic:
-            found = yield from self._matching(topic)
+            matched = yield from self._matching(topic)
         else:
             tables = *self.by_topic.values(), *self.by_pattern.values()
-            found = list(chain.from_iterable(tables))
-        for one in found:
-            if one.on_gap is not None and one.is_active and one.active_since <= published_at:
-                one.on_gap()
+            matched = list(chain.from_iterable(tables))
+        for subscription in matched:
+            if (
+                subscription.on_gap is not None
+                and subscription.is_active
+                and subscription.active_since <= published_at
+            ):
+                subscription.on_gap()
             yield _DELIVERY_US
 
     def _matching(self, topic: str) -> Steps[list[LiveSubscription]]:
-        found = list(self.by_topic.get(topic, ()))
+        matched = list(self.by_topic.get(topic, ()))
         if self.by_pattern:
             for pattern in (yield from self._patterns.matching(topic)):
-                found += self.by_pattern.get(pattern, ())
-        return found
+                matched += self.by_pattern.get(pattern, ())
+        return matched
 
     def _deliver(self, message: LiveMessage) -> Steps[int]:
-        found = yield from self._matching(message.topic)
-        if not found and message.on_unmatched is not None:
+        matched = yield from self._matching(message.topic)
+        if not matched and message.on_unmatched is not None:
             message.rule_out_node()
         by_subscriber: dict[Subscriber, list[LiveSubscription]] = {}
-        for number, subscription in enumerate(found, start=1):
+        for number, subscription in enumerate(matched, start=1):
             by_subscriber.setdefault(subscription.subscriber, []).append(subscription)
             if not number % STEP_US:
                 yield STEP_US
