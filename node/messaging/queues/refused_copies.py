@@ -1,6 +1,6 @@
 """Records the copies of routed messages that queues refuse, so that their owners can see them.
 
-The publisher's node learns of a refusal and keeps it in memory. A description asks all nodes.
+The publisher's node counts a refusal in its memory, so describing a queue asks all nodes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 REMEMBERED_QUEUES_MAX = 10_000
 
 _REFUSED = peer_method("queue.refused", pb.RefusedCopiesRequest, pb.RefusedCopiesResponse)
-_ANSWER_S = 1.0
+_ANSWER_TIMEOUT_S = 1.0
 _REASON_CHARACTERS_MAX = 200
 # These are the shortest times between two warnings about one queue, and about any queues.
 _QUEUE_WARNING_S = 60.0
@@ -51,8 +51,8 @@ class RefusedCopies:
 
     def add(self, storage_id: str, name: str, refused: RequestRefused) -> None:
         self._counters.count_refused_copy(name, refused.reason)
-        known = self._tallies.pop(storage_id, None)
-        tally = self._tallies[storage_id] = known or _RefusalTally()
+        tally = self._tallies.pop(storage_id, None) or _RefusalTally()
+        self._tallies[storage_id] = tally
         if len(self._tallies) > REMEMBERED_QUEUES_MAX:
             del self._tallies[next(iter(self._tallies))]
         tally.count += 1
@@ -70,7 +70,7 @@ class RefusedCopies:
         not answer soon or do not know the call."""
         cluster = self._cluster
         request = pb.RefusedCopiesRequest(storage_ids=sorted(storage_ids))
-        timeout_s = min(_ANSWER_S, deadline.left_s() / 2)
+        timeout_s = min(_ANSWER_TIMEOUT_S, deadline.left_s() / 2)
         answers = [await self._serve(request)]
 
         async def ask(node_id: int) -> None:

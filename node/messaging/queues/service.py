@@ -35,13 +35,13 @@ from node.store.metadata.topics.queue_settings import NotForStreams, refuse_othe
 from node.store.shared.openings import DECLARATION_MS_MAX
 from quorumq.v1 import queues_pb2 as pb
 
-_DECLARATIONS_MAX = 5  # if other callers create or delete the queue meanwhile
-_LIST_COUNTS_S = 2.0
+_DECLARE_ATTEMPTS_MAX = 5  # if other callers create or delete the queue meanwhile
+_LIST_COUNTS_TIMEOUT_S = 2.0
 
 
 @dataclass(eq=False)
 class NamedQueues:
-    """Is the only class that tells the kinds apart. Its methods raise RequestRefused.
+    """The entry point to queues, which hides their kinds. Its methods raise RequestRefused.
 
     A key is an escaped name with its namespace. An `owner` stands for the calling connection, if
     its protocol has exclusive queues.
@@ -111,7 +111,7 @@ class NamedQueues:
 
         `check` may refuse the queue before it is used. An equal declaration writes nothing.
         """
-        for _ in range(_DECLARATIONS_MAX):
+        for _ in range(_DECLARE_ATTEMPTS_MAX):
             queue = None
             if self.known(key) is not None:
                 # Only typed settings are confirmed by the leader, which reveals a deleted queue.
@@ -141,7 +141,7 @@ class NamedQueues:
     async def record_arguments(
         self, key: str, info: pb.QueueInfo, asked: pb.QueueConfig, call: Call, *, replaces: bool
     ) -> None:
-        """Lets a queue take the arguments of a declaration that it has confirmed with `info`."""
+        """Stores the arguments of a repeated declaration, and updates its result `info`."""
         row = self.declarations.directory.get(key)
         if row is None or not row.subscription_config.HasField("declared"):
             return
@@ -188,7 +188,7 @@ class NamedQueues:
     ) -> Sequence[pb.QueueInfo]:
         """Asks each node once about its exclusive queues, and leaves out counts that are late."""
         replicated = [queue for queue in queues if isinstance(queue, ReplicatedQueue)]
-        deadline = Deadline(min(_LIST_COUNTS_S, Deadline.of(call).left_s()))
+        deadline = Deadline(min(_LIST_COUNTS_TIMEOUT_S, Deadline.of(call).left_s()))
         infos = [queue.settings() async for queue in PacedItems(replicated, MATCHED_PER_TURN)]
         if with_counts:
             counted = await ask_all(replicated, lambda q: q.count(call, deadline, renew=False))
@@ -210,7 +210,7 @@ class NamedQueues:
     async def add_refusals(
         self, queues: Sequence[QueueHandle], infos: Sequence[pb.QueueInfo], call: Call
     ) -> None:
-        """Completes the description of each queue. It asks every node, so it is for operators."""
+        """Adds the counts of refused messages to `infos`. It asks every node, so it is costly."""
         found = await self.refused.describe({q.storage_id for q in queues}, Deadline.of(call))
         for queue, info in zip(queues, infos, strict=True):
             if queue.storage_id in found:
@@ -224,11 +224,13 @@ class NamedQueues:
         """
         with suppress(RequestRefused):  # A queue without a leader is not being deleted.
             for key in self._queues_behind(namespace, name):
-                if (queue := self.known(key)) is not None and await queue.claim(call):
+                queue = self.known(key)
+                if queue is not None and await queue.claim(call):
                     return
 
     def _queues_behind(self, namespace: str, name: str) -> Iterator[str]:
-        """Yields the keys of the queues that keep an exchange, until something else keeps it."""
+        """Yields the keys of the queues whose bindings keep an auto-delete exchange alive, also
+        through other exchanges. It stops at an exchange that is not auto-delete."""
         pending = [name]
         seen = {name}
         while pending:

@@ -13,7 +13,7 @@ from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import StartPosition
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig
 
-# Dead-letter exchanges use dedup ids. They repeat only the last 1,000 letters of a queue.
+# Dead letters carry dedup ids. A sender repeats at most its last 1,000, so a small window suffices.
 _DEDUP_IDS_MAX = 20_000
 
 
@@ -40,7 +40,7 @@ class QueueSpec:
 
     @property
     def config(self) -> QueueConfig | None:
-        """Returns the typed settings, or None if an adapter compares settings of its own."""
+        """The settings of DeclareQueue, or None if a protocol adapter has settings of its own."""
         subscription = self.subscription_config
         return subscription.declared if subscription.HasField("declared") else None
 
@@ -62,7 +62,7 @@ class QueueChange:
 
 
 def spec_of(request: DeclareQueueRequest) -> QueueSpec:
-    """Raises RequestRefused BAD_CONFIG."""
+    """Validates and converts a declaration. Raises RequestRefused BAD_CONFIG."""
     check_config(request.config, request.policy)
     topic_config = pb.TopicConfig(record_bytes_max=BYTES_LIMIT, dedup_window_count=_DEDUP_IDS_MAX)
     if request.HasField("partitions"):
@@ -84,7 +84,8 @@ def spec_of(request: DeclareQueueRequest) -> QueueSpec:
 def stream_spec(
     config: QueueConfig, storage: pb.TopicConfig, policy: QueueConfig | None = None
 ) -> QueueSpec:
-    """Takes checked settings. The topic is dedicated by default, as policies tier no shared one."""
+    """Returns the spec of a stream queue from validated settings. Its topic is dedicated by
+    default, because policies do not tier shared topics."""
     topic_config = topic_limits(config, policy)
     topic_config.retention_consumed = False
     topic_config.MergeFrom(storage)

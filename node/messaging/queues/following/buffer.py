@@ -1,4 +1,4 @@
-"""Holds the records that a cursor has read ahead, and counts their memory."""
+"""Holds the records that a `TopicCursor` (readers.py) has read ahead, and counts their memory."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class ReadBatch:
     size_bytes: int  # in memory
     offsets: Sequence[int]
     records: Sequence[Record]
-    holders: int = 0
+    holders: int = 0  # the number of buffers that have it
 
     @classmethod
     def of(cls, delivery: wire.Delivery, first_offset: int) -> ReadBatch:
@@ -35,7 +35,9 @@ class ReadBatch:
         batch = RecordBatch.FromString(data)
         base = delivery.base_offset
         records: Sequence[Record] = batch.records.records
-        offsets = [base + one for one in batch.offset_deltas] or range(base, base + len(records))
+        offsets: Sequence[int] = [base + delta for delta in batch.offset_deltas]
+        if not offsets:  # A batch without gaps has no deltas.
+            offsets = range(base, base + len(records))
         size = _BATCH_BYTES + len(data) + _RECORD_BYTES * len(records)
         if first := bisect_left(offsets, first_offset):
             offsets = offsets[first:]
@@ -43,7 +45,8 @@ class ReadBatch:
         return cls(delivery.partition, delivery.append_time_ms, size, offsets, records)
 
     def part(self, first: int, bytes_max: int, *, records_min: int) -> ReadBatch:
-        """Copies the records that fit. An original would keep its whole batch in memory."""
+        """Returns the records from index `first` on that fit into `bytes_max`. They are copied,
+        because a parsed record would keep its whole batch in memory."""
         size = _BATCH_BYTES
         end = first
         while end < len(self.records):
@@ -64,7 +67,7 @@ class CursorBuffer:
 
     def __init__(self, counters: NodeCounters) -> None:
         self.batches: deque[ReadBatch] = deque()
-        self.place = 0  # of the next record in the first batch
+        self.place = 0  # the index of the next record in the first batch
         self.size_bytes = 0
         self._counters = counters
 
@@ -100,7 +103,8 @@ class CursorBuffer:
         return tuple(positions)
 
     def truncate(self, bytes_max: int, end: Positions, *, records_min: int) -> Positions:
-        """Keeps the first records that fit. Returns where to read on, instead of at `end`."""
+        """Keeps only the first records that fit. Returns the offsets at which reading must resume,
+        which are `end` if no record was dropped."""
         kept: list[ReadBatch] = []
         while self.batches:
             batch = self.batches[0]

@@ -39,16 +39,16 @@ from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import CODEC_ZSTD, Record
 
 # A reader whose cursors are all full waits this long for one of them, and then ends.
-_FULL_S = 1.0
-_CONTENDED_FULL_S = 0.02
+_FULL_WAIT_S = 1.0
+_CONTENDED_FULL_WAIT_S = 0.02
 _THROTTLED_S_MAX = 10.0
-_TURN_US = 10_000
+_TURN_US = 10_000  # the work of all cursors in one iteration of the event loop
 
 # A cursor takes no further batch while it has this much to deliver.
 BUFFER_BYTES_MAX = 512 << 10
 # When memory is scarce, a cursor keeps up to this much, so as not to read a batch for each record.
 _KEPT_BYTES_MAX = 64 << 10
-# So many cursors, which have delivered most recently, then keep their whole buffers.
+# This many of the most recently active cursors keep their whole buffers even then.
 _SPARED_CURSORS = 4
 _TRUNCATED_PER_TURN = 16
 # These estimate the cost of a delivery, and bound the work of one step.
@@ -58,7 +58,7 @@ _STEP_US = 2_500
 
 
 class TopicReader:
-    """Is one Read. `positions` is where it continues."""
+    """A read stream shared by cursors. `positions` has the next offset of each partition."""
 
     def __init__(self, topic: Topic, positions: Positions) -> None:
         self.topic = topic
@@ -89,13 +89,14 @@ class TopicReaders:
 
     def __post_init__(self) -> None:
         self._readers: dict[str, dict[TopicReader, None]] = {}  # by topic id
-        self._busy: OrderedDict[TopicCursor, None] = OrderedDict()
+        self._busy: OrderedDict[TopicCursor, None] = OrderedDict()  # These await their turn.
         self.attached: dict[TopicCursor, None] = {}
-        # These may have more to deliver than they can keep. The least recently active is first.
+        # The cursors whose buffers may be truncated, with the least recently active first.
         self.holding: OrderedDict[TopicCursor, None] = OrderedDict()
         self._is_turn_due = False
 
     def join(self, cursor: TopicCursor, positions: Positions) -> None:
+        """Adds a cursor to the reader at these positions, which it starts if there is none."""
         topic = cursor.topic
         if (reader := self._reader_at(topic, positions, besides=None)) is None:
             reader = TopicReader(topic, positions)
@@ -144,7 +145,8 @@ class TopicReaders:
         self._is_turn_due = False
         spent_us = 0
         while self._busy and spent_us < _TURN_US:
-            spent_us += self._busy.popitem(last=False)[0].work()
+            cursor, _ = self._busy.popitem(last=False)
+            spent_us += cursor.work()
         if self.holding:
             self._release_memory()
         if self._busy:
@@ -156,6 +158,7 @@ class TopicReaders:
             if not budget.is_scarce:
                 return
             cursor, _ = self.holding.popitem(last=False)
+            # Truncated buffers share an eighth of the budget.
             cursor.truncate(min(budget.bytes_max // 8 // len(self.attached), _KEPT_BYTES_MAX))
         if len(self.holding) > _SPARED_CURSORS:
             self._request_turn()
@@ -180,11 +183,13 @@ class TopicReaders:
             try:
                 # A Read that starts with cursors of several users counts toward no share.
                 users = {cursor.restricted_user for cursor in reader.cursors}
-                with self.reading.streams.taken(users.pop() if len(users) == 1 else ""):
+                user = users.pop() if len(users) == 1 else ""
+                with self.reading.streams.taken(user):
                     await self._read(reader)
                 throttled_s = 0.0
             except RequestRefused as refused:
-                throttled_s += RETRY_S if refused.reason == "THROTTLED" else 0
+                if refused.reason == "THROTTLED":
+                    throttled_s += RETRY_S
                 is_temporary = refused.error.retriable or not refused.error.outcome_known
                 if not is_temporary or throttled_s > _THROTTLED_S_MAX:
                     for cursor in list(reader.cursors):
@@ -227,7 +232,7 @@ class TopicReaders:
     async def _hand_out(self, reader: TopicReader, delivery: wire.Delivery) -> None:
         if all(cursor.is_full for cursor in reader.cursors):
             reader.has_room.clear()
-            wait_s = _CONTENDED_FULL_S if self.reading.is_contended else _FULL_S
+            wait_s = _CONTENDED_FULL_WAIT_S if self.reading.is_contended else _FULL_WAIT_S
             await wait_at_most(wait_s, reader.has_room.wait())
         self._distribute(reader, delivery)
         reader.advance(delivery.partition, delivery.next_offset)
@@ -247,7 +252,9 @@ class TopicReaders:
                 cursor.add(batch)
 
     def _merge(self, reader: TopicReader) -> None:
-        cursors, reader.cursors = reader.cursors, {}
+        """Moves a reader's cursors to the other reader at the same positions."""
+        cursors = reader.cursors
+        reader.cursors = {}
         if cursors:
             self._end(reader)
         for cursor in cursors:
@@ -343,7 +350,7 @@ class TopicCursor(ReadOnlySource):
         return self._buffer.first_positions(self._read_positions)
 
     def _seek(self, positions: Positions) -> None:
-        """Leaves the joining to `work`, so that the settlements of one turn share a Read."""
+        """Moves the cursor. It joins a reader only in `work`, so several seeks share one Read."""
         self._readers.leave(self)
         self._positions = positions
         self._buffer.clear()
@@ -382,14 +389,17 @@ class TopicCursor(ReadOnlySource):
         now_ms = self._readers.wall_ms()
         spent_us = 1
         buffer = self._buffer
-        while buffer.batches and (receiver := self._receiver) is not None and receiver.room() > 0:
+        while buffer.batches:
+            receiver = self._receiver
+            if receiver is None or receiver.room() <= 0:
+                break
             if spent_us > _STEP_US:
                 self._readers.schedule(self)
                 break
             batch = buffer.batches[0]
             offset = batch.offsets[buffer.place]
             record = batch.records[buffer.place]
-            self._step(batch)
+            self._pass_record(batch)
             count = 1 if self._replay is None else self._replayed(self._replay, batch, offset)
             if not count:
                 spent_us += 1
@@ -407,7 +417,8 @@ class TopicCursor(ReadOnlySource):
         return spent_us
 
     def _replayed(self, replay: Replay, batch: ReadBatch, offset: int) -> int:
-        """Works like `Replay.take`. After the last requeued record, the cursor skips ahead."""
+        """Returns a record's delivery count, or 0 to skip it. After the last requeued record, the
+        cursor returns to the furthest position that it had reached."""
         count = replay.take(batch.partition, offset)
         if replay.is_complete:
             self._replay = None
@@ -428,7 +439,7 @@ class TopicCursor(ReadOnlySource):
         values = selector_lookup(record)
         return self._selector.selects(values), 1 + values.spent_us
 
-    def _step(self, batch: ReadBatch) -> None:
+    def _pass_record(self, batch: ReadBatch) -> None:
         self._buffer.place += 1
         if self._buffer.place == len(batch.records):
             self._buffer.drop_first()

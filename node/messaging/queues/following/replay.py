@@ -10,7 +10,8 @@ Positions = tuple[int, ...]
 
 
 class Replay:
-    """Lasts while a cursor that has gone back for requeued records reads what it had passed."""
+    """The state of a cursor that has moved back to redeliver requeued records. Until it reaches
+    `passed` again, it skips all other records."""
 
     def __init__(self) -> None:
         self.passed: Positions = ()  # the furthest that the cursor has been

@@ -19,12 +19,13 @@ from node.store.metadata.topics.topic_settings import settings_of
 
 
 def check_adoption(catalog: TopicTables, name: str, topic: Topic, spec: QueueSpec) -> None:
-    """Raises RequestRefused ALREADY_EXISTS."""
+    """Raises RequestRefused ALREADY_EXISTS if the topic's retention conflicts with the queue."""
     # The retention of a policy would apply to a new stream as well, but not to another queue.
     current = settings_of(topic) if spec.is_stream else effective_settings(catalog, topic)
     if spec.is_stream and current.retention_consumed:
         raise _in_the_way(name, topic, "retention_consumed")
-    # A subscriber that names its topic has chosen that topic's retention.
+    # Only a topic that a deleted queue has left behind must keep messages as long as a new one
+    # would. A subscriber that names its topic has chosen that topic's retention.
     is_left_over = not spec.topic and former_queue(topic.settings) is not None
     for setting, field in (
         ("retention_ms", "retention_ms"),

@@ -51,8 +51,8 @@ class QueueDeclarations:
     """Manages queues by their keys, which are escaped names with a namespace.
 
     One catalog command creates a queue's topic, subscription and object. The object is marked
-    until every partition has opened the subscription, and whoever finds the mark completes that
-    step. A node can therefore die at any point without leaving an unusable queue.
+    `is_opening` until every partition has opened the subscription. Any request that finds the mark
+    completes that step, so a node can die at any point without leaving an unusable queue.
 
     A queue with a new shared topic needs no mark, because the leader opens it no later than its
     first use (node/store/shared/openings.py, or node/log/queue_opening.py in an older cluster).
@@ -68,6 +68,7 @@ class QueueDeclarations:
         self._subscriptions = subscriptions
 
     async def find(self, key: str, call: Call, *, fresh: bool) -> NamedQueue | None:
+        """Returns an open queue. Unless `fresh` is set, this node's catalog may answer alone."""
         queue = None if fresh else self.directory.get(key)
         # Without an object, the queue does not prove that the cluster is of a recent version.
         if queue is not None and not queue.is_opening and self._objects.is_enabled:
@@ -79,7 +80,8 @@ class QueueDeclarations:
     async def current(self, key: str, call: Call) -> NamedQueue | None:
         """Returns a queue after catching up with the controller, even if it is not open yet."""
         is_fresh = await self._objects.refresh(Deadline.of(call))
-        if (queue := self.directory.get(key)) is None and not is_fresh:
+        queue = self.directory.get(key)
+        if queue is None and not is_fresh:
             raise not_known(f"queue {key}")
         return queue
 
@@ -90,8 +92,11 @@ class QueueDeclarations:
     async def declare(
         self, key: str, name: str, spec: QueueSpec, call: Call, *, counts_next: bool = False
     ) -> NamedQueue | None:
-        """Returns the new queue, or None after a lost race. `spec.topic` is a full name. If the
-        caller `counts_next`, the leader opens a shared queue on that occasion."""
+        """Returns the new queue, or None after a lost race. `spec.topic` is a full name.
+
+        `counts_next` promises that the caller's next request goes to the queue's leader, which then
+        opens a shared queue.
+        """
         deadline = Deadline.of(call)
         if spec.is_stream:
             await self._subscriptions.router.ensure_cluster_version(features.STREAM_QUEUES)
@@ -99,9 +104,10 @@ class QueueDeclarations:
             older = deepcopy(spec.subscription_config)
             older.declared.CopyFrom(before_stored_declarations(spec.config))
             spec = replace(spec, subscription_config=older)
-        # Such a name may stand for a subscription that this node has yet to learn of.
+        # TOPIC::SUBSCRIPTION may name a subscription that this node has yet to learn of.
         write = self._objects.write if SEPARATOR in name else self._objects.create
-        if (stored := await write(partial(self._declaration, key, name, spec), deadline)) is None:
+        stored = await write(partial(self._declaration, key, name, spec), deadline)
+        if stored is None:
             return None
         queue = self.directory.get(key)
         is_unopened = queue and not (queue.is_opening or queue.is_stream or counts_next)
@@ -159,16 +165,17 @@ class QueueDeclarations:
     async def set_attribute(
         self, queue: NamedQueue, name: str, derive: Callable[[bytes], bytes], call: Call
     ) -> None:
-        """Stores what `derive` makes of an attribute's current value, unless that is the same."""
+        """Replaces an attribute with `derive(current value)`. An equal value is not written."""
 
         def make(request_id: int) -> o.PutObject | None:
             current = self.directory.get(queue.key)
             if current is None or current.subscription_id != queue.subscription_id:
                 raise _no_queue(queue.key)
             old = current.attributes.get(name, b"")
-            if (value := derive(old)) == old:
+            value = derive(old)
+            if value == old:
                 return None
-            attributes = _checked({**current.attributes, name: value})
+            attributes = _checked_attributes({**current.attributes, name: value})
             return _put(current, request_id, attributes=attributes, is_opening=current.is_opening)
 
         await self._objects.write(make, Deadline.of(call))
@@ -204,7 +211,7 @@ class QueueDeclarations:
         return len(self._catalog.subscriptions_of(topic.number)) > 1
 
     async def _remove_most_filters(self, queue: NamedQueue, call: Call) -> None:
-        """One command that removes thousands of MQTT filters would stall every node."""
+        """Removes MQTT filters in portions, since thousands at once would stall every node."""
         filters = queue.attributes.get(FILTERS_ATTRIBUTE, b"")
         while (fewer := without_a_portion(filters)) != filters:
             await self.set_attribute(queue, FILTERS_ATTRIBUTE, without_a_portion, call)
@@ -244,6 +251,21 @@ class QueueDeclarations:
         assert row is not None, f"queue {queue.key} is outdated"
         return topic, row
 
+    def _storage_for(self, key: str, name: str, spec: QueueSpec) -> tuple[str, Topic | None, str]:
+        """Returns a new queue's topic name, that topic if it exists, and its subscription name."""
+        topic_name = full_name(spec.topic or key)
+        topic = self._catalog.topic_by_name(topic_name)
+        named = None if topic else named_subscription(self._catalog, namespace_of(key), name)
+        if named is not None and not spec.is_stream:
+            named_topic, subscription = named
+            if spec.may_name(named_topic.name):
+                return named_topic.name, named_topic, subscription.name
+        if topic and spec.spare_topic and settings_of(topic).retention_keeps_backlog:
+            # A subscription called `queue` would be a second queue, with the spare topic's name.
+            spare = self._catalog.topic_by_name(spec.spare_topic)
+            return spec.spare_topic, spare, _SPARE_SUBSCRIPTION
+        return topic_name, topic, spec.subscription or SUBSCRIPTION
+
     def _declaration(
         self, key: str, name: str, spec: QueueSpec, request_id: int
     ) -> o.DeclareQueue | None:
@@ -255,25 +277,14 @@ class QueueDeclarations:
             if not taken.topic_id:  # An exclusive queue has the key.
                 return None
             raise RequestRefused("ALREADY_EXISTS", f"the object {key} is not a valid queue")
-        topic_name = full_name(spec.topic or key)
-        subscription = spec.subscription or SUBSCRIPTION
-        topic = self._catalog.topic_by_name(topic_name)
-        named = None if topic else named_subscription(self._catalog, namespace_of(key), name)
-        if named is not None and not spec.is_stream and spec.may_name(named[0].name):
-            topic = named[0]
-            subscription = named[1].name
-            topic_name = topic.name
-        elif topic and spec.spare_topic and settings_of(topic).retention_keeps_backlog:
-            # A subscription called `queue` would be a second queue, with the spare topic's name.
-            topic_name = spec.spare_topic
-            subscription = _SPARE_SUBSCRIPTION
-            topic = self._catalog.topic_by_name(topic_name)
+        topic_name, topic, subscription = self._storage_for(key, name, spec)
         row = self._catalog.subscription_by_name(topic.number, subscription) if topic else None
         if topic is not None and (row is None or spec.is_stream):
             check_adoption(self._catalog, name, topic, spec)
         elif row is not None and row.kind is not SubscriptionKind.QUEUE:
             text = f"subscription {subscription} of {topic_name} is a stream, not a queue"
             raise RequestRefused("ALREADY_EXISTS", text)
+        # The policies that match this subject decide how a new topic is stored.
         subject = named_subject(key, queue_kind(spec.subscription_config.declared), name)
         if served := spec.attributes.get(HOLDING_ATTRIBUTE):
             subject = named_subject(served.decode(), ResourceKind.TOPIC)
@@ -283,7 +294,7 @@ class QueueDeclarations:
             owns_topic=topic is None,
             owns_subscription=row is None or spec.is_stream,
             is_opening=not (new_topic.is_shared or spec.is_stream),
-            attributes=_checked(spec.attributes),
+            attributes=_checked_attributes(spec.attributes),
         )
         return o.DeclareQueue(
             put=o.PutObject(
@@ -312,7 +323,8 @@ class QueueDeclarations:
             raise _no_queue(key)
         if queue.is_stream:
             raise NotForStreams("changing its attributes")
-        wanted, (topic, _) = change(queue), self._rows(queue)
+        wanted = change(queue)
+        topic, _ = self._rows(queue)
         alter_topic = t.AlterTopic(
             topic_id=topic.topic_id,
             settings_version=topic.settings_version,
@@ -327,7 +339,7 @@ class QueueDeclarations:
             config=wanted.subscription_config,
             update_mask=FieldMask(paths=wanted.subscription_fields),
         )
-        attributes = _checked({**queue.attributes, **wanted.attributes})
+        attributes = _checked_attributes({**queue.attributes, **wanted.attributes})
         return o.ChangeQueue(
             put=_put(queue, request_id, attributes=attributes, is_opening=queue.is_opening),
             topic=alter_topic,
@@ -391,7 +403,7 @@ def _put(
     )
 
 
-def _checked(attributes: Mapping[str, bytes]) -> Mapping[str, bytes]:
+def _checked_attributes(attributes: Mapping[str, bytes]) -> Mapping[str, bytes]:
     """Returns the attributes if they fit. MQTT filters have a limit of their own."""
     size = sum(len(value) for name, value in attributes.items() if name != FILTERS_ATTRIBUTE)
     if size > ATTRIBUTE_BYTES_MAX:

@@ -44,7 +44,7 @@ class NamedQueue:
     revision: int  # 0 means that it has no object
     owns_topic: bool
     owns_subscription: bool
-    is_opening: bool  # See QueueDefinition.
+    is_opening: bool  # Some partitions may not have opened the subscription yet.
     created_at_ms: int
     modified_at_ms: int
 
@@ -66,8 +66,10 @@ class QueueDirectory:
             self._version = self._catalog.alterations
             self._queues.clear()
         queue = self._queues.get(key)
-        if queue is None and (queue := self._build(key)) is not None:
-            self._queues[key] = queue
+        if queue is None:
+            queue = self._build(key)
+            if queue is not None:
+                self._queues[key] = queue
         return queue
 
     def of_topic(self, name: str) -> Iterator[NamedQueue]:
@@ -76,7 +78,8 @@ class QueueDirectory:
             return
         rows = self._catalog.objects_of_topic(topic.topic_id)
         for key in dict.fromkeys((name, *(row.name for row in rows if row.kind == QUEUE_KIND))):
-            if (queue := self.get(key)) is not None and queue.topic == name:
+            queue = self.get(key)
+            if queue is not None and queue.topic == name:
                 yield queue
 
     def of_subscription(self, subscription_id: str) -> NamedQueue | None:
@@ -93,7 +96,8 @@ class QueueDirectory:
         if (queue := self.of_subscription(subscription_id)) is not None:
             return namespace_of(queue.key), queue.name
         row = self._catalog.subscription_by_id(subscription_id)
-        if row is None or (topic := self._catalog.topic(row.topic)) is None:
+        topic = None if row is None else self._catalog.topic(row.topic)
+        if row is None or topic is None:
             return None
         return namespace_of(topic.name), subscription_name(topic, row)
 
@@ -121,6 +125,8 @@ class QueueDirectory:
         name = unescape(key.partition("/")[2]) or definition.name
         if not name:
             return None
+        # Such a subscription is a queue even without an object, so it must go with the queue.
+        is_implicit_queue = (topic.name, row.name) == (key, SUBSCRIPTION)
         return NamedQueue(
             name=name,
             key=key,
@@ -134,9 +140,7 @@ class QueueDirectory:
             attributes=dict(definition.attributes),
             revision=stored.revision if stored else 0,
             owns_topic=definition.owns_topic,
-            # The queue would go on existing without an object if this subscription stayed.
-            owns_subscription=definition.owns_subscription
-            or (topic.name, row.name) == (key, SUBSCRIPTION),
+            owns_subscription=definition.owns_subscription or is_implicit_queue,
             is_opening=definition.is_opening,
             created_at_ms=(stored or row).created_at_ms,
             modified_at_ms=stored.modified_at_ms if stored else row.created_at_ms,

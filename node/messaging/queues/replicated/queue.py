@@ -35,7 +35,7 @@ from quorumq.v1.admin_pb2 import PLACEMENT_SHARED
 
 _GONE = frozenset({"SUBSCRIPTION_NOT_FOUND", "TOPIC_NOT_FOUND"})
 # A deletion without conditions waits this long for the queue's leaders, which outlasts an election.
-_LAST_COUNT_S = 5.0
+_LAST_COUNT_TIMEOUT_S = 5.0
 
 Counting = PartitionOperation[CountQueueRequest, pb.QueueInfo]
 
@@ -75,7 +75,8 @@ class ReplicatedServices:
 class ReplicatedQueue:
     """Implements `QueueHandle`. The leaders of the queue's partitions have its counts.
 
-    The handle of the declaration that has created the queue knows for how long that is `recent`.
+    Only the declaration that has created the queue passes `recent`. Until that deadline, `confirm`
+    may not need to ask the leader to restart the queue's idle time.
     """
 
     is_exclusive = False
@@ -133,17 +134,20 @@ class ReplicatedQueue:
             shared=self._row.topic_config.placement == PLACEMENT_SHARED,
         )
         row = catalog.subscription_by_id(self._row.subscription_id)
-        if row is not None and (policies := policies_of(catalog)):
+        if row is None:
+            return info
+        if policies := policies_of(catalog):
             policies.matching(queue_subject(catalog, row)).name_in(info)
-        topic = catalog.topic(row.topic) if row is not None and catalog.mirrors else None
-        if topic is not None and (reason := catalog.why_read_only(topic)):
+        topic = catalog.topic(row.topic) if catalog.mirrors else None
+        reason = None if topic is None else catalog.why_read_only(topic)
+        if reason:
             info.read_only_reason = reason
         return info
 
     async def count(
         self, call: Call, deadline: Deadline, *, renew: bool, is_poll: bool = False
     ) -> pb.QueueInfo | None:
-        """Asks the leaders, which first delete the queue if it is no longer wanted."""
+        """Asks the leaders for the counts. They first delete the queue if that is due."""
         request = CountQueueRequest(renew=renew, is_poll=is_poll)
         return await self._counted(self._services.views.count, request, call, deadline)
 
@@ -156,14 +160,15 @@ class ReplicatedQueue:
         leasing = cast(LeasingSource, source)
         if leasing.is_standby(receiver):
             return False
-        session_id, before = leasing.leased
+        session_id, leased_before = leasing.leased
         call = BrokerCall()
         request = CountQueueRequest(session_id=session_id)
         info = await self._counted(self._services.views.count, request, call, Deadline.of(call))
-        known = max(before, leasing.leased[1])
-        return info is not None and (
-            info.ready_messages > 0 or info.unacknowledged_messages > known
-        )
+        _, leased_after = leasing.leased
+        if info is None:
+            return False
+        is_in_transit = info.unacknowledged_messages > max(leased_before, leased_after)
+        return info.ready_messages > 0 or is_in_transit
 
     async def confirm(self, spec: QueueSpec, call: Call) -> pb.QueueInfo | None:
         row = self._row
@@ -175,7 +180,7 @@ class ReplicatedQueue:
         info = await self._review(self._services.views.claim, call, renew=True)
         if info is None or spec.config is None:
             return info
-        _refuse_other(row, spec.config)
+        _refuse_other_settings(row, spec.config)
         _refuse_other_partitions(row.name, row.partitions, spec)
         if spec.policy is not None and spec.policy != row.subscription_config.policy:
             await self._services.declarations.update(
@@ -192,15 +197,16 @@ class ReplicatedQueue:
         return None if answers is None else sum(answer.purged_messages for answer in answers)
 
     async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> int | None:
-        """Checks the conditions just before the deletion, but not in the same step."""
+        """Deletes the queue. The check of the conditions and the deletion are not atomic."""
         info: pb.QueueInfo | None = self.settings()
-        if is_conditional := request.if_unused or request.if_empty:
-            info = await self._finish(call, Deadline.of(call))
+        is_conditional = request.if_unused or request.if_empty
+        if is_conditional:
+            info = await self._final_count(call, Deadline.of(call))
         else:
             # A queue that has lost its majority, or is not open yet, can be deleted nevertheless.
-            deadline = Deadline(min(_LAST_COUNT_S, Deadline.of(call).left_s() / 2))
+            deadline = Deadline(min(_LAST_COUNT_TIMEOUT_S, Deadline.of(call).left_s() / 2))
             with suppress(RequestRefused):
-                info = await self._finish(call, deadline)
+                info = await self._final_count(call, deadline)
         if info is not None:
             if (refusal := deletion_refusal(request, info)) is not None:
                 raise refusal
@@ -224,10 +230,11 @@ class ReplicatedQueue:
                 await self._review(self._services.views.release, BrokerCall(), renew=False)
 
     async def _review(self, operation: Counting, call: Call, *, renew: bool) -> pb.QueueInfo | None:
-        """Returns the counts, or None once no node routes to the deleted queue."""
+        """Claims or releases an auto-delete queue, and only counts any other. Returns the counts,
+        or None once no node routes to the deleted queue."""
         services = self._services
-        is_known = services.router.catalog.counters.machine_version >= features.CLAIMS
-        if not (is_known and self._row.subscription_config.declared.auto_delete):
+        supports_claims = services.router.catalog.counters.machine_version >= features.CLAIMS
+        if not (supports_claims and self._row.subscription_config.declared.auto_delete):
             operation = services.views.count
         request = CountQueueRequest(renew=renew)
         if (info := await self._counted(operation, request, call, Deadline.of(call))) is None:
@@ -267,7 +274,7 @@ class ReplicatedQueue:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"there is no queue {self.key}")
         return info.ready_messages
 
-    async def _finish(self, call: Call, deadline: Deadline) -> pb.QueueInfo | None:
+    async def _final_count(self, call: Call, deadline: Deadline) -> pb.QueueInfo | None:
         """Lets the queue's dead letters leave, and counts it for the last time."""
         try:
             async with asyncio.timeout_at(deadline.at):
@@ -310,19 +317,19 @@ class ReplicatedQueue:
 def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
     """Returns only the counts of a queue, given those of its partitions or members."""
     info = pb.QueueInfo(account=total_account(parts))
-    info.ready_messages = sum(one.ready_messages for one in parts)
-    info.unacknowledged_messages = sum(one.unacknowledged_messages for one in parts)
-    if all(one.HasField("delayed_messages") for one in parts):  # Older leaders omit it.
-        info.delayed_messages = sum(one.delayed_messages for one in parts)
-    if withheld := sum(one.withheld_messages for one in parts):
-        most = max(parts, key=lambda one: one.withheld_messages)
+    info.ready_messages = sum(part.ready_messages for part in parts)
+    info.unacknowledged_messages = sum(part.unacknowledged_messages for part in parts)
+    if all(part.HasField("delayed_messages") for part in parts):  # Older leaders omit it.
+        info.delayed_messages = sum(part.delayed_messages for part in parts)
+    if withheld := sum(part.withheld_messages for part in parts):
+        most = max(parts, key=lambda part: part.withheld_messages)
         info.withheld_messages = withheld
         info.blocking_transaction_id = most.blocking_transaction_id
-    info.consumers = max(one.consumers for one in parts)
-    if all(one.HasField("activity") for one in parts):
+    info.consumers = max(part.consumers for part in parts)
+    if all(part.HasField("activity") for part in parts):
         for name in ("published", "delivered", "acknowledged"):
             meter = getattr(info.activity, name)
-            shares = [getattr(one.activity, name) for one in parts]
+            shares = [getattr(part.activity, name) for part in parts]
             meter.total = sum(share.total for share in shares)
             meter.per_second = sum(share.per_second for share in shares)
     return info
@@ -331,7 +338,7 @@ def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
 _NO_COUNTS = total_counts([pb.QueueInfo(delayed_messages=0, activity={})])
 
 
-def _refuse_other(queue: NamedQueue, asked: pb.QueueConfig) -> None:
+def _refuse_other_settings(queue: NamedQueue, asked: pb.QueueConfig) -> None:
     """Raises ALREADY_EXISTS unless the queue has the settings that a declaration asks for."""
     current = deepcopy(queue_settings.config_of(queue.subscription_config))
     if not queue.subscription_config.HasField("declared"):

@@ -39,12 +39,12 @@ from node.store.replica.progress import in_flight_records_of, sessionless_consum
 from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.v1 import queues_pb2 as pb
 
-_CATCH_UP_S = 1.0
-_DEAD_LETTERS_S = 2.0  # A deletion waits this long for them.
+_CATCH_UP_TIMEOUT_S = 1.0
+_DEAD_LETTERS_WAIT_S = 2.0  # before a deletion
 
 
 class BrokerCall:
-    """Is the Call of work that no client has asked for."""
+    """The `Call` for the broker's own work, which has no client, deadline or restrictions."""
 
     restricted_user = ""
 
@@ -80,7 +80,8 @@ class QueueViews:
         self.purge = self.router.offer("queue.purge", self._purge, changes=True)
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
-        """Returns the queue's leader once its counts are current. Raises RequestRefused."""
+        """Returns the queue's leader once its counts are current. It first opens a new queue, and
+        deletes an abandoned one. Raises RequestRefused."""
         require_writable(self.router.catalog, local.topic)
         if (opening := due_opening(self.router.catalog, local)) is None:
             await local.group.read_index()
@@ -96,9 +97,10 @@ class QueueViews:
                 raise
             # The queue or the partition is new. AMQP has no error that a client would retry.
             raise LeaderNotReady(refused.error.message) from None
-        await wait_at_most(_CATCH_UP_S, leader.catch_up())
+        await wait_at_most(_CATCH_UP_TIMEOUT_S, leader.catch_up())
         if not leader.lifetime.abandon_if_due() and leader.lifetime.usage == Usage.UNUSED:
             await _route_dead_letters(leader)
+        # The leader may have changed during these waits.
         _, leader = self.dispatchers.queue_leader(local.group_id, subscription_id)
         if leader.lifetime.abandon_if_due():
             # The caller may want to declare the queue again, so it must be gone first.
@@ -133,7 +135,8 @@ class QueueViews:
         return await _counts(local, leader, renew=request.renew)
 
     async def _release(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
-        (await self._leader(local, request.subscription_id)).lifetime.release()
+        leader = await self._leader(local, request.subscription_id)
+        leader.lifetime.release()
         return await self._count(local, request)
 
     async def _finish(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
@@ -191,21 +194,22 @@ async def _counts(
         leader.lifetime.renew()
         await leader.idle_mark.record_use()
     blocking = blocking_transaction(local)
+    reserved = leader.reserves.records  # These are leased ahead, and still wait for a consumer.
     return pb.QueueInfo(
-        ready_messages=leader.scheduler.ready_records + leader.reserves.records,
-        unacknowledged_messages=in_flight_records_of(local, leader.queue) - leader.reserves.records,
+        ready_messages=leader.scheduler.ready_records + reserved,
+        unacknowledged_messages=in_flight_records_of(local, leader.queue) - reserved,
         delayed_messages=leader.queue.delayed_records - leader.scheduler.backlog.due_retry_records,
         consumers=leader.consumers.presence.consumers
         + sessionless_consumers_of(local, leader.queue),
         activity=leader.activity.report(),
-        account=None if is_poll else _account(local, leader.queue, leader.reserves.records),
+        account=None if is_poll else _account(local, leader.queue, reserved),
         withheld_messages=blocking.withheld_records if blocking else None,
         blocking_transaction_id=blocking.transaction_id if blocking else None,
     )
 
 
 def _stored_counts(local: LocalReplica, queue: Queue) -> pb.QueueInfo:
-    """Counts a queue without a leader, in which records that have become due are still delayed."""
+    """Counts a read-only queue from its stored state, in which due records are still delayed."""
     backlog = queue.backlog_records(local.store.machine.stable_offset)
     return pb.QueueInfo(
         ready_messages=backlog - queue.delayed_records,
@@ -216,7 +220,7 @@ def _stored_counts(local: LocalReplica, queue: Queue) -> pb.QueueInfo:
 
 
 def _account(local: LocalReplica, queue: Queue, reserved: int = 0) -> pb.MessageAccount | None:
-    """The `reserved` records are leased ahead, and still wait for a consumer."""
+    """Returns the queue's account, with the `reserved` records as waiting instead of in flight."""
     account = account_message(balance_of(local.store.machine, queue.subscription_id))
     if account is not None:
         account.waiting += reserved
@@ -251,7 +255,7 @@ async def _may_find_match(leader: QueueLeader, consumer: AttachedConsumer) -> bo
     targeting = leader.scheduler.targeting
     leased = _leased_to(leader, consumer)
     with suppress(TimeoutError), targeting.searching(consumer.selector, consumer.limits) as scan:
-        async with asyncio.timeout(_CATCH_UP_S):
+        async with asyncio.timeout(_CATCH_UP_TIMEOUT_S):
             while not (scan.has_match or leader.has_ended):
                 if targeting.is_exhausted(scan) or _leased_to(leader, consumer) > leased:
                     return consumer.rotation.has_offer
@@ -262,4 +266,4 @@ async def _may_find_match(leader: QueueLeader, consumer: AttachedConsumer) -> bo
 async def _route_dead_letters(leader: QueueLeader) -> None:
     """Gives the present dead letters some time to leave, since they would go with the queue."""
     below = leader.queue.next_dead_letter
-    await wait_at_most(_DEAD_LETTERS_S, leader.dead_letters.until_moved(below))
+    await wait_at_most(_DEAD_LETTERS_WAIT_S, leader.dead_letters.until_moved(below))

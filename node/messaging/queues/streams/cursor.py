@@ -23,7 +23,7 @@ _STALLED_S = 0.05
 
 
 class StreamCursor(TopicCursor):
-    """Begins at `offset`, the resolved start of its options. Messages do not expire."""
+    """A consumer's position in a stream, beginning at `offset`. Messages do not expire here."""
 
     def __init__(
         self,
@@ -54,8 +54,8 @@ class StreamCursor(TopicCursor):
         super().detach(receiver)
 
     async def catch_up(self, room: Callable[[], int]) -> None:
-        """Returns when it has passed all messages that are stored now, or the client has no
-        `room`. Unlike the receiver's room, that stays during a quota's pause.
+        """Waits until the cursor has passed all messages stored so far, or the client has no
+        `room`. Unlike the receiver's room, that does not drop to 0 while a quota pauses delivery.
 
         Raises RequestRefused.
         """
@@ -63,9 +63,8 @@ class StreamCursor(TopicCursor):
         while self._receiver and room() > 0 and self._next_offset < end:
             self._has_worked.clear()
             await wait_at_most(_STALLED_S, self._has_worked.wait())
-            is_stalled = (
-                not (self._has_worked.is_set() or self._buffer.batches) and self._next_offset < end
-            )
+            is_active = self._has_worked.is_set() or self._buffer.batches
+            is_stalled = not is_active and self._next_offset < end
             # A Read does not report aborted or deleted records at the end of a partition.
             if is_stalled and not await self._readers.has_record(self.topic, self._next_offset):
                 return
@@ -79,12 +78,14 @@ class StreamCursor(TopicCursor):
         return self._next_positions()[0]
 
     async def _end(self) -> Positions:
-        return (await self._views.offset_of(self.topic, StreamStart(), Deadline.of(BrokerCall())),)
+        offset = await self._views.offset_of(self.topic, StreamStart(), Deadline.of(BrokerCall()))
+        return (offset,)
 
     def _examine(
         self, batch: ReadBatch, offset: int, record: Record, now_ms: int
     ) -> tuple[bool, int]:
-        _, value_filter, condition, _ = self._options
+        value_filter = self._options.value_filter
+        condition = self._options.condition
         is_wanted = offset >= self._first_offset
         spent_us = 1
         if is_wanted and value_filter is not None:

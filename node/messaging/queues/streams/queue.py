@@ -25,7 +25,8 @@ from quorumq.v1 import queues_pb2 as pb
 
 
 class StreamQueue(ReplicatedQueue):
-    """Is declared and deleted like any replicated queue, but its partition keeps no state for it.
+    """A named topic whose messages stay after they are read. It is declared and deleted like any
+    replicated queue, but its partition keeps no state for its consumers.
 
     Its consumers read the whole topic, so its rights name no subscription.
     """
@@ -85,7 +86,7 @@ class StreamQueue(ReplicatedQueue):
         return int(settings["ack_timeout_ms"].value) if settings else 0
 
     def _settings_in_force(self) -> None:
-        """It has no leases, dead letters or expiry."""
+        """Returns None, because a stream has no leases, dead letters or expiry."""
 
     async def _counted(
         self, operation: Counting, request: CountQueueRequest, call: Call, deadline: Deadline

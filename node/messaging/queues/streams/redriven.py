@@ -1,7 +1,7 @@
 """Counts the records of a stream that its readers skip, because they are for one subscription.
 
-A redrive appends such records. The state machine knows only their latest run, so the earlier ones
-are found in the record index.
+A redrive returns dead letters by appending such *addressed* records. The state machine knows only
+their latest range of offsets, so the earlier ones are found in the record index.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from node.store.replica.store import PartitionStore
 from node.store.tiering.errors import NotCached
 
 _ROWS_PER_TURN = 500
-_SCAN_S = 1.0
+_SCAN_TIMEOUT_S = 1.0
 
 
 class RedrivenRecords:
-    """Reads each index row of a partition once. If that takes long, or the remote store is down,
-    a count is too low and the next one continues."""
+    """Scans a partition's index incrementally. If a scan times out or the remote store is down,
+    the count is too low until a later scan has caught up."""
 
     def __init__(self) -> None:
         self._runs: list[range] = []
         self._scanned_to = 0
 
     async def scan(self, store: PartitionStore) -> None:
-        """Raises CorruptRow."""
-        deadline = Deadline(_SCAN_S)
+        """Continues the scan up to the latest redrive. Raises CorruptRow."""
+        deadline = Deadline(_SCAN_TIMEOUT_S)
         fetcher = OptionalFetcher()
         while self._scanned_to < store.machine.redrives.last_returned.start and deadline.left_s():
             try:
@@ -50,11 +50,9 @@ class RedrivenRecords:
 
     def _scan_some(self, store: PartitionStore, end: int) -> None:
         offset = max(self._scanned_to, store.machine.first_offset)
-        block = (
-            next(remote_blocks(store, offset), None)
-            if offset < store.machine.local_offset
-            else None
-        )
+        block = None
+        if offset < store.machine.local_offset:  # A remote block may be skipped without a fetch.
+            block = next(remote_blocks(store, offset), None)
         if block is not None and not block.features & ADDRESSED:
             self._scanned_to = block.next_offset
             return

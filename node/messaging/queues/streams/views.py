@@ -24,7 +24,7 @@ from node.v1 import consume_pb2 as own
 from quorumq.v1.queues_pb2 import QueueInfo
 
 _CONSUMERS = peer_method("stream.consumers", own.StreamConsumersRequest, QueueInfo)
-_ANSWER_S = 1.0
+_ANSWER_TIMEOUT_S = 1.0
 
 
 class StreamViews:
@@ -41,7 +41,7 @@ class StreamViews:
         cluster.calls.serve(_CONSUMERS, self._serve_consumers)
 
     async def offset_of(self, topic: Topic, start: StreamStart, deadline: Deadline) -> int:
-        """Returns an offset from the stream's first to its next one."""
+        """Returns the offset of a start, clamped between the stream's first and next offset."""
         request = own.LocateInStreamRequest()
         match start.kind:
             case StartKind.FIRST | StartKind.OFFSET:
@@ -66,10 +66,10 @@ class StreamViews:
             del self._consumers[topic_id]
 
     async def count_consumers(self, topic_id: str, deadline: Deadline) -> int:
-        """Asks every node, since no leader knows them, and leaves out those that answer late."""
+        """Adds up the consumers of all nodes that answer in time, since no leader knows them."""
         cluster = self._cluster
         request = own.StreamConsumersRequest(topic_id=topic_id)
-        timeout_s = min(_ANSWER_S, deadline.left_s() / 2)
+        timeout_s = min(_ANSWER_TIMEOUT_S, deadline.left_s() / 2)
         answers = await ask_all(
             list(filter(cluster.is_alive, cluster.peers)),
             lambda node_id: cluster.calls.try_ask(node_id, _CONSUMERS, request, timeout_s),
@@ -78,7 +78,7 @@ class StreamViews:
         return self._consumers[topic_id] + elsewhere
 
     async def _count(self, local: LocalReplica, request: own.CountQueueRequest) -> QueueInfo:
-        """Leaves out the dead letters that a redrive has taken, and those that it has returned."""
+        """Counts the stream's messages, without those that a redrive has taken or returned."""
         await local.group.read_index()
         returned = 0
         if local.store.machine.redrives.has_returned:
@@ -117,6 +117,7 @@ async def _locate(
 
 def _last_batch(store: PartitionStore, end: int) -> int:
     """Returns the base offset of the last batch that was not aborted or deleted, or else `end`."""
+    # This finds the first offset from which no live record remains below `end`.
     live_end = bisect_left(range(end), end, key=store.machine.live_offset)
     row = store.find(live_end - 1) if live_end else None
     return end if row is None else row.base_offset

@@ -2,6 +2,8 @@
 
 A message's *place* is its sort key. It is the number of its arrival among the messages of its
 priority, less the priority in the high bits, so higher priorities come first.
+
+A *spilled* message is stored in a *page* on disk (spill.py), which must be loaded to read it.
 """
 
 from __future__ import annotations
@@ -103,7 +105,8 @@ class ReadyMessages:
         self._heap: list[tuple[int, ReadyEntry]] = []
         self._arrivals: dict[int, int] = {}  # by priority
         self._last_runs: dict[int, SpilledRun] = {}  # by priority
-        self._limit: tuple[dict[int, int], float] | None = None  # See `limit_expiry`.
+        # The `_arrivals` and the time of the latest `limit_expiry`.
+        self._expiry_limit: tuple[dict[int, int], float] | None = None
 
     def __len__(self) -> int:
         return self._count
@@ -119,38 +122,44 @@ class ReadyMessages:
     def spans(self) -> list[ReadySpan]:
         """Returns the messages in their order, in a form that later deliveries do not change."""
         return [
-            ReadySpan(one.place, 1, one.data, one.page, one.index, one.deliveries)
-            if isinstance(one, HeldMessage)
-            else ReadySpan(one.place, one.count, b"", one.page, one.index, 0)
-            for one in sorted(self._live(), key=lambda one: one.place)
+            ReadySpan(entry.place, 1, entry.data, entry.page, entry.index, entry.deliveries)
+            if isinstance(entry, HeldMessage)
+            else ReadySpan(entry.place, entry.count, b"", entry.page, entry.index, 0)
+            for entry in sorted(self._live(), key=lambda entry: entry.place)
         ]
 
     def next_place(self, priority: int) -> int:
-        arrivals = self._arrivals[priority] = self._arrivals.get(priority, 0) + 1
+        arrivals = self._arrivals.get(priority, 0) + 1
+        self._arrivals[priority] = arrivals
         return arrivals - (priority << _PRIORITY_SHIFT)
 
     def limit_expiry(self, at: float) -> None:
         """Lets the present messages expire by this time at the latest, once they are the head."""
-        self._limit = dict(self._arrivals), at
+        self._expiry_limit = dict(self._arrivals), at
 
     def head(self) -> ReadyEntry | None:
-        """Returns a run only if its page has to be loaded first."""
+        """Returns the first ready message, or its run if the page has to be loaded first."""
         head = self._head()
-        if self._limit is not None and isinstance(head, HeldMessage):
-            arrived, at = self._limit
-            level, arrival = divmod(head.place, 1 << _PRIORITY_SHIFT)
-            if arrival <= arrived.get(-level, 0):
+        if self._expiry_limit is not None and isinstance(head, HeldMessage):
+            arrived, at = self._expiry_limit
+            negated_priority, arrival = divmod(head.place, 1 << _PRIORITY_SHIFT)
+            if arrival <= arrived.get(-negated_priority, 0):
                 head.expires_at = min(head.expires_at, at)
         return head
 
     def _head(self) -> ReadyEntry | None:
         """Skips stale entries, and splits the first message off a run whose page is loaded."""
-        while self._heap and not self._heap[0][1].has(self._heap[0][0]):
+        while self._heap:
+            place, head = self._heap[0]
+            if head.has(place):
+                break
             heapq.heappop(self._heap)
-        if not self._heap:
+        else:
             return None
-        head = self._heap[0][1]
-        if isinstance(head, HeldMessage) or (entries := head.page.entries) is None:
+        if isinstance(head, HeldMessage):
+            return head
+        entries = head.page.entries
+        if entries is None:
             return head
         _, body_bytes, expires_at = entries[head.index]
         message = HeldMessage(b"", head.place, body_bytes, expires_at, head.page, head.index)
@@ -175,7 +184,7 @@ class ReadyMessages:
         message = HeldMessage(b"", place, body_bytes, expires_at, run.page, index, is_ready=True)
         rest = SpilledRun(run.page, index + 1, place + 1, end - index - 1)
         if run.body_bytes:
-            rest.body_bytes = sum(entry[1] for entry in run.page.entries[index + 1 : end])
+            rest.body_bytes = sum(size for _, size, _ in run.page.entries[index + 1 : end])
         run.count = place - run.place
         run.body_bytes -= body_bytes + rest.body_bytes
         parts: list[ReadyEntry] = [message, rest] if rest.count else [message]
@@ -192,7 +201,7 @@ class ReadyMessages:
         self.body_bytes -= message.body_bytes
         self._stale += 1
         if 2 * self._stale > len(self._heap) + _STALE_MAX:
-            self._heap = sorted((one.place, one) for one in self._live())
+            self._heap = sorted((entry.place, entry) for entry in self._live())
             self._stale = 0
 
     def push(self, message: HeldMessage) -> None:
@@ -206,6 +215,7 @@ class ReadyMessages:
     def push_spilled(self, message: HeldMessage, page: SpillPage) -> None:
         """Adds a new message, which is the last entry of its page, without keeping the object."""
         run = self._last_runs.get(page.priority)
+        # It extends the last run if that is in the same page, is not used up, and ends just before.
         if run is None or run.page is not page or not 0 < run.count == message.place - run.place:
             run = self._last_runs[page.priority] = SpilledRun(page, message.index, message.place)
             heapq.heappush(self._heap, (run.place, run))
@@ -228,9 +238,9 @@ class ReadyMessages:
 
     def clear(self) -> list[ReadyEntry]:
         removed = self._live()
-        for one in removed:
-            if isinstance(one, HeldMessage):
-                one.is_ready = False
+        for entry in removed:
+            if isinstance(entry, HeldMessage):
+                entry.is_ready = False
         self._heap = []
         self._last_runs = {}
         self.body_bytes = 0
@@ -238,7 +248,7 @@ class ReadyMessages:
         return removed
 
     def _live(self) -> list[ReadyEntry]:
-        return list(dict.fromkeys(one for place, one in self._heap if one.has(place)))
+        return list(dict.fromkeys(entry for place, entry in self._heap if entry.has(place)))
 
 
 class DelayedMessages:
@@ -280,5 +290,6 @@ class DelayedMessages:
         for _ in range(_RELEASES_PER_TURN):
             if not self._heap or self._heap[0][0] > now:
                 break
-            self._release(*heapq.heappop(self._heap)[2:])
+            _, _, data, is_committed = heapq.heappop(self._heap)
+            self._release(data, is_committed)
         self._schedule()

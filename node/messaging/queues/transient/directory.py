@@ -41,8 +41,8 @@ class TransientTarget:
     node_id: int
     token: bytes
     revision: int = 0  # of the catalog object
-    claimant: bytes = b""  # See QueueOwner.
-    dead_letters_refused: bool = False  # See TransientQueueDefinition.
+    claimant: bytes = b""  # identifies a client across failovers; see QueueOwner
+    dead_letters_refused: bool = False  # The messages that it refuses become dead letters.
 
     @property
     def storage_id(self) -> str:
@@ -60,7 +60,8 @@ class TransientTarget:
         return bool(self.claimant) and self.name.startswith(TEMPORARY_SCHEMES)
 
     def subject(self, catalog: TopicTables, declared: QueueConfig) -> Subject | None:
-        """Policies spare reply mailboxes, and ActiveMQ's temporary destinations and client ids."""
+        """Returns what policies are matched against. None exempts reply mailboxes, and ActiveMQ's
+        temporary destinations and client ids."""
         if self.is_mailbox or self.claimant:
             return None
         subject = named_subject(self.key, queue_kind(declared), self.name)

@@ -1,4 +1,7 @@
-"""Carries messages to transient queues on other nodes."""
+"""Carries messages to transient queues, which exist only in the memory of other nodes.
+
+`OrderedLink` does the batching and the retries. A message has one *copy* for each of its queues.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +84,8 @@ class TransientLink(OrderedLink[_Copy, pb.TransientForwardRequest, pb.TransientF
             if copy.data is not previous or copy.transaction != transaction:
                 previous = copy.data
                 transaction = copy.transaction
-                tokens = request.messages.add(record=previous, transaction=transaction).tokens
+                message = request.messages.add(record=copy.data, transaction=transaction)
+                tokens = message.tokens
             tokens.append(copy.target.token)
         return request
 
@@ -96,7 +100,8 @@ class TransientLink(OrderedLink[_Copy, pb.TransientForwardRequest, pb.TransientF
         unknown = RequestRefused("OUTCOME_UNKNOWN", f"the queue's node does not answer: {error}")
         is_gone: dict[bytes, bool] = {}
         for copy in parcels:
-            if (token := copy.target.token) not in is_gone:
+            token = copy.target.token
+            if token not in is_gone:
                 is_gone[token] = self._is_gone(copy.target)
             if is_gone[token]:
                 self._complete(copy, None)
@@ -130,8 +135,10 @@ class ForwardingReceiver:
         return response
 
     def _accept(self, request: pb.TransientForwardRequest) -> pb.TransientForwardResponse:
-        if (first := self._answers.repeated(request.sender_token, request.sequence)) is not None:
-            return first
+        if (
+            earlier_answer := self._answers.repeated(request.sender_token, request.sequence)
+        ) is not None:
+            return earlier_answer
         response = pb.TransientForwardResponse()
         position = 0
         for message in request.messages:

@@ -25,7 +25,7 @@ _DESCRIBE = peer_method(
     "transient.describe", pb.TransientDescribeRequest, pb.TransientDescribeResponse
 )
 _DISCARD = peer_method("transient.discard", pb.TransientDiscardRequest, pb.TransientDiscardResponse)
-_ANSWER_S = 1.0
+_ANSWER_TIMEOUT_S = 1.0
 
 
 class TransientInspector:
@@ -35,11 +35,11 @@ class TransientInspector:
         self._cluster = cluster
         self._router = router
         self._queues = queues
-        cluster.calls.serve(_DESCRIBE, self._serve)
+        cluster.calls.serve(_DESCRIBE, self._serve_describe)
         cluster.calls.serve(_DISCARD, self._serve_discard)
 
     async def describe(self, targets: Sequence[TransientTarget]) -> list[QueueInfo]:
-        """Leaves out the settings and counts of a queue whose node does not answer soon."""
+        """Describes each queue, without settings and counts if its node does not answer soon."""
         infos = {
             target.token: QueueInfo(
                 name=target.name,
@@ -52,7 +52,9 @@ class TransientInspector:
         async def ask(node_id: int) -> None:
             tokens = [target.token for target in targets if target.node_id == node_id]
             request = pb.TransientDescribeRequest(tokens=tokens)
-            if answer := await self._cluster.calls.try_ask(node_id, _DESCRIBE, request, _ANSWER_S):
+            if answer := await self._cluster.calls.try_ask(
+                node_id, _DESCRIBE, request, _ANSWER_TIMEOUT_S
+            ):
                 for held in answer.queues:
                     infos[held.token].MergeFrom(held.queue)
 
@@ -71,7 +73,8 @@ class TransientInspector:
         Returns the counts just before, or None if the queue has ended. Raises RequestRefused.
         """
         request = pb.TransientDiscardRequest(token=target.token, delete=deletion)
-        if (node_id := target.node_id) != self._cluster.node_id:
+        node_id = target.node_id
+        if node_id != self._cluster.node_id:
             await self._router.ensure_cluster_version(features.REMOTE_DISCARD)
         response = await self._cluster.calls.try_ask(node_id, _DISCARD, request, deadline.left_s())
         if response is None:
@@ -92,7 +95,9 @@ class TransientInspector:
             await queue.flush()
         return pb.TransientDiscardResponse(queue=before)
 
-    async def _serve(self, request: pb.TransientDescribeRequest) -> pb.TransientDescribeResponse:
+    async def _serve_describe(
+        self, request: pb.TransientDescribeRequest
+    ) -> pb.TransientDescribeResponse:
         response = pb.TransientDescribeResponse()
         for token in request.tokens:
             if (queue := self._queues.held(token)) is not None:

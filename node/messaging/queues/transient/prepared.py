@@ -26,8 +26,8 @@ END = peer_method("transient.end", pb.TransientEndRequest, pb.TransientEndRespon
 PREPARED_BYTES_MAX = 256 << 20
 
 # The node that serves a transaction has this long to report its outcome.
-_REPORT_S = 1.0
-_ATTEMPT_S = 2.0
+_REPORT_TIMEOUT_S = 1.0
+_ATTEMPT_TIMEOUT_S = 2.0
 _COPIES_PER_TURN = 500
 _BYTES_PER_TURN = 4 << 20
 
@@ -35,13 +35,14 @@ _BYTES_PER_TURN = 4 << 20
 @dataclass(slots=True)
 class _PreparedTransaction:
     overdue: asyncio.TimerHandle
-    # Each copy ends with the bytes that it is charged. Copies of one message share their data.
+    # (queue, record, reservation, charged bytes). Copies of one message share their record.
     copies: deque[tuple[InMemoryQueue, bytes, Reservation, int]] = field(default_factory=deque)
     queues: dict[InMemoryQueue, None] = field(default_factory=dict)
 
 
 class PreparedCopies:
-    """A queue reserves room for each copy, so it cannot refuse the copy after the commit.
+    """Holds messages until their transaction ends. A queue reserves room for each such *prepared*
+    copy, so it cannot refuse the copy after the commit.
 
     A transaction is named by opaque bytes. `overdue` receives those whose outcome was not reported
     in time. Its reader must find out the outcome and call `end`.
@@ -56,7 +57,7 @@ class PreparedCopies:
         self._spill = spill
         self._is_gone = is_gone
         self._open: dict[bytes, _PreparedTransaction] = {}
-        self._transaction_counts: dict[InMemoryQueue, int] = {}  # of those with copies for it
+        self._transaction_counts: dict[InMemoryQueue, int] = {}  # open transactions, by queue
         cluster.calls.serve(END, self._serve_end)
 
     def __contains__(self, transaction: bytes) -> bool:
@@ -66,7 +67,7 @@ class PreparedCopies:
         """Keeps a serialized record for a queue of this node, or returns why it does not fit."""
         if (prepared := self._open.get(transaction)) is None:
             loop = asyncio.get_running_loop()
-            timer = loop.call_later(_REPORT_S, self.overdue.put_nowait, transaction)
+            timer = loop.call_later(_REPORT_TIMEOUT_S, self.overdue.put_nowait, transaction)
             prepared = self._open[transaction] = _PreparedTransaction(timer)
         is_shared = bool(prepared.copies) and prepared.copies[-1][1] is data
         size = MESSAGE_OVERHEAD_BYTES + (0 if is_shared else len(data))
@@ -107,7 +108,8 @@ class PreparedCopies:
             del self._open[transaction]
             prepared.overdue.cancel()
             for queue in prepared.queues:
-                if others := self._transaction_counts.pop(queue) - 1:
+                others = self._transaction_counts.pop(queue) - 1
+                if others:
                     self._transaction_counts[queue] = others
 
     async def report(
@@ -132,7 +134,7 @@ class PreparedCopies:
 
         async def send() -> None:
             if not all(map(self._is_gone, targets)):
-                await self._cluster.calls.ask(node_id, END, request, timeout_s=_ATTEMPT_S)
+                await self._cluster.calls.ask(node_id, END, request, timeout_s=_ATTEMPT_TIMEOUT_S)
 
         with suppress(PeerError):
             await retry(send, deadline, on=PeerError)

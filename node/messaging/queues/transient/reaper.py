@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 OWNER_SILENCE_MS = 5_000
 
 _SCAN_EVERY_S = 0.5
-_PROPOSAL_MS = 2_000
+_PROPOSAL_TIMEOUT_MS = 2_000
 # All queues of a dead node must be gone before the calls that wait for their names time out.
 _DELETIONS_AT_ONCE = 64
 _DELETIONS_PER_ROUND = 200
@@ -42,23 +42,24 @@ class TransientReaper:
 
     cluster: Cluster
     directory: TransientDirectory
-    held_tokens: Container[bytes]
-    close_lost: Callable[[], None]
-    on_lost: Callable[[TransientTarget], None]
+    held_tokens: Container[bytes]  # identify the queues in this node's memory
+    close_lost: Callable[[], None]  # closes this node's queues whose objects are gone
+    on_lost: Callable[[TransientTarget], None]  # gets each deleted orphan or abandoned queue
 
     def __post_init__(self) -> None:
         self._closed: dict[str, asyncio.Future[None]] = {}  # by key
         self._has_closed = asyncio.Event()
 
     def discard(self, key: str) -> None:
-        """Has the object of a queue that was closed here deleted without waiting for a scan."""
+        """Schedules the deletion of a closed queue's object."""
         if key not in self._closed:
             self._closed[key] = asyncio.get_running_loop().create_future()
             self._has_closed.set()
 
     async def await_discarded(self, within_s: float) -> None:
         if self._closed:
-            await asyncio.wait([next(reversed(self._closed.values()))], timeout=within_s)
+            latest = next(reversed(self._closed.values()))  # They complete in order.
+            await asyncio.wait([latest], timeout=within_s)
 
     def is_dead(self, node_id: int) -> bool:
         """Returns whether the node is no member, or has been silent for too long to count."""
@@ -84,7 +85,8 @@ class TransientReaper:
             await self._delete(targets, self._is_orphan)
 
     async def delete_abandoned(self) -> None:
-        """Runs on the controller's leader."""
+        """Deletes the queues of nodes that two scans in a row find dead. Only the controller's
+        leader runs it."""
         suspects: set[int] = set()
         async for _ in every(_SCAN_EVERY_S):
             targets = self.directory.all()
@@ -103,7 +105,7 @@ class TransientReaper:
         async def delete(target: TransientTarget) -> None:
             if is_due(target) and self.directory.has(target):
                 command = DeleteObject(kind=QUEUE_KIND, name=target.key, revision=target.revision)
-                await self.cluster.controller.propose(command, timeout_ms=_PROPOSAL_MS)
+                await self.cluster.controller.propose(command, timeout_ms=_PROPOSAL_TIMEOUT_MS)
                 if target.key not in self._closed:
                     self.on_lost(target)
 

@@ -2,6 +2,7 @@
 
 A *transient* queue is an exclusive queue or a reply mailbox. It lives in the memory of the node of
 its *owner*, the connection that declared it. Other nodes forward its messages there.
+A random *token* identifies it on that node, and an exclusive queue also has a catalog object.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ PROBE = peer_method("transient.probe", pb.TransientProbeRequest, pb.TransientPro
 
 NODE_QUEUES_MAX = 10_000
 
-_PROBE_S = 1.0
+_PROBE_TIMEOUT_S = 1.0
 _REMOVAL_WAIT_S = 2.0
 # The expiry ends a mailbox whose consumer was refused.
 _MAILBOX = QueueConfig(auto_delete=True, idle_expiry_ms=30_000)
@@ -68,7 +69,7 @@ class _Declarations:
 
     def __init__(self) -> None:
         self.queues: dict[InMemoryQueue, None] = {}  # These were seen in the catalog.
-        self.pending = 0  # So many are being proposed.
+        self.pending = 0  # the number of declarations in progress
         self.checked_edits = 0  # At this count of edits, `queues` was compared with the catalog.
 
 
@@ -88,8 +89,10 @@ class _PolicyUpdates:
         matched = policies_of(self._catalog).matching(
             queue.target.subject(self._catalog, queue.declared)
         )
-        timed = [one for one in matched if one and one.settings.HasField("message_ttl_ms")]
-        keeps_expiries = bool(timed) and all(one.earlier_ttls for one in timed)
+        with_ttl = [
+            policy for policy in matched if policy and policy.settings.HasField("message_ttl_ms")
+        ]
+        keeps_expiries = bool(with_ttl) and all(policy.earlier_ttls for policy in with_ttl)
         queue.configure(*exclusive_config(queue.declared, matched), keeps_expiries=keeps_expiries)
 
     def _catalog_changed(self) -> None:
@@ -177,8 +180,10 @@ class TransientQueues:
         node_id = target.node_id
         if node_id == self._cluster.node_id:
             refused = self._enqueue(target.token, data, transaction)
-            if self.spill.is_behind and (queue := self.held(target.token)) and queue.is_spilling:
-                return self.spill.when_caught_up(partial(done, refused))
+            if self.spill.is_behind:
+                queue = self.held(target.token)
+                if queue and queue.is_spilling:  # A late answer slows the publisher down.
+                    return self.spill.when_caught_up(partial(done, refused))
             return done(refused)
         if target.is_mailbox and self._is_gone(target):
             return done(None)
@@ -224,9 +229,11 @@ class TransientQueues:
             queue = self._held.get(target.token)
             if queue is not None and self._owners[queue] is owner:
                 return queue
-            is_successor = owner is not None and b"" != owner.claimant == target.claimant
-            is_held = not is_successor and await self._probe(target)
-            if is_held or (is_held is None and deadline.left_s() < _PROBE_S):
+            # A client that has failed over takes the name from its earlier connection.
+            claimant = b"" if owner is None else owner.claimant
+            is_successor = bool(claimant) and claimant == target.claimant
+            is_held = False if is_successor else await self._probe(target)
+            if is_held or (is_held is None and deadline.left_s() < _PROBE_TIMEOUT_S):
                 raise QueueLocked(target.name)
             if is_held is None:
                 await asyncio.sleep(RETRY_S)
@@ -320,9 +327,10 @@ class TransientQueues:
             return None
         catalog = self._objects.catalog
         topic = catalog.topic_by_name(target.key)
-        if (QUEUE_KIND, target.key) in catalog.objects or (
-            topic is not None and catalog.subscription_by_name(topic.number, "queue") is not None
-        ):
+        # A replicated queue has either an object, or only a subscription called `queue`.
+        if (QUEUE_KIND, target.key) in catalog.objects:
+            raise QueueLocked(target.name)
+        if topic is not None and catalog.subscription_by_name(topic.number, "queue") is not None:
             raise QueueLocked(target.name)
         definition = pb.TransientQueueDefinition(
             name=target.name,
@@ -385,7 +393,7 @@ class TransientQueues:
     async def _probe(self, target: TransientTarget) -> bool | None:
         """Returns whether the queue's node holds it, or None if the node does not answer."""
         request = pb.TransientProbeRequest(token=target.token)
-        answer = await self._cluster.calls.try_ask(target.node_id, PROBE, request, _PROBE_S)
+        answer = await self._cluster.calls.try_ask(target.node_id, PROBE, request, _PROBE_TIMEOUT_S)
         return None if answer is None else answer.is_held
 
     async def _serve_probe(self, request: pb.TransientProbeRequest) -> pb.TransientProbeResponse:

@@ -28,11 +28,12 @@ PAGE_BYTES_MIN = 64 << 10
 # These bound the pages in memory: those being filled, and those that have been read back.
 OPEN_BYTES_MAX = 16 << 20
 CACHED_BYTES_MAX = 32 << 20
-# While this much waits to be written, publishers of spilling queues pause, and then all others.
+# Above the first amount of unwritten pages, the publishers of spilling queues pause. Above the
+# second, all publishers do.
 UNWRITTEN_BYTES_HIGH = 16 << 20
 UNWRITTEN_BYTES_MAX = 128 << 20
 
-_HANGS_S = 5.0
+_HANG_TIMEOUT_S = 5.0
 _DELETIONS_AT_ONCE = 64
 _TEMPORARY_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
@@ -82,9 +83,9 @@ class SpillStore:
         self._open = _PageSet()
         self._unwritten = _PageSet()
         self._cached = _PageSet()
-        self._wanted: dict[SpillPage, Callable[[], None]] = {}
-        self._garbage: list[int] = []
-        self._paused: list[Callable[[], None]] = []
+        self._wanted: dict[SpillPage, Callable[[], None]] = {}  # pages to read, with callbacks
+        self._garbage: list[int] = []  # the numbers of files to delete
+        self._paused: list[Callable[[], None]] = []  # the callbacks of `when_caught_up`
         self._is_working = False
         self._is_stalled = False  # The last write failed, or the disk hangs.
         self._retry: asyncio.TimerHandle | None = None
@@ -114,8 +115,9 @@ class SpillStore:
     def append(
         self, account: SpillAccount, priority: int, entry: PageEntry
     ) -> SpillPage | RequestRefused:
-        """Returns the page whose last entry this now is, or why it does not fit."""
-        size = len(entry[0]) + MESSAGE_OVERHEAD_BYTES
+        """Adds a message to the queue's open page. Returns that page, or why there is no room."""
+        data, _, _ = entry
+        size = len(data) + MESSAGE_OVERHEAD_BYTES
         if (refused := self.refusal(account, size)) is not None:
             if not account.has_overflowed:
                 account.has_overflowed = True
@@ -137,8 +139,8 @@ class SpillStore:
         if page.size >= PAGE_BYTES:
             self._seal(page)
         elif self._open.size > OPEN_BYTES_MAX:
-            least = self._open.size // len(self._open.pages) // 2
-            for large in [one for one in self._open.pages if one.size >= least]:
+            half_mean_size = self._open.size // len(self._open.pages) // 2
+            for large in [one for one in self._open.pages if one.size >= half_mean_size]:
                 self._seal(large)
         return page
 
@@ -177,6 +179,7 @@ class SpillStore:
         """Returns why a queue cannot spill `size` more bytes, if it cannot."""
         used_bytes = self._counters.transient_spilled_bytes_now + size
         room_bytes = self._files.room_bytes - self._open.size - self._unwritten.size - size
+        is_stuck = self._is_stalled and self._unwritten.size >= UNWRITTEN_BYTES_HIGH
         if account.used_bytes + size > self.queue_bytes_max:
             text = "the queue is full"
             limit = ("transient_queue_bytes", self.queue_bytes_max)
@@ -184,9 +187,7 @@ class SpillStore:
             text = "the exclusive queues of the queue's node are full"
             limit = "transient_node_bytes", self.node_bytes_max
         # Pages take at most half of the room, so that replicated data can still grow.
-        elif used_bytes > room_bytes or (
-            self._is_stalled and self._unwritten.size >= UNWRITTEN_BYTES_HIGH
-        ):
+        elif used_bytes > room_bytes or is_stuck:
             text = "the disk of the queue's node takes no more messages of exclusive queues"
             limit = "transient_disk_bytes", used_bytes - size
         else:
@@ -198,6 +199,7 @@ class SpillStore:
         self._counters.transient_spilled_bytes_now += size
 
     def _seal(self, page: SpillPage) -> None:
+        """Closes an open page, and queues it for writing."""
         del page.account.open_pages[page.priority]
         self._open.discard(page)
         self._unwritten.add(page)
@@ -216,7 +218,7 @@ class SpillStore:
         """Takes turns among the kinds of work, so that a fast publisher starves no consumer."""
         loop = asyncio.get_running_loop()
         while self._wanted or self._garbage or self._may_write():
-            hanging = loop.call_later(_HANGS_S, self._stall, "the disk does not respond")
+            hanging = loop.call_later(_HANG_TIMEOUT_S, self._stall, "the disk does not respond")
             try:
                 if self._wanted:
                     await self._read(next(iter(self._wanted)))
@@ -228,7 +230,8 @@ class SpillStore:
                 hanging.cancel()
             self._resume_paused()
         self._is_working = False
-        self._is_stalled &= bool(self._unwritten.pages)
+        if not self._unwritten.pages:
+            self._is_stalled = False
         self._resume_paused()
 
     def _may_write(self) -> bool:
@@ -245,7 +248,7 @@ class SpillStore:
         if self._unwritten.discard(page):
             page.has_file = True
             page.entries = None
-        else:
+        else:  # It was released during the write.
             self._garbage.append(page.number)
 
     def _write_again(self) -> None:
@@ -311,7 +314,8 @@ class _PageSet:
 
     def discard(self, page: SpillPage) -> bool:
         """Returns whether the page was in the set."""
-        if is_member := page in self.pages:
+        is_member = page in self.pages
+        if is_member:
             del self.pages[page]
             self.size -= page.size
         return is_member

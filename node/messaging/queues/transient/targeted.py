@@ -1,4 +1,9 @@
-"""Chooses the messages of a transient queue for consumers that may not take just any of them."""
+"""Matches a transient queue's messages to consumers when a plain rotation is not enough.
+
+A consumer with a *selector* takes only matching messages. The messages of a *group* stay with one
+consumer. A consumer that *takes over* excludes all others. backlog.py explains the *places* of
+messages and the *runs* of spilled ones.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,7 @@ class _Consumer:
     indexed: IndexedSelector | None = None
     is_awake: bool = False
     unsettled: int = 0
-    groups: int = 0
+    groups: int = 0  # the number that are assigned to it
     entries: list[tuple[int, ReadyEntry]] | None = None  # a heap; a run counts from that place on
     runs: set[SpilledRun] = field(default_factory=set)  # those in `entries`
 
@@ -81,6 +86,7 @@ class TargetedConsumers:
         self._turns: list[_Consumer] = []  # by descending priority, and then in turn
         self._leaving: _Consumer | None = None  # It had taken over, and still holds messages.
         self._groups: OrderedDict[bytes, _Group] = OrderedDict()  # least recent first
+        # The consumer and the group of each unsettled message.
         self._held: dict[HeldMessage, tuple[_Consumer, bytes | None]] = {}
         self._equalities = EqualityIndex()  # by the places of the messages
         self._work = work
@@ -88,7 +94,8 @@ class TargetedConsumers:
 
     def add(self, receiver: PushReceiver, options: ConsumerOptions) -> None:
         selector = compile_selector(options.selector) if options.selector else None
-        self._consumers[receiver] = consumer = _Consumer(receiver, selector, options.takes_over)
+        consumer = _Consumer(receiver, selector, options.takes_over)
+        self._consumers[receiver] = consumer
         if selector is not None:
             consumer.indexed = IndexedSelector(selector, self._equalities, self._work)
         self._move_to_back(consumer)
@@ -129,8 +136,9 @@ class TargetedConsumers:
             if consumer.receiver.room() <= 0:
                 consumer.is_awake = False
             elif (found := self._search(consumer)) is not None:
-                owner = self._owner(consumer, found[1]) if active is None else consumer
-                return owner.receiver, *found
+                message, record = found
+                owner = self._owner(consumer, record) if active is None else consumer
+                return owner.receiver, message, record
             elif self.is_out_of_time:  # The others must not wait for the end of its search.
                 self._turns.remove(consumer)
                 self._turns.append(consumer)
@@ -143,7 +151,8 @@ class TargetedConsumers:
         self._turns.remove(consumer)
         self._move_to_back(consumer)
         if (key := group_of(record, by_key=self._by_key)) is not None:
-            consumer.groups += key not in self._groups
+            if key not in self._groups:
+                consumer.groups += 1
             group = self._groups.setdefault(key, _Group(consumer))
             self._groups.move_to_end(key)
             group.unsettled += 1
@@ -152,7 +161,7 @@ class TargetedConsumers:
                 oldest = next(iter(self._groups))
                 self._groups.move_to_end(oldest)
                 self._groups[oldest].is_sticky = False
-                self._free(oldest)
+                self._unassign_if_done(oldest)
         consumer.unsettled += 1
         self._held[message] = consumer, key
         if receiver.is_auto_ack:
@@ -167,17 +176,21 @@ class TargetedConsumers:
             self._leaving = None
         if key is not None:
             self._groups[key].unsettled -= 1
-            self._free(key)
+            self._unassign_if_done(key)
 
     def _active(self) -> _Consumer | None:
         """Returns the only consumer that may receive messages, if there is such a restriction."""
         consumers = self._consumers.values()
         first = self._leaving or next((one for one in consumers if one.takes_over), None)
-        return first or (next(iter(consumers), None) if self._is_single_active else None)
+        if first is None and self._is_single_active:
+            return next(iter(consumers), None)
+        return first
 
     def _owner(self, finder: _Consumer, record: Record) -> _Consumer:
-        """Gives a new group to the consumer with the fewest among those that could take it now."""
-        if (key := group_of(record, by_key=self._by_key)) is None or key in self._groups:
+        """Returns the consumer for a record that `finder` has accepted. A new group goes to the
+        consumer with the fewest groups among the equivalent ones that have room."""
+        key = group_of(record, by_key=self._by_key)
+        if key is None or key in self._groups:
             return finder
         self._work.spend(len(self._turns))
         rivals = (
@@ -197,9 +210,9 @@ class TargetedConsumers:
         for key, group in list(self._groups.items()):
             if is_losing(group.owner):
                 group.is_sticky = False
-                self._free(key)
+                self._unassign_if_done(key)
 
-    def _free(self, key: bytes) -> None:
+    def _unassign_if_done(self, key: bytes) -> None:
         group = self._groups[key]
         if not (group.unsettled or group.is_sticky):
             del self._groups[key]
@@ -208,8 +221,10 @@ class TargetedConsumers:
                 self.restart()
 
     def _pushed(self, place: int, entry: ReadyEntry) -> None:
+        """Adds a ready message to each consumer's heap, or drops a heap that is mostly stale."""
         for consumer in self._turns:
-            if (entries := consumer.entries) is None or entry in consumer.runs:
+            entries = consumer.entries
+            if entries is None or entry in consumer.runs:
                 continue
             if len(entries) > 2 * self._ready.entry_count + _STALE_MAX:
                 consumer.entries = None
@@ -227,20 +242,22 @@ class TargetedConsumers:
             self._work.spend(len(entries) // 16)
         self._equalities.trim(len(self._ready))
         block = None
-        excluded = 0
+        excluded = 0  # a bitmap of the block's places that the index rules out for the selector
         while entries and not self.is_out_of_time:
             place, entry = entries[0]
             page = entry.page
             if consumer.indexed is not None and block != place // BLOCK_OFFSETS:
-                excluded = consumer.indexed.excluded(block := place // BLOCK_OFFSETS)
+                block = place // BLOCK_OFFSETS
+                excluded = consumer.indexed.excluded(block)
             self._work.spend(1)
             if isinstance(entry, SpilledRun) and place < entry.place:
-                heapreplace(entries, (entry.place, entry))
+                heapreplace(entries, (entry.place, entry))  # The run has lost its first messages.
             elif not entry.has(place) or (page is not None and page.is_lost):
                 heappop(entries)
                 if isinstance(entry, SpilledRun):
                     consumer.runs.discard(entry)
             elif excluded and (skipped := first_bit(~excluded >> place % BLOCK_OFFSETS)):
+                # The next `skipped` places cannot match.
                 if isinstance(entry, HeldMessage):
                     heappop(entries)
                 else:
@@ -250,12 +267,14 @@ class TargetedConsumers:
                 self._load(page)
                 return None
             elif isinstance(entry, HeldMessage):
-                if self._accepts(consumer, record := self._parsed(data), place, entry.deliveries):
+                record = self._parsed(data)
+                if self._accepts(consumer, record, place, entry.deliveries):
                     return entry, record
                 heappop(entries)
-            elif self._accepts(consumer, record := self._parsed(data), place, 0):
-                return self._ready.split(entry, place), record
             else:
+                record = self._parsed(data)
+                if self._accepts(consumer, record, place, deliveries=0):
+                    return self._ready.split(entry, place), record
                 heapreplace(entries, (place + 1, entry))
         return None
 
