@@ -43,7 +43,8 @@ async def replace_acls(
     wanted: Collection[pb.AclEntry],
     item_of: Callable[[pb.AclEntry], Item],
 ) -> None:
-    """Stops at the first refusal, because each step relies on the earlier ones."""
+    """Grants and revokes entries until `current` equals `wanted`. Stops at the first refusal,
+    because each step relies on the earlier ones."""
     steps = _ordered_steps(current, wanted)
     planner.unchanged.update(item_of(entry).kind for entry in wanted)
     planner.unchanged.subtract(item_of(step.entry).kind for step in steps if step.is_grant)
@@ -55,6 +56,8 @@ async def replace_acls(
 
 
 def _ordered_steps(current: Iterable[pb.AclEntry], wanted: Iterable[pb.AclEntry]) -> list[AclStep]:
+    """Returns the steps in this order: new denials (0), grants of rights that are held already (1),
+    revocations (2), grants of new rights (3), and removals of denials (4)."""
     old = {entry.SerializeToString(): entry for entry in current}
     new = {entry.SerializeToString(): entry for entry in wanted}
     held = defaultdict(list)
@@ -88,7 +91,7 @@ def covers(pattern: str, other: str) -> bool:
 
 
 def includes(wide: pb.AclEntry, narrow: pb.AclEntry) -> bool:
-    """Returns False if in doubt, which only postpones the grant."""
+    """Returns whether `wide` allows all that `narrow` does, and False if in doubt."""
     if wide.action not in (narrow.action, pb.ACL_ACTION_ADMIN):
         return False
     if wide.subscription not in ("", narrow.subscription):
@@ -96,7 +99,7 @@ def includes(wide: pb.AclEntry, narrow: pb.AclEntry) -> bool:
     if narrow.cluster:
         return wide.cluster
     if wide.cluster or wide.topic == "*/*":
-        return ":" not in narrow.topic
+        return ":" not in narrow.topic  # A prefix such as `mqtt-topic:` marks another resource.
     if wide.topic.startswith("mqtt-topic:"):  # In a filter, `*` is an ordinary character.
         return wide.topic == narrow.topic
     return covers(wide.topic, narrow.topic)

@@ -1,5 +1,8 @@
 """Compares definitions with a cluster, and makes the changes or only lists them.
 
+A `Kind` compares one wanted definition with the existing one, and returns a `Change`. The `Planner`
+runs the changes. A `Loss` describes the messages that a change may delete.
+
 Nothing is remembered between runs, so a run that was interrupted at any point can be repeated.
 """
 
@@ -130,8 +133,8 @@ class Planner:
         first = len(self.changes)
         await for_each(batches, lambda batch: self._attempt_all(kind, batch), kind.at_once)
         if self.is_dry_run:  # Checks end in any order, but a limit must refuse the last items.
-            places = {item: place for place, (item, _, _) in enumerate(pending.values())}
-            self.changes[first:] = sorted(self.changes[first:], key=lambda one: places[one[0]])
+            order = {item: index for index, (item, _, _) in enumerate(pending.values())}
+            self.changes[first:] = sorted(self.changes[first:], key=lambda pair: order[pair[0]])
 
     async def attempt(self, item: Item, change: Change) -> bool:
         """Works like `carry_out`, but records a refusal."""
@@ -162,7 +165,7 @@ class Planner:
             return
         try:
             await kind.create_all([value for _, value, _ in batch])
-        except REFUSALS:  # One bad item refuses them all.
+        except REFUSALS:  # One bad item refuses the whole batch, so bisection finds it.
             await self._attempt_all(kind, batch[: len(batch) // 2])
             await self._attempt_all(kind, batch[len(batch) // 2 :])
             return

@@ -21,7 +21,8 @@ async def list_hosts(calls: ServiceCalls, namespace: str = "") -> list[VirtualHo
 
 
 def lowers_queue_limit(current: VirtualHost | None, wanted: VirtualHost) -> bool:
-    """Such a change follows the queues, because an export can have more than its limit allows."""
+    """Returns whether the change must wait until the queues exist. An export can have more queues
+    than its own limit allows."""
     if not wanted.HasField("queues_max"):
         return False
     if current is None or not current.HasField("queues_max"):
