@@ -37,9 +37,10 @@ PASSWORD_ADVICE = "Run `quorumq user password`."
 
 
 def patterns_of(expression: str) -> list[str] | None:
-    """Returns names and prefixes such as `orders.**`, or None if they cannot express it."""
+    """Converts a regular expression to ACL patterns, which are names and prefixes such as
+    `orders.**`. Returns None if that is impossible."""
     branches = expression.split("|")
-    if group := _GROUP.fullmatch(expression):
+    if group := _GROUP.fullmatch(expression):  # `^(a|b)$` becomes `^a$` and `^b$`.
         if group["after"].startswith(("*", "+", "?", "{")) or group["before"].endswith("\\"):
             return None
         branches = [group["before"] + one + group["after"] for one in group["choices"].split("|")]
@@ -77,29 +78,29 @@ class TranslatedPermission(NamedTuple):
 def translate_permission(
     user: str, namespace: str, *, configure: str = "", write: str = "", read: str = ""
 ) -> TranslatedPermission:
-    """Takes RabbitMQ's three regular expressions."""
-    found = {}
+    """Converts RabbitMQ's three regular expressions to ACL entries."""
+    by_right = {}
     gaps = []
     for right, expression in (("configure", configure), ("write", write), ("read", read)):
         if (patterns := patterns_of(expression)) is None:
             problem = f"The {right} pattern {expression} is not a list of names and prefixes."
             gaps.append((problem, _GRANT_ADVICE))
-        found[right] = list(dict.fromkeys(patterns or ()))
+        by_right[right] = list(dict.fromkeys(patterns or ()))
     admin = []
-    for pattern in found["configure"]:
-        if _covers(found["write"], pattern) and _covers(found["read"], pattern):
+    for pattern in by_right["configure"]:
+        if _covers(by_right["write"], pattern) and _covers(by_right["read"], pattern):
             admin.append(pattern)
         else:
             problem = (
                 f"Configuring {pattern} needs admin, which would also allow writing and reading."
             )
             gaps.append((problem, "Allow those too if that is acceptable."))
-    if _covers(found["write"], "amq.default") and "*" not in found["write"]:
+    if _covers(by_right["write"], "amq.default") and "*" not in by_right["write"]:
         problem = "Publishing through the default exchange needs produce on each queue."
         gaps.append((problem, "Name the queues in the write pattern instead."))
     grants = [("admin", pattern) for pattern in admin]
-    grants += [("produce", one) for one in found["write"] if not _covers(admin, one)]
-    grants += [("consume", one) for one in found["read"] if not _covers(admin, one)]
+    grants += [("produce", one) for one in by_right["write"] if not _covers(admin, one)]
+    grants += [("consume", one) for one in by_right["read"] if not _covers(admin, one)]
     entries = [
         AclEntry(principal=user, action=ACTIONS[action], topic=f"{namespace}/{pattern}")
         for action, pattern in grants
@@ -135,20 +136,20 @@ def password_hash_of(item: ImportItem, user: Definition, report: ImportReport) -
         module = user.get("hashing_algorithm", str, "")
         algorithm = module.lower().removeprefix("rabbit_password_hashing_") or _algorithm(encoded)
         try:
-            found = SaltedHash.parse(f"{algorithm}:{encoded}")
+            hashed = SaltedHash.parse(f"{algorithm}:{encoded}")
         except ValueError as error:
             report.note(item, f"The password is not imported: its hash {error}.", PASSWORD_ADVICE)
             return ""
     else:
         salt = secrets.token_bytes(SALT_BYTES)
-        found = SaltedHash.of(user.get("password", str, ""), "sha256", salt)
-    if found == SaltedHash.of("", found.algorithm, found.salt):
+        hashed = SaltedHash.of(user.get("password", str, ""), "sha256", salt)
+    if hashed == SaltedHash.of("", hashed.algorithm, hashed.salt):
         return ""
-    if item.name == "guest" and found == SaltedHash.of("guest", found.algorithm, found.salt):
+    if item.name == "guest" and hashed == SaltedHash.of("guest", hashed.algorithm, hashed.salt):
         problem = "The default password is not imported, because RabbitMQ limits it to loopback."
         report.note(item, problem, PASSWORD_ADVICE)
         return ""
-    return f"{found.algorithm}:{b64encode(found.salt + found.digest).decode()}"
+    return f"{hashed.algorithm}:{b64encode(hashed.salt + hashed.digest).decode()}"
 
 
 def _algorithm(encoded: str) -> str:

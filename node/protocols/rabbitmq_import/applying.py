@@ -1,4 +1,4 @@
-"""Passes an import to the planner."""
+"""Applies an `ImportPlan` to a cluster through the `Planner`, and reports each item's outcome."""
 
 from __future__ import annotations
 
@@ -89,10 +89,10 @@ class TopologyImporter:
             await self._refuse_during_upgrade()
             hosts = HostImporter(self.client.routing, self.plan, self.report, self._planner)
             await hosts.store_before_queues()
-            await self._topology()
+            await self._import_topology()
             await hosts.store_after_queues()
             if self.plan.users or self.plan.permissions:
-                await self._permissions(await self._users())
+                await self._import_permissions(await self._import_users())
         finally:
             self._fill_report()
 
@@ -112,7 +112,7 @@ class TopologyImporter:
             )
             raise
 
-    async def _topology(self) -> None:
+    async def _import_topology(self) -> None:
         routing = self.client.routing
         planner = self._planner
         exchanges = await routing.list_exchanges()
@@ -137,10 +137,10 @@ class TopologyImporter:
         usable.update(Item("queue", one.namespace, one.name) for one in queues)
         usable |= self._in_namespaces(item for item, _ in planner.changes if item.namespace)
         conflicts = (item for item, error in planner.refusals if isinstance(error, Conflict))
-        await self._bindings(usable - self._in_namespaces(conflicts))
+        await self._import_bindings(usable - self._in_namespaces(conflicts))
 
     def _in_namespaces(self, items: Iterable[Item]) -> set[Item]:
-        """The items of an import name a virtual host."""
+        """Replaces the virtual host in each item with its namespace."""
         return {Item(kind, namespace_of(vhost), name) for kind, vhost, name in items}
 
     async def _existing_queues(self) -> list[QueueInfo]:
@@ -152,7 +152,7 @@ class TopologyImporter:
             found += await self.client.routing.list_queues(names=some)
         return [one for one in found if one.topic]
 
-    async def _bindings(self, usable: set[Item]) -> None:
+    async def _import_bindings(self, usable: set[Item]) -> None:
         kind = BindingKind(self.client.routing)
         existing = PacedItems(await self.client.routing.list_bindings(), _ITEMS_PER_TURN)
         known = {kind.key(binding): binding async for binding in existing}
@@ -164,6 +164,7 @@ class TopologyImporter:
         await self._planner.converge(kind, known, wanted)
 
     def _has_ends(self, planned: PlannedBinding, usable: set[Item]) -> bool:
+        """Returns whether the binding's source and destination exist, and reports it if not."""
         for end in ends_of(planned.binding):
             kind, _, name = end
             if end in usable or (kind == "exchange" and name in PREDECLARED):
@@ -180,8 +181,8 @@ class TopologyImporter:
             return False
         return True
 
-    async def _users(self) -> set[Hashable]:
-        """Returns the names of all that exist afterwards."""
+    async def _import_users(self) -> set[Hashable]:
+        """Returns the names of all users that exist afterwards."""
         kind = UserKind(self.client.security)
         current = kind.by_key(await list_users(self.client.security))
         users = self.plan.users
@@ -193,7 +194,7 @@ class TopologyImporter:
                 self.report.note(item, problem, "Upgrade all nodes and import again.")
         return {*current, *(item.name for item, _ in self._planner.changes if item.kind == "user")}
 
-    async def _permissions(self, users: set[Hashable]) -> None:
+    async def _import_permissions(self, users: set[Hashable]) -> None:
         security = self.client.security
         planner = self._planner
         entries = defaultdict(list)

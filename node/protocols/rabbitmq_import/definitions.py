@@ -13,8 +13,9 @@ FILE_BYTES_MAX = 256 << 20
 DEFAULT_VHOST = "/"
 PREDECLARED = ("amq.direct", "amq.fanout", "amq.topic", "amq.headers", "amq.match")
 
+_TOPOLOGY = ("queues", "exchanges", "bindings")
 SECTIONS = (
-    *("vhosts", "queues", "exchanges", "bindings", "policies", "parameters", "global_parameters"),
+    *("vhosts", *_TOPOLOGY, "policies", "parameters", "global_parameters"),
     *("users", "permissions", "topic_permissions"),
 )
 _TYPE_NAMES = {str: "a string", bool: "true or false", int: "an integer", dict: "an object"}
@@ -28,7 +29,7 @@ class InvalidDefinitions(Exception):
 class Definition:
     """Holds one item of a section. The errors of its accessors name the item's place."""
 
-    place: str
+    place: str  # such as `queues[3]`
     vhost: str
     fields: Mapping[str, Any]
 
@@ -72,10 +73,13 @@ class DefinitionsFile:
         self.is_filtered = vhost is not None
         # Without this note, the topology of one application could land unnoticed in `default`.
         self.is_vhost_assumed = not (vhost or original) and any(
-            "vhost" not in item.fields for name in SECTIONS[1:5] for item in self.items(name)
+            "vhost" not in item.fields
+            for name in (*_TOPOLOGY, "policies")
+            for item in self.items(name)
         )
         if vhost is not None:
-            names = sorted({item.vhost for name in SECTIONS[:4] for item in self._all(name)})
+            sections = ("vhosts", *_TOPOLOGY)
+            names = sorted({item.vhost for name in sections for item in self._all(name)})
             if names and vhost not in names:
                 listed = ", ".join(map(repr, names))
                 raise InvalidDefinitions(f"the file has no virtual host {vhost!r}, only {listed}")
@@ -116,7 +120,7 @@ def _parsed(data: bytes) -> dict[str, Any]:
     try:
         # Given bytes, the parser detects UTF-16, UTF-32 and byte order marks.
         document = json.loads(data)
-        json.dumps(document, ensure_ascii=False).encode()
+        json.dumps(document, ensure_ascii=False).encode()  # This fails on unpaired surrogates.
     except UnicodeError as error:
         raise InvalidDefinitions(f"the file is not valid Unicode: {error}; {advice}") from error
     except (ValueError, RecursionError) as error:

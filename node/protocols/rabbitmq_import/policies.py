@@ -44,7 +44,7 @@ class PlannedPolicy(NamedTuple):
 
 
 def compile_here(pattern: str) -> Callable[[str], object]:
-    """Is the PatternCompiler of a process that a slow pattern may block."""
+    """A PatternCompiler that uses `re` in this process, which a slow pattern can block."""
     try:
         with warnings.catch_warnings(action="error"):  # Python only warns about [[:alpha:]].
             return re.compile(pattern, re.ASCII).search
@@ -77,12 +77,14 @@ def planned_policy(
     """Reports what has no equivalent. Returns None for an invalid policy."""
     try:
         policy = policy_of(given, namespace, item.name, is_operator=item.kind != "policy")
-        pattern, policy.pattern = policy.pattern, ""
+        pattern = policy.pattern
+        policy.pattern = ""  # A pattern that cannot be stored may still be folded.
         check_policy(policy)
     except (ValueError, RequestRefused) as error:
         report.skip(item, f"{error}.", EDIT_ADVICE)
         return None
-    policy.pattern, fault = pattern, _pattern_fault(pattern)
+    policy.pattern = pattern
+    fault = _pattern_fault(pattern)
     try:
         matches = compiler(pattern) if fault else compile_pattern(pattern).occurs_in
     except ValueError:

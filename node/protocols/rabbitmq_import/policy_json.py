@@ -44,7 +44,7 @@ REMATCH_ADVICE = "Review and confirm that with `quorumq policy set-matching`."
 
 _NUMBER_MAX = 2**53 - 1
 _STREAM_BYTES_MIN = 1 << 20
-# Each has a field, the lowest valid value, and the highest value that the field can have.
+# For each numeric key: its field, the lowest valid value, and the field's highest value.
 _NUMBERS = {
     "message-ttl": ("message_ttl_ms", 0, TEN_YEARS_MS),
     "expires": ("idle_expiry_ms", 1, TEN_YEARS_MS),
@@ -68,7 +68,7 @@ _NAMES = {
     "alternate-exchange": "alternate_exchange",
 }
 _RETRY_TYPE = "delayed-retry-type"
-# Each has a field of its own name. RabbitMQ lacks `placement`.
+# The fields of these keys have the same names, with underscores. RabbitMQ lacks `placement`.
 _ENUMS: dict[str, Mapping[Any, int]] = {
     "overflow": OVERFLOWS,
     "dead-letter-strategy": DEAD_LETTER_STRATEGIES,
@@ -134,7 +134,7 @@ def policy_item(policy: pb.Policy) -> dict[str, Any]:
 
 
 def changes_only_matching(stored: pb.Policy, given: pb.Policy) -> bool:
-    """Returns whether a client has repeated a policy that is stored with another rule."""
+    """Returns whether the policies differ only in `matching`, the rule for queue types."""
     if (stored.name, stored.is_operator) != (given.name, given.is_operator):
         return False
     return stored.matching != given.matching and _rabbitmq_item(stored) == _rabbitmq_item(given)
@@ -186,6 +186,7 @@ def own_policy_identity(kind: str, name: str) -> tuple[str, str]:
 
 
 def _keys_of(values: dict[str, Any]) -> dict[str, Any]:
+    """Converts the fields of `PolicySettings`, given by name, to RabbitMQ's keys."""
     fields = {key: field for key, (field, _, _) in _NUMBERS.items()} | _NAMES
     definition = {key: values[field] for key, field in fields.items() if field in values}
     for key, numbers in _ENUMS.items():
@@ -232,7 +233,8 @@ def _settings_of(definition: Mapping[str, Any], *, is_for_streams: bool) -> pb.P
 
 def _is_valid(key: str, value: object) -> bool:
     if key in _NUMBERS:
-        return type(value) is int and value >= _NUMBERS[key][1]
+        _, least, _ = _NUMBERS[key]
+        return type(value) is int and value >= least
     if not isinstance(value, str):
         return False
     if key in _CHOICES:

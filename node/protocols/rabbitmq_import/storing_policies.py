@@ -33,8 +33,8 @@ _CANNOT_STORE = (errors.FeatureNotEnabled, errors.QuotaReached, errors.Permissio
 
 @dataclass(eq=False, repr=False)
 class PolicyImporter:
-    """Once a policy is folded, so are all that follow it in its namespace. Stored ones of a lower
-    priority would override the folded values."""
+    """Stores policies in their order of precedence. Once one is folded, so are all later ones of
+    its namespace, because a stored policy would override the folded values."""
 
     _policies: Policies
     _plan: ImportPlan
@@ -63,7 +63,7 @@ class PolicyImporter:
             self._ranked[planned.policy.namespace].append(planned)
         for vhost, namespace in self._report.namespaces.items():
             for item in (ImportItem("exchange", vhost, name) for name in PREDECLARED):
-                if await self._alternate(item, namespace) is not None:
+                if await self._folded_alternate_exchange(item, namespace) is not None:
                     self._report.lacks(
                         item,
                         "Only a stored policy can give a predeclared exchange an alternate one.",
@@ -85,7 +85,9 @@ class PolicyImporter:
 
     async def with_folded_exchange(self, planned: PlannedExchange) -> PlannedExchange:
         config = ExchangeConfig(
-            default_alternate_exchange=await self._alternate(planned.item, planned.namespace)
+            default_alternate_exchange=await self._folded_alternate_exchange(
+                planned.item, planned.namespace
+            )
         )
         config.MergeFrom(planned.config)
         return planned._replace(config=config)
@@ -142,27 +144,29 @@ class PolicyImporter:
 
         return await self._planner.carry_out(Item(*item), replace(change, run=store))
 
-    async def _alternate(self, item: ImportItem, namespace: str) -> str | None:
+    async def _folded_alternate_exchange(self, item: ImportItem, namespace: str) -> str | None:
         policy, _ = await self._to_fold(item, namespace, ResourceKind.EXCHANGE)
-        has_one = policy is not None and policy.settings.HasField("alternate_exchange")
-        return policy.settings.alternate_exchange if policy and has_one else None
+        if policy is None or not policy.settings.HasField("alternate_exchange"):
+            return None
+        return policy.settings.alternate_exchange
 
     async def _to_fold(
         self, item: ImportItem, namespace: str, kind: ResourceKind
     ) -> tuple[pb.Policy | None, pb.Policy | None]:
         """Returns the policy and the operator policy whose values the resource itself must hold."""
-        found: dict[bool, pb.Policy] = {}  # by whether it is an operator policy
+        folded: dict[bool, pb.Policy] = {}  # by whether it is an operator policy
         seen = set()
-        for one in self._ranked[namespace] if namespace in self._fold_reasons else ():
+        candidates = self._ranked[namespace] if namespace in self._fold_reasons else []
+        for planned in candidates:
             await self._pace.spend(_MATCH_US)
-            is_operator = one.policy.is_operator
-            if is_operator not in seen and kind in one.kinds and one.matches(item.name):
+            is_operator = planned.policy.is_operator
+            if is_operator not in seen and kind in planned.kinds and planned.matches(item.name):
                 seen.add(is_operator)
-                if one.item in self._folded:
-                    found[is_operator] = deepcopy(one.policy)
+                if planned.item in self._folded:
+                    folded[is_operator] = deepcopy(planned.policy)
                     # Older nodes would refuse a queue that has this field.
-                    found[is_operator].settings.ClearField("ack_timeout_ms")
-        return found.get(False, self._plan.own_policies.get(item)), found.get(True)
+                    folded[is_operator].settings.ClearField("ack_timeout_ms")
+        return folded.get(False, self._plan.own_policies.get(item)), folded.get(True)
 
 
 def _own_settings(declared: QueueConfig, settings: pb.PolicySettings) -> QueueConfig | None:
