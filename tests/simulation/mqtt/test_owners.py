@@ -393,6 +393,7 @@ def test_no_id_has_two_owners_and_no_will_is_lost_under_random_faults(owners, se
         assert set(owed) <= set(owners.published)
         firsts = Counter(will.data for will in owners.wills if not will.is_repeat)
         assert max(firsts.values()) == 1
+        await asyncio.sleep(SUCCESSOR_WAIT_S)  # The row of an abandoned session stays that long.
         assert not [key for key, _ in owners.rows() if key]
 
     owners.run(scenario, seed=seed)
