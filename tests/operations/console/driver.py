@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 from pathlib import Path
@@ -51,7 +52,8 @@ class Console:
 
     async def until_routed(self) -> None:
         """Waits until the view is that of the URL. The tab must run TRACK_ROUTES."""
-        await self.page.evaluate("window.routed")
+        async with asyncio.timeout(2 * PATIENCE_MS / 1000):
+            await self.page.evaluate("window.routed")
 
     @property
     def main(self) -> Locator:

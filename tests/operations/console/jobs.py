@@ -22,19 +22,26 @@ async def create_queue(client: quorumq.Client, topic: str, attempts: int = 2) ->
     )
 
 
-async def fail_jobs(
-    client: quorumq.Client, topic: str, reasons: Mapping[str, str], attempts: int = 2
-) -> None:
+async def fail_jobs(client: quorumq.Client, topic: str, reasons: Mapping[str, str]) -> None:
     """Sends a job for each key and fails it with its reason until it is a dead letter."""
     expected = await dead_letters(client, topic) + len(reasons)
     for key in reasons:
         await client.send(topic, b'{"job": "send-invoice", "amount": 1290}', key=key.encode())
-    async with client.consumer(topic, "workers") as consumer:
-        for _ in range(attempts * len(reasons)):
-            record = await anext(consumer)
-            record.retry(reason=reasons[record.key.decode()])
-    while await dead_letters(client, topic) < expected:  # noqa: ASYNC110
-        await asyncio.sleep(0.05)
+    # A change of leader can repeat a delivery, so their number is not known.
+    async with (
+        asyncio.timeout(90),
+        client.consumer(topic, "workers") as consumer,
+        asyncio.TaskGroup() as tasks,
+    ):
+        failing = tasks.create_task(_fail_each(consumer, reasons))
+        while await dead_letters(client, topic) < expected:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        failing.cancel()
+
+
+async def _fail_each(consumer, reasons: Mapping[str, str]) -> None:
+    async for record in consumer:
+        record.retry(reason=reasons[record.key.decode()])
 
 
 async def dead_letters(client: quorumq.Client, topic: str) -> int:

@@ -183,7 +183,7 @@ async def test_leases_are_released_and_consumers_disconnected(console, client):
 
 async def test_a_record_is_cancelled_and_a_slow_redrive_stopped(console, client):
     await create_queue(client, "exports", attempts=1)
-    await fail_jobs(client, "exports", {f"job-{it}": "Disk full" for it in range(60)}, attempts=1)
+    await fail_jobs(client, "exports", {f"job-{it}": "Disk full" for it in range(60)})
     for value in (b"unwanted", b"needed"):
         await client.send("exports", value)
     await console.open("subscriptions/exports/workers/records")
