@@ -1,4 +1,8 @@
-"""Converts and adds the accounts of queues and subscriptions, as the API reports them."""
+"""Converts and sums the accounts of queues and subscriptions, as the API reports them.
+
+An account counts the messages that were received and what became of them: acknowledged, waiting,
+in flight, removed or dead-lettered. Messages that no count explains are `unaccounted`.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ def account_message(balance: Balance | None) -> MessageAccount | None:
 
 
 def total_account(parts: Sequence[QueueInfo | SubscriptionPartition]) -> MessageAccount | None:
-    """Returns None if a part has no account, because the sum would then pass for the whole."""
+    """Sums the accounts. Returns None if one is missing, since a partial sum would mislead."""
     accounts = [part.account for part in parts if part.HasField("account")]
     if not accounts or len(accounts) < len(parts):
         return None
@@ -38,6 +42,7 @@ def total_account(parts: Sequence[QueueInfo | SubscriptionPartition]) -> Message
     late_ms = [one.since_ms for one in accounts if one.began_late]
     total.began_late = bool(late_ms)
     total.since_ms = max(late_ms) if late_ms else min(one.since_ms for one in accounts)
+    # Maps (cause, is_dead_letter) to the number of messages and the time of the last.
     totals: dict[tuple[Cause, bool], tuple[int, int]] = {}
     for account in accounts:
         if account.waiting_dead_letters:

@@ -38,13 +38,14 @@ def cgroup_directories(proc: Path, controller: str) -> Iterator[Path]:
         if not controllers or controller in controllers.split(","):
             paths["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
     for line in mounts:
-        place, _, source = line.partition(" - ")
-        kind = source.split()[0]
+        # The format is `ID PARENT DEVICE ROOT MOUNT_POINT ... - TYPE SOURCE OPTIONS`.
+        mount, _, source = line.partition(" - ")
+        fs_type = source.split()[0]
         options = source.split()[-1].split(",")
-        if kind not in paths or (kind == "cgroup" and controller not in options):
+        if fs_type not in paths or (fs_type == "cgroup" and controller not in options):
             continue
-        root, mount_point = place.split()[3:5]
+        root, mount_point = mount.split()[3:5]
         # A container may see the host's path of its cgroup, but only that cgroup is mounted.
-        is_visible = paths[kind].is_relative_to(root)
-        below = paths[kind].relative_to(root) if is_visible else PurePosixPath()
-        yield from (Path(mount_point, part) for part in (below, *below.parents))
+        is_visible = paths[fs_type].is_relative_to(root)
+        relative = paths[fs_type].relative_to(root) if is_visible else PurePosixPath()
+        yield from (Path(mount_point, part) for part in (relative, *relative.parents))

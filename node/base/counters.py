@@ -387,10 +387,10 @@ class NodeCounters:
 
 
 def _count_by_name(counts: dict[K, int], key: K, amount: int, unnamed: Callable[[K], K]) -> None:
-    """Adds to a series, and keeps the series in the order of their last use.
+    """Adds to a series, and keeps at most NAMED_SERIES_MAX series in the order of their last use.
 
-    To make room, the smallest of the older half is added to its series without a name. Past trouble
-    thus cannot hide present trouble, and the sum stays right.
+    To make room, the smallest series of the older half is merged into the catch-all series
+    `unnamed(key)`. Large old counts thus cannot crowd out new ones, and the sum stays right.
     """
     counts[key] = counts.pop(key, 0) + amount
     while len(counts) > NAMED_SERIES_MAX:
@@ -408,25 +408,25 @@ async def watch_loop(counters: NodeCounters) -> None:
     """
     loop = asyncio.get_running_loop()
     with _core_waits() as waited_s:
-        before_s = waited_s()
+        waited_before_s = waited_s()
         interval_s = _IDLE_PROBE_S
-        period_at, cpu_s = loop.time(), time.thread_time()
+        period_began_at, cpu_s = loop.time(), time.thread_time()
         while True:
             due = loop.time() + interval_s
             await asyncio.sleep(interval_s)
-            if (period_s := loop.time() - period_at) >= _BUSY_PERIOD_S:
+            if (period_s := loop.time() - period_began_at) >= _BUSY_PERIOD_S:
                 is_busy = time.thread_time() - cpu_s > _BUSY_SHARE * period_s
                 interval_s = _LOOP_PROBE_S if is_busy else _IDLE_PROBE_S
-                period_at, cpu_s = loop.time(), time.thread_time()
+                period_began_at, cpu_s = loop.time(), time.thread_time()
             gap_s = max(0.0, loop.time() - due)
-            now_s = waited_s()
+            waited_now_s = waited_s()
             counters.loop_gap_seconds.observe(gap_s)
             if gap_s > _WARNING_GAP_S:
                 text = "this node stood still for %.1f s: it lacked a processor, memory or its disk"
                 logger.warning(text, gap_s)
-            busy_s = gap_s - (now_s - before_s)
+            busy_s = gap_s - (waited_now_s - waited_before_s)
             counters.loop_busy_max_seconds = max(counters.loop_busy_max_seconds, busy_s)
-            before_s = now_s
+            waited_before_s = waited_now_s
 
 
 @contextmanager

@@ -9,25 +9,29 @@ _RESOURCES_NAMED = 3
 
 def described_loss(impact: PolicyImpact, *, is_conditional: bool = False) -> str:
     """Completes the sentence "this change ..." for an impact that may delete data."""
-    is_partial = impact.incomplete_resources or any(one.is_partial for one in impact.resources)
+    is_partial = impact.incomplete_resources or any(
+        resource.is_partial for resource in impact.resources
+    )
     bound = "at least " if is_partial else ""
-    strays = impact.dead_lettered_messages if impact.warnings else 0
+    # Dead letters count as a possible loss only if the estimate comes with a warning.
+    endangered = impact.dead_lettered_messages if impact.warnings else 0
     parts = []
-    for verb, count, noun, rest in (
+    for verb, count, noun, suffix in (
         ("delete", impact.deleted_messages, "message", ""),
         ("let", impact.expiring_queues, "unused queue", " expire"),
-        ("dead-letter", strays, "message", " that the target may not keep"),
+        ("dead-letter", endangered, "message", " that the target may not keep"),
     ):
         if count:
             action = f"would {verb}" if is_conditional else f"{verb}s"
-            parts.append(f"{action} {bound}{_counted(count, noun)}{rest}")
-    if (unreachable := impact.incomplete_resources - impact.unexamined_resources) > 0:
+            parts.append(f"{action} {bound}{_counted(count, noun)}{suffix}")
+    unreachable = impact.incomplete_resources - impact.unexamined_resources
+    if unreachable > 0:
         parts.append(f"may delete data of {_counted(unreachable, 'unreachable resource')}")
     if impact.resources:
-        names = [repr(one.queue or one.topic) for one in impact.resources]
+        names = [repr(resource.queue or resource.topic) for resource in impact.resources]
         more = " and others" if len(names) > _RESOURCES_NAMED else ""
-        said = " and ".join(parts) or "may delete messages"
-        parts = [f"{said} (in {', '.join(names[:_RESOURCES_NAMED])}{more})"]
+        summary = " and ".join(parts) or "may delete messages"
+        parts = [f"{summary} (in {', '.join(names[:_RESOURCES_NAMED])}{more})"]
     if count := impact.unexamined_resources:
         parts.append(f"may delete data of {_counted(count, 'unexamined resource')}")
     return " and ".join(parts)

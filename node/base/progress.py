@@ -7,8 +7,11 @@ from collections import OrderedDict, deque
 
 
 class Progress:
-    """Numbers pieces of work, which may end in any order. Each waiter has the number of the latest
-    piece at its arrival, and resumes when no piece up to that number is open."""
+    """A barrier over operations that may end in any order.
+
+    `begin` numbers an operation, and `end` takes that number. A waiter notes the latest number when
+    it arrives, and resumes once all operations up to that number have ended.
+    """
 
     __slots__ = ("_last", "_open", "_waiters")
 
@@ -24,11 +27,13 @@ class Progress:
 
     def end(self, number: int) -> None:
         del self._open[number]
-        if waiters := self._waiters:
-            oldest = next(iter(self._open), self._last + 1)
-            while waiters and waiters[0][0] < oldest:
-                if not (waiter := waiters.popleft()[1]).done():
-                    waiter.set_result(None)
+        while self._waiters:
+            awaited, waiter = self._waiters[0]
+            if self._open and next(iter(self._open)) <= awaited:
+                break
+            self._waiters.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
 
     def so_far(self) -> asyncio.Future[None] | None:
         """Returns a future for the end of all work that is open now, or None if there is none."""

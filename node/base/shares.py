@@ -15,9 +15,9 @@ from node.base.rpc.errors import RequestRefused, throttled
 
 
 class UserShares:
-    """Lets each user hold `user_max` of a resource, and all users together half as much again.
+    """Lets each user hold `user_max` of a resource, and all users together 1.5 times as much.
 
-    A user that has overshot its share counts with `user_max` only, so the rest stays available.
+    A user above that share counts only `user_max` toward the total, so others can still get some.
     """
 
     def __init__(self, user_max: int) -> None:
@@ -27,7 +27,7 @@ class UserShares:
         self._total_max = user_max + user_max // 2
 
     def add(self, user: str, amount: int) -> None:
-        """A negative amount releases it."""
+        """Records that the user holds `amount` more, or less if negative. It checks no limit."""
         before = self.held.pop(user, 0)
         if after := before + amount:
             self.held[user] = after
@@ -45,7 +45,10 @@ class UserShares:
         return self.held.get(user, 0) + amount <= self.user_max
 
     def delays(self, holder: str, waiter: str, amount: int = 1) -> bool:
-        """Returns whether `holder` has some of the room that `waiter` lacks for the amount."""
+        """Returns whether `waiter` is blocked, and a release by `holder` could help it.
+
+        Another user's release helps only if the total, and not the waiter's share, is exhausted.
+        """
         return not self.fits(waiter, amount) and (
             holder == waiter or self.fits_share(waiter, amount)
         )
@@ -57,8 +60,9 @@ def user_part(limit: int) -> int:
 
 
 class Slots:
-    """Keeps a tenth of a configured limit, such as on calls or bytes, from any one restricted user.
+    """Limits each user to 90% of a configured limit, such as that on calls or bytes.
 
+    `take` acquires an amount, `give` releases it, and `taken` does both around a block.
     The empty user stands for root, anonymous clients and the broker itself, which have no share.
     """
 

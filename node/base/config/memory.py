@@ -1,4 +1,8 @@
-"""Derives the memory budgets of a node from `memory_limit`."""
+"""Derives the memory budgets of a node from `memory_limit`.
+
+A budget is a setting such as a cache size, declared with `_budget` in settings.py. Unless the
+operator sets it, its default shrinks in proportion to a worker's memory, down to its `sized_min`.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +38,14 @@ def sized_settings(given: Mapping[str, Any]) -> dict[str, Any]:
         return dict(given)
     share = min(worker_memory_limit(limit, workers), FULL_BUDGETS_BYTES)
     sized = {
-        one.name: max(default_of(one.name) * share // FULL_BUDGETS_BYTES, one.metadata["sized_min"])
-        for one in SETTINGS
-        if "sized_min" in one.metadata
+        setting.name: max(
+            default_of(setting.name) * share // FULL_BUDGETS_BYTES, setting.metadata["sized_min"]
+        )
+        for setting in SETTINGS
+        if "sized_min" in setting.metadata
     }
-    # A value that is valid beside the declared default must stay valid.
+    # Scaling must not take the node's limit below a configured limit per stream, which
+    # checks.py would reject.
     stream_bytes = given.get("connection_inflight_bytes_max", 0)
     if sized["inflight_bytes_max"] < stream_bytes <= default_of("inflight_bytes_max"):
         sized["inflight_bytes_max"] = stream_bytes

@@ -99,10 +99,10 @@ class KeySource:
                         os.killpg(process.pid, signal.SIGKILL)
                     process.wait()
             if status:
-                said = _content(errors).decode(errors="replace").strip().rpartition("\n")[2][:200]
-                raise KeyCommandFailed(
-                    f"the key command failed with status {status}{said and f': {said}'}"
-                )
+                stderr = _content(errors).decode(errors="replace").strip()
+                last_line = stderr.rpartition("\n")[2][:200]
+                detail = f": {last_line}" if last_line else ""
+                raise KeyCommandFailed(f"the key command failed with status {status}{detail}")
             return _content(output)
 
 
@@ -120,7 +120,8 @@ def _parse(text: bytes, origin: str) -> Keyring:
     """Raises ValueError."""
     keys = []
     for number, line in enumerate(decoded(text).splitlines(), start=1):
-        if (word := line.strip()) and not word.startswith("#"):
+        word = line.strip()
+        if word and not word.startswith("#"):
             try:
                 keys.append(Key.parse(word))
             except ValueError as error:

@@ -64,12 +64,15 @@ class Keyring:
         return self.keys[0]
 
     def wrap(self, key: Key) -> str:
-        """Returns `key`, encrypted with the current key, as one word that names the latter."""
+        """Encrypts `key` with the current key, and returns `CURRENT_KEY_ID:CIPHERTEXT` in hex."""
         wrapped = aes_key_wrap(self.current.derive("wrap").secret, key.secret)
         return f"{self.current.id}:{wrapped.hex()}"
 
     def unwrap(self, wrapped: str, what: str) -> Key:
-        """Raises WrongKey, which names `what` is encrypted, or ValueError if it is damaged."""
+        """Reverses `wrap`. Raises WrongKey, or ValueError if `wrapped` is damaged.
+
+        `what` names the encrypted data in the error message.
+        """
         needed = wrapping_key_id(wrapped)
         key = next((key for key in self.keys if key.id == needed), None)
         if key is None:
@@ -78,8 +81,9 @@ class Keyring:
                 f"{what} is encrypted with key {needed}, but {self.origin} has only {held}."
                 " Nothing was changed: add that key"
             )
+        ciphertext = bytes.fromhex(wrapped.removeprefix(f"{needed}:"))
         try:
-            return Key(aes_key_unwrap(key.derive("wrap").secret, bytes.fromhex(wrapped[17:])))
+            return Key(aes_key_unwrap(key.derive("wrap").secret, ciphertext))
         except InvalidUnwrap:
             raise ValueError("the wrapped key is damaged") from None
 

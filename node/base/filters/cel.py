@@ -30,10 +30,10 @@ from quorumq.v1 import records_pb2 as pb
 
 FILTER_BYTES_MAX = 1_000
 _NESTING_MAX = 20
-_SHORT_BYTES_MAX = 256
-_SEARCH_BYTES = 256 << 10
+_SHORT_BYTES_MAX = 256  # `contains` searches a longer value in steps.
+_SEARCH_BYTES = 256 << 10  # per step
 _SEARCHED_BYTES_PER_US = 200
-_UNCHARGED_US_MAX = 10
+_UNCHARGED_US_MAX = 10  # A cheaper evaluation yields no step.
 
 # Texts are bytes, and None is null: a record without key, a header without value.
 Value = bytes | int | float | None
@@ -115,8 +115,10 @@ def stored_form(expression: str) -> str:
     """
     parser = _Parser(expression)
     parser.parse()
-    for found in reversed(parser.negated_comparisons):
-        expression = expression[: found.start] + _respelled(found) + expression[found.end :]
+    for comparison in reversed(parser.negated_comparisons):
+        expression = (
+            expression[: comparison.start] + _respelled(comparison) + expression[comparison.end :]
+        )
     return expression
 
 
@@ -131,18 +133,19 @@ class _NegatedComparison(NamedTuple):
     constants: list[Value]
 
 
-def _respelled(found: _NegatedComparison) -> str:
+def _respelled(comparison: _NegatedComparison) -> str:
     """Returns an equivalent of the CEL meaning, which has a value only for a boolean operand."""
-    operand = found.operand
-    if operand == "key" or not all(isinstance(one, bool) for one in found.constants):
+    operand = comparison.operand
+    if operand == "key" or not all(isinstance(constant, bool) for constant in comparison.constants):
         raise FilterError(
-            found.start + 1,
-            f"! binds tighter than {found.sign} and applies only to booleans;"
-            f" to negate the comparison, write !({found.text})",
+            comparison.start + 1,
+            f"! binds tighter than {comparison.sign} and applies only to booleans;"
+            f" to negate the comparison, write !({comparison.text})",
         )
-    sign = "==" if found.sign == "in" else found.sign
+    sign = "==" if comparison.sign == "in" else comparison.sign
     if_true, if_false = (
-        any(_compared(sign, not value, one) for one in found.constants) for value in (True, False)
+        any(_compared(sign, not value, constant) for constant in comparison.constants)
+        for value in (True, False)
     )
     if if_true != if_false:
         return operand if if_true else f"!{operand}"
@@ -177,7 +180,7 @@ class _Fields:
         return self._values[name]
 
     def _header(self, name: str) -> object:
-        """Nobody has checked that a header's value is what its type says."""
+        """Returns the decoded value of a header, or _ABSENT if it is missing or malformed."""
         while (header := self._headers.get(name)) is None:
             if (unread := next(self._unread, None)) is None:
                 return _ABSENT
@@ -293,13 +296,13 @@ class _Parser:
 
     def _alternatives(self) -> Test:
         tests = [self._conjunction()]
-        while self._takes("||"):
+        while self._accept("||"):
             tests.append(self._conjunction())
         return _any(tests)
 
     def _conjunction(self) -> Test:
         tests = [self._single()]
-        while self._takes("&&"):
+        while self._accept("&&"):
             tests.append(self._single())
         return _all(tests)
 
@@ -315,22 +318,22 @@ class _Parser:
             test = _not(self._single())
         else:
             test = self._alternatives()
-            self._take(")")
+            self._expect(")")
         self._depth -= 1
         return test
 
     def _test(self) -> Test:
-        if self._takes("has"):
-            self._take("(")
+        if self._accept("has"):
+            self._expect("(")
             getter = self._header()
-            self._take(")")
+            self._expect(")")
             return lambda record: getter(record) is not _ABSENT
         first = self._at
-        getter = _field(None) if self._takes("key") else self._header()
+        getter = _field(None) if self._accept("key") else self._header()
         sign = self._next
         if sign.text == ".":
             return self._method(getter)
-        if self._takes("in"):
+        if self._accept("in"):
             values = self._values()
             self._note_negation(first, sign, values)
             return _of(getter, lambda value: any(_is_equal(value, one) for one in values))
@@ -361,30 +364,31 @@ class _Parser:
         )
 
     def _method(self, getter: Getter) -> Test:
-        self._take(".")
+        self._expect(".")
         method = _METHODS.get(self._next.text)
         if method is None:
             self._refuse("startsWith, endsWith or contains")
         self._at += 1
-        self._take("(")
+        self._expect("(")
         text = self._text("a text")
-        self._take(")")
+        self._expect(")")
         test = _of(getter, lambda value: method(value, text) if isinstance(value, bytes) else None)
         if method is not _METHODS["contains"]:
             return test
-        self.searches.append(search := (getter, text))
+        search = (getter, text)
+        self.searches.append(search)
         return lambda record: record.found[search] if search in record.found else test(record)
 
     # --- parts of a test -------------------------------------------------------------------------
 
     def _header(self) -> Getter:
-        if not self._takes("headers"):
+        if not self._accept("headers"):
             self._refuse("key, headers, has, ! or (")
-        if self._takes("["):
+        if self._accept("["):
             name = self._text("the header's name in quotes")
-            self._take("]")
+            self._expect("]")
             return _field(name.decode())
-        self._take(".")
+        self._expect(".")
         token = self._next
         if token.kind != "name":
             self._refuse("the header's name")
@@ -392,15 +396,16 @@ class _Parser:
         return _field(token.text)
 
     def _values(self) -> list[Value]:
-        self._take("[")
+        self._expect("[")
         values = [self._constant()]
-        while self._takes(","):
+        while self._accept(","):
             values.append(self._constant())
-        self._take("]")
+        self._expect("]")
         return values
 
     def _text(self, expected: str) -> bytes:
-        if not isinstance(text := self._constant(), bytes):
+        text = self._constant()
+        if not isinstance(text, bytes):
             self._at -= 1
             self._refuse(expected)
         return text
@@ -424,14 +429,15 @@ class _Parser:
     def _next(self) -> _Token:
         return self._tokens[self._at]
 
-    def _takes(self, text: str) -> bool:
+    def _accept(self, text: str) -> bool:
         """Consumes the next token if it has this text, and returns whether it did."""
         is_next = self._next.text == text  # texts have their quotes
-        self._at += is_next
+        if is_next:
+            self._at += 1
         return is_next
 
-    def _take(self, text: str) -> None:
-        if not self._takes(text):
+    def _expect(self, text: str) -> None:
+        if not self._accept(text):
             self._refuse(text)
 
     def _refuse(self, expected: str) -> NoReturn:

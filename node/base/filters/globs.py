@@ -9,7 +9,11 @@ from node.base.work.steps import STEP_US, Steps
 
 PATTERN_BYTES_MAX = 1_024
 # As in Redis, a class that is not closed extends to the end of the pattern.
-_TOKEN = re.compile(rb"\*+|\[(\^?)((?:\\.|[^\]]-.|[^\]])*+)\]?|\\.|.", re.DOTALL)
+# A token is a run of stars, a class, an escaped byte or a plain byte.
+_TOKEN = re.compile(
+    rb"\*+|\[(?P<negation>\^?)(?P<members>(?:\\.|[^\]]-.|[^\]])*+)\]?|\\.|.", re.DOTALL
+)
+# A member of a class is an escaped byte, a range or a plain byte.
 _MEMBER = re.compile(rb"\\(.)|(.)-(.)|(.)", re.DOTALL)
 
 
@@ -23,8 +27,8 @@ def compile_pattern(pattern: bytes) -> re.Pattern[bytes]:
     for token in _TOKEN.finditer(pattern):
         if token[0].startswith(b"*"):
             between_stars.append(b"")
-        elif token[2] is not None:
-            between_stars[-1] += _class(token[2], is_negated=bool(token[1]))
+        elif token["members"] is not None:
+            between_stars[-1] += _class(token["members"], is_negated=bool(token["negation"]))
         else:
             between_stars[-1] += b"." if token[0] == b"?" else re.escape(token[0][-1:])
     first, *others = between_stars
@@ -33,7 +37,7 @@ def compile_pattern(pattern: bytes) -> re.Pattern[bytes]:
 
 
 def literal_start(pattern: bytes) -> bytes:
-    """Returns a beginning of everything that the pattern matches."""
+    """Returns the prefix of the pattern before its first special character."""
     return re.split(rb"[*?\[\\]", pattern, maxsplit=1)[0]
 
 
@@ -43,7 +47,7 @@ def match_cost_us(pattern_bytes: int, name_bytes: int) -> int:
 
 
 class GlobSet:
-    """Holds patterns as Latin-1 text, as are the names. Like Redis, it tries each pattern."""
+    """A set of patterns, which are tried one by one as in Redis. Patterns and names are Latin-1."""
 
     def __init__(self) -> None:
         self._compiled: dict[str, re.Pattern[bytes]] = {}
@@ -59,9 +63,11 @@ class GlobSet:
         data = name.encode("latin-1")
         spent_us = 0
         for pattern in list(self._compiled):
-            if (compiled := self._compiled.get(pattern)) and compiled.fullmatch(data):
+            compiled = self._compiled.get(pattern)  # It may have been removed during a pause.
+            if compiled and compiled.fullmatch(data):
                 found.append(pattern)
-            if (spent_us := spent_us + match_cost_us(len(pattern), len(data))) >= STEP_US:
+            spent_us += match_cost_us(len(pattern), len(data))
+            if spent_us >= STEP_US:
                 yield spent_us
                 spent_us = 0
         yield spent_us
@@ -69,9 +75,10 @@ class GlobSet:
 
 
 def _class(members: bytes, *, is_negated: bool) -> bytes:
+    """Translates a character class such as `[a-c_]`. A range may be written in either order."""
     ranges = b""
     for escaped, first, last, single in _MEMBER.findall(members):
-        ends = first + last or (escaped or single) * 2
+        ends = first + last or escaped or single
         ranges += b"\\x%02x-\\x%02x" % (min(ends), max(ends))
     if not ranges:
         return b"." if is_negated else b"(?!)"

@@ -52,8 +52,8 @@ EXPIRED_CAUSE = CLIENT_EXPIRED
 # The broker appends headers of its own. Further properties are stored in the protocol data.
 _PROPERTY_HEADERS_MAX = ingest.HEADERS_MAX - 100
 _CACHED_DETAILS_BYTES_MAX = 512
-# A value with more halves of surrogate pairs is binary. Where a text is needed, this much of a
-# binary value is shown.
+# A Java string may contain unpaired surrogates ("halves"). A value with more than HALVES_MAX counts
+# as binary. Where a text is needed, the first ESCAPED_BYTES_MAX of a binary value are shown.
 HALVES_MAX = 8
 ESCAPED_BYTES_MAX = 8_192
 _HALF = re.compile(rb"\xed[\xa0-\xbf]")
@@ -74,6 +74,7 @@ _AMQP10_PROTOCOL = b"\x07"
 _INT64 = Struct(">q")
 _DOUBLE = Struct(">d")
 _FLOAT = Struct(">f")
+# The JVM's descriptor letters mark the Java types that a header's own type cannot express.
 _LETTERS: dict[type, str] = {
     JavaByte: "B",
     JavaShort: "S",
@@ -119,8 +120,8 @@ class _Details(NamedTuple):
     group_sequence: int
     destination: str
     adapter_data: bytes
-    hidden_properties: dict[str, PropertyValue]
-    letters: dict[str, str]
+    hidden_properties: dict[str, PropertyValue]  # Properties that cannot be stored as headers.
+    letters: dict[str, str]  # The type letter (see _LETTERS), by property name.
     header_names: dict[str, str]  # of the four JMS headers, by their JMS names
 
 
@@ -142,14 +143,16 @@ def write_fields(record: pb.Record, fields: JmsFields) -> None:
     for name, value in properties.items():
         is_header = _is_ordinary(name) and len(headers) < _PROPERTY_HEADERS_MAX
         kind, data = _typed_bytes(value)
-        (headers if is_header else details.hidden_properties).add(name=name, value=data, type=kind)
+        target = headers if is_header else details.hidden_properties
+        target.add(name=name, value=data, type=kind)
         if letter := _LETTERS.get(type(value)):
             details.narrow_types.append(letter + name)
     texts = (fields.message_id, fields.correlation_id, fields.type, fields.reply_to)
     for bit, (text, (jms_name, name)) in enumerate(zip(texts, _WELL_KNOWN.items(), strict=True)):
         if text is not None:
             is_free = name not in properties
-            details.well_known_headers |= is_free << bit
+            if is_free:
+                details.well_known_headers |= 1 << bit
             stored_name = name if is_free else jms_name
             headers.add(name=stored_name, value=_encoded(text), type=pb.HEADER_TYPE_STRING)
     if fields.group_id is not None:
@@ -196,6 +199,7 @@ def read_fields(record: pb.Record) -> JmsFields:
 
 
 def _foreign_fields(record: pb.Record, properties: dict[str, PropertyValue]) -> JmsFields:
+    """Derives the JMS fields of a record that another protocol has written."""
     names = [_foreign_name(jms, record, properties) for jms in _WELL_KNOWN]
     # Other protocols have no separate properties, and these two are common names for one.
     values = [
@@ -361,6 +365,7 @@ _cached_details = lru_cache(maxsize=256)(_parsed_details)
 
 
 def _is_ordinary(name: str) -> bool:
+    """Returns whether a property of this name can be stored as a record header."""
     fits = 0 < len(name.encode()) <= ingest.HEADER_NAME_BYTES_MAX
     return fits and not name.startswith(ingest.RESERVED_PREFIX) and name not in _WELL_KNOWN
 

@@ -12,12 +12,14 @@ from quorumq.v1 import records_pb2 as pb
 
 
 def predicate_steps(cel_filter: str, selector: str, record: pb.Record) -> Steps[bool]:
-    """Does what `record_predicate` does for one record, and reports its work."""
+    """Returns whether a record matches both filters, and yields the cost of the evaluation."""
     if cel_filter and not (yield from record_filter(cel_filter).steps(record)):
         return False
     if not selector:
         return True
-    is_selected = compile_selector(selector).selects(values := selector_lookup(record))
+    compiled = compile_selector(selector)
+    values = selector_lookup(record)
+    is_selected = compiled.selects(values)
     yield values.spent_us
     return is_selected
 

@@ -1,4 +1,8 @@
-"""Matches subjects against the subject filters of many subscriptions at once."""
+"""Matches subjects against the subject filters of many subscriptions at once.
+
+A subject is a dotted name such as `orders.eu.paid`. In a filter, `*` matches one word and `#` any
+number of words; see wildcards.py.
+"""
 
 from __future__ import annotations
 
@@ -45,27 +49,33 @@ class SubjectTrie:
         nodes = self._trie.start()
         steps = 0
         for word in words_of(subject):
-            if (steps := steps + len(nodes)) > STEPS_MAX:
+            steps += len(nodes)
+            if steps > STEPS_MAX:
                 return None, steps
-            if not (nodes := advance(nodes, word)):
+            nodes = advance(nodes, word)
+            if not nodes:
                 break
         return [pattern for node in nodes for pattern in node.values], steps
 
 
 def matches_subject(pattern: str, subject: str) -> bool:
-    """Matches one pattern in one step per word. Bit n is set while the first n words match."""
+    """Matches one pattern in one step per word, by the shift-and algorithm.
+
+    Bit n of `reached` is set if the first n words of the pattern match the subject so far.
+    """
     by_word, hashes, length = _bits_of(pattern)
     any_word = by_word.get("*", 0)
-    reached = 1 | (2 & hashes)
+    reached = 0b1 | (0b10 & hashes)  # A leading `#` matches before the first word.
     for word in words_of(subject):
-        reached = reached << 1 & (by_word.get(word, 0) | any_word) | reached & hashes
-        reached |= reached << 1 & hashes
+        advanced = (reached << 1) & (by_word.get(word, 0) | any_word)
+        reached = advanced | (reached & hashes)  # A `#` can absorb this word.
+        reached |= (reached << 1) & hashes  # A following `#` can match no word.
     return bool(reached >> length)
 
 
 @lru_cache(maxsize=128)
 def _bits_of(pattern: str) -> tuple[dict[str, int], int, int]:
-    """Returns the places of each word and of `#` as bits from 1, and the number of words."""
+    """Returns bit masks of the positions (from 1) of each word and of `#`, and the word count."""
     words = pattern_words(pattern)
     by_word = dict[str, int]()
     for place, word in enumerate(words, 1):

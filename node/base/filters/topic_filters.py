@@ -71,10 +71,10 @@ def covers(outer: str, inner: str) -> bool:
     # No name is without levels, so these two are the same filter.
     levels = ("+/#" if inner == "#" else inner).split("/")
     patterns = outer.split("/")
-    for place, pattern in enumerate(patterns):
+    for index, pattern in enumerate(patterns):
         if pattern == "#":
             return True
-        if place == len(levels) or levels[place] == "#" or pattern not in ("+", levels[place]):
+        if index == len(levels) or levels[index] == "#" or pattern not in ("+", levels[index]):
             return False
     return len(patterns) == len(levels)
 
@@ -93,6 +93,7 @@ def overlaps(first: str, second: str) -> bool:
 
 
 def _hides_dollar(topic_filter: str, other: str) -> bool:
+    """Returns whether a leading wildcard meets a leading `$`, which it must not match."""
     return other.startswith("$") and topic_filter.startswith(("+", "#"))
 
 
@@ -109,7 +110,7 @@ class FilterTrie(PatternTrie[K, V]):
         return completed(self.matching(name))
 
     def matching(self, name: str) -> Steps[list[V]]:
-        """Does the same in steps. An ordinary match takes none."""
+        """Works like `match`, but yields its cost whenever it has visited many nodes."""
         found: list[V] = []
         nodes = [self.root]
         visits = 0
@@ -127,7 +128,8 @@ class FilterTrie(PatternTrie[K, V]):
                         found += children["#"].values.values()
             if not reached:
                 return found
-            if (visits := visits + len(nodes)) >= STEP_US:
+            visits += len(nodes)
+            if visits >= STEP_US:  # A visit counts as a microsecond.
                 yield visits
                 visits = 0
             nodes = reached

@@ -1,7 +1,8 @@
 """Builds batches, and splits them by partition, by command, or to fit a reader's limits.
 
 The records stay opaque bytes, and a batch that needs no cut is never rebuilt. A record's *place* is
-its offset relative to the start of its batch.
+its offset relative to the start of its batch. It equals the record's index unless the batch has
+gaps, in which case `offset_deltas` lists the places (see sparse.py).
 """
 
 from __future__ import annotations
@@ -113,12 +114,12 @@ def split_by_partition(
             partition = keyless_partition
         places.setdefault(partition, []).append(place)
     if len(places) <= 1:
-        whole = next(iter(places), keyless_partition)
-        return [PartitionShare(whole, batch, range(opened.record_count))]
+        only_partition = next(iter(places), keyless_partition)
+        return [PartitionShare(only_partition, batch, range(opened.record_count))]
     shares = []
-    for partition, own in sorted(places.items()):
-        yield len(own)
-        shares.append(PartitionShare(partition, select_records(opened, own), own))
+    for partition, share_places in sorted(places.items()):
+        yield len(share_places)
+        shares.append(PartitionShare(partition, select_records(opened, share_places), share_places))
     # The shares lack the unknown fields around the records, so their leaders cannot refuse them.
     opened.records.ClearField("records")
     refuse_unknown(opened.records, "of the record list", opened.records.ByteSize())
@@ -131,12 +132,12 @@ def divide(batch: bytes | memoryview, parts: Sequence[range]) -> Steps[list[byte
     opened = open_batch(batch)
     # The state covers the whole batch, so it must not be stored before the last part.
     state, opened.producer_state = opened.producer_state, b""
-    found = []
+    batches = []
     for places in parts[:-1]:
-        found.append(select_records(opened, places))
+        batches.append(select_records(opened, places))
         yield len(places)
     opened.producer_state = state
-    return [*found, select_records(opened, parts[-1])]
+    return [*batches, select_records(opened, parts[-1])]
 
 
 def cut(batch: bytes, *, first: int, last: int) -> bytes:
@@ -158,7 +159,8 @@ class BatchCutter:
         opened = self._opened
         if deltas := opened.offset_deltas:
             return select_records(opened, [bisect_left(deltas, place) for place in places])
-        if places[-1] - places[0] < len(places):
+        is_contiguous = places[-1] - places[0] < len(places)
+        if is_contiguous:
             return select_records(opened, places)
         selected = wire.OpaqueRecordBatch.FromString(select_records(opened, places))
         selected.offset_deltas.extend(place - places[0] for place in places)
@@ -222,7 +224,7 @@ def first_created(batch: bytes, time_ms: int, *, append_time_ms: int) -> int | N
 
 
 def _indexes(opened: wire.OpaqueRecordBatch, first: int, last: int) -> range:
-    """Returns where the record list has the places from `first` to `last`."""
+    """Returns the indexes in the record list of the places from `first` to `last`."""
     if deltas := opened.offset_deltas:
         return range(bisect_left(deltas, first), bisect_right(deltas, last))
     return range(first, last + 1)
@@ -263,8 +265,11 @@ def select_records(opened: wire.OpaqueRecordBatch, places: Sequence[int]) -> byt
     if opened.key_hashes:
         selected.key_hashes.extend(_at(opened.key_hashes, places))
     deltas = opened.offset_deltas
-    if deltas and deltas[places[-1]] - (base := deltas[places[0]]) >= len(places):
-        selected.offset_deltas.extend(deltas[place] - base for place in places)
+    if deltas:
+        base = deltas[places[0]]
+        has_gaps = deltas[places[-1]] - base >= len(places)
+        if has_gaps:
+            selected.offset_deltas.extend(deltas[place] - base for place in places)
     return selected.SerializeToString()
 
 

@@ -1,4 +1,7 @@
-"""Reads and extends the history that dead-letter exchanges keep in a header of a record."""
+"""Reads and extends the history that dead-letter exchanges keep in a header of a record.
+
+As in RabbitMQ's `x-death`, a death is one dead-lettering from a queue. The latest comes first.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ DEATHS_HEADER = "x-quorumq-deaths"
 DEATHS_MAX = 100
 LETTER_PREFIX = "quorumq-dead-letter-"  # of the headers that a dead-letter topic adds instead
 
-_UNCOUNTED_BYTES_MAX = 512
+_UNCOUNTED_BYTES_MAX = 512  # The fields of a larger value are counted before it is parsed.
 _FIELDS_MAX = 20_000
 DEATH_REASONS = {
     number: name.removeprefix("DEATH_REASON_").lower()
@@ -51,6 +54,7 @@ def parse_deaths(value: bytes) -> DeathHistory | None:
 
 
 def _has_few_fields(value: memoryview) -> bool:
+    """Returns whether an encoded history and its entries are small enough to parse quickly."""
     parts = [value[begin:end] for _, _, begin, end in islice(fields_of(value), 2 * DEATHS_MAX)]
     large = (part for part in parts if len(part) > _UNCOUNTED_BYTES_MAX)
     fields = islice(chain.from_iterable(map(fields_of, large)), _FIELDS_MAX)

@@ -21,9 +21,13 @@ def delayed_copy(data: bytes) -> bytes:
     """
     record = pb.Record.FromString(data)
     header = next((one for one in record.headers if one.name == DELAY_HEADER), None)
-    if header is None or (delay_ms := min(stated_delay_ms(header), TTL_MS_MAX)) <= 0:
+    if header is None:
         return data
-    header.type, header.value = pb.HEADER_TYPE_INT64, (-delay_ms).to_bytes(8, signed=True)
+    delay_ms = min(stated_delay_ms(header), TTL_MS_MAX)
+    if delay_ms <= 0:
+        return data
+    header.type = pb.HEADER_TYPE_INT64
+    header.value = (-delay_ms).to_bytes(8, signed=True)
     record.delay_ms = delay_ms
     if record.ttl_ms > 0:
         record.ttl_ms = min(delay_ms + max(record.ttl_ms, DELAYED_TTL_MS_MIN), TTL_MS_MAX)

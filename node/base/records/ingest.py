@@ -111,7 +111,7 @@ _ORDINARY_FIELDS = frozenset(
 T = TypeVar("T")
 M = TypeVar("M", bound=Message)
 
-# Parses the records apart. A function, because mostly the result is needed for its length only, and
+# Returns the opaque view. It is parsed on demand, because usually only its length is needed, and
 # two parsed copies of a large batch alive at once make malloc return memory and fetch it again.
 Opaque = Callable[[], wire.OpaqueRecordList]
 # Holds the command that stores a valid batch, and the dedup ids of its records.
@@ -266,7 +266,8 @@ def check_size(batch: bytes | memoryview, bytes_max: int) -> Steps[None]:
     for run in () if text is None else (yield from _counted_runs(text, merged.record_count)):
         content = parse(wire.MergedRecordList, run.text).records
         _refuse_repeated(content, run.record_count)
-        _check_header_count(headers := headers + len(content.headers))
+        headers += len(content.headers)
+        _check_header_count(headers)
         yield _step_us(run.text)
 
 
@@ -282,7 +283,8 @@ def _opened(
 
 
 def _decompressed(merged: wire.MergedRecordBatch, bytes_max: int) -> Steps[bytes]:
-    if is_large := merged.uncompressed_bytes > QUICK_BYTES:
+    is_large = merged.uncompressed_bytes > QUICK_BYTES
+    if is_large:
         yield 0  # The caller may let large batches take turns, before their memory is taken.
     text = decompress(merged.compressed, merged.uncompressed_bytes, bytes_max)
     if is_large:
@@ -305,7 +307,10 @@ def _walking(steps: Steps[T]) -> Steps[T]:
 
 
 def _is_quick(content: wire.MergedRecords, record_count: int) -> bool:
-    """Plain records cost next to nothing, but headers and most other fields 1 µs or more each."""
+    """Returns whether the records can be checked without a pause.
+
+    Plain records cost next to nothing, but headers and most other fields cost 1 µs or more each.
+    """
     fields = 2 * len(content.headers)  # Each has a name and a value.
     if record_count > _QUICK_FIELDS_MAX // 16:
         fields += 2 * sum(len(getattr(content, name)) for name in _ONCE_A_RECORD[1:])
@@ -320,7 +325,7 @@ def _step_us(text: bytes | memoryview) -> int:
 
 @dataclass(slots=True)
 class _RecordCheck:
-    """Checks the records of a batch run by run, and notes in `append` what they have."""
+    """Checks the records of a batch run by run, and notes their features and times in `append`."""
 
     append: c.Append
     limits: BatchLimits
@@ -333,7 +338,7 @@ class _RecordCheck:
     def add(
         self, text: bytes | memoryview, records: wire.MergedRecordList, opaque: Opaque, count: int
     ) -> Iterator[int]:
-        """Takes the next `count` records, merged and apart, and what they were parsed from."""
+        """Checks the next `count` records, given in encoded, merged and opaque form."""
         content = records.records
         records.ClearField("records")
         refuse_unknown(records, "of the record list", len(text))
@@ -370,7 +375,7 @@ class _RecordCheck:
             self._note_created(timestamps, count)
 
     def _check_records(self, opaque: Opaque, count: int, text_bytes: int) -> None:
-        """`text_bytes` bounds the size of the records from above: mostly that is enough."""
+        """Checks the count, keys and sizes. `text_bytes` usually proves that all records fit."""
         limits = self.limits
         records = opaque().records
         _check_count(count, len(records))
@@ -450,9 +455,11 @@ def decompress(compressed: bytes, uncompressed_bytes: int, bytes_max: int) -> by
         )
     try:
         # A frame that tells its size is decompressed to that size, whatever max_output_size says.
-        told = zstandard.frame_content_size(compressed)
-        if told not in (-1, uncompressed_bytes):
-            raise _malformed(f"uncompressed_bytes is {uncompressed_bytes}, the frame says {told}")
+        frame_bytes = zstandard.frame_content_size(compressed)
+        if frame_bytes not in (-1, uncompressed_bytes):
+            raise _malformed(
+                f"uncompressed_bytes is {uncompressed_bytes}, the frame says {frame_bytes}"
+            )
         body = zstandard.ZstdDecompressor(max_window_size=_WINDOW_BYTES_MAX).decompress(
             compressed, max_output_size=uncompressed_bytes, allow_extra_data=False
         )
@@ -643,12 +650,14 @@ def _columns(parts: Sequence[Opaque], count: int) -> Steps[bytes]:
         # The merged view also accepts packed lists and both members of a oneof. A round trip
         # through the public message leaves what a consumer sees, which is one value per column.
         data = opaque().SerializeToString()
-        if is_large := len(data) > QUICK_BYTES:
+        is_large = len(data) > QUICK_BYTES
+        if is_large:
             yield _step_us(data)
         public = parse(records_pb2.RecordList, data)
-        for one in public.records if is_large else ():  # These would be copied ten more times.
-            for unused in ("key", "value", "headers", "protocol_data"):
-                one.ClearField(unused)
+        if is_large:  # These fields would be copied ten more times.
+            for record in public.records:
+                for unused in ("key", "value", "headers", "protocol_data"):
+                    record.ClearField(unused)
         public.DiscardUnknownFields()
         records = parse(wire.OpaqueRecordList, public.SerializeToString()).records
         padded = wire.OpaqueRecordList(records=[_ZEROS + record for record in records])

@@ -1,7 +1,8 @@
 """Cuts an encoded batch into runs of records that the protobuf library can parse quickly.
 
 The library cannot be interrupted, and spends up to 50 ns and 20 bytes on each byte of a message
-that consists of tiny fields. What is too large for one call is therefore counted here first.
+that consists of tiny fields. The fields of a large batch are therefore scanned and counted here
+first, in steps. The *envelope* is all of a batch but its records.
 All functions raise DecodeError.
 """
 
@@ -11,7 +12,7 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from node.base.records.wire_fields import fields_of
+from node.base.records.wire_fields import LENGTH_DELIMITED, WIRE_TYPE_MASK, fields_of
 from node.base.work.steps import Steps
 
 # This much is parsed without a check of its fields. It covers a batch of the default size.
@@ -22,10 +23,16 @@ _FIELDS_PER_STEP = 2_000
 _BATCH_FIELDS_MAX = 120_000
 _RECORD_FIELDS_MAX = 20_000
 _ENVELOPE_BYTES_MAX = 600_000
-_RECORDS, _COMPRESSED, _EMPTY_RECORDS = 4, 5, b"\x22\x00"  # of a RecordBatch
-_RECORD = 1  # of a RecordList
-_HEADERS, _NUMBERS = 4, (3, 7, 8, 9, 10, 11)  # of a Record
-_SMALL_BYTES = 64
+_SMALL_BYTES = 64  # A smaller value cannot hide many fields.
+
+# Field numbers.
+_RECORDS = 4  # RecordBatch.records
+_COMPRESSED = 5  # RecordBatch.compressed
+_RECORD = 1  # RecordList.records
+_HEADERS = 4  # Record.headers
+_NUMBERS = (3, 7, 8, 9, 10, 11)  # The numeric fields of Record.
+
+_EMPTY_RECORDS = b"\x22\x00"  # RecordBatch.records with a length of 0.
 _OR_UNKNOWN = "or fields that this node does not know"
 
 
@@ -38,58 +45,59 @@ class Run(NamedTuple):
 
 def envelope_and_records(batch: memoryview) -> Steps[tuple[bytes, memoryview]]:
     """Returns the RecordBatch without its uncompressed records, and their RecordList."""
-    kept = bytearray()
+    envelope = bytearray()
     body = None
-    kept_bytes = 0
-    for place, (number, begin, value, end) in enumerate(fields_of(batch), 1):
+    envelope_bytes = 0
+    for field_count, (number, begin, value_at, end) in enumerate(fields_of(batch), 1):
         if number in (_RECORDS, _COMPRESSED):
             if body is not None:
                 raise DecodeError("it has more than one body")
-            body = batch[value:end]
+            body = batch[value_at:end]
         else:
-            kept_bytes += end - begin
-        if place > _BATCH_FIELDS_MAX or kept_bytes > _ENVELOPE_BYTES_MAX:
+            envelope_bytes += end - begin
+        if field_count > _BATCH_FIELDS_MAX or envelope_bytes > _ENVELOPE_BYTES_MAX:
             raise DecodeError(f"it has too many columns, {_OR_UNKNOWN}")
-        is_records = number == _RECORDS and batch[begin] & 7 == 2
-        kept += _EMPTY_RECORDS if is_records else batch[begin:end]
-        if not place % _FIELDS_PER_STEP:
+        is_records = number == _RECORDS and batch[begin] & WIRE_TYPE_MASK == LENGTH_DELIMITED
+        envelope += _EMPTY_RECORDS if is_records else batch[begin:end]
+        if not field_count % _FIELDS_PER_STEP:
             yield _FIELDS_PER_STEP
-    return bytes(kept), batch[:0] if body is None else body
+    return bytes(envelope), batch[:0] if body is None else body
 
 
 def runs_of(text: memoryview) -> Steps[list[Run]]:
     """Cuts a RecordList between records. A large record is a run of its own."""
     runs: list[Run] = []
-    first = 0
+    run_begin = 0
     count = 0
-    for place, (number, begin, value, end) in enumerate(fields_of(text), 1):
-        if end - first > _RUN_BYTES and begin > first:
-            runs.append(Run(text[first:begin], count))
-            first = begin
+    for field_count, (number, begin, value_at, end) in enumerate(fields_of(text), 1):
+        if end - run_begin > _RUN_BYTES and begin > run_begin:
+            runs.append(Run(text[run_begin:begin], count))
+            run_begin = begin
             count = 0
-        if number == _RECORD and text[begin] & 7 == 2:
+        if number == _RECORD and text[begin] & WIRE_TYPE_MASK == LENGTH_DELIMITED:
             count += 1
-            if end - value > QUICK_BYTES:
-                yield from _check_fields(text[value:end])
-        if not place % _FIELDS_PER_STEP:
-            if place > _BATCH_FIELDS_MAX:
+            if end - value_at > QUICK_BYTES:
+                yield from _check_fields(text[value_at:end])
+        if not field_count % _FIELDS_PER_STEP:
+            if field_count > _BATCH_FIELDS_MAX:
                 raise DecodeError(f"it has too many records, {_OR_UNKNOWN}")
             yield _FIELDS_PER_STEP
-    return [*runs, Run(text[first:], count)]
+    return [*runs, Run(text[run_begin:], count)]
 
 
 def _check_fields(record: memoryview) -> Steps[None]:
-    """Rejects a record unless nearly all of its bytes are in a few values."""
-    messages = [record]
+    """Rejects a large record that has too many fields, including those inside its headers."""
+    messages = [record]  # Large headers are appended during the loop.
     count = 0
     for message in messages:
-        for number, _, value, end in fields_of(message):
-            if message is record and end - value > _SMALL_BYTES:
+        for number, _, value_at, end in fields_of(message):
+            if message is record and end - value_at > _SMALL_BYTES:
                 if number in _NUMBERS:
                     raise DecodeError("a record has a list in place of a number")
                 if number == _HEADERS:
-                    messages.append(record[value:end])
-            if not (count := count + 1) % _FIELDS_PER_STEP:
+                    messages.append(record[value_at:end])
+            count += 1
+            if not count % _FIELDS_PER_STEP:
                 if count > _RECORD_FIELDS_MAX:
                     raise DecodeError(f"a record has too many headers, {_OR_UNKNOWN}")
                 yield _FIELDS_PER_STEP

@@ -3,8 +3,9 @@
 A record's place is its distance from the base offset of its batch, and never changes. A batch that
 lacks some places lists the others in `offset_deltas`. Sets of places are integers with a bit each.
 
-An entry with several dedup ids holds its batch with any repeats, because only the apply decides
-which records they are. These *skipped* records have no offsets, and no reader sees them.
+Records go missing in two ways. Compaction leaves gaps at the *removed* places. Deduplication drops
+*skipped* records: they stay in the log entry, because duplicates are detected only when the entry
+is applied, but they get no offsets and no reader sees them.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def batch_count(batch: bytes) -> int | None:
     if not batch.startswith(_COUNT_TAG):
         return None if batch else 0  # a restore stores empty batches in place of removed ones
     count = 0
-    for number, byte in enumerate(batch[1:4]):
+    for number, byte in enumerate(batch[1:4]):  # The count is a varint of up to three bytes.
         count |= (byte & 0x7F) << 7 * number
         if byte < 0x80:
             break
@@ -93,7 +94,8 @@ def shrunk(batch: bytes, removed: int, *, saving_min: float = 0.0) -> bytes | No
     if parse(wire.OpaqueRecordBatch, batch).HasField("compressed"):
         body = listed.SerializeToString()
         result.compressed = zstandard.compress(body)
-        result.codec, result.uncompressed_bytes = CODEC_ZSTD, len(body)
+        result.codec = CODEC_ZSTD
+        result.uncompressed_bytes = len(body)
         result.features |= COMPRESSED
     data = result.SerializeToString()
     return data if len(data) < len(batch) else None
@@ -113,7 +115,7 @@ def keyed_records(batch: bytes, wanted: int) -> Iterator[tuple[int, bytes, bool]
     """Yields the place and key of each `wanted` record with a key, and whether it is a
     tombstone. It skips the dead letters of a dead-letter topic: each is a failure of its own, and
     no version of its key."""
-    has_letters = LETTER_PREFIX.encode() in batch  # The broker never compresses them.
+    has_dead_letters = LETTER_PREFIX.encode() in batch  # The broker never compresses them.
     parsed = parse(records_pb2.RecordBatch, decompressed(batch))
     records = parsed.records.records
     indexes = {place: index for index, place in enumerate(parsed.offset_deltas)}
@@ -121,7 +123,9 @@ def keyed_records(batch: bytes, wanted: int) -> Iterator[tuple[int, bytes, bool]
         if indexes and place not in indexes:
             continue  # the entry was repaired from a replica that has applied more
         record = records[indexes[place] if indexes else place]
-        if has_letters and any(one.name.startswith(LETTER_PREFIX) for one in record.headers):
+        if has_dead_letters and any(
+            header.name.startswith(LETTER_PREFIX) for header in record.headers
+        ):
             continue
         key = record.key
         if key or record.HasField("key"):
@@ -152,7 +156,7 @@ def columns_without(columns: bytes, stored_count: int, skipped: int) -> bytes:
 
 def kept_places(count: int, skipped: int) -> list[int]:
     """Returns the places of the stored records among the `count` that were produced."""
-    marks = f"{skipped:0{count}b}"[::-1]
+    marks = f"{skipped:0{count}b}"[::-1]  # Character n is bit n.
     return [place for place, mark in enumerate(marks) if mark == "0"]
 
 

@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from google.protobuf.message import DecodeError
 
 JOINED_BYTES_MIN = 16 << 10  # From this size on, a value is joined to its `field_head`.
+WIRE_TYPE_MASK = 0b111  # A tag is `field_number << 3 | wire_type`.
+LENGTH_DELIMITED = 2
 
 
 def fields_of(data: memoryview) -> Iterator[tuple[int, int, int, int]]:
-    """Yields the number of each field, and where it begins, its value begins and it ends.
+    """Yields (field number, offset of the tag, offset of the value, end offset) for each field.
 
     Raises DecodeError.
     """
@@ -19,32 +21,33 @@ def fields_of(data: memoryview) -> Iterator[tuple[int, int, int, int]]:
     while at < size:
         begin = at
         tag = data[at]
-        if tag & 0x87 == 2 and at + 1 < size and data[at + 1] < 0x80:  # the usual record
-            value = at + 2
-            at = value + data[at + 1]
+        # The fast path is for a length-delimited field whose tag and length take one byte each.
+        if tag & 0x87 == LENGTH_DELIMITED and at + 1 < size and data[at + 1] < 0x80:
+            value_at = at + 2
+            at = value_at + data[at + 1]
         else:
-            tag, value = _varint(data, at)
-            match tag & 7:
-                case 0:
-                    _, at = _varint(data, value)
-                case 1:
-                    at = value + 8
-                case 2:
-                    length, value = _varint(data, value)
-                    at = value + length
-                case 5:
-                    at = value + 4
+            tag, value_at = _varint(data, at)
+            match tag & WIRE_TYPE_MASK:
+                case 0:  # varint
+                    _, at = _varint(data, value_at)
+                case 1:  # 64 bits
+                    at = value_at + 8
+                case 2:  # length-delimited
+                    length, value_at = _varint(data, value_at)
+                    at = value_at + length
+                case 5:  # 32 bits
+                    at = value_at + 4
                 case _:
-                    raise DecodeError(f"wire type {tag & 7}")
+                    raise DecodeError(f"wire type {tag & WIRE_TYPE_MASK}")
         if at > size:
             raise DecodeError("a field ends beyond the message")
-        yield tag >> 3, begin, value, at
+        yield tag >> 3, begin, value_at, at
 
 
 def field_head(number: int, size: int) -> bytes:
-    """Returns what precedes a value of `size` bytes, for a field number below 16. Joining the two
+    """Returns the tag and length that precede a value, for a field number below 16. Joining them
     copies the value once, while the protobuf library copies it three times."""
-    head = bytearray([number << 3 | 2])
+    head = bytearray([number << 3 | LENGTH_DELIMITED])
     while size >= 0x80:
         head.append(size & 0x7F | 0x80)
         size >>= 7

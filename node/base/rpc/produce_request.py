@@ -59,10 +59,10 @@ def _sliced(data: memoryview, leader_term: int = 0) -> ReceivedProduce:
 
 def _without(data: memoryview, wanted: int) -> tuple[memoryview, bytes]:
     """Returns the value of one field, which is empty if it is absent, and the other fields."""
-    found = memoryview(b"")
+    extracted = memoryview(b"")
     rest = []
     rest_bytes = 0
-    for number, begin, value, end in fields_of(data):
+    for number, begin, value_at, end in fields_of(data):
         if number != wanted:
             rest.append(data[begin:end])
             rest_bytes += end - begin
@@ -71,8 +71,8 @@ def _without(data: memoryview, wanted: int) -> tuple[memoryview, bytes]:
                     f"more than {_FIELDS_MAX} fields or {_REST_BYTES_MAX} bytes beside field"
                     f" {wanted}, this is no request to produce"
                 )
-        elif found:
+        elif extracted:
             raise DecodeError(f"field {wanted} comes twice")
         else:
-            found = data[value:end]
-    return found, b"".join(rest)
+            extracted = data[value_at:end]
+    return extracted, b"".join(rest)

@@ -39,8 +39,11 @@ def host_warnings(config: NodeConfig, certified_hosts: Sequence[str]) -> Iterato
     """Yields a warning if the certificate is not valid for a host that clients are sent to."""
     listeners = config.protocol_listeners
     settings = {_host(one.advertise): f"{one.setting}_advertise" for one in listeners}
-    for host, setting in (settings | {_host(config.advertise): "advertise"}).items():
-        if not {host, f"*.{host.partition('.')[2]}"} & {name.lower() for name in certified_hosts}:
+    settings[_host(config.advertise)] = "advertise"
+    certified = {name.lower() for name in certified_hosts}
+    for host, setting in settings.items():
+        wildcard = f"*.{host.partition('.')[2]}"
+        if host not in certified and wildcard not in certified:
             yield (
                 f"{config.tls_cert_file} is not valid for {host}, the host in `{setting}`; clients"
                 f" will reject it unless they expect one of its names: {', '.join(certified_hosts)}"

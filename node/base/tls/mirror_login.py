@@ -37,7 +37,7 @@ def tls_context(config: MirrorConfig, secrets: MirrorSecrets) -> ssl.SSLContext 
         return None
     context = _trusting("config.ca_pem", config.ca_pem)
     if config.certificate_pem:
-        _trusting("config.certificate_pem", config.certificate_pem)
+        _trusting("config.certificate_pem", config.certificate_pem)  # Only validates the PEM.
         try:
             with private_file() as (file, path):  # The ssl module reads a key only from a path.
                 file.write(f"{config.certificate_pem}\n{secrets.key_pem}".encode())
@@ -49,6 +49,7 @@ def tls_context(config: MirrorConfig, secrets: MirrorSecrets) -> ssl.SSLContext 
 
 
 def _trusting(field: str, pem: str) -> ssl.SSLContext:
+    """Returns a client context that trusts the CAs in `pem`, or the system's if it is empty."""
     if "PRIVATE KEY" in pem:
         raise bad_request(field, "is not secret, so it must not contain a private key")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -68,7 +69,7 @@ def _refuse_passphrase() -> NoReturn:
 
 
 class SourceSecurity(ChannelSecurity):
-    """Serves the channels to a quorumq source. Raises RequestRefused."""
+    """The TLS and login of a mirror whose source is a quorumq cluster. Raises RequestRefused."""
 
     def __init__(self, config: MirrorConfig, secrets: MirrorSecrets) -> None:
         login = ConnectOptions(
@@ -82,7 +83,7 @@ class SourceSecurity(ChannelSecurity):
         except ValueError as error:
             text = in_mirror_terms(str(error)).replace(" or password_file", "")
             raise bad_request("secrets", f"cannot be used: {text}") from None
-        # Diagnoses name these instead of files.
+        # The client library quotes these options in errors, so they hold the mirror's field names.
         self.options = replace(
             login, ca_file="ca_pem" if config.ca_pem else None, cert_file="certificate_pem"
         )

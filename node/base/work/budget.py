@@ -1,6 +1,7 @@
 """Bounds the scheduling work of a node per iteration of its event loop.
 
 Work is counted in estimated microseconds and never read from a clock, so simulations repeat.
+A *turn* is one round in which a queue's dispatcher applies settlements and leases records.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ class WorkBudget:
         return self.spent_us >= ITERATION_US
 
     def spend(self, cost_us: int) -> None:
+        """Charges work. The first charge schedules a refill for the next iteration of the loop."""
         if cost_us and not self.spent_us:
             asyncio.get_running_loop().call_soon(self._refill)
         self.spent_us += cost_us

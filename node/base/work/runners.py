@@ -1,7 +1,8 @@
-"""Decides when long work continues.
+"""Spreads long work over iterations of the event loop, so that it does not delay other requests.
 
-`PacedWork` runs steps by their estimated cost, and `InputTurns` by their measured time. Each shares
-one budget among all callers. `WorkPace` is for a coroutine, which cannot be written as steps.
+The work is a generator that yields the cost of each step (steps.py). `PacedWork` charges that
+estimate to a shared WorkBudget, and `InputTurns` charges the measured time. Both defer further
+steps while the budget is exhausted. `WorkPace` and `PacedItems` insert pauses into a coroutine.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _QUICK_WHEN_EXHAUSTED_US = 50
 _WEIGHT = 5
 # Charging schedules a callback, so cheap turns are added up first.
 _CHARGED_S_MIN = 0.002
-_PACE_US = 4_000
+_PACE_US = 4_000  # WorkPace pauses after this much work.
 BACKGROUND_PAUSE_S = 0.003  # This leaves almost half of the time to requests.
 _PAUSES_MAX = 50
 _ITEMS_PER_PAUSE_MIN = 8
@@ -95,8 +96,8 @@ class InputTurns(WorkBudget):
                 self._uncharged_s = 0.0
 
     def start(self, steps: Steps[None]) -> None:
-        """Runs the first step in its turn. Longer work then waits for all earlier such work, so
-        that only one piece of it holds expanded memory. The steps must not raise."""
+        """Runs the first step as soon as the budget allows. Work with more steps then joins a FIFO
+        queue, so that only one large input is expanded at a time. The steps must not raise."""
         if self.is_exhausted:
             self.defer(lambda: self.start(steps))
         elif self._step(steps):
@@ -111,15 +112,16 @@ class InputTurns(WorkBudget):
         return await result
 
     async def call(self, work: Callable[[], T]) -> T:
-        """Runs a function in its turn. This charges input that a task parses."""
+        """Calls a function as soon as the budget allows, and charges its time."""
 
         def steps() -> Steps[T]:
-            yield from ()
+            yield from ()  # This makes the function a generator.
             return work()
 
         return await self.finish(steps())
 
     def _step(self, steps: Steps[None]) -> bool:
+        """Runs one step, and returns whether the work is unfinished."""
         return self.run(lambda: next(steps, None)) is not None
 
     def _continue(self) -> None:

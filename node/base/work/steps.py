@@ -1,4 +1,8 @@
-"""Describes long work as a generator, which its caller may pause between steps."""
+"""Describes long work as a generator, which its caller may pause between steps.
+
+Such a function yields estimated costs and returns its result, so `result = yield from work()`
+composes it. `completed` runs it without pauses, and runners.py runs it within a time budget.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +63,7 @@ def pass_over(size: int) -> Steps[None]:
 
 
 def mapped(function: Callable[[T], R], items: Iterable[T], item_us: int) -> Steps[list[R]]:
-    """Returns the results of a function that takes about `item_us`. A short list takes no step."""
+    """Maps a function that takes about `item_us` over the items, and yields every STEP_US."""
     results = list[R]()
     rest = map(function, items)
     count = max(1, STEP_US // item_us)
@@ -79,7 +83,8 @@ def weighed(
     spent_us = 0
     for item in items:
         results.append(function(item))
-        if (spent_us := spent_us + cost_us(item)) >= STEP_US:
+        spent_us += cost_us(item)
+        if spent_us >= STEP_US:
             yield spent_us
             spent_us = 0
     return results

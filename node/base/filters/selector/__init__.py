@@ -42,9 +42,10 @@ _COMPILING_US_PER_CHARACTER = 6
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
 class Selector:
-    """Holds a compiled selector. `cost_us` covers the steps that are cheap for any record.
+    """A compiled selector.
 
-    A record that it selects satisfies all `equalities`.
+    `cost_us` is the fixed cost of an evaluation. In a JMS selector it equals the number of
+    operands, so it also measures the size. Every selected record satisfies all `equalities`.
     """
 
     text: str
@@ -63,10 +64,11 @@ class Selector:
             return False
 
     def matches(self, lookup: Lookup) -> bool:
-        """Does the same for a single evaluation."""
+        """Evaluates the selector once, without accounting for the cost."""
         return self.selects(Values(lookup))
 
 
+# Consumers with the same text share one compiled selector.
 _in_use: WeakValueDictionary[str, Selector] = WeakValueDictionary()
 
 

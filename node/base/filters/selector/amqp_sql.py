@@ -113,13 +113,13 @@ class _SqlParser(TokenReader):
 
     def _disjunction(self) -> Expression:
         operands = [self._conjunction()]
-        while self._takes("OR"):
+        while self._accept("OR"):
             operands.append(self._conjunction())
         return _junction(operands, decisive=True)
 
     def _conjunction(self) -> Expression:
         operands = [self._negation()]
-        while self._takes("AND"):
+        while self._accept("AND"):
             operands.append(self._negation())
         return _junction(operands, decisive=False)
 
@@ -130,16 +130,16 @@ class _SqlParser(TokenReader):
 
     def _comparison(self) -> Expression:
         left = self._sum()
-        if sign := self._takes(*_COMPARISONS):
+        if sign := self._accept(*_COMPARISONS):
             return _binary(_COMPARISONS[sign.kind], left, self._sum())
-        is_null_test = left.name is not None and self._takes("IS")
-        is_negated = self._takes("NOT")
+        is_null_test = left.name is not None and self._accept("IS")
+        is_negated = self._accept("NOT")
         if is_null_test:
-            self._take("NULL")
+            self._expect("NULL")
             left = build.is_null(left)
-        elif sign := self._takes("LIKE"):
+        elif sign := self._accept("LIKE"):
             left = self._like(_only(str, left), sign)
-        elif self._takes("IN"):
+        elif self._accept("IN"):
             left = self._in(left)
         elif is_negated:
             self._refuse("LIKE or IN")
@@ -155,11 +155,11 @@ class _SqlParser(TokenReader):
         return "".join(one if one[-1] in ("%", "_", escape) else one[-1] for one in parts)
 
     def _in(self, left: Expression) -> Expression:
-        self._take("(")
+        self._expect("(")
         members = [self._sum().evaluate]
-        while self._takes(","):
+        while self._accept(","):
             members.append(self._sum().evaluate)
-        self._take(")")
+        self._expect(")")
 
         def evaluate(values: Values) -> bool | None:
             if (value := left.evaluate(values)) is None:
@@ -170,18 +170,18 @@ class _SqlParser(TokenReader):
 
     def _sum(self) -> Expression:
         left = self._product()
-        while sign := self._takes("+", "-"):
+        while sign := self._accept("+", "-"):
             left = _binary(partial(_calculate, sign.kind), left, self._product())
         return left
 
     def _product(self) -> Expression:
         left = self._signed()
-        while sign := self._takes("*", "/", "%"):
+        while sign := self._accept("*", "/", "%"):
             left = _binary(partial(_calculate, sign.kind), left, self._signed())
         return left
 
     def _signed(self) -> Expression:
-        if sign := self._takes("+", "-"):
+        if sign := self._accept("+", "-"):
             return _binary(partial(_calculate, sign.kind), build.literal(0), self._primary())
         return self._primary()
 
@@ -189,16 +189,16 @@ class _SqlParser(TokenReader):
         self.operands += 1
         if self._next.kind == "(":
             inner = self._nested(self._disjunction)
-            self._take(")")
+            self._expect(")")
             return inner
-        if self._takes("UTC"):
-            self._take("(")
-            self._take(")")
+        if self._accept("UTC"):
+            self._expect("(")
+            self._expect(")")
             return build.identifier(NOW_MS)
-        if token := self._takes("name", "delimited"):
+        if token := self._accept("name", "delimited"):
             self.identifiers.append(_identifier(token))
             return build.identifier(self.identifiers[-1])
-        token = self._takes(*_LITERALS) or self._refuse("an identifier, a literal or (")
+        token = self._accept(*_LITERALS) or self._refuse("an identifier, a literal or (")
         return build.literal(_LITERALS[token.kind](token))
 
     def _nested(self, parse: Callable[[], Expression]) -> Expression:

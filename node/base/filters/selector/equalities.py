@@ -1,5 +1,8 @@
 """Describes the equalities that a selector requires, in a form that an index can look up.
 
+`region = 'eu' AND amount > 5` requires that `region` equals 'eu'. An index of records by the
+fingerprint (a 32-bit hash) of their `region` therefore finds all candidates without a scan.
+
 Values that a selector can find equal have the same fingerprint. The reverse does not hold, so the
 selector itself must still judge the records that an index finds.
 """
@@ -15,11 +18,11 @@ from zlib import crc32
 from node.base.filters.java_values import JavaFloat, JavaInt
 from node.base.filters.selector.numbers import NUMBER_CHARACTERS_MAX, parse_number, to_float
 
-# These differ between the deliveries of one record.
+# These identifiers change between the deliveries of a record, so they cannot be indexed.
 _CHANGING = ("JMSXDeliveryCount", "JMSRedelivered")
 _EXACT_DOUBLE_MAX = 1 << 53
 _LONG_MAX = 1 << 63
-# Most texts are no finite numbers, which this shows much sooner than parsing them does.
+# Rules out most non-numeric texts much faster than parsing them would.
 _MAYBE_FINITE = re.compile(
     r"[\0- ]*+[+-]?+(?:0[xX].*|[\d.]++(?:[eE][+-]?+\d++)?+[fFdD]?+[\0- ]*+)", re.S
 )
@@ -35,9 +38,11 @@ class Equality(NamedTuple):
     converts_strings: bool = False
 
     def fingerprints(self) -> frozenset[int]:
-        """Returns those of all values that satisfy the equality."""
+        """Returns the fingerprints of all values that satisfy the equality."""
         return frozenset(
-            fingerprint(value) for one in self.constants for value in self._equivalents(one)
+            fingerprint(value)
+            for constant in self.constants
+            for value in self._equivalents(constant)
         )
 
     def _equivalents(self, constant: Constant) -> Iterator[object]:
@@ -65,23 +70,25 @@ def equalities_of(name: str | None, constant: object, converts: bool) -> tuple[E
 
 def in_all(operands: list[tuple[Equality, ...]]) -> tuple[Equality, ...]:
     """Returns what an AND requires, with one equality for each identifier."""
-    return tuple({one.name: one for operand in operands for one in operand}.values())
+    return tuple({equality.name: equality for operand in operands for equality in operand}.values())
 
 
 def in_any(operands: list[tuple[Equality, ...]]) -> tuple[Equality, ...]:
     """Returns what an OR requires of the identifiers that each of its operands restricts."""
+    if not all(operands):
+        return ()
     by_name: dict[str, list[Equality]] = {}
-    for operand in operands if all(operands) else ():
-        for one in operand:
-            by_name.setdefault(one.name, []).append(one)
+    for operand in operands:
+        for equality in operand:
+            by_name.setdefault(equality.name, []).append(equality)
     return tuple(
         Equality(
             name,
-            tuple(constant for one in found for constant in one.constants),
-            any(one.converts_strings for one in found),
+            tuple(constant for equality in alternatives for constant in equality.constants),
+            any(equality.converts_strings for equality in alternatives),
         )
-        for name, found in by_name.items()
-        if len(found) == len(operands)
+        for name, alternatives in by_name.items()
+        if len(alternatives) == len(operands)
     )
 
 

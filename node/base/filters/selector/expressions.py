@@ -1,4 +1,8 @@
-"""Builds the closures that evaluate a selector. None stands for both NULL and UNKNOWN."""
+"""Builds the closures that evaluate a selector. The parsers call one function for each operator.
+
+Conditions follow SQL's three-valued logic, and None stands for both NULL and UNKNOWN.
+`converts_strings` is true if the selector begins with `convert_string_expressions:`.
+"""
 
 from __future__ import annotations
 
@@ -49,14 +53,14 @@ class Expression(NamedTuple):
     equalities: tuple[Equality, ...] = ()
 
 
-def _above(*operands: Expression) -> int:
+def _depth_above(*operands: Expression) -> int:
     return 1 + max(map(_depth_of, operands))
 
 
 def _condition(
     evaluate: Evaluate, *operands: Expression, equalities: tuple[Equality, ...] = ()
 ) -> Expression:
-    return Expression(evaluate, _above(*operands), evaluate, equalities=equalities)
+    return Expression(evaluate, _depth_above(*operands), evaluate, equalities=equalities)
 
 
 def literal(value: object) -> Expression:
@@ -85,14 +89,14 @@ def truth_of(operand: Expression) -> Expression:
 
 
 def junction(operands: Sequence[Expression], *, decisive: bool) -> Expression:
-    """Returns the OR of conditions if `decisive` is true, and otherwise their AND."""
+    """Returns an OR or an AND. `decisive` is the value that short-circuits it: True for OR."""
     evaluations = [operand.evaluate for operand in operands]
     tests = [operand.test or operand.evaluate for operand in operands]
 
     def evaluate(values: Values) -> bool | None:
         result: bool | None = not decisive
-        for one in evaluations:
-            value: object = one(values)
+        for condition in evaluations:
+            value: object = condition(values)
             if value is decisive:
                 return decisive
             if value is None:
@@ -100,18 +104,24 @@ def junction(operands: Sequence[Expression], *, decisive: bool) -> Expression:
         return result
 
     def test(values: Values) -> bool:
-        for one in tests:
-            if (one(values) is True) is decisive:
+        for condition in tests:
+            if (condition(values) is True) is decisive:
                 return decisive
         return not decisive
 
-    required = (in_any if decisive else in_all)([operand.equalities for operand in operands])
-    return Expression(evaluate, _above(*operands), test, equalities=required)
+    combine = in_any if decisive else in_all
+    required = combine([operand.equalities for operand in operands])
+    return Expression(evaluate, _depth_above(*operands), test, equalities=required)
 
 
 def inverse(operand: Expression) -> Expression:
     read = operand.evaluate
-    return _condition(lambda values: None if (v := read(values)) is None else not v, operand)
+
+    def evaluate(values: Values) -> bool | None:
+        value = read(values)
+        return None if value is None else not value
+
+    return _condition(evaluate, operand)
 
 
 def is_null(operand: Expression) -> Expression:
@@ -130,7 +140,8 @@ def equality(left: Expression, right: Expression, converts_strings: bool) -> Exp
     required = equalities_of(name, constant, converts_strings) or equalities_of(
         right.name, left.value, converts_strings
     )
-    if name is not None and (alike := _alike_types(constant)):
+    alike = _alike_types(constant)
+    if name is not None and alike:  # A fast path for `identifier = literal`.
 
         def with_literal(values: Values) -> bool | None:
             value = values[name]
@@ -144,14 +155,14 @@ def equality(left: Expression, right: Expression, converts_strings: bool) -> Exp
         return _condition(with_literal, left, equalities=required)
 
     def evaluate(values: Values) -> bool | None:
-        one = read_left(values)
-        other = read_right(values)
-        if one is None:
-            return True if other is None else None
-        if _is_long(one) and _is_long(other):
-            return values.original(one) is values.original(other)
-        values.spent_us += _operation_us(one)
-        return other is not None and are_equal(one, other, converts_strings)
+        left_value = read_left(values)
+        right_value = read_right(values)
+        if left_value is None:
+            return True if right_value is None else None
+        if _is_long(left_value) and _is_long(right_value):
+            return values.original(left_value) is values.original(right_value)
+        values.spent_us += _operation_us(left_value)
+        return right_value is not None and are_equal(left_value, right_value, converts_strings)
 
     return _condition(evaluate, left, right, equalities=required)
 
@@ -216,9 +227,12 @@ def between(
 
     def evaluate(values: Values) -> bool | None:
         value = read(values)
-        if (first := test_low(value, values)) is is_negated:
+        # BETWEEN is an AND, which one False decides. NOT BETWEEN is an OR, which one True decides.
+        first = test_low(value, values)
+        if first is is_negated:
             return is_negated
-        if (second := test_high(value, values)) is is_negated:
+        second = test_high(value, values)
+        if second is is_negated:
             return is_negated
         return None if first is None else second
 
@@ -226,17 +240,19 @@ def between(
         value = read(values)
         return test_low(value, values) and test_high(value, values)
 
-    depth = _above(operand, low, high)
+    depth = _depth_above(operand, low, high)
     return Expression(evaluate, depth, evaluate if is_negated else test_inside)
 
 
 def membership(operand: Expression, texts: frozenset[str]) -> Expression:
     read = operand.evaluate
-    return _condition(
-        lambda values: value in texts if type(value := read(values)) in _TEXTS else None,
-        operand,
-        equalities=(Equality(operand.name, tuple(texts)),) if operand.name else (),
-    )
+
+    def evaluate(values: Values) -> bool | None:
+        value = read(values)
+        return value in texts if type(value) in _TEXTS else None
+
+    required = (Equality(operand.name, tuple(texts)),) if operand.name else ()
+    return _condition(evaluate, operand, equalities=required)
 
 
 def like(operand: Expression, pattern: LikePattern) -> Expression:
@@ -270,9 +286,13 @@ def arithmetic(sign: str, left: Expression, right: Expression) -> Expression:
     read_right = right.evaluate
 
     def evaluate(values: Values) -> object:
-        if (one := read_left(values)) is None or (other := read_right(values)) is None:
+        left_value = read_left(values)
+        if left_value is None:
             return None
-        values.spent_us += _CONCATENATION_US if type(one) in _TEXTS else _OPERATION_US
-        return apply(one, other)
+        right_value = read_right(values)
+        if right_value is None:
+            return None
+        values.spent_us += _CONCATENATION_US if type(left_value) in _TEXTS else _OPERATION_US
+        return apply(left_value, right_value)
 
-    return Expression(evaluate, _above(left, right))
+    return Expression(evaluate, _depth_above(left, right))

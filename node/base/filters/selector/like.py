@@ -19,11 +19,12 @@ from node.base.filters.selector.values import SEARCH_STEPS_PER_US, Values
 _LINEAR_LENGTH_MIN = 16
 # A regular expression with `.` is faster than bit sets only for this many steps.
 _REGEX_STEPS_MAX = 2_000
+# `data.translate(_BITS[byte])` gives "1" where the data has that byte, and "0" elsewhere.
 _BITS = [b"0" * byte + b"1" + b"0" * (255 - byte) for byte in range(256)]
 
 
 class _Piece:
-    """Holds the part of a pattern between two `%`. None stands for `_`.
+    """The part of a pattern between two `%`. A gap is a `_`, and is None in `characters`.
 
     A search takes at most `steps` for each position of a text.
     """
@@ -54,7 +55,12 @@ class _Piece:
         return -1 if found is None else found.start()
 
     def _find_everywhere(self, text: str, base: int) -> int:
-        """Tests all positions at once. Each is a bit of an integer, from the highest down."""
+        """Finds the piece by a bit-parallel search. Returns `base` plus its position, or -1.
+
+        Each position of the text is a bit of an integer, the first being the highest. `candidates`
+        begins as all positions at which the piece fits. Each character of the piece then keeps
+        those where the text has that character at the right offset.
+        """
         if len(text) < self.length:
             return -1
         candidates = (1 << len(text)) - (1 << self.length - 1)
@@ -70,8 +76,10 @@ class _Piece:
 @lru_cache(maxsize=4)
 def _occurrences_in(text: str) -> Callable[[str], int]:
     """Returns a function that gives the positions of a character as bits."""
-    planes = [text.encode()] if text.isascii() else []
-    if not planes:
+    # Plane n holds byte n of every code point. A character is where all its bytes match.
+    if text.isascii():
+        planes = [text.encode()]
+    else:
         units = text.encode("utf-32-le", "surrogatepass")
         planes = [units[0::4], units[1::4], units[2::4]]
 
@@ -89,7 +97,7 @@ def _occurrences_in(text: str) -> Callable[[str], int]:
 
 
 class LikePattern:
-    """`escape` is special only before `%`, `_` and itself.
+    """A compiled LIKE pattern. `escape` is special only before `%`, `_` and itself.
 
     `slow_characters` counts the characters that may be compared at every position of a text.
     """

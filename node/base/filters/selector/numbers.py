@@ -20,7 +20,7 @@ _HEXADECIMAL = re.compile(
     r"([+-]?0x(?:[\da-f]++\.?[\da-f]*+|\.[\da-f]++)p[+-]?\d++)[fd]?", re.ASCII | re.IGNORECASE
 )
 _NOT_FINITE = re.compile(r"([+-]?(?:NaN|Infinity))")
-_BLANKS = "".join(map(chr, range(33)))
+_BLANKS = "".join(map(chr, range(33)))  # What Java's String.trim removes.
 
 
 class BigInteger(int):
@@ -79,7 +79,9 @@ def number_in(text: str) -> int | float | None:
 def float_text(value: float) -> str:
     """Returns the shortest text that identifies a float or a double, in Java's notation."""
     if not math.isfinite(value):
-        return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
+        if math.isnan(value):
+            return "NaN"
+        return "Infinity" if value > 0 else "-Infinity"
     shortest = float.__repr__(value)
     if type(value) is JavaFloat:
         shortest = _shortened(shortest)
@@ -87,7 +89,8 @@ def float_text(value: float) -> str:
         return repr(float(shortest))
     number = Decimal(shortest)
     digits = "".join(map(str, number.as_tuple().digits)).rstrip("0")
-    return f"{'-' * (value < 0)}{digits[0]}.{digits[1:] or 0}E{number.adjusted()}"
+    sign = "-" if value < 0 else ""
+    return f"{sign}{digits[0]}.{digits[1:] or 0}E{number.adjusted()}"
 
 
 @lru_cache(maxsize=256)

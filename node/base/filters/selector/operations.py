@@ -75,7 +75,9 @@ def boolean_in(text: str) -> bool | None:
 
 
 def _sign(left: Any, right: Any) -> int:
-    return -1 if left < right else 1 if left > right else 0
+    if left < right:
+        return -1
+    return 1 if left > right else 0
 
 
 def _compare_texts(left: str, right: str) -> int:
@@ -106,6 +108,7 @@ def _compare_numbers(left: float, right: float, common: type) -> int:
     if left > right:
         return 1
     if left == right:
+        # Java orders -0.0 before 0.0.
         return 0 if left else _sign(math.copysign(1, left), math.copysign(1, right))
     return _sign(math.isnan(left), math.isnan(right))  # NaN equals itself and exceeds all else
 

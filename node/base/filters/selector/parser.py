@@ -28,8 +28,10 @@ _SHOWN_CHARACTERS_MAX = 40
 
 
 class TokenReader:
-    """Holds what the parsers of selectors and of AMQP's SQL filters share. `operands` counts all
-    operands, including repeated ones."""
+    """The base of the parsers of selectors and of AMQP's SQL filters, with one token of lookahead.
+
+    `operands` counts all operands, including repeated ones, as an estimate of evaluation cost.
+    """
 
     def __init__(self, tokens: Iterator[Token]) -> None:
         self.identifiers: list[str] = []
@@ -42,7 +44,7 @@ class TokenReader:
     def _like(self, left: Expression, sign: Token) -> Expression:
         text = self._string()
         escape = None
-        if self._takes("ESCAPE"):
+        if self._accept("ESCAPE"):
             position = self._next.position
             escape = self._string()
             if len(escape) != 1 or escape > "\uffff":
@@ -72,9 +74,9 @@ class TokenReader:
         return opening
 
     def _string(self) -> str:
-        return unquoted(self._takes("text") or self._refuse("a string in single quotes"))
+        return unquoted(self._accept("text") or self._refuse("a string in single quotes"))
 
-    def _takes(self, *kinds: str) -> Token | None:
+    def _accept(self, *kinds: str) -> Token | None:
         """Consumes and returns the next token if it is of one of these kinds."""
         token = self._next
         if token.kind not in kinds:
@@ -82,8 +84,8 @@ class TokenReader:
         self._next = next(self._tokens)
         return token
 
-    def _take(self, kind: str) -> None:
-        if not self._takes(kind):
+    def _expect(self, kind: str) -> None:
+        if not self._accept(kind):
             self._refuse(kind)
 
     def _refuse(self, expected: str) -> NoReturn:
@@ -94,7 +96,7 @@ class Parser(TokenReader):
     """Parses one selector."""
 
     def __init__(self, text: str) -> None:
-        prefixes = found[0] if (found := _PREFIXES.match(text)) else ""
+        prefixes = _prefixes_of(text)
         super().__init__(tokens_of(text, len(prefixes), allows_hyphens=_ALLOWS_HYPHENS in prefixes))
         self._converts = _CONVERTS_STRINGS in prefixes
         self._atoms: dict[str, Expression] = {}  # The densest selectors repeat their operands.
@@ -113,22 +115,22 @@ class Parser(TokenReader):
 
     def _disjunction(self) -> Expression:
         operands = [(self._next, self._conjunction())]
-        while self._takes("OR"):
+        while self._accept("OR"):
             operands.append((self._next, self._conjunction()))
         return _junction(operands, decisive=True)
 
     def _conjunction(self) -> Expression:
         operands = [(self._next, self._equality())]
-        while self._takes("AND"):
+        while self._accept("AND"):
             operands.append((self._next, self._equality()))
         return _junction(operands, decisive=False)
 
     def _equality(self) -> Expression:
         left = self._comparison()
-        while sign := self._takes("=", "<>", "IS"):
+        while sign := self._accept("=", "<>", "IS"):
             if sign.kind == "IS":
-                is_negated = self._takes("NOT") is not None
-                self._take("NULL")
+                is_negated = self._accept("NOT") is not None
+                self._expect("NULL")
                 left = build.is_null(left)
             else:
                 is_negated = sign.kind == "<>"
@@ -141,16 +143,17 @@ class Parser(TokenReader):
 
     def _comparison(self) -> Expression:
         left = self._sum()
-        while sign := self._takes(*ORDERS, "NOT", "BETWEEN", "LIKE", "IN"):
-            if is_negated := sign.kind == "NOT":
-                sign = self._takes("BETWEEN", "LIKE", "IN") or self._refuse("BETWEEN, LIKE or IN")
+        while sign := self._accept(*ORDERS, "NOT", "BETWEEN", "LIKE", "IN"):
+            is_negated = sign.kind == "NOT"
+            if is_negated:
+                sign = self._accept("BETWEEN", "LIKE", "IN") or self._refuse("BETWEEN, LIKE or IN")
             if sign.kind in ORDERS:
                 right = self._sum()
                 _check_ordered(sign, left, right)
                 left = build.ordering(sign.kind, left, right, self._converts)
             elif sign.kind == "BETWEEN":
                 low = self._sum()
-                self._take("AND")
+                self._expect("AND")
                 high = self._sum()
                 _check_ordered(sign, left, low, high)
                 left = build.between(left, low, high, self._converts, is_negated=is_negated)
@@ -163,22 +166,22 @@ class Parser(TokenReader):
     def _in(self, left: Expression, sign: Token) -> Expression:
         if left.name is None:
             raise SelectorError(sign.position, "IN needs an identifier on its left")
-        self._take("(")
+        self._expect("(")
         texts = {self._string()}
-        while self._takes(","):
+        while self._accept(","):
             texts.add(self._string())
-        self._take(")")
+        self._expect(")")
         return build.membership(left, frozenset(texts))
 
     def _sum(self) -> Expression:
         left = self._product()
-        while sign := self._takes("+", "-"):
+        while sign := self._accept("+", "-"):
             left = build.arithmetic(sign.kind, left, self._product())
         return left
 
     def _product(self) -> Expression:
         left = self._operand()
-        while sign := self._takes("*", "/", "%"):
+        while sign := self._accept("*", "/", "%"):
             left = build.arithmetic(sign.kind, left, self._operand())
         return left
 
@@ -187,13 +190,14 @@ class Parser(TokenReader):
         outer_nesting = self._nesting
         negations = 0
         while self._next.kind in ("+", "-"):
-            negations += self._nest().kind == "-"
+            if self._nest().kind == "-":
+                negations += 1
         self.operands += 1 + self._nesting - outer_nesting
         if self._next.kind not in ("(", "NOT"):
             inner = self._shared_atom()
         elif self._nest().kind == "(":
             inner = self._disjunction()
-            self._take(")")
+            self._expect(")")
         else:
             first = self._next
             inner = build.inverse(_as_condition(self._operand(), first))
@@ -211,19 +215,25 @@ class Parser(TokenReader):
         return atom
 
     def _atom(self) -> Expression:
-        if token := self._takes("name", "quoted"):
+        if token := self._accept("name", "quoted"):
             self.identifiers.append(token.text if token.kind == "name" else unquoted(token))
             return build.identifier(self.identifiers[-1])
-        if token := self._takes("text"):
+        if token := self._accept("text"):
             return build.literal(unquoted(token))
-        if token := self._takes("integer", "double"):
+        if token := self._accept("integer", "double"):
             return build.literal(number_of(token))
-        if token := self._takes(*_CONSTANTS):
+        if token := self._accept(*_CONSTANTS):
             return build.literal(_CONSTANTS[token.kind])
         if self._next.kind in ("XPATH", "XQUERY"):
             problem = f"{self._next.kind} is not supported, because selectors do not read the body"
             raise SelectorError(self._next.position, problem)
         self._refuse("an identifier, a literal or (")
+
+
+def _prefixes_of(selector: str) -> str:
+    """Returns the options, such as `hyphenated_props:`, with which a selector begins."""
+    match = _PREFIXES.match(selector)
+    return match[0] if match else ""
 
 
 def _shown(token: Token) -> str:
@@ -262,6 +272,6 @@ def _check_ordered(sign: Token, *operands: Expression) -> None:
 
 
 def conjunction(selector: str, condition: str) -> str:
-    """Returns a valid selector with a further condition. It may end in a line comment."""
-    prefixes = found[0] if (found := _PREFIXES.match(selector)) else ""
+    """Returns `(selector) AND (condition)`. A line break ends any trailing `--` comment."""
+    prefixes = _prefixes_of(selector)
     return f"{prefixes}({selector.removeprefix(prefixes)}\n) AND ({condition})"

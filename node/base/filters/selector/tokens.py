@@ -81,7 +81,12 @@ def number_of(token: Token) -> int | float:
         raise SelectorError(token.position, problem)
     if token.kind == "double":
         return float(text)
-    base = 16 if text.startswith("0x") else 8 if text.startswith("0") else 10
+    if text.startswith("0x"):
+        base = 16
+    elif text.startswith("0"):
+        base = 8
+    else:
+        base = 10
     value = int(text.removesuffix("l"), base)
     as_long = wrapped(value, 64)
     if value != as_long and base != 10:

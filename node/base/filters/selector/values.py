@@ -14,7 +14,7 @@ _SIZED = (str, bytes)
 
 
 class Values(dict[str, object]):
-    """Reads each identifier once. Several selectors may share it.
+    """A record's values by identifier, each read on first use. Several selectors may share it.
 
     Each operation adds its cost to `spent_us` as it runs. The work is counted instead of timed, so
     that simulations stay deterministic.
@@ -33,13 +33,19 @@ class Values(dict[str, object]):
 
     def __missing__(self, name: str) -> object:
         value = self[name] = self._lookup(name)
-        self.spent_us += 1 + len(value) // DECODED_PER_US if isinstance(value, _SIZED) else 1
+        self.spent_us += 1
+        if isinstance(value, _SIZED):
+            self.spent_us += len(value) // DECODED_PER_US
         return value
 
     def original(self, text: str) -> str:
-        """Returns the same object for all equal values, so that each is compared only once."""
-        if (originals := self._originals) is None:
-            originals = self._originals = {}
+        """Interns a long text, so that repeated comparisons can use `is`.
+
+        The result is also cached under `id(text)`, because a lookup by value compares the texts.
+        """
+        if self._originals is None:
+            self._originals = {}
+        originals = self._originals
         if id(text) not in originals:
             originals[id(text)] = originals.setdefault(text, text)
         return originals[id(text)]
