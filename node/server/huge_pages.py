@@ -1,8 +1,8 @@
 """Moves the memory that a node filled while starting into huge pages.
 
 One request runs through hundreds of functions, whose code and types are spread over thousands of
-pages. Between two requests the processor forgets their addresses, and looking them up again is
-especially slow in a virtual machine.
+pages. Between two requests their entries drop out of the processor's TLB, and a miss is especially
+slow in a virtual machine.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ _BUSY_CPU_S = 1.0  # Moving takes about a tenth of this, which a short-lived nod
 _POLL_S = 0.5
 # The kernel fills the gaps of a huge page, so a sparse mapping such as a stack would waste memory.
 _RESIDENT_SHARE_MIN = 0.9
+# Captures the start, end and resident size of a private, writable mapping without a file in smaps.
 _ANONYMOUS_MAPPING = re.compile(
     r"^(\w+)-(\w+) rw-p \w+ \S+ 0 +(?:\[heap\])?\n(?:.*\n)*?Rss: +(\d+) kB", re.MULTILINE
 )
@@ -36,7 +37,7 @@ def dense_ranges(smaps: str) -> Iterator[tuple[int, int]]:
         low = int(start, 16)
         high = int(end, 16)
         if int(resident_kb) * 1024 >= _RESIDENT_SHARE_MIN * (high - low):
-            low += -low % HUGE_PAGE_BYTES
+            low += -low % HUGE_PAGE_BYTES  # Rounds up.
             high -= high % HUGE_PAGE_BYTES
             if low < high:
                 yield low, high - low

@@ -42,7 +42,7 @@ class _ListenerKind(NamedTuple):
     # This class takes ServerParts and a Port. It is imported only if the listener is enabled.
     server: str
     label: str  # This names the port in TLS errors.
-    serves: str
+    serves: str  # This names the protocol in the log.
     is_per_worker: bool = False  # Its clients must reach a particular worker.
 
 
@@ -75,14 +75,13 @@ class OptionalListeners:
         is_worker: bool = False,
         is_retiring: bool = False,
     ) -> None:
-        """A worker shares its ports with the others. A retiring one only opens its own."""
+        """Workers share most ports. One that is being removed opens only its per-worker ports."""
         self._is_worker = is_worker
-        self._endpoints: dict[str, str] = {
-            name: endpoint
-            for name, kind in _LISTENERS.items()
-            if (endpoint := getattr(config, f"{name}_listen"))
-            and (kind.is_per_worker or not is_retiring)
-        }
+        self._endpoints: dict[str, str] = {}
+        for name, kind in _LISTENERS.items():
+            endpoint = getattr(config, f"{name}_listen")
+            if endpoint and (kind.is_per_worker or not is_retiring):
+                self._endpoints[name] = endpoint
         self._adapters: dict[str, ListenerAdapter] = {}
         configured = {name: getattr(config, f"{name}_connections_max") for name in self._endpoints}
         self._limits = listener_connections_max(open_files_max, configured)

@@ -140,7 +140,11 @@ class Supervision(Protocol):
 
 
 class Node:
-    """`start` returns when the node serves. `failure` receives the error that forces it to stop."""
+    """A running node, or one worker of it: its data folder, broker, services and ports.
+
+    `start` builds these parts and returns when the node serves. Each part is None until then, so
+    that `stop` can follow a failed start. `failure` receives the error that forces a stop.
+    """
 
     def __init__(self, config: NodeConfig, supervision: Supervision | None = None) -> None:
         self.config = config
@@ -282,8 +286,11 @@ class Node:
             self._tasks.start(watching, name="memory watch")
 
     async def _find_cluster(self, broker: Broker) -> None:
-        """Starts the broker. If it cannot rejoin without the data that it has set aside, the node
-        fails with that data salvaged."""
+        """Starts the broker, which returns once the node has joined its cluster.
+
+        A node that has set damaged data aside tries to rejoin empty. If it cannot, it salvages
+        that data and fails with `salvage.Prepared`, so that `run` installs it and restarts.
+        """
 
         async def salvage_if_stranded(aside: Path) -> None:
             await broker.cluster.await_stranded()
@@ -466,8 +473,9 @@ async def run(config: NodeConfig, supervision: Supervision | None = None) -> int
     if supervision is None:
         loop.add_signal_handler(signal.SIGINT, on_signal)
     attach = supervision.attach if supervision else lambda _: None
-    for warning in () if config.worker else exposure_warnings(config):
-        logger.warning("%s", warning)
+    if not config.worker:  # Worker 0 warns for the whole node.
+        for warning in exposure_warnings(config):
+            logger.warning("%s", warning)
     while True:
         node = Node(config, supervision)
         attach(node)

@@ -210,12 +210,10 @@ def _other_nodes(sources: Sources) -> dict[int, list[int]]:
 
 
 def _membership(sources: Sources) -> Iterator[Metric]:
-    foreign = {
-        node_id: any(
-            one and one.has_cluster for one in map(sources.broker.cluster.occupant, members)
-        )
-        for node_id, members in _other_nodes(sources).items()
-    }
+    foreign = {}
+    for node_id, members in _other_nodes(sources).items():
+        occupants = map(sources.broker.cluster.occupant, members)
+        foreign[node_id] = any(occupant and occupant.has_cluster for occupant in occupants)
     yield gauge(
         "peer_foreign",
         "1 while a node of another cluster answers at the other node's address, else 0.",
@@ -230,6 +228,7 @@ def _membership(sources: Sources) -> Iterator[Metric]:
 
 
 def _declared(counters: NodeCounters) -> Iterator[Metric]:
+    """Yields the metrics that the fields of NodeCounters declare in their metadata."""
     for field in fields(counters):
         name = field.metadata.get("name") or field.name.removesuffix("_now")
         value = getattr(counters, field.name)

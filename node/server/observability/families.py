@@ -20,6 +20,8 @@ def counter(name: str, meaning: str, values: Values, *labels: str) -> Metric:
 
 
 def _filled(family: GaugeMetricFamily | CounterMetricFamily, values: Values) -> Metric:
-    for key, value in values.items() if isinstance(values, Mapping) else [((), values)]:
-        family.add_metric([str(one) for one in (key if isinstance(key, tuple) else [key])], value)
+    series = values.items() if isinstance(values, Mapping) else [((), values)]
+    for key, value in series:
+        labels = key if isinstance(key, tuple) else [key]
+        family.add_metric([str(label) for label in labels], value)
     return family

@@ -32,6 +32,8 @@ _ABSENCE_S = 5.0
 
 
 class Health:
+    """Tracks whether this process is ready, for gRPC health checks, `/readyz` and metrics."""
+
     def __init__(
         self, ready_delay_s: float = 0.0, is_node_ready: Callable[[], bool] = lambda: True
     ) -> None:
@@ -52,7 +54,7 @@ class Health:
     ) -> None:
         """Keeps the health status up to date until it is cancelled."""
         await self._servicer.set("", _SERVING)
-        await cluster.controller.shows(1)
+        await cluster.controller.shows(1)  # Waits for the first version of the catalog.
         if advertised is not None:
             await advertised()  # Other nodes can send Kafka clients here only after that.
         delay_s = self._ready_delay_s

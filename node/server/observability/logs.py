@@ -140,7 +140,8 @@ def _node_id_adder(node_id: int, worker: int | None) -> Processor:
 
 
 def _with_worker_names(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-    if isinstance(text := event.get("event"), str):
+    text = event.get("event")
+    if isinstance(text, str):
         event["event"] = name_workers(text)
     return event
 

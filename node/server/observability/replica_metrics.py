@@ -143,6 +143,7 @@ class _Scrape:
             await self._subscriptions.add_members(local)
 
     async def add_instances(self, instances: InstanceReader) -> None:
+        """Adds the shared topics, each of which is an instance inside a shared Raft group."""
         catalog = self._catalog
         topics = [topic for topic in await instances.select_topics() if topic.is_shared]
         topics += await instances.select_backlogged_topics()
@@ -163,6 +164,7 @@ class _Scrape:
             await self._pace.spend(READ_US)
 
     def _stands_out(self, reading: PartitionReading | None) -> bool:
+        """Returns whether a shared topic's backlog is large or old enough for its own series."""
         if reading is None:
             return False
         now_ms = self._cluster.time.now_ms()
@@ -228,8 +230,12 @@ class _Scrape:
             yield _SUM_US
 
     def _limit_leaderless(self) -> Steps[None]:
-        """All nodes list the same first topics, so that their views can be compared. A node adds as
-        many again that lack a leader, unless it may be cut off and would then blame them all."""
+        """Limits the series of leaderless partitions.
+
+        All nodes list the same first TOPICS_SHOWN_MAX topics, so that their views can be compared.
+        Topics without a leader may double that number, except on a node that knows no controller
+        leader: it may be cut off, and would then report every topic.
+        """
         is_connected = self._cluster.leader_of(CONTROLLER_GROUP_ID) is not None
         shown: Counter[str] = Counter()
         for name, count in self._leaderless.items():

@@ -15,18 +15,19 @@ OTHERS = "(others)"  # the label under which the rest are summed
 
 
 def most_notable(scores: Mapping[T, Sequence[float]], count: int) -> Steps[set[T]]:
-    """Returns up to `count` keys. Each has one score for every reason to show it, or 0.
+    """Returns up to `count` keys. Each key has a row of scores, such as its backlog and its age.
 
-    The reasons take turns to choose their highest key, so that one kind of trouble cannot hide
-    another. The remaining places go to the first keys, which keeps their series stable.
+    Each column is ranked separately, without its zeros. The rankings are merged round-robin, so
+    that one kind of trouble cannot hide another. Any remaining slots go to the first keys, which
+    keeps their series stable.
     """
     if len(scores) <= count:
         return set(scores)
     rankings: list[list[T]] = []
-    for reason in range(len(next(iter(scores.values())))):
-        scored = {key: row[reason] for key, row in scores.items() if row[reason]}
+    for column in range(len(next(iter(scores.values())))):
+        scored = {key: row[column] for key, row in scores.items() if row[column]}
         rankings.append(nlargest(count, scored, key=scored.__getitem__))
         yield len(scores)  # Ranking a key takes about a microsecond.
-    in_turns = (key for turn in zip_longest(*rankings) for key in turn if key is not None)
-    distinct = dict.fromkeys(chain(in_turns, islice(scores, count)))
+    merged = (key for same_rank in zip_longest(*rankings) for key in same_rank if key is not None)
+    distinct = dict.fromkeys(chain(merged, islice(scores, count)))
     return set(islice(distinct, count))

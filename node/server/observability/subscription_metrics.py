@@ -119,8 +119,8 @@ class SubscriptionSums:
         self._readings = defaultdict[Labels, list[SubscriptionReading]](list)
         self._members: dict[Labels, int] = {}
         self._passive_topics: set[str] = set()
-        self._places = 0
-        self._is_complete = True
+        self._places = 0  # How many places have been examined.
+        self._is_complete = True  # False once PLACES_MAX is exceeded.
 
     def rows_to_read(self, topic: Topic, local: LocalReplica) -> Steps[Sequence[Subscription]]:
         """Returns the subscriptions to read in a partition that this node leads."""
@@ -153,8 +153,8 @@ class SubscriptionSums:
 
     def add(self, name: str, topic: Topic, readings: Sequence[SubscriptionReading]) -> None:
         """Adds the subscriptions of one partition. `name` is that of the topic, or OTHERS."""
-        for one in readings:
-            self._readings[name, one.row.name].append(one)
+        for reading in readings:
+            self._readings[name, reading.row.name].append(reading)
         if is_inert(topic) or (self._catalog.mirrors and self._catalog.why_read_only(topic)):
             self._passive_topics.add(name)
 
@@ -170,28 +170,28 @@ class SubscriptionSums:
         for labels, readings in self._readings.items():
             if labels in shown:
                 self._add_settings(labels, readings[0].row)
-            for one in readings:
-                self._add_reading(labels if labels in shown else (OTHERS, OTHERS), one, now_ms)
+            for reading in readings:
+                self._add_reading(labels if labels in shown else (OTHERS, OTHERS), reading, now_ms)
                 yield READ_US
 
     def _scores(
         self, labels: Labels, readings: list[SubscriptionReading], now_ms: int
     ) -> tuple[int, ...]:
-        """Returns the reasons to show a subscription, which include those of every alert."""
+        """Returns a subscription's scores for `most_notable`. Every alert's condition has one."""
         backlog = 0
         age_ms = 0
-        waiting_letters = 0
+        waiting_dead_letters = 0
         unaccounted = 0
         removed_at_ms = 0
         is_consumed = labels in self._members
-        for one in readings:
-            balance = one.balance or _NO_BALANCE
-            backlog += one.progress.backlog_records
-            waiting_letters += one.progress.dead_lettering_records
+        for reading in readings:
+            balance = reading.balance or _NO_BALANCE
+            backlog += reading.progress.backlog_records
+            waiting_dead_letters += reading.progress.dead_lettering_records
             unaccounted += abs(balance.unaccounted)
-            is_consumed |= bool(one.consumers or one.members or one.is_polled)
-            if one.oldest_at_ms is not None:
-                age_ms = max(age_ms, now_ms - one.oldest_at_ms)
+            is_consumed |= bool(reading.consumers or reading.members or reading.is_polled)
+            if reading.oldest_at_ms is not None:
+                age_ms = max(age_ms, now_ms - reading.oldest_at_ms)
             for _, at_ms in balance.totals.values():
                 removed_at_ms = max(removed_at_ms, at_ms)
         is_unattended = backlog > 0 and not is_consumed
@@ -201,13 +201,14 @@ class SubscriptionSums:
             age_ms if is_stuck else 0,
             0 if is_unattended else age_ms,
             backlog,
-            waiting_letters,
+            waiting_dead_letters,
             unaccounted,
             removed_at_ms,
             is_consumed,
         )
 
     def _waits_on_purpose(self, topic: str, row: Subscription, age_ms: int) -> bool:
+        """A backlog needs no consumer in an MQTT session, a passive topic or a delay queue."""
         is_session = f"/{SESSION_QUEUE_PREFIX}" in topic
         return is_session or topic in self._passive_topics or age_ms < (self._delay_ms(row) or 0)
 
@@ -222,16 +223,16 @@ class SubscriptionSums:
         if labels[0] in self._passive_topics:
             self._series["passive"][labels] = 1
 
-    def _add_reading(self, labels: Labels, one: SubscriptionReading, now_ms: int) -> None:
+    def _add_reading(self, labels: Labels, reading: SubscriptionReading, now_ms: int) -> None:
         for name in _SUMS:
-            self._series[name][labels] += getattr(one.progress, name)
-        age_ms = 0 if one.oldest_at_ms is None else now_ms - one.oldest_at_ms
+            self._series[name][labels] += getattr(reading.progress, name)
+        age_ms = 0 if reading.oldest_at_ms is None else now_ms - reading.oldest_at_ms
         self._raise_to("oldest_unsettled_seconds", labels, age_ms / 1000)
-        if one.is_polled:
+        if reading.is_polled:
             self._series["polled"][labels] = 1
-        if one.consumers is not None or one.members:
-            self._raise_to("consumers", labels, one.consumers or one.members)
-        self._add_balance(labels, one.balance or _NO_BALANCE)
+        if reading.consumers is not None or reading.members:
+            self._raise_to("consumers", labels, reading.consumers or reading.members)
+        self._add_balance(labels, reading.balance or _NO_BALANCE)
 
     def _add_balance(self, labels: Labels, balance: Balance) -> None:
         for name in _ACCOUNT_SUMS:  # Errors of opposite signs must not cancel out.

@@ -22,7 +22,7 @@ _LENGTH = struct.Struct("<I")
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """Is the first message to a worker. The descriptors are inherited from the supervisor."""
+    """The first message to a worker. The descriptors are inherited from the supervisor."""
 
     config: NodeConfig
     is_retiring: bool
@@ -52,7 +52,7 @@ class Roster:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """Is sent by a worker at least once a second, which shows that its event loop runs."""
+    """A worker's heartbeat, sent at least once a second to show that its event loop runs."""
 
     accepts_peers: bool = False
     is_ready: bool = False
@@ -67,7 +67,7 @@ class MetricsReport:
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """Is the last message of a worker that cannot start or continue."""
+    """The last message of a worker that cannot start or continue."""
 
     error: StartupError
 
@@ -76,7 +76,7 @@ Message = Assignment | NodeReadiness | MetricsRequest | Status | MetricsReport |
 
 
 class Channel:
-    """Is one end of the connection. Messages to a process that has ended are dropped."""
+    """One end of the connection. Messages to a process that has ended are dropped."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader

@@ -52,18 +52,18 @@ FURTHEST_FROM_ZERO = frozenset(("quorumq_clock_skew_seconds", "quorumq_clock_jum
 def combine(families: Iterable[Metric]) -> list[Metric]:
     """Returns one family for each name, with one sample for each set of labels."""
     combined: dict[str, Metric] = {}
-    places: dict[object, int] = {}  # of each sample in its family
+    indexes: dict[object, int] = {}  # of each sample in its family
     for family in families:
         if family.name not in combined:
             combined[family.name] = Metric(family.name, family.documentation, family.type)
         samples = combined[family.name].samples
         merge = _rule_of(family.name)
         for sample in family.samples:
-            place = places.setdefault((sample.name, *sample.labels.items()), len(samples))
-            if place == len(samples):
+            index = indexes.setdefault((sample.name, *sample.labels.items()), len(samples))
+            if index == len(samples):
                 samples.append(sample)
             else:
-                samples[place] = sample._replace(value=merge(samples[place].value, sample.value))
+                samples[index] = sample._replace(value=merge(samples[index].value, sample.value))
     return list(combined.values())
 
 
@@ -82,7 +82,10 @@ def _rule_of(name: str) -> Callable[[float, float], float]:
 
 @dataclass(eq=False)
 class NodePages(Collector):
-    """`ended` returns the counters of the worker processes that have ended."""
+    """Serves the supervisor's monitoring pages, which cover all workers.
+
+    `ended` returns the counters of the worker processes that have ended.
+    """
 
     slots: Mapping[int, Slot]
     is_ready: Callable[[], bool]

@@ -47,7 +47,8 @@ class PeerPort:
     def __init__(self, deliver: Callable[[int, socket.socket], None], tasks: TaskGroup) -> None:
         self._deliver = deliver
         self._tasks = tasks
-        self._silent: dict[asyncio.Task[None], None] = {}  # oldest first
+        # The tasks of the connections that have not named their worker yet, oldest first.
+        self._silent: dict[asyncio.Task[None], None] = {}
 
     async def listen(self, endpoint: str) -> list[socket.socket]:
         """Returns the listening sockets, which the caller closes last. Raises OSError."""

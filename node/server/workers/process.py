@@ -54,10 +54,11 @@ class WorkerProcess:
         self.failure: StartupError | None = None
         # The supervisor counts this up. It is None until the first report.
         self.silent_ticks: int | None = None
-        self.families: Sequence[Metric] = ()
+        self.families: Sequence[Metric] = ()  # The latest reported metrics.
         self._channel: channel.Channel | None = None
-        self._is_asked = False
-        self._reported = asyncio.Event()
+        self._is_asked = False  # A MetricsRequest is unanswered.
+        self._reported = asyncio.Event()  # Set by its answer, or when the process ends.
+        # One socket pair carries messages, and the other the descriptors of peer connections.
         self._end, their_end = socket.socketpair()
         self._peers, their_peers = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._peers.setblocking(False)

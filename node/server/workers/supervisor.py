@@ -58,6 +58,12 @@ async def supervise(config: NodeConfig) -> int:
 
 
 class Supervisor:
+    """Runs one task for each worker's Slot, and calls `_reconcile` whenever a status changes.
+
+    A worker beyond the configured number is *retiring*: it runs until its replicas have moved and
+    the cluster has removed it. Its directory is then deleted.
+    """
+
     def __init__(self, config: NodeConfig, lock: int) -> None:
         self._config = config
         self._lock = lock
@@ -151,7 +157,7 @@ class Supervisor:
             else:
                 delay_s = slot.next_backoff_s(loop.time() - started_at)
                 logger.error("%s; it restarts in %.1f s", failure, delay_s)
-                await self._until(lambda: False, delay_s)
+                await self._until(lambda: False, delay_s)  # Sleeps, unless the node stops.
 
     async def _run_once(self, slot: Slot) -> startup.StartupError:
         """Returns why the process ended."""
@@ -194,6 +200,7 @@ class Supervisor:
         return False
 
     async def _dispose(self, slot: Slot) -> None:
+        """Deletes a removed worker's data, or sets it aside if it is of an abandoned cluster."""
         worker = slot.config.worker
         directory = slot.config.data_dir
         identity = read_identity(directory)
@@ -223,13 +230,15 @@ class Supervisor:
 
     def _reconcile(self) -> None:
         """Acts on the latest reports of the workers."""
-        if (roster := self._roster) is not None and not self._is_stopping:
+        roster = self._roster
+        if roster is not None and not self._is_stopping:
             self._follow(roster)
         may_join = roster is not None and roster.admits_workers
         for worker, slot in self._slots.items():
-            if slot.process is not None and (
-                not worker or may_join or slot.config.data_dir.exists()
-            ):
+            if slot.process is None:
+                continue
+            # A new worker must wait until the cluster admits workers.
+            if worker == 0 or may_join or slot.config.data_dir.exists():
                 slot.process.assign()
         # Workers that cannot join yet must not hold up the rolling upgrade that they wait for.
         needed = (
@@ -244,6 +253,7 @@ class Supervisor:
         changed.set()
 
     def _follow(self, roster: Roster) -> None:
+        """Starts the workers that the catalog lists, and stops those that have left."""
         if not roster.admits_workers and not self._is_held_back:
             logger.warning(
                 "only worker 0 runs for now: further workers need machine version %d, and start by"
@@ -262,7 +272,8 @@ class Supervisor:
         async for _ in every(TICK_S):
             reap_orphans({process.pid for process in self._processes()})
             for worker, slot in self._slots.items():
-                if (process := slot.process) is not None and process.silent_ticks is not None:
+                process = slot.process
+                if process is not None and process.silent_ticks is not None:
                     process.silent_ticks += 1
                     if process.silent_ticks == HUNG_AFTER_TICKS:
                         logger.error("worker %d has stopped responding and is killed", worker)

@@ -45,7 +45,9 @@ async def work(end: socket.socket) -> int:
     )
     # Until there is a catalog, texts can only be about the workers of this node.
     node_id = config.machine_id
-    worker_names.resolve_with(lambda one: node_id if one % WORKER_ID_STEP == node_id else one)
+    worker_names.resolve_with(
+        lambda member: node_id if member % WORKER_ID_STEP == node_id else member
+    )
     async with TaskGroup("worker") as tasks:
         link = _SupervisorLink(channel, assignment, tasks)
         tasks.start(scheduling.follow_load(), name="scheduling")
@@ -109,6 +111,7 @@ class _SupervisorLink:
         self._channel.close()
 
     def _take_peer(self) -> None:
+        """Adopts a peer connection that the supervisor has accepted and passed on."""
         try:
             data, descriptors, _, _ = socket.recv_fds(self._peers, 1, 1)
         except BlockingIOError:
@@ -148,6 +151,8 @@ class _SupervisorLink:
         return Status(accepts_peers, node.health.is_ready, self._roster(node), node.health.awaited)
 
     def _roster(self, node: server.Node) -> Roster | None:
+        """Reads this node's workers from the catalog. Returns None unless this is worker 0, and
+        it is a ready member with a current catalog."""
         if not (self._is_catalog_current and node.health.is_ready and node.broker and node.folder):
             return None
         catalog = node.broker.catalog
