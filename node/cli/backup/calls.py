@@ -1,4 +1,8 @@
-"""Calls BackupService through the client library, which retries and changes nodes."""
+"""Calls BackupService through the client library, which retries and changes nodes.
+
+Shared topics, which live together in a few Raft groups, can be too many to read at once. `catalog`
+therefore includes only those that its caller selects, and `shared_topics` lists them by page.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +21,13 @@ from quorumq.errors import FeatureNotEnabled
 
 # Rows refer only to tables before their own, and producer ids are read after the partitions.
 TABLES = tuple(kinds.BY_TABLE)
+# The machine version that introduced each of the later tables.
 _FIRST_VERSIONS = {
     "objects": features.PROTOCOLS,
     "exchanges": features.ROUTING,
     "bindings": features.ROUTING,
 }
-_REFERRED_TO = ("topics", "subscriptions", "exchanges")
+_REFERRED_TO = ("topics", "subscriptions", "exchanges")  # Other tables refer to these by number.
 _READS_MAX = 3
 _TOPICS_PER_REQUEST = 2_000
 
@@ -101,7 +106,7 @@ class BackupCalls:
     async def catalog(
         self, tables: tuple[str, ...] = TABLES, shared: SharedRows | None = None
     ) -> ClusterCatalog:
-        """Of the shared topics, the result has only the rows that `shared` returns."""
+        """Reads these tables. Shared topics are omitted, except for those that `shared` returns."""
         rows = pb.BackupCatalog()
         added = pb.BackupCatalog()
         page = pb.ExportCatalogResponse()
@@ -131,7 +136,9 @@ class BackupCalls:
             page = await self.call(methods.LIST_SHARED_TOPICS, request)
             yield page.topics
             request.after = page.next_after
-            end = end or page.next_topic
+            end = (
+                end or page.next_topic
+            )  # The first page fixes the end, in case topics keep coming.
             if not 0 < request.after < end:
                 return
 
@@ -142,16 +149,22 @@ class BackupCalls:
         rows = pb.BackupCatalog()
         while numbers or names:
             request = pb.ExportTopicsRequest(numbers=numbers[:_TOPICS_PER_REQUEST])
-            request.names.extend(() if numbers else names[:_TOPICS_PER_REQUEST])
+            if not numbers:  # The names follow when all numbers are done.
+                request.names.extend(names[:_TOPICS_PER_REQUEST])
             page = await self.call(methods.EXPORT_TOPICS, request)
             rows.MergeFrom(page.rows)
-            numbers, names = numbers[page.count :], names if numbers else names[page.count :]
+            if numbers:
+                numbers = numbers[page.count :]
+            else:
+                names = names[page.count :]
         return rows
 
 
 def _add_rows(rows: pb.BackupCatalog, added: pb.BackupCatalog) -> None:
-    """A topic that has moved to a group of its own may be in both."""
-    for name in ("topics", "subscriptions", "objects") if added.topics else ():
+    """Merges `added` into `rows`. A topic that has moved to a group of its own may be in both."""
+    if not added.topics:
+        return
+    for name in ("topics", "subscriptions", "objects"):
         table = getattr(rows, name)
         known = _numbers(rows, name)
         table.extend(row for row in getattr(added, name) if row.number not in known)

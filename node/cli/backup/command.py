@@ -326,7 +326,8 @@ def prune_backups(
         plan = plan_pruning(store, keep, named)
         if not dry_run and plan.backup_ids:
             confirm(yes, "removing backups", f"Remove {', '.join(plan.backup_ids)}?")
-        keep, named = None, tuple(plan.backup_ids)  # Only what was confirmed is removed.
+        keep = None
+        named = tuple(plan.backup_ids)  # Only what was confirmed is removed.
     if not dry_run:
         plan = asyncio.run(prune(store, keep, named))
     removed = {"removed_backups": plan.backup_ids, "removed_files": len(plan.files)}
@@ -396,14 +397,16 @@ def _show_with_omissions(item: dict[str, Any], left_out: list[str]) -> None:
 
 def _show_restored(topics: list[RestoredTopic]) -> None:
     keys = ("name", "partitions", "replication_factor", "records", "result")
-    rows = (
-        (
-            *(topic.row.name, topic.row.partitions, topic.row.replication_factor),
-            *(topic.files.records, "already restored" if topic.was_restored else "restored"),
-        )
+    items = [
+        {
+            "name": topic.row.name,
+            "partitions": topic.row.partitions,
+            "replication_factor": topic.row.replication_factor,
+            "records": topic.files.records,
+            "result": "already restored" if topic.was_restored else "restored",
+        }
         for topic in topics
-    )
-    items = [dict(zip(keys, row, strict=True)) for row in rows]
+    ]
     current_output().items(items, [(key.replace("_", " "), key) for key in keys])
 
 

@@ -1,4 +1,8 @@
-"""Keeps transactions from committing while a backup takes its last captures."""
+"""Keeps transactions from committing while a backup takes its last snapshots of partitions.
+
+A *hold* is a lease on the transaction coordinators, which delay commits until it is released or
+expires. cut.py explains why a backup needs it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ _RENEW_EVERY_S = 3.0
 
 
 class _Hold(NamedTuple):
-    holder: int
+    holder: int  # A random id.
     has_coordinators: bool
     asked_at: float
 
@@ -62,6 +66,7 @@ class CommitHold:
                     self._hold = await self._renewed(self._hold)
 
     async def _renewed(self, old: _Hold) -> _Hold | None:
+        """Replaces a hold. Returns None, with nothing held, after a gap or after HELD_S_MAX."""
         new = None
         if _now() < self._began_at + HELD_S_MAX:
             with suppress(QuorumqError):
@@ -80,6 +85,7 @@ class CommitHold:
         return _Hold(holder, response.has_coordinators, asked_at)
 
     async def _release(self, hold: _Hold) -> bool:
+        """Releases a hold, and returns whether it has certainly lasted until now."""
         # After an expiry, a delayed copy of the request could have begun the same hold again.
         is_in_time = _now() < hold.asked_at + HOLD_S
         request = pb.HoldCommitsRequest(holder=hold.holder, has_coordinators=hold.has_coordinators)

@@ -1,4 +1,8 @@
-"""Creates a backup of a running cluster, which is complete or else fails."""
+"""Creates a backup of a running cluster, which is complete or else fails.
+
+ConsistentCut (cut.py) first copies the partitions. This module then writes the packs, each of which
+holds hundreds of small shared topics, then the catalog, and last the manifest that lists all files.
+"""
 
 from __future__ import annotations
 
@@ -141,11 +145,15 @@ class PackRows:
     async def write(
         self, copies: Callable[[], Iterable[LatestCopy]], progress: TransferProgress
     ) -> WrittenPacks:
-        """Reads some rows again if a name has passed from one topic to another between two
-        readings. Raises BackupFailed, QuorumqError."""
+        """Writes a pack for each copy. Raises BackupFailed, QuorumqError.
+
+        Packs read their rows at different times, so a name that passes to another topic can appear
+        twice. The packs with such a name are written again.
+        """
         written = WrittenPacks()
+        # These are keyed by the file that holds a pack's instances (states and records).
         packs: dict[str, Pack] = {}
-        names: dict[str, array[int]] = {}  # All three are by the file of the instances.
+        names: dict[str, array[int]] = {}
         deleted: dict[str, int] = {}
 
         async def write(copy: LatestCopy) -> None:
@@ -163,11 +171,16 @@ class PackRows:
         wanted = copies()
         for _ in range(_READS_MAX):
             await for_each(wanted, write, _AT_ONCE)
-            if not (repeated := _repeated([self._listed_names, *names.values()])):
+            repeated = _repeated([self._listed_names, *names.values()])
+            if not repeated:
                 written.packs = [pack for _, pack in sorted(packs.items()) if pack.topics]
                 written.deleted_count = sum(deleted.values())
                 return written
-            wanted = [copy for copy in copies() if not repeated.isdisjoint(names[copy[0]])]
+            wanted = [
+                (file, records)
+                for file, records in copies()
+                if not repeated.isdisjoint(names[file])
+            ]
         text = "no backup was written, because topics kept exchanging their names; run it again"
         raise BackupFailed("UNAVAILABLE", text)
 

@@ -1,5 +1,8 @@
 """Copies all partitions so that they agree with each other and with one reading of the catalog.
 
+A *capture* is a snapshot of one partition, which its leader keeps while it is copied. A *letter* is
+a dead letter, or a redriven one, that moves between partitions. A *hold* delays letters or commits.
+
 Partitions are captured at different times. A dead letter would be lost if it reached its new
 partition after that one's capture, and left its old partition before that one's. Redrives and retry
 cycles travel both ways, so no order of captures is safe. Likewise, a partition that was captured
@@ -79,7 +82,7 @@ class _Round(NamedTuple):
 
 
 class ConsistentCut:
-    """Serves one backup. `copied` holds the latest complete copy of each partition."""
+    """Runs the rounds of one backup. `copied` holds the latest complete copy of each partition."""
 
     def __init__(
         self, calls: BackupCalls, destination: Destination, pace: Pace, progress: TransferProgress
@@ -96,7 +99,7 @@ class ConsistentCut:
         self._epochs: dict[PartitionId, int] = {}
         self._open: dict[PartitionId, PartitionCopy] = {}  # These are captured but not yet copied.
         self._lost: set[PartitionId] = set()  # Their latest captures could not be copied.
-        self._held: dict[PartitionId, None] = {}
+        self._held: dict[PartitionId, None] = {}  # These were asked to accept no letters.
         self._holding = asyncio.Lock()  # A renewal must not overtake the release.
         self._commits = CommitHold(calls)
         self._needs_commit_hold = False  # Once it is set, it stays so.
@@ -176,7 +179,8 @@ class ConsistentCut:
                     if self._needs_commit_hold or not self._has_transactional_data():
                         return seen.catalog
         names = [topic.name for topic in outdated.values()]
-        names += ["small shared topics"] * is_small_outdated
+        if is_small_outdated:
+            names.append("small shared topics")
         raise _kept_changing(names, is_upgrading=bool(seen.suspects))
 
     async def _hold_commits_if_needed(self) -> bool:
@@ -243,7 +247,8 @@ class ConsistentCut:
     def _misses_transactions(self, place: PartitionId, seen: _Round) -> bool:
         """Returns whether a transaction has ended since a capture from before the commit hold.
         During a hold, only aborts and commits of a single command end transactions."""
-        if (now := seen.partitions.get(place)) is None or place in self._since_commit_hold:
+        now = seen.partitions.get(place)
+        if now is None or place in self._since_commit_hold:
             return False
         return now.last_transaction != self._summary(place).last_transaction
 
@@ -282,7 +287,8 @@ class ConsistentCut:
         have been deleted since are removed from the catalog.
         """
         places = places_of(catalog.rows.topics)
-        if not (new := {place: t for place, t in places.items() if place not in self.copied}):
+        new = {place: topic for place, topic in places.items() if place not in self.copied}
+        if not new:
             return
         await self._copy_whole("copying new partitions", new)
         if failed := {place.topic_id for place in new if place not in self.copied}:
@@ -304,7 +310,8 @@ class ConsistentCut:
             with suppress(TopicNotFound):
                 self._held[place] = None
                 await copy.capture(holds_letters=True)
-                self._open[place], self._epochs[place] = copy, places[place].partition_epoch
+                self._open[place] = copy
+                self._epochs[place] = places[place].partition_epoch
                 self._lost.remove(place)
                 self._since_commit_hold.add(place)
 

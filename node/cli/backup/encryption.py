@@ -49,7 +49,8 @@ class EncryptedStore:
         self._store.put(self._stored_name(name), content)
 
     def get(self, name: str) -> bytes | None:
-        content = self._store.get(stored_name := self._stored_name(name))
+        stored_name = self._stored_name(name)
+        content = self._store.get(stored_name)
         if content is None or _is_clear(name):
             return content
         try:
@@ -82,6 +83,7 @@ class EncryptedStore:
         return f"{ENCRYPTED}{folder}/{_as_text(self._names.encrypt(last.encode(), None))}"
 
     def _clear_name(self, stored_name: str) -> str | None:
+        """Reverses `_stored_name`. Returns None for a file that this store has not written."""
         name = stored_name.removeprefix(ENCRYPTED)
         if name.startswith(MANIFESTS):
             return name
@@ -128,8 +130,11 @@ def _require_empty(store: BackupStore) -> None:
 
 
 def _first_key(store: BackupStore, keyring: Keyring) -> Key:
-    """Stores cannot write conditionally, so only a lock keeps a second command from replacing the
-    key. That of pruning excludes all other commands."""
+    """Creates the store's key, or returns the one that a concurrent command has created.
+
+    Stores cannot write conditionally, so only a lock keeps a second command from replacing the key.
+    This takes the lock of pruning, because it excludes all other commands.
+    """
     attempts = 0
     while True:
         lock = StoreLock(store, "prune")
@@ -138,10 +143,12 @@ def _first_key(store: BackupStore, keyring: Keyring) -> Key:
             if (key := _read_key(store, keyring)) is None:
                 _require_empty(store)
                 lock.check()
-                _write_key(store, keyring, key := Key.generate())
+                key = Key.generate()
+                _write_key(store, keyring, key)
             return key
         except BackupFailed as error:
-            if error.reason != "STORE_LOCKED" or (attempts := attempts + 1) == _LOCK_ATTEMPTS:
+            attempts += 1
+            if error.reason != "STORE_LOCKED" or attempts == _LOCK_ATTEMPTS:
                 raise
         finally:
             store.delete(lock.name)

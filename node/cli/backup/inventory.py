@@ -39,6 +39,7 @@ def kept_rows(catalog: BackupCatalog) -> BackupCatalog:
     rows.topics.extend(topic for topic in catalog.topics if not topic.is_hidden)
     numbers = {topic.number for topic in rows.topics}
     rows.subscriptions.extend(row for row in catalog.subscriptions if row.topic in numbers)
+    # An empty id means that an object belongs to no topic, or to no subscription.
     topic_ids = {"", *(topic.topic_id for topic in rows.topics)}
     subscription_ids = {"", *(row.subscription_id for row in rows.subscriptions)}
     rows.objects.extend(
@@ -118,7 +119,10 @@ def check_against_cluster(backup: Manifest, catalog: BackupCatalog, live: Backup
 def check_shared_against_cluster(
     backup: Manifest, catalog: BackupCatalog, live: Iterable[Topic], is_saved: Callable[[int], bool]
 ) -> None:
-    """Does the same for shared topics. `is_saved` takes the number of one."""
+    """Raises BackupDamaged if a shared topic is older than the backup, but is not in it.
+
+    `is_saved` takes a topic's number.
+    """
     omitted = {i.number for i in catalog.inventory.items if i.omission and i.kind == TOPIC.tag}
     older = (row for row in live if row.created_at_ms < backup.began_at_ms and not row.restored_by)
     missing = [row.name for row in older if not is_saved(row.number) and row.number not in omitted]
@@ -192,6 +196,7 @@ def _existing_at(backup: Manifest, catalog: BackupCatalog, live: BackupCatalog) 
 
 
 def _lacking(expected: _Items, rows: BackupCatalog) -> Iterator[str]:
+    """Describes the expected items and partitions that the rows lack."""
     found = _items(rows)
     for key, item in expected.items():
         if key not in found:
@@ -210,6 +215,7 @@ def _raise_if_missing(backup: Manifest, source: str, missing: list[str]) -> None
 
 
 def _items(rows: BackupCatalog) -> _Items:
+    """Returns an inventory item for everything in the rows."""
     items = [
         InventoryItem(kind=TOPIC.tag, number=row.number, name=row.name, partitions=row.partitions)
         for row in rows.topics

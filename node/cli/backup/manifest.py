@@ -38,7 +38,7 @@ _CHUNK = re.compile(
 
 
 class FileSource(Protocol):
-    """Is the part of a store that reading a backup needs."""
+    """The part of a store that reading a backup needs."""
 
     def get(self, name: str) -> bytes | None: ...
 
@@ -82,8 +82,11 @@ class TopicFiles:
 
 @dataclass(frozen=True, slots=True)
 class Pack:
-    """Names the blobs with the rows and the instances of small shared topics, and counts those.
-    An instance without rows is not a part of the backup."""
+    """Two blobs that hold many small shared topics, and the counts of their topics and records.
+
+    `rows` names the blob with their catalog rows, and `instances` the one with their states and
+    records. An instance without rows is not a part of the backup.
+    """
 
     rows: str
     instances: str

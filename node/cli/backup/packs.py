@@ -1,4 +1,8 @@
-"""Reads the packs of a backup, each of which holds hundreds of small shared topics."""
+"""Reads the packs of a backup, each of which holds hundreds of small shared topics.
+
+A pack is two files: the topics' catalog rows, and their *instances*, which are the state and the
+records of each topic's only partition.
+"""
 
 from __future__ import annotations
 
@@ -35,27 +39,28 @@ def read_rows(store: FileSource, pack: Pack) -> pb.BackupCatalog:
 
 
 def read_pack(store: FileSource, pack: Pack) -> list[PackedTopic]:
-    """Raises BackupDamaged."""
+    """Splits a pack into its topics, each with its own rows. Raises BackupDamaged."""
     rows = read_rows(store, pack)
     stored = manifest.read_message(store, pack.instances, pb.BackupInstances, _NO_PACK).instances
-    instances = {one.number: one for one in stored}
+    instances = {instance.number: instance for instance in stored}
     try:
-        found = {
+        by_number = {
             row.number: PackedTopic(pb.BackupCatalog(topics=[row]), instances[row.number])
             for row in rows.topics
         }
-        by_id = {one.topic.topic_id: one.rows for one in found.values()}
+        # Both a topic's id and the ids of its subscriptions lead to the topic's rows.
+        rows_by_id = {packed.topic.topic_id: packed.rows for packed in by_number.values()}
         for subscription in rows.subscriptions:
-            by_id[subscription.subscription_id] = found[subscription.topic].rows
-            found[subscription.topic].rows.subscriptions.append(subscription)
+            rows_by_id[subscription.subscription_id] = by_number[subscription.topic].rows
+            by_number[subscription.topic].rows.subscriptions.append(subscription)
         for row in rows.objects:
-            if not row.subscription_id or row.subscription_id in by_id:
-                by_id[row.topic_id].objects.append(row)
+            if not row.subscription_id or row.subscription_id in rows_by_id:
+                rows_by_id[row.topic_id].objects.append(row)
         for binding in rows.bindings:
-            by_id[binding.subscription_id].bindings.append(binding)
+            rows_by_id[binding.subscription_id].bindings.append(binding)
     except KeyError as error:
         raise BackupDamaged(f"the pack {pack.rows} lacks its topic {error}") from error
-    return list(found.values())
+    return list(by_number.values())
 
 
 def packed_topics(store: FileSource, backup: Manifest) -> Iterator[Topic]:
@@ -73,7 +78,9 @@ def find_packed(
     store: FileSource, backup: Manifest, names: Collection[str], alias: Callable[..., str]
 ) -> Iterator[PackedTopic]:
     """Yields the topics that have one of the names, or a queue whose `alias` is one."""
-    for pack in backup.packs or () if names else ():
+    if not names:
+        return
+    for pack in backup.packs or ():
         rows = read_rows(store, pack)
         ids = {row.topic_id for row in rows.topics if row.name in names}
         ids.update(r.topic_id for r in rows.objects if r.kind == QUEUE_KIND and alias(r) in names)
@@ -82,7 +89,7 @@ def find_packed(
 
 
 class Unpacked:
-    """Is a store in which some packed topics also have the files of an ordinary one."""
+    """A FileSource that presents packed topics as ordinary ones, through files in memory."""
 
     def __init__(self, store: FileSource) -> None:
         self._store = store
@@ -97,6 +104,7 @@ class Unpacked:
         if batches := instance.batches.batches:
             data = instance.batches.SerializeToString()
             end = batches[-1].base_offset + batches[-1].record_count
+            # This is a chunk's name (see manifest.py), with zeros for the append times.
             name = f"{batches[0].base_offset}-{end}-0-0-{len(data)}"
             folder = manifest.chunk_folder(topic.topic_id, 0)
             chunks.append(f"{folder}{name}-{hashlib.sha256(data).hexdigest()}")

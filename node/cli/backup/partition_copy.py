@@ -1,4 +1,8 @@
-"""Copies one partition into a store, skipping what the store already has."""
+"""Copies one partition into a store, skipping what the store already has.
+
+The source is a *capture*: a snapshot of the partition that its leader keeps until it is released.
+The state is stored as blobs and the records as chunks; see manifest.py.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +77,8 @@ class Destination:
             self._add(name)
 
     async def put_blob(self, data: bytes) -> str:
-        await self.put(name := manifest.blob_of(data), data)
+        name = manifest.blob_of(data)
+        await self.put(name, data)
         return name
 
     def _add(self, name: str) -> None:
@@ -113,7 +118,8 @@ class PartitionCopy:
         raise self._unavailable()
 
     async def capture(self, *, holds_letters: bool) -> None:
-        """Fixes the partition on its leader, until `finish` or `release`."""
+        """Opens a capture, until `finish` or `release`. `holds_letters` also makes the partition
+        delay incoming dead letters."""
         for _ in range(_ATTEMPTS_MAX):
             with _unless_lost():
                 await self._reader.open(secrets.token_hex(16), holds_letters=holds_letters)
@@ -121,7 +127,7 @@ class PartitionCopy:
         raise self._unavailable()
 
     async def finish(self) -> CopiedPartition | None:
-        """Copies exactly what `capture` has fixed. Returns None if that capture was lost."""
+        """Copies exactly the open capture. Returns None if it was lost."""
         self._pinned_s = float("inf")
         with _unless_lost(), suppress(CaptureOutdated):
             return await self._copy()
@@ -160,10 +166,15 @@ class PartitionCopy:
         ranges = self._reader.ranges
         stored = _StoredChunks(await self._reusable_chunks(ranges))
         chunks: list[Chunk] = []
-        for offset, end in ranges:
-            while (offset := max(offset, chunks[-1].end if chunks else 0)) < end:
+        offset = 0
+        for start, end in ranges:
+            offset = max(offset, start)  # The previous chunk may reach into this range.
+            while offset < end:
                 chunk = stored.containing(offset)
-                chunks.append(chunk or await self._copy_chunk(offset, stored.gap_end(offset, end)))
+                if chunk is None:
+                    chunk = await self._copy_chunk(offset, stored.gap_end(offset, end))
+                chunks.append(chunk)
+                offset = max(offset, chunk.end)
         await self.release()
         records = sum(end - first for first, end in ranges) - summary.compacted_records
         files = PartitionFiles(state, [chunk.name for chunk in chunks], records)
@@ -180,14 +191,18 @@ class PartitionCopy:
         """Returns the stored chunks that belong to the partition's present history.
 
         Forced recovery, or a return to a copy of the data directories, gives offsets to other
-        records. Those were appended later than the ones in the chunk.
+        records. Those were appended later, so this compares the append time of each chunk's last
+        live offset with the times in the chunk's name.
         """
         probes: list[tuple[Chunk, int]] = []
         firsts = [first for first, _ in ranges]
         for chunk in self._destination.chunks[self._folder]:
             at = bisect_left(firsts, chunk.end) - 1
-            if at >= 0 and ranges[at][1] > chunk.first:
-                probes.append((chunk, min(chunk.end, ranges[at][1]) - 1))
+            if at < 0:
+                continue
+            _, range_end = ranges[at]
+            if range_end > chunk.first:
+                probes.append((chunk, min(chunk.end, range_end) - 1))
         reusable: list[Chunk] = []
         for part in slices(probes, _PROBES_MAX):
             chunks, offsets = zip(*part, strict=True)

@@ -21,7 +21,8 @@ def find_backup(store: BackupStore, backup_id: str | None, topics: list[str]) ->
     missing = f"{store.location} has no complete backup"
     for candidate in [backup_id] if backup_id else reversed(manifest.backup_ids(store)):
         backup = manifest.read_manifest(store, candidate)
-        if not (absent := _absent(store, backup, topics)):
+        absent = _absent(store, backup, topics)
+        if not absent:
             return backup
         names = ", ".join(sorted(absent if backup_id else topics))
         missing = (
@@ -53,6 +54,7 @@ def check_unambiguous(store: BackupStore, newest: Manifest, topics: list[str]) -
 
 
 def _absent(store: BackupStore, backup: Manifest, topics: list[str]) -> set[str]:
+    """Returns the topics that the backup lacks. It reads packs only as far as necessary."""
     absent = set(topics) - {topic.name for topic in backup.topics}
     packed = packs.packed_topics(store, backup)
     while absent and (topic := next(packed, None)) is not None:

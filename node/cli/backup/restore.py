@@ -2,6 +2,9 @@
 
 Topics stay hidden until all of them are complete. Each step is idempotent and the cluster holds all
 progress, so an interrupted restore continues when it is run again, from any machine.
+
+The steps are to plan the topics, verify their files, create them hidden, upload their partitions
+and catalog rows, and reveal them. *Packs* hold the small shared topics (packs.py).
 """
 
 from __future__ import annotations
@@ -92,8 +95,8 @@ class BackupRestore:
         self._choose_policies(target)
         topics, is_started = await self._plan(target)
         pending = [topic for topic in topics if not topic.was_restored]
-        stored = [] if self.names else self.backup.packs or []
-        if topics and not pending and not stored:
+        wanted_packs = [] if self.names else self.backup.packs or []
+        if topics and not pending and not wanted_packs:
             return topics
         await self._warn_of_missing_store([topic.row for topic in pending])
         files = [topic.files for topic in pending]
@@ -120,7 +123,7 @@ class BackupRestore:
         await upload.topics(pending)
         # Once a topic is visible the users are in place, and may have been changed since.
         await self._import_rows(upload, pending, is_whole=not self.names and not is_started)
-        await self._import_packs(upload, stored, target)
+        await self._import_packs(upload, wanted_packs, target)
         if target.machine_version >= features.ARRIVALS:
             await self._estimate(pending, upload.hidden)
         await upload.reveal_packed()
@@ -200,11 +203,13 @@ class BackupRestore:
 
     def _choose_policies(self, target: ClusterCatalog) -> None:
         """Only a whole backup brings its policies. Single topics get those of the cluster."""
-        for row in self._catalog.objects if self.clears_retention else ():
-            policy = stored_policy(row.kind, row.name, row.value)
-            if policy is not None and policy.settings.retention_ms:
-                policy.settings.retention_ms = 0  # Without the field, it would match other queues.
-                row.value = policy.SerializeToString(deterministic=True)
+        if self.clears_retention:
+            for row in self._catalog.objects:
+                policy = stored_policy(row.kind, row.name, row.value)
+                if policy is not None and policy.settings.retention_ms:
+                    # Without the field, the policy would match other queues.
+                    policy.settings.retention_ms = 0
+                    row.value = policy.SerializeToString(deterministic=True)
         saved = policies_in(self._catalog).policies
         present = policies_in(target.rows).policies
         taken = {(one.namespace, one.name, one.is_operator) for one in present}
@@ -237,8 +242,8 @@ class BackupRestore:
             if wanted and row.name not in wanted:
                 continue
             self._rename(row, target)
-            there = existing.pop(row.name, None)
-            if there is None:
+            existing_row = existing.pop(row.name, None)
+            if existing_row is None:
                 self._choose_replication(row, target)
                 self._choose_retention(row, queue_topics)
                 if row.pending_partitions:
@@ -246,12 +251,14 @@ class BackupRestore:
                         f"{row.name} gets {row.partitions} partitions, because the change to"
                         f" {row.pending_partitions} had not finished when the backup ended"
                     )
-            elif there.restored_by == restore_mark(self._restore_id, row.topic_id):
-                row.replication_factor = there.replication_factor
+            elif existing_row.restored_by == restore_mark(self._restore_id, row.topic_id):
+                row.replication_factor = existing_row.replication_factor
             else:
                 advice = "Use --as to restore it under another name"
-                raise _in_the_way(there, advice if self.names else _NEEDS_EMPTY_CLUSTER)
-            topics.append(RestoredTopic(files, row, there is not None and not there.is_hidden))
+                raise _in_the_way(existing_row, advice if self.names else _NEEDS_EMPTY_CLUSTER)
+            topics.append(
+                RestoredTopic(files, row, existing_row is not None and not existing_row.is_hidden)
+            )
         is_started = any(topic.was_restored for topic in topics)
         if not self.names and not is_started:
             is_started = await self._check_empty(target, list(existing.values()))

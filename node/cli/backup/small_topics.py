@@ -1,5 +1,9 @@
 """Copies small shared topics hundreds at a time, and finds those that have to be copied again.
 
+A shared topic is an *instance* inside a Raft group that hosts many of them. Each group reports the
+instances that dead letters or transactions have changed; cut.py explains why their copies are then
+outdated.
+
 The first LISTED_MAX shared topics and the large ones are *listed*: they join each reading of the
 catalog, and are copied like any other topic. Of the others, the command keeps only the numbers.
 """
@@ -29,14 +33,14 @@ PACK_TOPICS = 512  # on average
 _PACK_TOPICS_MAX = 1_500
 _GROUPS_AT_ONCE = 4
 
-LatestCopy = tuple[str, dict[int, int]]
+LatestCopy = tuple[str, dict[int, int]]  # A file's name, and record counts by topic number.
 
-_numbers = partial(array, "Q")
+_numbers = partial(array, "Q")  # A compact list, since there may be a million topics.
 
 
 @dataclass(frozen=True, slots=True)
 class CopiedInstances:
-    """Names a stored BackupInstances. The arrays have the number and the records of each."""
+    """A stored BackupInstances file, with the topic number and record count of each instance."""
 
     name: str
     numbers: array[int]
@@ -45,13 +49,16 @@ class CopiedInstances:
 
 @dataclass(slots=True)
 class _Group:
-    """Follows one shared group. `letters` and `transactions` have the instances that these have
-    changed since their copy, up to the entry at `known_index`."""
+    """The progress of copying one shared group.
+
+    `letters` and `transactions` have the topics that a dead letter or a transaction has changed
+    since their copy, with the log index of the change. They cover the log up to `known_index`.
+    """
 
     place: PartitionId
-    waiting: array[int] = field(default_factory=_numbers)  # They have never been copied.
+    waiting: array[int] = field(default_factory=_numbers)  # Topics that have no copy yet.
     copies: list[CopiedInstances] = field(default_factory=list)  # oldest first
-    repeated: set[int] = field(default_factory=set)  # They may be in several copies.
+    repeated: set[int] = field(default_factory=set)  # Topics that may be in several copies.
     letters: dict[int, int] = field(default_factory=dict)
     transactions: dict[int, int] = field(default_factory=dict)
     known_index: int = 0
@@ -60,7 +67,7 @@ class _Group:
 
 
 class SmallTopics:
-    """Serves one backup. `hidden_count` tells how many topics were being restored."""
+    """Copies the small topics of one backup. `hidden_count` counts those still being restored."""
 
     def __init__(
         self, calls: BackupCalls, destination: Destination, pace: Pace, progress: TransferProgress
@@ -128,7 +135,7 @@ class SmallTopics:
         return any(self._small(group.transactions) for group in self._groups.values())
 
     def _small(self, numbers: Iterable[int]) -> list[int]:
-        """A group also reports the transfers of topics that were deleted before the backup."""
+        """Filters out listed topics, and those that were deleted before the backup."""
         return [n for n in numbers if self._was_found(n) and n not in self._listed]
 
     def _was_found(self, number: int) -> bool:
@@ -163,7 +170,8 @@ class SmallTopics:
             group.waiting = _numbers()
             for run in _runs(numbers):
                 while run:
-                    del run[: await self._copy_some(group, run)]
+                    done = await self._copy_some(group, run)
+                    del run[:done]
 
         if count := sum(len(numbers) for _, numbers in wanted):
             self._progress.begin(stage, count)
@@ -171,18 +179,23 @@ class SmallTopics:
         return count
 
     async def _copy_some(self, group: _Group, numbers: list[int]) -> int:
+        """Copies as many leading topics as one response holds, and returns their count."""
         request = pb.ExportInstancesRequest(place=group.place.message(), numbers=numbers)
         response = await self._calls.call(methods.EXPORT_INSTANCES, request)
         self._listed.update(response.large)
         self.has_transactions |= response.has_transactions
-        if instances := pb.BackupInstances.FromString(data := response.instances).instances:
+        data = response.instances
+        if instances := pb.BackupInstances.FromString(data).instances:
             name = await self._destination.put_blob(data)
             copied = (one.number for one in instances)
             records = (one.records for one in instances)
             group.copies.append(CopiedInstances(name, _numbers(copied), _numbers(records)))
         await self._inspect(group)
+        # Forget the changes that this copy includes.
         for changes in (group.letters, group.transactions):
-            for number in numbers[: response.count] if changes else ():
+            if not changes:
+                continue
+            for number in numbers[: response.count]:
                 if changes.get(number, 0) <= response.index:
                     changes.pop(number, None)
         self._progress.partitions_done += response.count
@@ -190,16 +203,20 @@ class SmallTopics:
         return response.count
 
     def latest_copies(self, listed: Iterable[int]) -> Iterator[LatestCopy]:
-        """Yields each file with the records of the instances whose latest copy it has, by number.
-        Topics that the backup lists are left out."""
+        """Yields each file with the topics whose latest copy it holds, except for listed ones."""
         for _, group in sorted(self._groups.items()):
-            left = Counter(n for copy in group.copies for n in copy.numbers if n in group.repeated)
+            later_copies = Counter(
+                n for copy in group.copies for n in copy.numbers if n in group.repeated
+            )
             skipped = self._listed.union(listed)
             for copy in group.copies:
-                left.subtract(number for number in copy.numbers if number in left)
+                later_copies.subtract(number for number in copy.numbers if number in later_copies)
                 pairs = zip(copy.numbers, copy.records, strict=True)
-                if kept := {n: count for n, count in pairs if not left[n] and n not in skipped}:
-                    yield copy.name, kept
+                latest = {
+                    n: count for n, count in pairs if not later_copies[n] and n not in skipped
+                }
+                if latest:
+                    yield copy.name, latest
 
 
 def _runs(numbers: Iterable[int]) -> Iterator[list[int]]:

@@ -2,6 +2,9 @@
 
 A restored topic and its subscriptions get new ids, and so may its named producers. Unnamed
 producers are dropped, because their ids may belong to others in the new cluster.
+
+A backup may come from a *standby*, whose partitions a mirror copies from a source cluster
+(Role.COPY). Restoring such a partition also promotes it to an ordinary one.
 """
 
 from __future__ import annotations
@@ -43,12 +46,15 @@ class Translation:
     committed: Collection[TransactionKey] = ()  # See `whole_transactions`.
 
     def of(self, machine: PartitionMachine) -> Translation:
-        """Returns the translation of the ids in one partition. Those of a standby are its source's,
-        and redriven batches keep them after a promotion."""
+        """Returns this translation, extended by the other subscription ids that a partition uses.
+
+        A standby's partition uses its source's ids. Redriven batches keep them after a promotion.
+        """
         rows = [deepcopy(row) for row in self.subscriptions]
         ids = dict(self.subscription_ids)
-        for row in rows if machine.mirror.role == Role.COPY else ():
-            if row.source_id:
+        is_standby = machine.mirror.role == Role.COPY
+        for row in rows:
+            if is_standby and row.source_id:
                 ids[row.source_id] = ids[row.subscription_id]
                 row.subscription_id = row.source_id
         former = machine.mirror.former_ids.items()
@@ -79,8 +85,9 @@ class Translation:
         Subscriptions with numbers below `older_below` existed before the partition was added.
         """
         if machine.mirror.role == Role.COPY:
-            # That number is the source's, so all count as older, as they do in a promotion.
-            older_below = older_below and NUMBER_MAX
+            if older_below:
+                # It is the source's number, so all subscriptions count as older, as in a promotion.
+                older_below = NUMBER_MAX
             for key, unfinished in list(machine.transactions.open.items()):
                 if key in self.committed:
                     end_transaction(machine, unfinished.ref, True)
@@ -131,15 +138,19 @@ def _start_offset(machine: PartitionMachine, row: Subscription) -> int:
 def whole_transactions(
     store: FileSource, backup: Manifest, catalog: pb.BackupCatalog
 ) -> frozenset[TransactionKey]:
-    """Returns the open transactions of a standby's backup that a restore commits, by the rule of a
-    forced promotion. The first topics of `catalog` must be those of the manifest. Raises
-    BackupDamaged."""
+    """Returns the open transactions of a standby's backup that a restore commits.
+
+    As in a forced promotion, these are the ones whose commit has reached all copied participants.
+    The first topics of `catalog` must be those of the manifest. Raises BackupDamaged.
+    """
     decided: dict[TransactionKey, tuple[TransactionRef, tuple[LogPlace, ...]]] = {}
     for _, machine in _copies(store, backup, catalog):
         for key, places in machine.mirror.decisions.items():
             if (unfinished := machine.transactions.open.get(key)) is not None:
                 decided[key] = unfinished.ref, places
-    for place, machine in _copies(store, backup, catalog) if decided else ():
+    if not decided:
+        return frozenset()
+    for place, machine in _copies(store, backup, catalog):
         for key, (ref, places) in list(decided.items()):
             is_participant = place in ((one.topic_id, one.partition) for one in places)
             if is_participant and not has_decision(machine, ref):
@@ -152,10 +163,12 @@ def _copies(
 ) -> Iterator[tuple[tuple[str, int], PartitionMachine]]:
     """Yields the partitions of mirrors, each with its topic id and its number at the source."""
     for files, row in zip(backup.topics, catalog.topics, strict=False):
-        for number, partition in enumerate(files.partitions if row.mirror else ()):
+        if not row.mirror:
+            continue
+        for number, partition in enumerate(files.partitions):
             yield (row.source_id, number), reader.read_state(store, partition)
     for pack in backup.packs or ():
         if any(row.mirror for row in packs.read_rows(store, pack).topics):
-            for one in packs.read_pack(store, pack):
-                if one.topic.mirror:
-                    yield (one.topic.source_id, 0), reader.parse_state(one.instance.state)
+            for packed in packs.read_pack(store, pack):
+                if packed.topic.mirror:
+                    yield (packed.topic.source_id, 0), reader.parse_state(packed.instance.state)

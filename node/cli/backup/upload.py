@@ -59,7 +59,7 @@ class RestoredTopic:
 
 @dataclass(eq=False)
 class Upload:
-    """Serves one restore. Its methods raise BackupFailed and QuorumqError."""
+    """Sends the data of one restore to the cluster. Methods raise BackupFailed and QuorumqError."""
 
     calls: BackupCalls
     store: FileSource
@@ -73,7 +73,7 @@ class Upload:
 
     async def producers(self, rows: Sequence[NamedProducer], next_id: int) -> None:
         """Imports named producers. This comes first, since partitions need their new ids."""
-        for page in list(pages(rows)) or [[]]:
+        for page in list(pages(rows)) or [[]]:  # Even without rows, `next_id` must be sent.
             imported = await self._import(producers=page, next_producer_id=next_id)
             old_ids = (row.producer_id for row in page)
             self._producer_ids.update(zip(old_ids, imported.producer_ids, strict=True))
@@ -119,6 +119,7 @@ class Upload:
         rows = topic.subscriptions
         ids = topic.subscription_ids
         translation = Translation(rows, ids, self._producer_ids, self.committed).of(machine)
+        # If the partition was added later, the subscriptions from before must read all of it.
         added_by = [g for g in topic.row.growths if len(g.boundary_offsets) <= partition]
         older_below = added_by[-1].next_subscription if added_by else 0
         await asyncio.to_thread(translation.end_unfinished, machine, older_below)
@@ -149,8 +150,8 @@ class Upload:
 
         async def fill(pack: Pack) -> None:
             topics = await asyncio.to_thread(packs.read_pack, self.store, pack)
-            for one in topics:
-                adapt(one.rows)
+            for packed in topics:
+                adapt(packed.rows)
             while count := batch_length(map(_size, topics), REQUEST_TOPICS, _REQUEST_BYTES):
                 await self._fill_packed(topics[:count])
                 del topics[:count]
@@ -168,24 +169,25 @@ class Upload:
     async def _fill_packed(self, topics: list[PackedTopic]) -> None:
         request = pb.ImportInstancesRequest()
         others = pb.BackupCatalog()
-        for one, begun in zip(topics, await self._begin_packed(topics), strict=True):
+        for packed, begun in zip(topics, await self._begin_packed(topics), strict=True):
             if not begun.topic.is_hidden:
                 continue  # An earlier run has restored it.
             self.hidden.append(begun.topic.number)
-            old_ids = (row.subscription_id for row in one.rows.subscriptions)
+            old_ids = (row.subscription_id for row in packed.rows.subscriptions)
             ids = dict(zip(old_ids, begun.subscription_ids, strict=True))
-            rows = one.rows.subscriptions
-            _translate(one.instance, Translation(rows, ids, self._producer_ids, self.committed))
-            one.instance.number = begun.topic.number
-            request.instances.append(one.instance)
-            for row in one.rows.objects:
+            rows = packed.rows.subscriptions
+            _translate(packed.instance, Translation(rows, ids, self._producer_ids, self.committed))
+            packed.instance.number = begun.topic.number
+            request.instances.append(packed.instance)
+            for row in packed.rows.objects:
                 if row.kind != QUEUE_KIND:
                     row.topic_id = begun.topic.topic_id
                     row.subscription_id = ids.get(row.subscription_id, "")
                     others.objects.append(row)
-            others.bindings.extend(restored_bindings(one.rows, ids, includes_exchanges=False))
+            others.bindings.extend(restored_bindings(packed.rows, ids, includes_exchanges=False))
         if request.instances:
-            await self.pace.spend(size := request.ByteSize())
+            size = request.ByteSize()
+            await self.pace.spend(size)
             await self._repeat(methods.IMPORT_INSTANCES, request, lambda done: done.is_complete)
             self.progress.moved_bytes += size
             await self.rows("objects", others.objects)
@@ -193,10 +195,10 @@ class Upload:
 
     async def _begin_packed(self, topics: list[PackedTopic]) -> Sequence[pb.BeginRestoreResponse]:
         rows = pb.BackupCatalog()
-        for one in topics:
-            rows.topics.append(one.topic)
-            rows.subscriptions.extend(one.rows.subscriptions)
-            rows.objects.extend(row for row in one.rows.objects if row.kind == QUEUE_KIND)
+        for packed in topics:
+            rows.topics.append(packed.topic)
+            rows.subscriptions.extend(packed.rows.subscriptions)
+            rows.objects.extend(row for row in packed.rows.objects if row.kind == QUEUE_KIND)
         request = pb.BeginSharedRestoreRequest(
             backup_id=self.restore_id, rows=rows.SerializeToString()
         )
@@ -229,8 +231,8 @@ async def end_hidden(
     await for_each(slices(numbers, REQUEST_TOPICS), end, _AT_ONCE)
 
 
-def _size(one: PackedTopic) -> int:
-    return one.rows.ByteSize() + one.instance.ByteSize()
+def _size(packed: PackedTopic) -> int:
+    return packed.rows.ByteSize() + packed.instance.ByteSize()
 
 
 def _translate(instance: pb.BackupInstance, translation: Translation) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from array import array
 from bisect import bisect_left
-from collections import deque
 from itertools import chain
 
 from node.base.rpc.fan_out import for_each
@@ -28,7 +27,10 @@ async def verify(
     *,
     includes_packs: bool = True,
 ) -> set[int]:
-    """Returns the ids of the producers that `topics` know. Raises BackupDamaged."""
+    """Reads and checks the topics and packs. Raises BackupDamaged with the problems found.
+
+    Returns the ids of the producers in the states of `topics`, which a restore needs.
+    """
     await asyncio.to_thread(reader.read_catalog, store, backup)
     producer_ids: set[int] = set()
     problems: list[str] = []
@@ -65,7 +67,9 @@ async def verify(
     await for_each(packed, check_pack, _AT_ONCE)
     if problems:
         more = len(problems) - _SHOWN_PROBLEMS_MAX
-        shown = [*sorted(problems)[:_SHOWN_PROBLEMS_MAX], *([f"{more} more"] if more > 0 else [])]
+        shown = sorted(problems)[:_SHOWN_PROBLEMS_MAX]
+        if more > 0:
+            shown.append(f"{more} more")
         raise BackupDamaged(f"backup {backup.backup_id} is damaged: {'; '.join(shown)}")
     return producer_ids
 
@@ -76,7 +80,8 @@ def _check_pack(store: FileSource, pack: Pack) -> None:
         (files,) = unpacked.add(one).partitions
         try:
             state = reader.read_state(unpacked, files)
-            deque(reader.read_batches(unpacked, files, state.live_ranges()), 0)
+            for _ in reader.read_batches(unpacked, files, state.live_ranges()):
+                pass  # Reading the batches checks them.
         except BackupDamaged as error:
             raise BackupDamaged(f"{one.topic.name}: {error.message}") from error
 
@@ -106,7 +111,8 @@ async def compare(
     saved = array("Q", await asyncio.to_thread(sorted, chain(listed, packed)))
 
     def is_saved(number: int) -> bool:
-        return (at := bisect_left(saved, number)) < len(saved) and saved[at] == number
+        at = bisect_left(saved, number)
+        return at < len(saved) and saved[at] == number
 
     for topic in live.rows.topics:
         # This leaves out a packed topic that has since moved to a group of its own.
