@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from node.cli.framework.output import Output, enum_name, shown, shown_name, shown_time
 from quorumq.v1.queues_pb2 import MessageAccount, RemovalCause
 
+# The columns of the balance, as (heading, field). The rare ones appear only if they are not zero.
 _TERMS = (
     ("received", "received"),
     ("= acknowledged", "acknowledged"),
@@ -29,19 +30,21 @@ def cause_name(cause: int) -> str:
 
 
 def show_accounts(output: Output, accounts: Mapping[str, MessageAccount]) -> None:
-    """Prints tables for the accounts of the named subscriptions. JSON has them in its items."""
+    """Prints the accounts of the named subscriptions, unless the output is JSON."""
     counted = {name: account for name, account in accounts.items() if account.since_ms}
     if output.form != "table" or not counted:
         return
-    names = (("subscription", "subscription"),) if len(accounts) > 1 else ()
-    rare = [term for term in _RARE_TERMS if any(getattr(one, term[1]) for one in counted.values())]
-    terms = [*_TERMS, *rare]
+    name_columns = (("subscription", "subscription"),) if len(accounts) > 1 else ()
+    terms: list[tuple[str, str]] = list(_TERMS)
+    for heading, field in _RARE_TERMS:
+        if any(getattr(account, field) for account in counted.values()):
+            terms.append((heading, field))
     balances = [
         {"subscription": name, "since": shown_time(account.since_ms)}
         | {key: getattr(account, key) for _, key in terms}
         for name, account in counted.items()
     ]
-    output.items(balances, (*names, *terms, ("since", "since")))
+    output.items(balances, (*name_columns, *terms, ("since", "since")))
     causes = [
         {
             "subscription": name,
@@ -50,17 +53,21 @@ def show_accounts(output: Output, accounts: Mapping[str, MessageAccount]) -> Non
             "messages": count.messages,
             "last": shown_time(count.last_at_ms),
         }
-        for name, one in counted.items()
-        for outcome, counts in (("removed", one.removals), ("dead-lettered", one.dead_letters))
+        for name, account in counted.items()
+        for outcome, counts in (
+            ("removed", account.removals),
+            ("dead-lettered", account.dead_letters),
+        )
         for count in counts
     ]
     if causes:
-        output.items(causes, (*names, *_CAUSE_COLUMNS))
-    for name, one in counted.items():
-        if one.waiting_dead_letters:
+        output.items(causes, (*name_columns, *_CAUSE_COLUMNS))
+    for name, account in counted.items():
+        if account.waiting_dead_letters:
             print(
-                f"Dead letters waiting in {shown_name(shown(name))}: {one.waiting_dead_letters:,},"
-                f" because {shown(one.dead_letter_wait_reason)}."
+                f"Dead letters waiting in {shown_name(shown(name))}:"
+                f" {account.waiting_dead_letters:,},"
+                f" because {shown(account.dead_letter_wait_reason)}."
             )
     if late := [name for name, account in counted.items() if account.began_late]:
         print(

@@ -180,7 +180,8 @@ def show_consumers_of(**source: str) -> None:
 
 
 def _show_consumers(output: Output, found: pb.ListConsumersResponse, title: str = "") -> None:
-    selectors = [("selector", "selector")] * any(one.selector for one in found.consumers)
+    has_selectors = any(consumer.selector for consumer in found.consumers)
+    selectors = [("selector", "selector")] if has_selectors else []
     columns = (*_CONSUMER_COLUMNS, *_IDENTITY_COLUMNS, ("client", "client"), *selectors)
     output.messages(found.consumers, columns, _consumer_row, title=title)
     _warn_if_incomplete(len(found.consumers), found)
@@ -216,11 +217,15 @@ def _row(info: pb.ConnectionInfo) -> dict[str, Any]:
     }
 
 
-def _consumer_row(one: pb.ConsumerInfo) -> dict[str, Any]:
-    row = _row(one.connection) | {"held_messages": None} | as_dict(one)
-    native = shown_name(": ".join(filter(None, (one.topic, one.subscription))))
-    queue = one.queue if one.namespace == "default" else f"{shown_name(one.namespace)}/{one.queue}"
-    source = queue if one.queue else one.group or native
+def _consumer_row(consumer: pb.ConsumerInfo) -> dict[str, Any]:
+    row = _row(consumer.connection) | {"held_messages": None} | as_dict(consumer)
+    native = shown_name(": ".join(filter(None, (consumer.topic, consumer.subscription))))
+    queue = (
+        consumer.queue
+        if consumer.namespace == "default"
+        else f"{shown_name(consumer.namespace)}/{consumer.queue}"
+    )
+    source = queue if consumer.queue else consumer.group or native
     return row | {"kind": row["kind"].lower().replace("_", " "), "source": source}
 
 

@@ -48,7 +48,8 @@ def command(
     The log has what operators, clients and the broker did. It includes unroutable messages, and
     the resources that no longer exist. QUEUE may be NAMESPACE/NAME, or the name of a topic.
     """
-    if sum(one is not None for one in (queue, filters["topic"], filters["exchange"])) + mqtt > 1:
+    resources = (queue, filters["topic"], filters["exchange"], mqtt or None)
+    if sum(resource is not None for resource in resources) > 1:
         raise click.UsageError("give at most one of QUEUE, --topic, --exchange and --mqtt")
     if queue is not None:
         namespace, filters["queue"] = queue_place(queue, namespace or "default")

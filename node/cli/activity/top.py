@@ -22,13 +22,13 @@ from quorumq.errors import NotFound
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.queues_pb2 import LIST_ORDER_RATE
 
-TOPICS_MAX = 100  # each is asked of all its leaders
-_AT_ONCE = 10
-_WAITING_AT_ONCE = 200  # for leaders
+TOPICS_MAX = 100  # Describing a topic queries all its leaders.
+_AT_ONCE = 10  # Concurrent requests.
+_WAITING_AT_ONCE = 200  # Concurrent requests for topics that lack a leader.
 _PAUSE_S_MIN = 0.2
 # This many requests precede the first output: one for the topics, and two for each of two samples.
 _REQUESTS = 5
-_WITHOUT_LEADER_S = 2.0  # so long a node waits for one before it answers without
+_WITHOUT_LEADER_S = 2.0  # A node waits this long for a missing leader before it answers.
 _SUMS = ("backlog_records", "leased_records", "oldest_unsettled_ms", "partitions_unknown")
 _COLUMNS = (
     ("topic", "topic"),
@@ -54,7 +54,7 @@ class Sample(NamedTuple):
     shown: dict[str, Any]
 
 
-Samples = dict[tuple[str, str], Sample]
+Samples = dict[tuple[str, str], Sample]  # By topic and subscription, which is "" for the topic.
 
 
 @click.command("top")
@@ -87,7 +87,8 @@ def command(topics: tuple[str, ...], interval_s: float, times: int | None) -> No
             await asyncio.sleep(max(_PAUSE_S_MIN, next_at - monotonic()))
             next_at = monotonic() + interval_s
             # A topic that has become busy is read once before it is shown, which gives it a rate.
-            shown, chosen = chosen, topics or await busiest_topics(client)
+            shown = chosen
+            chosen = topics or await busiest_topics(client)
             now = await take_samples(client, list(dict.fromkeys([*shown, *chosen])))
             began = monotonic()
             rows = [row for row in _rows(before, now, began - sampled_at) if row["topic"] in shown]
@@ -120,33 +121,33 @@ async def take_samples(
 ) -> Samples:
     busy = asyncio.Semaphore(_AT_ONCE)
     waiting = asyncio.Semaphore(_WAITING_AT_ONCE)
-    told = (await client.admin.metadata(*topics)).topics if topics else ()
+    all_metadata = (await client.admin.metadata(*topics)).topics if topics else ()
 
-    async def sample_topic(topic: str, known: pb.TopicMetadata) -> Samples:
+    async def sample_topic(topic: str, metadata: pb.TopicMetadata) -> Samples:
         # Where a leader is missing the answer takes seconds. That must not hold up the others.
-        has_leaders = all(row.HasField("leader") for row in known.partitions)
-        room = busy if has_leaders else waiting
+        has_leaders = all(row.HasField("leader") for row in metadata.partitions)
+        limit = busy if has_leaders else waiting
 
         async def describe(name: str) -> pb.DescribeSubscriptionResponse:
-            async with room:
+            async with limit:
                 return await client.admin.describe_subscription(topic, name)
 
         try:
-            async with room:
+            async with limit:
                 described = await client.admin.describe_topic(topic)
             subscriptions = await asyncio.gather(*map(describe, described.subscriptions))
         except NotFound as error:
             if may_be_gone or error.reason != "TOPIC_NOT_FOUND":
                 return {}  # deleted meanwhile
             raise
-        found = {(topic, ""): _topic(described)}
-        for one in subscriptions:
-            found[topic, one.subscription.name] = _subscription(one)
-        return found
+        topic_samples = {(topic, ""): _topic(described)}
+        for subscription in subscriptions:
+            topic_samples[topic, subscription.subscription.name] = _subscription(subscription)
+        return topic_samples
 
     samples: Samples = {}
-    for found in await asyncio.gather(*map(sample_topic, topics, told)):
-        samples |= found
+    for topic_samples in await asyncio.gather(*map(sample_topic, topics, all_metadata)):
+        samples |= topic_samples
     return samples
 
 
@@ -176,8 +177,14 @@ def _subscription(described: pb.DescribeSubscriptionResponse) -> Sample:
 
 
 def _rows(before: Samples, now: Samples, seconds: float) -> list[dict[str, Any]]:
-    rates = {place: _rate(before.get(place), one, seconds) for place, one in now.items()}
-    places = sorted(now, key=lambda place: (-(rates.get((place[0], "")) or 0), place))
+    """Returns the table's rows: the busiest topic first, each followed by its subscriptions."""
+    rates = {key: _rate(before.get(key), sample, seconds) for key, sample in now.items()}
+
+    def order(key: tuple[str, str]) -> tuple[int, str, str]:
+        topic, subscription = key
+        topic_rate = rates.get((topic, "")) or 0
+        return -topic_rate, topic, subscription
+
     return [
         {
             "topic": topic,
@@ -185,7 +192,7 @@ def _rows(before: Samples, now: Samples, seconds: float) -> list[dict[str, Any]]
             "settled_per_s" if subscription else "appended_per_s": rates[topic, subscription],
             **now[topic, subscription].shown,
         }
-        for topic, subscription in places
+        for topic, subscription in sorted(now, key=order)
     ]
 
 

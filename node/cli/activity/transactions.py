@@ -107,8 +107,11 @@ def abort(transaction: str | None, yes: bool, **target: Any) -> None:
 
 
 def show_open(output: Output, found: Iterable[PartitionTransaction], title: str) -> None:
-    """Prints a table if there are any. The JSON of the calling command has them already."""
-    if output.form == "table" and (rows := [as_dict(one) for one in found]):
+    """Prints a table of open transactions, if any. The caller's JSON includes them already."""
+    if output.form != "table":
+        return
+    rows = [as_dict(transaction) for transaction in found]
+    if rows:
         output.items(rows, _PARTITION_COLUMNS, title=title)
 
 
@@ -118,6 +121,7 @@ def show_blocking(output: Output, partitions: Iterable[SubscriptionPartition]) -
 
 
 def _name(transaction: str | None, transactional_id: str | None) -> str:
+    """Validates the choice of a transaction, and describes it for a prompt."""
     if (transaction is None) == (transactional_id is None):
         raise click.UsageError("give exactly one of TRANSACTION and --transactional-id")
     if transaction is not None and not re.fullmatch(r"[0-9]+-[0-9]+", transaction):
