@@ -28,7 +28,7 @@ class Follower:
         self._check_end()
 
     async def consume(self, consumer: Consumer) -> None:
-        """Until it is cancelled. Raises OffsetsWrong, and what the consumer raises."""
+        """Reads and acknowledges records until it is cancelled. Raises OffsetsWrong."""
         while True:
             records = await consumer.getmany()
             self.take(records)

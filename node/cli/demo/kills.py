@@ -22,7 +22,7 @@ _ASK_EVERY_S = 0.2
 
 @dataclass(slots=True)
 class Kills:
-    """`say`: to the person who watches. `killed`: which one, by what it was."""
+    """Injects the demo's failures. `say` prints a line, and `killed` names the victims by role."""
 
     cluster: LocalCluster
     client: Client
@@ -32,7 +32,7 @@ class Kills:
     killed: dict[str, str] = field(default_factory=dict)
 
     async def run(self) -> None:
-        """One after the other; all nodes run again at the end. Raises DemoFailed."""
+        """Performs the kills in sequence, and restarts each killed node. Raises DemoFailed."""
         self.killed["worker"] = name = await self.workers.kill_one()
         self.say(f"killed {name}: the others get what it held")
         await self._kill_leader()
@@ -40,7 +40,7 @@ class Kills:
         await self._kill_relay()
 
     async def in_sync_replicas(self) -> int:
-        """How many lack nothing, once all do or the time is up."""
+        """Waits up to _IN_SYNC_S for all replicas to be in sync, and returns how many are."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _IN_SYNC_S
         while True:
@@ -51,8 +51,7 @@ class Kills:
             await asyncio.sleep(_ASK_EVERY_S)
 
     async def _kill_leader(self) -> None:
-        """The node that leads most partitions. It is started again when they all have another
-        leader."""
+        """Kills the node that leads most partitions, and restarts it after their failover."""
         topic = (await self.client.admin.metadata(TOPIC)).topics[0]
         leaders = [p.leader.node_id for p in topic.partitions if p.HasField("leader")]
         if not leaders:
@@ -71,7 +70,7 @@ class Kills:
         await self._restart(node_id)
 
     async def _kill_relay(self) -> None:
-        """The node that most workers are connected to."""
+        """Kills and restarts the node that most workers are connected to."""
         sessions = await self.client.admin.list_sessions(TOPIC, SUBSCRIPTION)
         nodes = Counter(session.node_id for session in sessions if session.node_id)
         if not nodes:

@@ -1,6 +1,7 @@
 """Publishes the source, and measures how a killed leader delays the acknowledgements.
 
-Each producer has its own modules, so the records of a key have one order.
+Each record is a line of a Python module, keyed by the module's name. One producer sends all lines
+of a module, which keeps them in order.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from node.cli.demo.source import Source
 from quorumq import Client, RecordFuture
 
 PRODUCERS = 3
-_WATCH_EVERY = 64  # records: one of so many has its acknowledgement watched
-_PAUSE_EVERY = 256
+_WATCH_EVERY = 64  # One record in this many is timed.
+_PAUSE_EVERY = 256  # After this many records, a producer waits for room in its buffer.
 _BUFFER_BYTES = 1 << 20  # small, so that latency is the broker's and not that of a full buffer
 
 
@@ -25,9 +26,11 @@ class Acknowledgements:
         self.latencies_ms: list[float] = []
         self.recovered = asyncio.Event()  # every partition that lost its leader has a new one
         self._killed_at = 0.0
-        self._last: dict[int, float] = {}
-        self._gaps_s: dict[int, float] = {}  # longest since the kill, by partition concerned
-        self._silent: dict[int, None] = {}  # partitions concerned, until they are back
+        self._last: dict[int, float] = {}  # The time of each partition's latest acknowledgement.
+        # For the partitions that lost their leader: the longest gap between acknowledgements, and
+        # the set of those that have no new leader yet.
+        self._gaps_s: dict[int, float] = {}
+        self._silent: dict[int, None] = {}
 
     def add(self, partition: int, *, sent_at: float, now: float) -> None:
         self.latencies_ms.append((now - sent_at) * 1000)
@@ -35,7 +38,7 @@ class Acknowledgements:
             gap = now - self._last[partition]
             self._gaps_s[partition] = max(self._gaps_s[partition], gap)
             if sent_at >= self._killed_at and partition in self._silent:
-                # Not an answer of the old leader that was still on its way.
+                # The record was sent after the kill, so a new leader has stored it.
                 del self._silent[partition]
                 if not self._silent:
                     self.recovered.set()

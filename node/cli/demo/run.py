@@ -1,4 +1,7 @@
-"""`make demo`: runs for about a minute, and exits with 0 only if every promise was kept."""
+"""Implements `make demo`, which publishes and consumes on three nodes while it kills processes.
+
+It runs for about a minute, and exits with 0 only if all checks of results.py pass.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ _ASK_EVERY_S = 0.2
 
 @dataclass(slots=True)
 class Demo:
-    """One run. `members`: a client for each consumer of the stream. `phase` is for the display."""
+    """One run of the demo. `members` has a client for each consumer of the stream subscription."""
 
     client: Client
     members: list[Client]
@@ -108,14 +111,14 @@ class Demo:
         await within(_CONSUMED_S, reached, "the stream was not read to its end")
 
     async def _unsettled(self) -> int:
-        """Records that the two subscriptions have left, once there are none or the time is up."""
+        """Waits up to _CONSUMED_S for both subscriptions to drain, and counts the records left."""
         deadline = Deadline(_CONSUMED_S)
         while True:
             count = 0
             for name in (STREAM, SUBSCRIPTION):
-                told = await self.client.admin.describe_subscription(TOPIC, name)
-                for at in told.partitions:
-                    count += at.backlog_records + at.leased_records + at.dead_lettering_records
+                described = await self.client.admin.describe_subscription(TOPIC, name)
+                for row in described.partitions:
+                    count += row.backlog_records + row.leased_records + row.dead_lettering_records
             if not count or not deadline.left_s():
                 return count
             await asyncio.sleep(_ASK_EVERY_S)
@@ -135,7 +138,7 @@ class Demo:
 
 
 async def run(console: Console) -> bool:
-    """True if all is as it must be."""
+    """Runs the demo on a new cluster, prints the results, and returns whether all checks passed."""
     console.print("Reading the Python standard library ...")
     source = read_standard_library()
     console.print(

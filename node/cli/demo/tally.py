@@ -44,8 +44,8 @@ class Work:
 
 
 def judge(survivors: Sequence[Tally], killed: Iterable[Tally]) -> Work:
-    """A live worker finishes and retries a record at most once, so a count of two means a duplicate
-    delivery."""
+    """Sums the tallies. A live worker finishes and retries a record at most once, so a count of
+    two means a duplicate delivery."""
     processed = 0
     held_by_another = 0
     again = 0
@@ -55,8 +55,11 @@ def judge(survivors: Sequence[Tally], killed: Iterable[Tally]) -> Work:
         retried = _sums([tally.retried[partition] for tally in survivors])
         lost = _sums([tally.finished[partition] for tally in dead])
         held_by_another += sum(count - 1 for count in (*finished, *retried) if count > 1)
-        processed += sum(map(bool, map(max, finished, lost)))
-        again += sum(map(bool, map(min, finished, lost)))
+        for by_survivors, by_killed in zip(finished, lost, strict=False):
+            if by_survivors or by_killed:
+                processed += 1
+            if by_survivors and by_killed:
+                again += 1
     return Work(processed, held_by_another, again)
 
 
