@@ -49,8 +49,10 @@ reset_option = click.option(
 def changes_given(
     config: type[Message], more: tuple[str, ...], given: dict[str, Any], reset: tuple[str, ...]
 ) -> dict[str, Any]:
-    """Does the same for an alteration, which also resets the settings in `reset`. Raises
-    click.UsageError."""
+    """Returns the settings that an `alter` command changes, and validates the names in `reset`.
+
+    Raises click.UsageError.
+    """
     wanted = settings_given(config, more, given)
     for name in reset:
         _field_of(config, name)
@@ -71,6 +73,7 @@ def _field_of(config: type[Message], name: str) -> Any:
 
 
 def field_value(field: Any, text: str) -> int | str:
+    """Parses text by the type of a protobuf field, and by the unit in the field's name."""
     if field.enum_type is not None:
         for value in field.enum_type.values:
             if enum_name(field.enum_type, value.number) == text.upper().replace("-", "_"):
@@ -84,11 +87,15 @@ def field_value(field: Any, text: str) -> int | str:
             raise click.BadParameter(f"{field.name} is yes or no, not {text!r}")
         return _YES_OR_NO[text.lower()]
     words = field.name.split("_")
-    parser = (
-        parse_bytes if "bytes" in words else parse_duration_ms if "ms" in words else parse_number
-    )
+    if "bytes" in words:
+        parser = parse_bytes
+    elif "ms" in words:
+        parser = parse_duration_ms
+    else:
+        parser = parse_number
+    least = -(1 << 31) if field.type == field.TYPE_INT32 else 0
     try:
-        number = parser(-(1 << 31) if field.type == field.TYPE_INT32 else 0)(text)
+        number = parser(least)(text)
     except ValueRefused as error:
         raise click.BadParameter(f"{field.name}: {error}") from error
     if field.type == field.TYPE_UINT32 and number >= 1 << 32:

@@ -1,5 +1,10 @@
 """Lets every command name a topic or subscription as AMQP, SQS and Kafka clients do.
 
+Those clients may use characters that a topic name cannot have. The cluster stores such a name in an
+escaped form that ends in `.esc`, or, if that is too long, in a hashed form that ends in `.sha`.
+This module wraps each command, lists the stored names that an argument could mean, and asks the
+cluster which of them exists.
+
 Parameters are recognized by their names, so a new command needs no code for this.
 """
 
@@ -26,7 +31,8 @@ _HASHED_NAMES_MAX = 10_000
 
 QUEUE_SUBSCRIPTION = "queue"
 
-_TOPICS = ("topic", "topics", "dead_letter_topic", "new_name")
+_TOPICS = ("topic", "topics", "dead_letter_topic", "new_name")  # Parameters that name topics.
+# Parameters that name a subscription, each with the parameter that names its topic.
 _SUBSCRIPTIONS = {"subscription": "topic", "unsettled_in": "dead_letter_topic"}
 # A command that creates a topic or subscription under an escaped name would only hide a typo.
 _CREATED = {("topic", "create"): "name", ("subscription", "create"): "subscription"}
@@ -52,18 +58,25 @@ def topic_candidates(text: str) -> list[str]:
         return [text]
     parts = text.split("/")
     is_valid = len(parts) <= 2 and all(map(is_short_name, parts))
-    found = [text] if is_valid else []
+    candidates = [text] if is_valid else []
+    # The first `count` parts are the namespace. One part is the most likely, and then none.
     for count in (1, 0, *range(2, _NAMESPACE_SLASHES_MAX + 1)):
         namespace = "/".join(parts[:count])
         name = "/".join(parts[count:])
-        if name and (namespace or not count) and (escaped := _escaped(name)):
-            if not count:
-                found.append(escaped)
-            elif stored := (namespace if is_short_name(namespace) else _escaped(namespace)):
-                found.append(f"{stored}/{escaped}")
-                if is_short_name(name):
-                    found.append(f"{stored}/{name}")
-    return list(dict.fromkeys(found)) or [text]
+        if not name or (count and not namespace):
+            continue
+        escaped = _escaped(name)
+        if not escaped:
+            continue
+        if not count:
+            candidates.append(escaped)
+            continue
+        stored_namespace = namespace if is_short_name(namespace) else _escaped(namespace)
+        if stored_namespace:
+            candidates.append(f"{stored_namespace}/{escaped}")
+            if is_short_name(name):
+                candidates.append(f"{stored_namespace}/{name}")
+    return list(dict.fromkeys(candidates)) or [text]
 
 
 def subscription_candidates(text: str) -> list[str]:
@@ -89,7 +102,7 @@ def acl_pattern(text: str) -> str:
 
 
 class _ResolvingCallback:
-    """Calls a command with the names under which the cluster stores what its user has named."""
+    """Wraps a command's callback, and replaces the names in its arguments with stored names."""
 
     def __init__(self, callback: Callable[..., Any], parent: str, name: str) -> None:
         self._callback = callback
@@ -107,7 +120,8 @@ class _ResolvingCallback:
             resolved[key] = self._topic(value) if is_one else tuple(map(self._topic, value))
         for key in (key for key in names if key in _SUBSCRIPTIONS):
             resolved[key] = _subscription(resolved.get(_SUBSCRIPTIONS[key]) or "", given[key])
-        if isinstance(destination := given.get("destination"), tuple):
+        destination = given.get("destination")
+        if isinstance(destination, tuple):  # `dlq redrive --to TOPIC SUBSCRIPTION`
             topic = self._topic(destination[0])
             resolved["destination"] = topic, _subscription(topic, destination[1])
         try:
@@ -198,18 +212,18 @@ def queue_place(typed: str, namespace: str) -> tuple[str, str]:
     """Returns the namespace and the name of a queue that may be given as NAMESPACE/NAME."""
 
     async def find(client: Client) -> tuple[str, str] | None:
-        for place in _places(typed):
-            queues = await client.routing.list_queues(namespace=place[0], names=[place[1]])
-            if any(one.name == place[1] for one in queues):
-                return place
-        for place in _places(typed):  # It may have been deleted.
-            if await client.admin.list_events(namespace=place[0], queue=place[1], limit=1):
-                return place
+        for space, name in _places(typed):
+            queues = await client.routing.list_queues(namespace=space, names=[name])
+            if any(queue.name == name for queue in queues):
+                return space, name
+        for space, name in _places(typed):  # It may have been deleted.
+            if await client.admin.list_events(namespace=space, queue=name, limit=1):
+                return space, name
         return None
 
     source = click.get_current_context().get_parameter_source("namespace")
-    is_open = source is click.core.ParameterSource.DEFAULT and len(_places(typed)) > 1
-    return (_look_up(find) if is_open else None) or (namespace, typed)
+    is_ambiguous = source is click.core.ParameterSource.DEFAULT and len(_places(typed)) > 1
+    return (_look_up(find) if is_ambiguous else None) or (namespace, typed)
 
 
 def _places(typed: str) -> list[tuple[str, str]]:

@@ -26,11 +26,11 @@ _IMPACT_COLUMNS = (
 
 def print_losses(impact: pb.PolicyImpact) -> None:
     rows = [
-        as_dict(one) | ({"topic": None, "subscription": None} if one.queue else {})
-        for one in impact.resources
+        as_dict(resource) | ({"topic": None, "subscription": None} if resource.queue else {})
+        for resource in impact.resources
     ]
     if rows:
-        used = [column for column in _IMPACT_COLUMNS if any(row[column[1]] for row in rows)]
+        used = [(heading, key) for heading, key in _IMPACT_COLUMNS if any(row[key] for row in rows)]
         Output("table").items(rows, used)
 
 

@@ -126,8 +126,11 @@ def _ended_by_sigterm() -> Iterator[None]:
 
 
 def failed(error: QuorumqError, *, changes: bool) -> failures.CommandFailed:
-    said = error.message  # It usually includes the first violation.
-    violations = "; ".join(f"{name}: {what}" for name, what in error.violations if what not in said)
+    """Converts an error of the client library to a command's failure, with its exit code."""
+    # The message usually includes the first violation already.
+    violations = "; ".join(
+        f"{name}: {problem}" for name, problem in error.violations if problem not in error.message
+    )
     message = f"{error.message} ({violations})" if violations else error.message
     reason = error.reason
     code = None

@@ -30,7 +30,12 @@ class ClusterTarget:
 
 
 def resolve(settings: GlobalOptions, *, interactive: bool = True) -> ClusterTarget:
-    """Raises ValueError or CommandFailed. Unless `interactive`, it neither prompts nor warns."""
+    """Combines flags, environment and saved context, in that order of precedence.
+
+    A context that `--context` names outranks the environment. Any context is ignored if servers
+    outside it are given. Raises ValueError or CommandFailed. Unless `interactive`, it neither
+    prompts nor warns.
+    """
     flags = ConnectOptions(**settings.security)
     environment = ConnectOptions.from_environment()
     options = flags.over(environment)
