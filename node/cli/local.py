@@ -113,8 +113,16 @@ async def _run(cluster: LocalCluster, *, control: bool) -> None:
 def _welcome(cluster: LocalCluster) -> str:
     scheme = "https" if cluster.secure else "http"
     first = cluster.nodes[1]
-    stomp_urls = [url for url in (first.stomp_url, first.stomp_websocket_url) if url]
-    mqtt_urls = [url for url in (first.mqtt_url, first.mqtt_websocket_url) if url]
+    addresses = {
+        "Console": f"{first.http_url}/" if cluster.http else "",
+        "SQS": first.sqs_url,
+        "Kafka": cluster.kafka_bootstrap if first.kafka_endpoint else "",
+        "AMQP": first.amqp_url,
+        "Redis": first.redis_url,
+        "JMS": cluster.jms_url,
+        "STOMP": " ".join(url for url in (first.stomp_url, first.stomp_websocket_url) if url),
+        "MQTT": " ".join(url for url in (first.mqtt_url, first.mqtt_websocket_url) if url),
+    }
     lines = [
         f"A cluster of {len(cluster.nodes)} nodes is ready. Data and logs: {cluster.base_dir}",
         "",
@@ -123,14 +131,7 @@ def _welcome(cluster: LocalCluster) -> str:
             f" {scheme}://{node.metrics_endpoint}/metrics  pid {node.pid}"
             for node in cluster.nodes.values()
         ),
-        *(["", f"Console: {cluster.nodes[1].http_url}/"] if cluster.http else []),
-        *(["", f"SQS: {cluster.nodes[1].sqs_url}"] if cluster.nodes[1].sqs_url else []),
-        *(["", f"Kafka: {cluster.kafka_bootstrap}"] if cluster.nodes[1].kafka_endpoint else []),
-        *(["", f"AMQP: {cluster.nodes[1].amqp_url}"] if cluster.nodes[1].amqp_url else []),
-        *(["", f"Redis: {cluster.nodes[1].redis_url}"] if cluster.nodes[1].redis_url else []),
-        *(["", f"JMS: {cluster.jms_url}"] if cluster.jms_url else []),
-        *(["", f"STOMP: {' '.join(stomp_urls)}"] if stomp_urls else []),
-        *(["", f"MQTT: {' '.join(mqtt_urls)}"] if mqtt_urls else []),
+        *(f"\n{protocol}: {address}" for protocol, address in addresses.items() if address),
         "",
         "Talk to it from another terminal:",
         "",

@@ -122,10 +122,9 @@ def cli() -> None:
 
 def run(arguments: list[str] | None = None) -> int:
     """Runs a command line, prints any error, and returns the exit code."""
-    # gRPC's own lines about connections that come and go would stand between ours. Its older way of
-    # doing IO has the thread that polls read and write too, one thread switch a message less than
-    # its event engine. All are read when gRPC is imported, which the commands do.
+    # gRPC reads these variables when a command imports it. Its log would mix with our output.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    # Without the event engine, the polling thread does the I/O, which saves a switch per message.
     os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_client,-event_engine_listener")
     # gRPC would start its threads anew in each forked child. That can hang, and `consume --exec`
     # forks for each record.

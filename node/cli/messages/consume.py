@@ -22,11 +22,11 @@ from quorumq.v1 import admin_pb2 as pb
 
 RETRY = 75  # EX_TEMPFAIL of sysexits.h
 _CANNOT_EXECUTE = 126  # A shell also returns this for "Argument list too long".
-_CANNOT_RUN = (_CANNOT_EXECUTE, 127)  # what a shell says of a command that is not there
+_CANNOT_RUN = (_CANNOT_EXECUTE, 127)  # 127 means "command not found".
 _SIGNALLED = range(129, 193)  # A shell reports signal N as 128 + N.
 _RECORDS_AT_ONCE = 500
-_STUCK_S = 30.0  # a consumer notices after 20 that its node hangs, and asks another one
-_PROCESSING_MS_MAX = 7 * 86_400_000  # `timeout` limits a command that must not take so long
+_STUCK_S = 30.0  # This exceeds the 20 s after which a consumer leaves a node that hangs.
+_PROCESSING_MS_MAX = 7 * 86_400_000  # In effect no limit. A command can use timeout(1).
 
 
 @click.command("consume")
@@ -99,7 +99,7 @@ def command(
     settings = current_settings()
 
     async def work(client: Client) -> None:
-        # Nobody else waits for what this one would hold in advance.
+        # With --exec, prefetched records would wait here while other consumers are idle.
         window = concurrency if executed is not None else 1_000
         consumer = client.consumer(
             topic,
@@ -128,7 +128,7 @@ def command(
 def _check_exec(executed: str | None, ack: str) -> None:
     if executed is not None and ack == "none":
         raise click.UsageError("with --exec the exit code settles the record: there is no --ack")
-    if executed is not None and not executed.strip():  # the shell would say that all is done
+    if executed is not None and not executed.strip():  # It would acknowledge every record.
         raise click.UsageError("--exec is empty")
 
 
@@ -157,12 +157,12 @@ class IdleWatch:
         described = await self.client.admin.describe_subscription(topic, subscription)
         silent = [row for row in described.partitions if row.HasField("error")]
         if silent:
-            told = from_message(silent[0].error)
+            error = from_message(silent[0].error)
             text = (
                 f"no record came, but {len(silent)} of {len(described.partitions)} partitions of"
-                f" {topic} do not answer, and may have some: {told.message}"
+                f" {topic} do not answer, and may have some: {error.message}"
             )
-            raise failures.CommandFailed(told.reason, text, exit_code=failures.UNAVAILABLE)
+            raise failures.CommandFailed(error.reason, text, exit_code=failures.UNAVAILABLE)
         # Where others hold records, the rest may have to wait for them.
         waiting = sum(
             max(0, row.backlog_records - row.delayed_records)
@@ -202,7 +202,7 @@ class IdleWatch:
             async with asyncio.timeout(self.timeout_s):
                 await self.consumer.flush()
         except TimeoutError:
-            await self.consumer.close(timeout_ms=0)  # it would wait for the same
+            await self.consumer.close(timeout_ms=0)  # A normal close would wait again.
             text = "the last records are done, but no node has confirmed it: they may come again"
             raise failures.CommandFailed("OUTCOME_UNKNOWN", text) from None
 
@@ -234,8 +234,11 @@ async def _print(
 
 
 def _expect_only(consumer: Consumer, unsettled: int | None) -> None:
-    """Precedes a settlement, which would make room for a record beyond --count. On a named queue,
-    that record would lose an attempt."""
+    """Shrinks the consumer's window to the records that --count still allows.
+
+    Call it before a settlement, which would otherwise make room for a record beyond --count. On a
+    named queue, that record would lose an attempt.
+    """
     if unsettled == 0:
         consumer.stop()
     elif unsettled is not None:
@@ -284,6 +287,7 @@ class Commands:
         try:
             exit_code = await execute(self.command, record)
             may_be_too_large = exit_code == _CANNOT_EXECUTE and may_overflow_arguments(record)
+            # Only the records of a queue have a lease.
             if may_be_too_large and not record.held.lease_id:
                 exit_code = await self._retry_or_skip(record)
         except OSError as error:  # this machine's trouble, not the record's
@@ -310,7 +314,7 @@ class Commands:
         elif exit_code:
             try:
                 record.dead_letter(reason=f"exit code {exit_code}")
-            except FeatureNotEnabled as error:  # of a stream subscription: nothing may be left out
+            except FeatureNotEnabled as error:  # A stream subscription has no dead letters.
                 text = (
                     f"the command ended with {exit_code} at {record.partition}:{record.offset}, and"
                     f" {error.message}. Exit code {RETRY} tries it again"

@@ -1,4 +1,4 @@
-"""`quorumq dlq`: what queue subscriptions gave up."""
+"""Implements `quorumq dlq`, which lists, summarizes, redrives and purges dead letters."""
 
 from __future__ import annotations
 
@@ -76,7 +76,8 @@ async def _warn_of_delays(client: Client, topic: str) -> bool:
         statistics = await client.admin.get_statistics(topic)
     except QuorumqError:
         return False  # The command itself reports a bad name or an outage.
-    if is_delayed := any(one.is_delay_target for one in statistics.topics):
+    is_delayed = any(row.is_delay_target for row in statistics.topics)
+    if is_delayed:
         failures.warn(
             f"{topic} is a delay queue or is fed by one, so its dead letters may be live messages"
             f" that still await processing. A redrive or purge removes them from {topic}"
@@ -102,7 +103,9 @@ def list_letters(dead_letter_topic: str, count: int) -> None:
         )
         if (listing := await _unsettled(client, dead_letter_topic, count)) is None:
             return await _read_all(reader(), count)
-        rows, (letters, others) = [], listing
+        letters, others = listing
+        rows = []
+        # The listing lacks the records themselves, so they are read from the topic.
         for partition, group in groupby(letters, lambda letter: letter.partition):
             wanted = {letter.offset: letter for letter in group}
             async with reader(partitions=[partition], start=min(wanted)) as records:

@@ -106,8 +106,8 @@ class LinePublisher:
         self._batch_bytes = 0
         self._has_ended = False
         self._input_failure: failures.CommandFailed | None = None
-        self._added = asyncio.Event()
-        self._taken = asyncio.Event()
+        self._added = asyncio.Event()  # `_batch` has grown, or the input has ended.
+        self._taken = asyncio.Event()  # `run` has emptied `_batch`.
 
     async def run(self, given: AsyncIterator[bytes]) -> None:
         """Raises CommandFailed with the line at which to continue."""
@@ -116,7 +116,9 @@ class LinePublisher:
             while self._batch or not self._has_ended:
                 await self._added.wait()
                 self._added.clear()
-                batch, self._batch, self._batch_bytes = self._batch, [], 0
+                batch = self._batch
+                self._batch = []
+                self._batch_bytes = 0
                 self._taken.set()
                 if batch:
                     await self._send(batch)
@@ -155,7 +157,8 @@ class LinePublisher:
                 refusal = failed(from_message(result.error), changes=True)
                 raise self._stopped(refusal, later=len(batch) - number)
             self.published += 1
-            self.unrouted += not result.queue_count
+            if not result.queue_count:
+                self.unrouted += 1
             self.by_queue.update(result.queues)
             self.refused_copies += result.refused_count
             for one in result.refusals:
@@ -163,6 +166,7 @@ class LinePublisher:
                 self.reasons.add(enum_name(Reason.DESCRIPTOR, one.reason))
 
     def _stopped(self, failure: failures.CommandFailed, *, later: int) -> failures.CommandFailed:
+        """Adds the line at which to continue. `later` lines from there on may have been stored."""
         text = f"line {self.published + 1}: {failure.message}; {self.published} before it are done"
         if later:
             text += f", and queues may have copies of lines up to {self.published + later}"

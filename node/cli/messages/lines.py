@@ -14,7 +14,7 @@ import click
 
 from node.cli.framework import failures
 
-LINE_BYTES_MAX = 16 << 20  # a larger record no topic takes
+LINE_BYTES_MAX = 16 << 20  # No topic accepts a larger record.
 _JSON_LINE_BYTES_MAX = 7 * LINE_BYTES_MAX  # JSON escapes a control character as six bytes.
 _CHUNK_BYTES = 1 << 16
 
@@ -75,7 +75,8 @@ async def _split(
     async for chunk in chunks:
         rest += chunk
         if b"\n" in chunk:
-            *whole, rest[:] = bytes(rest).split(b"\n")
+            *whole, unfinished = bytes(rest).split(b"\n")
+            rest[:] = unfinished
             for line in whole:
                 yield line.removeprefix(prefix).removesuffix(suffix)
         if len(rest) > bytes_max:
@@ -151,12 +152,13 @@ async def as_utf8(chunks: AsyncIterator[bytes], encoding: str | None) -> AsyncIt
     assert encoding is not None
     decoder = codecs.getincrementaldecoder(encoding)()
     while True:
-        state = decoder.getstate()
+        _, flags = decoder.getstate()
         try:
             yield decoder.decode(chunk, final=not chunk).encode()
         except UnicodeError as error:
             if isinstance(error, UnicodeDecodeError):
-                decoder.setstate((b"", state[1]))
+                # Pass on the valid part of the chunk, so that the error names the right line.
+                decoder.setstate((b"", flags))
                 yield decoder.decode(error.object[: error.start]).encode()
             raise failures.bad_input(
                 f"the input is not valid {encoding}; check --encoding, or use --input raw"

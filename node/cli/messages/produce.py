@@ -34,9 +34,10 @@ from quorumq.v1.records_pb2 import FEATURE_DEDUP_ID
 
 _READY_EVERY = 256  # records; lets answers be read and waits for room in the buffer
 _PROGRESS_S = 0.5
-_LAST_ANSWERS_S = 1.0  # for what is under way when a line has failed
+_LAST_ANSWERS_S = 1.0  # After a failure, batches in flight get this long to be acknowledged.
 _AHEAD_S = 0.002  # how far ahead of its rate a producer may be: timers are not exact
 
+# See ReadAhead.
 BYTES_MIN = 512 << 10
 _RECENT_S = 2.0
 _RECORD_OVERHEAD_BYTES = 16
@@ -52,7 +53,7 @@ class Sent:
         self.line_number = 1  # This is the next line. Blank JSON lines are not records.
         # For each unconfirmed batch: the number of records before it, and its first line.
         self._open: dict[Batch, tuple[int, int]] = {}
-        self.failure: QuorumqError | None = None  # why the first batch that failed did
+        self.failure: QuorumqError | None = None  # The error of the first failed batch.
         self._failed = asyncio.Event()
 
     def add(self, batch: Batch, value_bytes: int) -> None:
@@ -86,21 +87,21 @@ class Sent:
         failure = session.failed(error, changes=True) if isinstance(error, QuorumqError) else error
         missing = {b: before for b, before in self._open.items() if not b.is_stored}
         before, line_number = min(missing.values(), default=(self.records, self.line_number))
-        behind = self.records - before - sum(batch.count for batch in missing)
-        in_doubt = sum(
-            batch.count
-            for batch in missing
-            if (why := batch.first_error()) is not None and not why.outcome_known
-        )
+        stored_after = self.records - before - sum(batch.count for batch in missing)
+        in_doubt = 0
+        for batch in missing:
+            batch_error = batch.first_error()
+            if batch_error is not None and not batch_error.outcome_known:
+                in_doubt += batch.count
         text = f"line {line_number}: {failure.message}; {before} before it are stored"
-        if behind:
-            text += f", and {behind} behind it"
+        if stored_after:
+            text += f", and {stored_after} behind it"
         if in_doubt:
             text += f"; {in_doubt} more may be stored"
         code = failure.exit_code
         if code in (failures.UNAVAILABLE, failures.OUTCOME_UNKNOWN):
             # To do all of it again would store some lines twice.
-            is_partly_done = before or behind or in_doubt
+            is_partly_done = before or stored_after or in_doubt
             code = failures.OUTCOME_UNKNOWN if is_partly_done else failures.UNAVAILABLE
         return failures.CommandFailed(failure.reason, text, exit_code=code)
 
@@ -325,8 +326,8 @@ class ReadAhead:
     """
 
     def __init__(self) -> None:
-        self._pending: dict[Batch, int] = {}
-        self._answered: deque[tuple[float, int]] = deque()
+        self._pending: dict[Batch, int] = {}  # The size of each unanswered batch.
+        self._answered: deque[tuple[float, int]] = deque()  # The time and size of recent answers.
         self._room_bytes = BYTES_MIN
         self._changed = asyncio.Event()
         self._time = asyncio.get_running_loop().time

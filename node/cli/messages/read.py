@@ -189,7 +189,9 @@ def readable_value(record: Record | ConsumedRecord) -> bytes | str | None:
         inflated = inflater.decompress(value, _BODY_BYTES_MAX)
         body = inflated if inflater.eof else value
     # Zeros alone would parse as an empty map or as nulls, but are more likely a number.
-    for is_map in (True, False) if any(body) else ():
+    if not any(body):
+        return value
+    for is_map in (True, False):
         with suppress(MalformedFrame):
             text = json.dumps(read_body(body, is_map=is_map), ensure_ascii=False, default=_hex)
             return text.encode(errors="backslashreplace").decode()

@@ -60,9 +60,9 @@ def _record(trace: pb.RecordTrace, title: str) -> Iterator[str]:
     if trace.entry_id:
         yield _field("entry id", trace.entry_id)
     if trace.HasField("producer"):
-        one = trace.producer
-        details = f"id {one.producer_id}, epoch {one.epoch}, sequence {one.sequence}"
-        yield _field("producer", f"{one.name or 'unnamed'} ({details})")
+        producer = trace.producer
+        details = f"id {producer.producer_id}, epoch {producer.epoch}, sequence {producer.sequence}"
+        yield _field("producer", f"{producer.name or 'unnamed'} ({details})")
     for name in ("key", "subject", "dedup_id"):
         if value := getattr(trace.record, name):
             yield _field(name.replace("_", " "), shown(value))
@@ -99,7 +99,8 @@ def _subscription(trace: pb.RecordTrace, subscription: pb.SubscriptionTrace) -> 
     if last.HasField("removal_cause") and last.state != pb.TRACE_STATE_DEAD_LETTERED:
         state = f"removed ({cause_name(last.removal_cause)})"
     redrives = len(subscription.deliveries) - 1
-    after = f", after {redrives} redrive{'s' * (redrives > 1)}" if redrives else ""
+    noun = "redrives" if redrives > 1 else "redrive"
+    after = f", after {redrives} {noun}" if redrives else ""
     yield f"  {shown_name(subscription.name)} ({kind}): {state}{after}"
     for number, delivery in enumerate(subscription.deliveries):
         if number:
@@ -152,7 +153,9 @@ def _search(response: pb.TraceRecordResponse) -> Iterator[str]:
     else:
         yield f"Records searched: {sum(part.scanned_records for part in read):,}."
     for part in read[:_RANGES_MAX]:
-        rest = f"; {part.remaining_records:,} older records remain" * bool(part.remaining_records)
+        rest = (
+            f"; {part.remaining_records:,} older records remain" if part.remaining_records else ""
+        )
         offsets = f"offsets {part.first_offset} to {part.end_offset - 1}"
         yield f"  partition {part.partition}: {offsets}{rest}"
     if len(read) > _RANGES_MAX:

@@ -328,7 +328,8 @@ def delete(name: str, delete_topics: bool, wait: bool, wait_s: float, yes: bool)
             failures.warn("your login or its rights were deleted with the mirror")
             return None
 
-    if (left := run(work, changes=True)) and left.state == pb.MIRROR_STATE_DELETING:
+    remaining = run(work, changes=True)
+    if remaining and remaining.state == pb.MIRROR_STATE_DELETING:
         text = "the deletion continues. Repeat this command to wait for it"
         raise failures.CommandFailed("TIMEOUT", text, exit_code=failures.OUTCOME_UNKNOWN)
     if wait and current_output().form == "table":
@@ -339,12 +340,14 @@ async def _watch(
     client: Client, mirror: pb.Mirror, passing: tuple[int, ...], wait_s: float
 ) -> pb.Mirror | None:
     """Prints progress while the state is in `passing`. Returns the last status, or None if gone."""
-    said = ""
+    last_line = ""
     with suppress(TimeoutError):
         async with asyncio.timeout(wait_s):
             while mirror.state in passing:
-                if (line := progress_line(mirror)) != said:
-                    print(said := line, file=sys.stderr)
+                line = progress_line(mirror)
+                if line != last_line:
+                    print(line, file=sys.stderr)
+                    last_line = line
                 await asyncio.sleep(_POLL_S)
                 try:
                     mirror = await client.mirrors.get_mirror(mirror.name)

@@ -18,6 +18,7 @@ from node.cli.framework.session import options
 from quorumq.secret_files import read_secret, read_text
 
 _VARIABLES = {"password": "QUORUMQ_SOURCE_PASSWORD", "token": "QUORUMQ_SOURCE_TOKEN"}
+# Maps each URL scheme that implies TLS, such as `amqps` or `stomp+ssl`, to its plain form.
 _TLS_SCHEMES = {
     **{f"{scheme}s": scheme for scheme in ("quorumq", "kafka", "amqp", "redis", "stomp")},
     **{
@@ -124,7 +125,8 @@ def naming_flags() -> Iterator[None]:
 def _pem(name: str, given: dict[str, Any]) -> str:
     if (file := given.pop(f"source_{name}_file")) is None:
         return ""
-    if "-----BEGIN " not in (text := _read(read_text, name, file)):
+    text = _read(read_text, name, file)
+    if "-----BEGIN " not in text:
         raise click.UsageError(f"--source-{name}-file {file} is not in PEM format")
     return text
 

@@ -345,9 +345,11 @@ def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
         remedy = "Add a third node"
         if len(cluster.nodes) > 2:
             remedy = "Run `quorumq topic alter TOPIC --replication-factor 3`"
+        subject = "topic has" if count == 1 else "topics have"
+        listed = f": {', '.join(names)}" if names else ""
         warnings.append(
-            f"{count:,} {'topic has' if count == 1 else 'topics have'} fewer than 3 replicas and"
-            f" cannot survive the failure of a node{': ' * bool(names)}{', '.join(names)}. {remedy}"
+            f"{count:,} {subject} fewer than 3 replicas and"
+            f" cannot survive the failure of a node{listed}. {remedy}"
         )
     for node in cluster.nodes:
         warnings += [
@@ -406,7 +408,8 @@ def _worker_rows(node: pb.NodeInfo) -> list[list[str]]:
             str(node.node_id),
             str(worker.worker),
             str(worker.member_id),
-            enum_name(pb.NodeState.DESCRIPTOR, worker.state) + ", retiring" * worker.is_retiring,
+            enum_name(pb.NodeState.DESCRIPTOR, worker.state)
+            + (", retiring" if worker.is_retiring else ""),
             f"{worker.replica_count:,}",
             f"{worker.leader_count:,}",
         ]
@@ -524,7 +527,7 @@ def recover(
     Records stored only on the lost nodes are discarded, even if they were acknowledged. Restart
     those nodes instead if possible. After a recovery, never start them with their old data.
     """
-    if everything + controller + (topic is not None) != 1:
+    if [everything, controller, topic is not None].count(True) != 1:
         raise click.UsageError("give --all, TOPIC, or --controller")
     if everything:
         _recover_all(lost_nodes, dry_run=dry_run, yes=yes)
@@ -542,10 +545,10 @@ def recover(
     async def work(client: Client) -> list[dict[str, Any]]:
         partitions = [partition or 0]
         if topic is not None and partition is None:
-            (told,) = (await client.admin.metadata(topic)).topics
-            if told.HasField("error"):
-                raise from_message(told.error)
-            partitions = [row.partition for row in told.partitions if not row.HasField("leader")]
+            (info,) = (await client.admin.metadata(topic)).topics
+            if info.HasField("error"):
+                raise from_message(info.error)
+            partitions = [row.partition for row in info.partitions if not row.HasField("leader")]
         rows = []
         for number in partitions:
             leader = await client.admin.recover_partition(

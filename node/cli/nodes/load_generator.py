@@ -64,6 +64,7 @@ class LoadGenerator:
         self._partitions = partitions
         self._padding = os.urandom(profile.record_bytes - SEQUENCE_BYTES)
         self._next_sequence = 0
+        # By batch number: the sequence numbers not received yet, and an event for the last one.
         self._undelivered: dict[int, tuple[set[int], asyncio.Event]] = {}
 
     async def run(self) -> dict[str, float | None]:
@@ -77,7 +78,8 @@ class LoadGenerator:
         return result
 
     async def _measure(self, seconds: float) -> dict[str, float | None]:
-        profile, latencies = self._profile, LatencyCounts()
+        profile = self._profile
+        latencies = LatencyCounts()
         began = time.monotonic()
         records = 0
 

@@ -16,8 +16,8 @@ from quorumq.errors import ConnectionLost, RequestTimeout, Unavailable
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
 
-_SILENCE_MS_MAX = 10_000  # then a command that waits says why it has no news
-_PROGRESS_S = 5.0  # between two lines on the bytes copied
+_SILENCE_MS_MAX = 10_000  # After this long without an answer, the command warns of an outage.
+_PROGRESS_S = 5.0  # The interval between reports of the copied bytes.
 
 wait_option = option.with_default(
     "--wait/--no-wait",
@@ -39,7 +39,8 @@ def operate(start: Callable[[Client], Awaitable[pb.Operation]], *, wait: bool) -
         async with TaskGroup("operation") as tasks:
             tasks.start(_print_progress(client, last), name="progress")
             async for operation in _updates(client, last.operation_id):
-                last, line = operation, _status_line(operation)
+                last = operation
+                line = _status_line(operation)
                 if line != last_line:
                     print(shown_name(line), file=sys.stderr)
                 last_line = line

@@ -1,5 +1,8 @@
 """Plans and carries out `quorumq cluster recover --all`.
 
+It recovers the controller, removes the lost nodes, and then recovers each partition that has lost
+its majority. A *salvaged* node runs on what it could read from a damaged disk.
+
 Each step is an ordinary request that the cluster checks by itself, and is skipped if it has been
 done. An interrupted recovery therefore continues when the command is repeated.
 """
@@ -20,6 +23,7 @@ from node.store.metadata.topics.model import INTERNAL_TOPICS
 from quorumq import Client, QuorumqError
 from quorumq.v1 import admin_pb2 as pb
 
+# The outcomes of a LostPartition.
 RECOVER = "recover"
 GONE = "no replica left"
 RECOVERED = "recovered"
@@ -160,25 +164,29 @@ async def _find_lost_partitions(
     # not exist yet has an error and no partitions.
     topics = await client.admin.list_topics(placement=pb.PLACEMENT_DEDICATED)
     names = [*(topic.name for topic in topics), *INTERNAL_TOPICS]
-    found = list[LostPartition]()
-    others = 0
+    affected = list[LostPartition]()
+    unaffected = 0
     for part in slices(names, _TOPICS_PER_REQUEST):
         for topic in (await client.admin.metadata(*part)).topics:
             for row in topic.partitions:
-                left = [n for n in row.replica_node_ids if n in survivors]
+                surviving = [n for n in row.replica_node_ids if n in survivors]
                 lost = [n for n in row.replica_node_ids if n not in survivors]
                 # A leader may not have noticed the loss yet. And since the replicas include those
                 # that do not vote, a partition without a leader is tried even if most survive.
-                may_lack_majority = len(left) <= len(lost) and any(n in plan.lost for n in lost)
-                intact = [n for n in left if n not in plan.salvaged]
-                may_lack_majority |= intact != left and 2 * len(intact) <= len(row.replica_node_ids)
-                if row.leader.node_id in survivors and not may_lack_majority:
-                    others += 1
+                is_outnumbered = len(surviving) <= len(lost) and any(n in plan.lost for n in lost)
+                intact = [n for n in surviving if n not in plan.salvaged]
+                needs_salvaged = intact != surviving and 2 * len(intact) <= len(
+                    row.replica_node_ids
+                )
+                if row.leader.node_id in survivors and not (is_outnumbered or needs_salvaged):
+                    unaffected += 1
                 else:
-                    outcome = RECOVER if left else GONE
-                    found.append(LostPartition(topic.name, row.partition, lost, left, outcome))
-    plan.partitions = found
-    plan.unaffected_partitions = others
+                    outcome = RECOVER if surviving else GONE
+                    affected.append(
+                        LostPartition(topic.name, row.partition, lost, surviving, outcome)
+                    )
+    plan.partitions = affected
+    plan.unaffected_partitions = unaffected
 
 
 async def carry_out(client: Client, plan: RecoveryPlan) -> None:

@@ -35,8 +35,10 @@ def uses_encryption(cluster: pb.GetClusterResponse) -> bool:
 
 def encryption_warnings(cluster: pb.GetClusterResponse) -> list[str]:
     """Returns what the operator has to do about the encryption, one line each."""
+    if not uses_encryption(cluster):
+        return []
     warnings = []
-    for node in cluster.nodes if uses_encryption(cluster) else ():
+    for node in cluster.nodes:
         name = f"node {node.node_id}"
         if encryption_state(node) == "off":
             warnings.append(f"{name} does not encrypt its data, although other nodes do")
@@ -126,7 +128,8 @@ def describe_set_aside(
     cluster: pb.GetClusterResponse, node: pb.NodeInfo, aside: pb.SetAsideDirectory
 ) -> str:
     """Returns one line for `cluster health`."""
-    salvage = f" Salvaged with these findings: {'; '.join(aside.findings)}." * bool(aside.findings)
+    findings = "; ".join(aside.findings)
+    salvage = f" Salvaged with these findings: {findings}." if aside.findings else ""
     reason = "" if aside.reason in aside.findings else f" ({aside.reason})"
     advice = f"Delete it with `quorumq cluster delete-set-aside {node.node_id}`"
     if cluster.counts.leaderless_partitions or not cluster.HasField("controller"):
@@ -149,7 +152,9 @@ def delete_set_aside(node_id: int, yes: bool) -> None:
     if not yes:
         cluster = run(lambda client: client.admin.get_cluster())
         for node in cluster.nodes:
-            for aside in node.set_aside if node.node_id == node_id else ():
+            if node.node_id != node_id:
+                continue
+            for aside in node.set_aside:
                 print(f"{aside.path}: {shown_bytes(aside.size_bytes)}", file=sys.stderr)
     confirm(yes, "deleting data", f"Delete the data that node {node_id} has set aside?")
     deleted = change(lambda client: client.admin.delete_set_aside(node_id))

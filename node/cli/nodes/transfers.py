@@ -1,4 +1,7 @@
-"""Shows the catch-ups and uploads of the nodes, and changes their limit."""
+"""Implements `quorumq cluster throttle`, and shows the progress of transfers.
+
+A transfer is a catch-up, in which a replica copies a partition, or an upload to the remote store.
+"""
 
 from __future__ import annotations
 
@@ -58,11 +61,16 @@ def show_transfers(cluster: pb.GetClusterResponse, *, each: bool = False) -> Non
         for kind, progress in zip(_KINDS, (own.catch_ups, own.uploads), strict=True):
             if progress.running_partitions or progress.waiting_partitions:
                 rows.append([str(node.node_id), _KINDS[kind], *_cells(progress)])
-            for one in own.running if each else ():
-                if one.kind == kind:
-                    name = f"{shown_name(one.topic)} {one.partition}" if one.topic else "controller"
-                    name += " (not limited)" * bool(one.is_urgent and own.limit_bytes_per_s)
-                    rows.append([str(node.node_id), _KINDS[kind], name, *_cells(one.progress)[1:]])
+            for transfer in own.running:
+                if not each or transfer.kind != kind:
+                    continue
+                name = "controller"
+                if transfer.topic:
+                    name = f"{shown_name(transfer.topic)} {transfer.partition}"
+                if transfer.is_urgent and own.limit_bytes_per_s:
+                    name += " (not limited)"
+                _partitions, *figures = _cells(transfer.progress)
+                rows.append([str(node.node_id), _KINDS[kind], name, *figures])
     if any(node.transfers.HasField("pending_moves") for node in cluster.nodes):
         rows.append(["all", "catch-up", *_cells(cluster.catch_ups)])
     if rows:
@@ -79,7 +87,7 @@ def describe_catch_ups(cluster: pb.GetClusterResponse) -> str:
 
 
 def _cells(progress: pb.TransferProgress) -> list[str]:
-    waiting = f", {progress.waiting_partitions:,} waiting" * bool(progress.waiting_partitions)
+    waiting = f", {progress.waiting_partitions:,} waiting" if progress.waiting_partitions else ""
     return [
         f"{progress.running_partitions:,} running{waiting}",
         shown_bytes(progress.done_bytes),
@@ -92,7 +100,8 @@ def _cells(progress: pb.TransferProgress) -> list[str]:
 def _own_limits(cluster: pb.GetClusterResponse) -> str:
     nodes = [node for node in cluster.nodes if node.HasField("transfers")]
     limits = {node.node_id: _limit(node.transfers.limit_bytes_per_s) for node in nodes}
-    if len(distinct := set(limits.values())) == 1:
+    distinct = set(limits.values())
+    if len(distinct) == 1:
         return distinct.pop()
     return ", ".join(f"{limit} on node {node_id}" for node_id, limit in limits.items())
 

@@ -18,7 +18,10 @@ _TIMEOUT_S = 3.0
 
 
 class EffectiveSettings(NamedTuple):
-    """Holds None if the node is too old, refuses or does not answer. Nothing is shown then."""
+    """The settings that apply to a resource after defaults and policies.
+
+    `response` is None if the node is too old, refuses or does not answer. Nothing is shown then.
+    """
 
     response: pb.GetEffectiveSettingsResponse | None = None
 
@@ -33,7 +36,8 @@ class EffectiveSettings(NamedTuple):
         return {"effective": as_dict(self.response) | {"sources": sources}}
 
     def print_table(self) -> None:
-        if (response := self.response) is None or current_output().form != "table":
+        response = self.response
+        if response is None or current_output().form != "table":
             return
         origins = {pb.SETTING_SOURCE_DEFAULT: "default", pb.SETTING_SOURCE_OWN: "own"}
         origins |= _policy_names(response)
@@ -53,7 +57,9 @@ class EffectiveSettings(NamedTuple):
             return
         values = readable_settings(response.settings)
         for name in values:
-            if name in changed and (policy := _policy_names(response).get(response.sources[name])):
+            if name not in changed:
+                continue
+            if policy := _policy_names(response).get(response.sources[name]):
                 failures.warn(f"{name} is {shown_field(values, name)} as long as {policy} applies")
 
 
@@ -69,7 +75,10 @@ def _policy_names(response: pb.GetEffectiveSettingsResponse) -> dict[pb.SettingS
 def describe_with_settings(
     describe: Callable[[Client], Awaitable[T]], *, changes: bool = False, **resource: str
 ) -> tuple[T, EffectiveSettings]:
-    """Takes the arguments of `Policies.get_effective_settings`."""
+    """Runs `describe`, and then fetches the effective settings on the same connection.
+
+    `resource` has the arguments of `Policies.get_effective_settings`.
+    """
 
     async def work(client: Client) -> tuple[T, EffectiveSettings]:
         described = await describe(client)
@@ -83,5 +92,5 @@ def describe_with_settings(
 
 
 def readable_settings(settings: pb.PolicySettings) -> dict[str, Any]:
-    """Shows that an empty name is set."""
+    """Returns the settings as a dict, with `''` for an empty name, which would look unset."""
     return {name: "''" if value == "" else value for name, value in as_dict(settings).items()}

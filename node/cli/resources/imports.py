@@ -74,14 +74,17 @@ def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool,
     print_report(report, current_output(), is_dry_run=dry_run)
     if report.missing:
         sys.stdout.flush()
-        verb = "cannot be" if dry_run else "was not" if report.missing == 1 else "were not"
+        past = "was not" if report.missing == 1 else "were not"
+        verb = "cannot be" if dry_run else past
         things = "1 item" if report.missing == 1 else f"{report.missing:,} items"
         raise failures.CommandFailed("INCOMPLETE", f"{things} {verb} carried over")
 
 
 def _allows_data_loss(plan: ImportPlan, *, yes: bool) -> bool:
     """Says what the policies would delete, and asks. Raises click.Abort."""
-    if not (plan.policies or plan.own_policies) or not (yes or sys.stdin.isatty()):
+    has_policies = plan.policies or plan.own_policies
+    can_confirm = yes or sys.stdin.isatty()
+    if not (has_policies and can_confirm):
         return False
     trial = ImportReport()
     importer = partial(

@@ -57,15 +57,16 @@ class ListFigures:
     async def _load_some(self, client: Client, names: list[str]) -> None:
         found = await client.admin.get_statistics(*names, max_items=PAGE_SIZE_MAX)
         if found.totals.subscriptions > len(found.subscriptions) and len(names) > 1:
+            # The response was truncated, so ask for each half of the topics separately.
             await self._load_some(client, names[::2])
             await self._load_some(client, names[1::2])
             return
         for topic in found.topics:
             if topic.reported_partitions == topic.partitions:
                 self._topics[topic.name] = topic
-        for one in found.subscriptions:
-            backlog = None if one.is_partial else one.backlog_records
-            self._backlogs.setdefault(one.topic, {})[one.name] = backlog
+        for subscription in found.subscriptions:
+            backlog = None if subscription.is_partial else subscription.backlog_records
+            self._backlogs.setdefault(subscription.topic, {})[subscription.name] = backlog
 
     def of(self, topic: str, subscription: str = "") -> dict[str, int | float | None]:
         """Returns the fields of a row. A topic has the largest backlog of its subscriptions."""

@@ -220,5 +220,7 @@ def _mapping_row(mapping: pb.MqttMapping) -> dict[str, Any]:
     row = as_dict(mapping)
     target = f"topic {mapping.topic.partition('/')[2]}"
     if mapping.exchange:
-        target = f"exchange {mapping.exchange}" + " (deleted)" * mapping.is_target_missing
+        target = f"exchange {mapping.exchange}"
+        if mapping.is_target_missing:
+            target += " (deleted)"
     return row | {"direction": row["direction"].lower(), "target": target}

@@ -127,7 +127,8 @@ def set_policy(dead_letter_queue: str | None, dry_run: bool, yes: bool, **given:
     response = _change(
         lambda client, **how: client.policies.set_policy(**given, **how), dry_run=dry_run, yes=yes
     )
-    if (output := current_output()).form == "table":
+    output = current_output()
+    if output.form == "table":
         _show(response.policy, output)
     _conclude(response, output, dry_run=dry_run)
 
@@ -153,7 +154,9 @@ def set_matching(rule: str, dry_run: bool, yes: bool, **named: Any) -> None:
 def list_policies(namespace: str | None) -> None:
     """List policies and operator policies."""
     found = run(lambda client: client.policies.list_policies(namespace=namespace))
-    columns = _COLUMNS + (("scope", "scope"),) * any(map(_scope, found))
+    columns: list[tuple[str, str]] = list(_COLUMNS)
+    if any(map(_scope, found)):
+        columns.append(("scope", "scope"))
     current_output().messages(found, columns, _row)
 
 

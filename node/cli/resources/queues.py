@@ -234,10 +234,13 @@ def list_queues(contains: str, limit: int, order: ListOrder | None, **scope: Any
                 settings["exclusive_node_id"] = row["exclusive_node_id"]
             row["settings"] = settings or None
             row["waiting_dead_letters"] = row.get("account", {}).get("waiting_dead_letters")
-    is_withheld = any(queue.withheld_messages for queue in found)
-    optional = _DEAD_LETTER_COLUMNS + _POLICY_COLUMNS + READ_ONLY_COLUMNS
-    used = tuple(one for one in optional if any(row.get(one[1]) for row in rows))
-    figures.show(rows, _COLUMNS + used + _TRANSACTION_COLUMNS * is_withheld, order)
+    columns: list[tuple[str, str]] = list(_COLUMNS)
+    for heading, key in _DEAD_LETTER_COLUMNS + _POLICY_COLUMNS + READ_ONLY_COLUMNS:
+        if any(row.get(key) for row in rows):
+            columns.append((heading, key))
+    if any(queue.withheld_messages for queue in found):
+        columns += _TRANSACTION_COLUMNS
+    figures.show(rows, columns, order)
 
 
 @command.command("describe")

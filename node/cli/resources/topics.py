@@ -148,8 +148,10 @@ def list_topics(
         return found
 
     topics = [_topic_dict(topic) | figures.of(topic.name) for topic in limited(run(work), limit)]
-    has_read_only = any("read_only_reason" in topic for topic in topics)
-    figures.show(topics, _LIST_COLUMNS + READ_ONLY_COLUMNS * has_read_only, order)
+    columns: list[tuple[str, str]] = list(_LIST_COLUMNS)
+    if any("read_only_reason" in topic for topic in topics):
+        columns += READ_ONLY_COLUMNS
+    figures.show(topics, columns, order)
 
 
 @command.command("describe")
@@ -189,7 +191,9 @@ def _print_partitions(partitions: Sequence[pb.PartitionDescription]) -> None:
     headings = list(_PARTITION_HEADINGS)
 
     def add(heading: str, before: str, cell: Callable[[pb.PartitionDescription], str]) -> None:
-        headings.insert(at := headings.index(before), heading)
+        """Inserts a column before the one with the heading `before`."""
+        at = headings.index(before)
+        headings.insert(at, heading)
         for row, one in zip(rows, partitions, strict=True):
             row.insert(at, "-" if one.HasField("error") else cell(one))
 

@@ -136,7 +136,8 @@ def show_entries(output: Output, entries: Iterable[pb.AclEntry]) -> None:
     rows = [as_dict(entry) for entry in entries]
     if output.form == "table":
         for row in rows:
-            row["action"] = "deny " * row["deny"] + row["action"].lower()
+            action = row["action"].lower()
+            row["action"] = f"deny {action}" if row["deny"] else action
             row["resource"] = "cluster" if row["cluster"] else row["topic"]
     output.items(rows, _COLUMNS)
 
@@ -163,9 +164,14 @@ def _resource(
     redis_channel: str | None,
     cluster: bool,
 ) -> dict[str, Any]:
+    """Validates the resource options, and returns them as arguments of `grant` and `revoke`.
+
+    The API takes other kinds of resources as topic patterns of the form `KIND:NAME`.
+    """
     for kind, name in (("mqtt-topic", mqtt_topic), ("redis-channel", redis_channel)):
         if name is not None:
-            if not name or namespace == "" or cluster or {topic, subscription} != {None}:
+            has_other = cluster or topic is not None or subscription is not None
+            if not name or namespace == "" or has_other:
                 text = f"--{kind} takes a pattern, and excludes other resources than --namespace"
                 raise click.UsageError(text)
             if "/" in (namespace or ""):
@@ -180,7 +186,7 @@ def _resource(
     # An unset shell variable must not widen a grant.
     if "" in (topic, namespace, subscription):
         raise click.UsageError("--topic, --namespace and --subscription must not be empty")
-    if (topic is not None) + (namespace is not None) + cluster != 1:
+    if [topic is not None, namespace is not None, cluster].count(True) != 1:
         raise click.UsageError(
             "give exactly one of --topic, --namespace, --cluster, --consumer-group,"
             " --transactional-id, --mqtt-topic and --redis-channel"

@@ -62,7 +62,8 @@ def decrypt_audit(audit_file: TextIO, file: Path | None, shell: str | None) -> N
 
     Lines that cannot be decrypted are reported and skipped, and the command then fails.
     """
-    if (source := KeySource.of(file, shell)) is None or (file and shell):
+    source = KeySource.of(file, shell)
+    if source is None or (file and shell):
         raise click.UsageError("give either a key file or a key command")
     keyring = read_keys(source)
     skipped = 0
