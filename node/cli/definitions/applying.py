@@ -1,5 +1,8 @@
 """Passes the sections of a file to the planner, in an order that is safe to interrupt.
 
+The planner (node/protocols/definitions/) compares each definition with the cluster's, and makes the
+change or, in a dry run, only records it. An `Item` is a definition's kind, namespace and name.
+
 Rights come first, so that a new queue is never open to a right that the file takes away. Policies
 precede queues, whose replicas they can choose. Removals follow only if all else has succeeded, and
 deny entries are removed after what they protect.
@@ -78,13 +81,16 @@ class FileRun:
             await step()
 
     def _steps(self) -> Iterator[Callable[[], Awaitable[None]]]:
+        """Yields the steps of a run in order. Some sections are applied in several parts."""
         users = self.file.of(s.USERS).keys()
         new_users = users - self._state.sections[s.USERS].keys()
         caller = (users - new_users) & {Item("user", "", self._state.caller.principal)}
         queues = self.file.of(s.QUEUES)
+        # A guest lives in a topic of another name, which another queue may have to create first.
         guests = {item for item, queue in queues.items() if queue.topic != key_of(queue)}
         hosts = self.file.of(s.VIRTUAL_HOSTS)
         old_hosts = self._state.sections[s.VIRTUAL_HOSTS]
+        # A lower queue limit is set after the queues have been created.
         lowered = {item for item in hosts if lowers_queue_limit(old_hosts.get(item), hosts[item])}
         yield partial(self._converge, s.USERS, new_users)
         yield self._replace_rights
@@ -103,10 +109,13 @@ class FileRun:
         yield partial(self._converge, s.USERS, caller)  # A new password ends this connection.
 
     async def _converge(self, section: s.Section, only: Collection[Item] | None = None) -> None:
+        """Creates or updates the file's definitions in a section, or `only` some of them."""
         kind = self._kinds[section]
-        wanted = [one for one in self.file.of(section).items() if only is None or one[0] in only]
-        if section is s.POLICIES:  # One of a low priority must not apply in the meantime.
-            wanted.sort(key=lambda one: (-one[1].priority, one[1].name))
+        values = self.file.of(section)
+        items = [item for item in values if only is None or item in only]
+        if section is s.POLICIES:  # A policy of low priority must not apply in the meantime.
+            items.sort(key=lambda item: (-values[item].priority, values[item].name))
+        wanted = [(item, values[item]) for item in items]
         current = kind.by_key(self._state.sections[section].values())
         await self.planner.converge(kind, current, wanted)
 
@@ -130,7 +139,7 @@ class FileRun:
         kind = self._kinds[section]
         values = self._state.sections[section]
         items = sorted(values.keys() & self._pruned)
-        if section is s.POLICIES:
+        if section is s.POLICIES:  # This reverses the order of `_converge`.
             items.reverse()
             items.sort(key=lambda item: values[item].priority)
         # A queue takes its topic with it only if no other queue is left there.
@@ -143,7 +152,7 @@ class FileRun:
         await for_each(sorted(owners), remove, kind.at_once)
 
     def _check(self) -> None:
-        """Refuses what is wrong only in view of other definitions."""
+        """Refuses the definitions that conflict with others, or that refer to missing ones."""
         state = self._state
         if self._pruned and state.is_mirrored:
             problem = "Nothing is pruned while a mirror may copy definitions to these namespaces."

@@ -1,4 +1,4 @@
-"""Parses YAML or JSON into values that know their place, and converts them to protobuf fields.
+"""Parses YAML or JSON into values with line numbers, and converts them to protobuf fields.
 
 A scalar is interpreted by the field that it is for, so a queue can be named `no` or `007`.
 """
@@ -61,7 +61,7 @@ class Value:
 
     @contextmanager
     def blamed(self, *kinds: type[Exception]) -> Iterator[None]:
-        """Reports the refusals of the broker's own checks at this place."""
+        """Reports a validation error from within the block at this value's line."""
         kinds = (ValueError, click.BadParameter, *kinds)
         try:
             yield
@@ -173,6 +173,7 @@ class Fields:
             inner.finish()
 
     def finish(self) -> None:
+        """Raises InvalidDefinitions if any field has not been taken."""
         for name, value in self._left.items():
             similar = difflib.get_close_matches(name, self._known, n=1)
             hint = f"did you mean {similar[0]}?" if similar else f"use {', '.join(self._known)}"
@@ -203,7 +204,11 @@ def _shown(field: Any, value: Any) -> object:
     if field.enum_type is not None:
         return enum_name(field.enum_type, value).lower().replace("_", "-")
     words = field.name.split("_")
-    units = _SIZE_UNITS if "bytes" in words else _TIME_UNITS if "ms" in words else {}
+    units: dict[str, int] = {}
+    if "bytes" in words:
+        units = _SIZE_UNITS
+    elif "ms" in words:
+        units = _TIME_UNITS
     for unit, size in units.items():
         if value and value % size == 0:
             return f"{value // size}{unit}"

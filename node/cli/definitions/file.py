@@ -37,7 +37,7 @@ class Definitions:
         root = Fields(parse(data))
         listed = root.take("namespaces")
         self.namespaces = {_namespace(one) for one in listed.one_or_more()} if listed else set()
-        self._is_confined = listed is not None
+        self._is_confined = listed is not None  # Otherwise the items add their namespaces.
         for section in s.SECTIONS:
             if (value := root.take(section.name)) is not None:
                 self._read_section(section, value)
@@ -67,8 +67,10 @@ class Definitions:
                 self._read_item(section, one)
             except InvalidDefinitions as error:
                 self._errors.append(error)
-        if (limit := section.rows.limit) and len(self.sections[section]) > limit[0]:
-            self._errors.append(value.error(f"a cluster can have {limit[0]:,} {limit[1]}"))
+        if section.rows.limit:
+            count_max, noun = section.rows.limit
+            if len(self.sections[section]) > count_max:
+                self._errors.append(value.error(f"a cluster can have {count_max:,} {noun}"))
 
     def _read_item(self, section: s.Section, value: Value) -> None:
         fields = Fields(value)

@@ -1,4 +1,9 @@
-"""Compares, changes and removes the definitions that only quorumq's own format has."""
+"""Compares, changes and removes the definitions that only quorumq's own format has.
+
+Each class is a `Kind` for the planner (node/protocols/definitions/). Its `change` returns the
+Change that turns the current definition into the wanted one, or None if they match. A Change has a
+function that makes it, and may have a check that estimates which messages it would delete.
+"""
 
 from __future__ import annotations
 
@@ -70,11 +75,13 @@ class ResourceKind(Kind[Resource]):
         wanted = request.resource
         trial = PutResourceRequest(resource=wanted, id=request.id, validate_only=True)
         loss = loss_of((await self.client.admin._call(PUT_RESOURCE, trial)).impact)
-        if current is not None and (names := _unestimated_risks(current, wanted)):
+        if current is None:
+            return loss
+        if risks := _unestimated_risks(current, wanted):
             held = await contents(self.client, current)
             if held.may_delete_data:
                 count = f"{held.deleted_messages:,}"
-                return Loss(f"may delete some of its {count} messages, because of {names[0]}")
+                return Loss(f"may delete some of its {count} messages, because of {risks[0]}")
         return loss
 
     def removal(self, value: Resource) -> Change:
@@ -107,13 +114,16 @@ class RedeclaredQueues:
             await self._state.load_resources(self.client)
         item = Item("queue", declared.namespace, declared.name)
         current = self._state.sections[s.QUEUES].get(item)
-        if current is None or (wanted := redeclared(current, declared)) is None:
+        if current is None:
+            return None
+        wanted = redeclared(current, declared)
+        if wanted is None:
             return None
         return await ResourceKind(self.client).change(current, wanted)
 
 
 def refuse_own_storage(queue: Resource) -> None:
-    """Takes a queue whose topic was not created for it."""
+    """Raises Conflict if a queue has storage settings. Call it if its topic exists separately."""
     if write_queue(queue).keys() & {"storage", "kafka_configs"}:
         problem = f"Its topic {queue.topic} exists apart from it."
         raise Conflict(problem, "Move its storage settings to that topic.")
@@ -138,7 +148,7 @@ def _with_kept_storage(current: Resource, wanted: Resource) -> Resource:
 
 
 def _unestimated_risks(current: Resource, wanted: Resource) -> list[str]:
-    """Returns the changed settings that can delete messages, but that no policy has."""
+    """Returns the changed settings that can delete messages, but that the node's estimate omits."""
     storage = wanted.storage
     is_risky = {
         "compaction": storage.compaction,
@@ -225,6 +235,7 @@ class MappingKind(Kind[MqttMapping]):
         return self._dropping_unsent(value, Change("removed", run, requests=[request]))
 
     def _dropping_unsent(self, value: MqttMapping, change: Change) -> Change:
+        """Marks a change as deleting the records that the mapping has not yet sent to MQTT."""
         if not value.outbound_topic:
             return change
         outbox = Resource(topic=value.outbound_topic, subscription=MAPPING_SUBSCRIPTION)
@@ -266,7 +277,8 @@ class QuotaKind(Kind[Quota]):
 
     async def change(self, current: Quota | None, wanted: Quota) -> Change | None:
         old = current or Quota(principal=wanted.principal, namespace=wanted.namespace)
-        if not (names := rules.differing(old, wanted)):
+        names = rules.differing(old, wanted)
+        if not names:
             return None
         request = SetQuotaRequest(quota=wanted)
         for name in names:

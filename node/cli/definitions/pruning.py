@@ -14,9 +14,10 @@ from quorumq.v1.security_pb2 import ACL_ACTION_ADMIN, ACL_ACTION_ALTER, AclEntry
 
 
 class Removals:
-    """`replaced` are rights that give way to the file's, and `surplus` is what --prune removes.
+    """Classifies the definitions that the cluster has and the file lacks.
 
-    `kept` has the reason why something stays that one might expect to be removed.
+    `replaced` has the ACL entries that the file's own replace, even without --prune. `surplus` has
+    the definitions that --prune removes. `kept` maps each exception to the reason why it stays.
     """
 
     def __init__(self, file: Definitions, state: ClusterState) -> None:
@@ -36,6 +37,7 @@ class Removals:
         self._keep_what_is_needed()
 
     def _is_in_reach(self, section: s.Section, item: Item, value: Any) -> bool:
+        """Returns whether --prune may remove this definition if the file lacks it."""
         file = self._file
         if section is s.USERS:
             return True  # Rights that stay keep their user.
@@ -68,12 +70,12 @@ class Removals:
         for item, entry in self._state.sections[s.ACLS].items():
             if item in file.lines or entry.deny:
                 continue
-            others = granted[entry.principal]
+            file_grants = granted[entry.principal]
             namespace = namespace_of_acl(entry)
             is_replaced = (
                 Item("user", "", entry.principal) in file.lines
-                or (others and file.is_whole_cluster)
-                or (namespace and namespace in map(namespace_of_acl, others))
+                or (file_grants and file.is_whole_cluster)
+                or (namespace and namespace in map(namespace_of_acl, file_grants))
             )
             if self._lets_caller_manage(entry) and (is_replaced or item in self.surplus):
                 self.surplus.discard(item)
@@ -81,7 +83,7 @@ class Removals:
             elif is_replaced:
                 self.surplus.discard(item)
                 self.replaced.add(item)
-            elif any(includes(entry, one) for one in others):
+            elif any(includes(entry, grant) for grant in file_grants):
                 self.kept[item] = (
                     "the file does not define this principal, so the wider right stays"
                 )
@@ -91,7 +93,7 @@ class Removals:
         return is_managing and entry in self._state.caller.acls
 
     def _keep_what_is_needed(self) -> None:
-        """Whatever stays keeps what it is attached to, and where its dead letters go."""
+        """Keeps the parents and dead-letter targets of each remaining definition, transitively."""
         state = self._state
         known: dict[Item, tuple[s.Section, Any]] = {}
         owners: dict[Item, Item] = {}
@@ -112,7 +114,7 @@ class Removals:
                         pending.append(needed)
 
     def _ends_with_parent(self, section: s.Section, item: Item) -> bool:
-        """These hold no messages of their own."""
+        """Returns whether a definition is deleted with its parent, instead of keeping it alive."""
         if section is s.SUBSCRIPTIONS:  # the position of a consumer group
             return item in self._state.automatic
         if section is s.BINDINGS:  # A running client may depend on the exchange.
@@ -120,6 +122,7 @@ class Removals:
         return section is s.QUOTAS
 
     def _keep(self, item: Item, reason: str) -> bool:
+        """Takes an item out of `surplus`, and returns whether it was there."""
         if item not in self.surplus:
             return False
         self.surplus.remove(item)

@@ -30,6 +30,7 @@ from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig, QueueInfo
 
 _TYPES = (*amqp.QUEUE_TYPES, "jms", "sqs")
+# Fields of QueueConfig that a file cannot set, and those whose default depends on the queue type.
 _IMPLIED = ("stream", "shows_delivery_count", "arguments_json", "arguments_added_later")
 _TYPE_DEFAULTS = ("default_delivery_limit", "high_priority_from")
 
@@ -127,7 +128,8 @@ def _completed(fields: Fields, resource: Resource) -> Resource:
 
 
 def qualify_dead_letter_topic(resource: Resource, namespace: str) -> None:
-    if (name := resource.delivery.dead_letter_topic) and "/" not in name:
+    name = resource.delivery.dead_letter_topic
+    if name and "/" not in name:
         resource.delivery.dead_letter_topic = f"{namespace}/{name}"
 
 

@@ -64,9 +64,9 @@ class Section:
 
     name: str
     rows: kinds.RowKind
-    read: Callable[[Fields], Any]  # A list stands for several definitions.
-    write: Callable[[Any], Document]
-    item: Callable[[Any], Item]
+    read: Callable[[Fields], Any]  # Parses an entry into a definition, or into a list of them.
+    write: Callable[[Any], Document]  # Converts a definition back to an entry.
+    item: Callable[[Any], Item]  # Returns a definition's kind, namespace and name.
 
 
 @dataclass

@@ -1,4 +1,7 @@
-"""Compares or applies a file in either format."""
+"""Compares or applies a definitions file, in quorumq's format or as exported by RabbitMQ.
+
+`compare` makes a dry run, the *trial*. The caller confirms its losses, and passes it to `apply`.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +39,8 @@ _PROBLEMS_SHOWN = 20
 
 @dataclass(slots=True)
 class Outcome:
+    """The result of a run. `problems` describe refused definitions, and `notes` are warnings."""
+
     planner: Planner
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
@@ -160,9 +165,13 @@ class DefinitionsSource:
         )
         await importer.run(planner)
         outcome = Outcome(planner)
-        for one in report.findings:
-            text = f"{label(Item(one.kind, one.vhost, one.name))}: {one.problem} {one.advice}"
-            (outcome.problems if one.level == "missing" else outcome.notes).append(text.strip())
+        for finding in report.findings:
+            item = Item(finding.kind, finding.vhost, finding.name)
+            text = f"{label(item)}: {finding.problem} {finding.advice}".strip()
+            if finding.level == "missing":
+                outcome.problems.append(text)
+            else:
+                outcome.notes.append(text)
         return outcome
 
 

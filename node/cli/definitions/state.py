@@ -22,7 +22,10 @@ from quorumq.v1.security_pb2 import AclEntry, WhoAmIResponse
 
 
 class ClusterState:
-    """What exists in some namespaces, with the virtual hosts, users, rights and quotas of all."""
+    """A cluster's definitions in the given namespaces, or in all if none is given.
+
+    Virtual hosts, users, rights and quotas are never filtered by namespace.
+    """
 
     def __init__(self, namespaces: Collection[str]) -> None:
         self._namespaces = [] if ALL_NAMESPACES in namespaces else sorted(namespaces)
@@ -43,11 +46,12 @@ class ClusterState:
         schedules = await client.schedules.list_schedules(namespace=None, with_records=True)
         self._add(s.SCHEDULES, map(_schedule, schedules))
         self._add(s.MAPPINGS, await client.mqtt.list_mappings())
-        for section in s.ACCESS if with_access else ():
-            try:
-                self._add(section, await _list_access(client, section))
-            except PermissionDenied as error:
-                self.denied[section] = error
+        if with_access:
+            for section in s.ACCESS:
+                try:
+                    self._add(section, await _list_access(client, section))
+                except PermissionDenied as error:
+                    self.denied[section] = error
         self._mark_automatic()
 
     async def load_resources(self, client: Client) -> None:
@@ -69,7 +73,10 @@ class ClusterState:
                 self.sections[section][item] = value
 
     def _mark_automatic(self) -> None:
-        """Includes what is attached to something automatic, exclusive or invisible."""
+        """Fills `automatic` with what the broker or clients manage, such as a one-off schedule.
+
+        A definition whose parent is automatic, exclusive or invisible is automatic too.
+        """
         defined: set[Item] = set()
         for section in (
             s.TOPICS,
@@ -151,6 +158,7 @@ def _schedule(info: ScheduleInfo) -> CreateScheduleRequest:
 
 
 def _joined_actions(entries: list[Document]) -> list[Document]:
+    """Merges the ACL entries that differ only in their action."""
     joined: dict[str, Document] = {}
     for entry in entries:
         common = entry | {"actions": []}

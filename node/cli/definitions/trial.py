@@ -21,8 +21,9 @@ _FIELD_OF_REQUEST = {
 
 
 async def refused_changes(client: Client, planner: Planner) -> dict[Item, str]:
+    """Returns the reason for each planned change that the cluster would refuse."""
     refusals = {}
-    effects = None
+    effects = None  # Each request passes on the accumulated effects of the earlier batches.
     for batch in _batches(planner):
         request = CheckCallsRequest(calls=[call for _, call in batch], effects=effects)
         response = await client.admin._call(CHECK_CALLS, request)
