@@ -56,7 +56,9 @@ class KeyCompactor:
             is_compacted = cache(self._is_compacted)
             seen = self._queues_seen
             led = [local for local in self.replicas.led() if is_compacted(local.topic)]
-            self._queues_seen = {n: seen[n] for one in led if (n := one.group_id) in seen}
+            self._queues_seen = {
+                local.group_id: seen[local.group_id] for local in led if local.group_id in seen
+            }
             for number, local in enumerate(led, 1):
                 try:
                     await self._compact_if_due(local)
@@ -80,28 +82,28 @@ class KeyCompactor:
         store = local.store
         machine = local.store.machine
         if machine.local_offset > machine.first_offset:
-            return  # Objects are never rewritten, so it waits until retention has removed them.
+            return  # Remote objects are never rewritten, so retention must remove them first.
         progress = machine.compaction
         now_ms = store.confirmed_ms()
-        old_end = machine.stable_offset
+        compactable_end = machine.stable_offset
         if settings.compaction_lag_ms:
-            old_end = min(
-                old_end, store.offset_appended_at(now_ms - settings.compaction_lag_ms + 1)
+            compactable_end = min(
+                compactable_end, store.offset_appended_at(now_ms - settings.compaction_lag_ms + 1)
             )
         expired_until_ms = max(0, now_ms - settings.tombstone_retention_ms)
-        if progress.expired_offset(expired_until_ms) > old_end:  # the lag has been raised
+        if progress.expired_offset(expired_until_ms) > compactable_end:  # the lag has been raised
             expired_until_ms = 0
         # Nothing from a queue's cursor on is settled, so it is not worth reading.
-        end = min([old_end, *(queue.cursor for queue in machine.queues)])
-        queues = _queue_states(machine)
+        end = min([compactable_end, *(queue.cursor for queue in machine.queues)])
+        queue_states = _queue_states(machine)
         is_held = progress.has_held_records or progress.clean_offset < progress.scanned_offset
-        may_release = is_held and queues != self._queues_seen.get(local.group_id)
+        may_release = is_held and queue_states != self._queues_seen.get(local.group_id)
         is_dirty = end > max(progress.scanned_offset, machine.first_offset)
         has_work = is_dirty or may_release or progress.has_expiries(expired_until_ms)
         if has_work and _is_worthwhile(store, settings, end, store.stamp().wall_time_ms):
             submit = partial(self._submit, local, local.group.term, settings)
             await CompactionPass(store, submit, end=end, expired_until_ms=expired_until_ms).run()
-            self._queues_seen[local.group_id] = queues
+            self._queues_seen[local.group_id] = queue_states
 
     def _settings_in_force(self, local: LocalReplica) -> TopicSettings | None:
         """Returns None unless this node may compact the partition now."""
@@ -142,19 +144,23 @@ class KeyCompactor:
 
 
 def _is_worthwhile(store: PartitionStore, settings: TopicSettings, end: int, now_ms: int) -> bool:
-    """A pass reads the whole partition. It waits until half of that is new, or for a millisecond
-    per record and KiB that it would read again, but no longer than `max.compaction.lag.ms`."""
+    """Returns whether a pass, which reads the whole partition, is worth its cost now.
+
+    The cost is one unit per record and per KiB. A pass runs if half of it is for new records.
+    Otherwise it waits a millisecond per unit that it would read again, but no longer than
+    `max.compaction.lag.ms`.
+    """
     machine = store.machine
     scanned = machine.compaction.scanned_offset
     total, unscanned, beyond = (
         machine.count_records(offset) + store.stored_bytes(offset) // 1024
         for offset in (0, scanned, max(scanned, end))
     )
-    old = total - unscanned
-    new = unscanned - beyond
+    reread_cost = total - unscanned
+    new_cost = unscanned - beyond
     limits = settings.kafka_limits
-    pause_ms = old if limits is None else min(old, limits.compaction_lag_ms)
-    return new >= old or now_ms - machine.compaction.ended_at_ms >= pause_ms
+    pause_ms = reread_cost if limits is None else min(reread_cost, limits.compaction_lag_ms)
+    return new_cost >= reread_cost or now_ms - machine.compaction.ended_at_ms >= pause_ms
 
 
 def _queue_states(machine: PartitionMachine) -> _QueueStates:

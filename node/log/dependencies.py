@@ -1,7 +1,8 @@
-"""Logs what a partition's next commands depend on, while another cluster copies this one.
+"""Records ordering between partitions, for a standby cluster that mirrors this one.
 
-A standby follows each partition by itself. These entries keep it from storing a dead letter at its
-receiver, dropping it at its sender, or committing a transaction anywhere, before it has the rest.
+A standby copies each partition independently, but a dead letter or a transaction spans several.
+An `AwaitPlaces` entry makes the standby pause one partition until the others have reached given log
+indexes (`LogPlace`), so that it never copies an effect before its cause.
 """
 
 from __future__ import annotations
@@ -18,16 +19,21 @@ from node.v1.consume_pb2 import DeadLettersRequest
 
 
 def log_places(catalog: TopicCatalog, indexes: Iterable[tuple[int, int]]) -> tuple[LogPlace, ...]:
-    """Takes the ids of partitions with an index in each, and omits the deleted ones."""
+    """Converts pairs of a group id and a log index, and omits those of deleted partitions."""
     places = []
     for group_id, index in indexes:
-        if (place := catalog.place_of(group_id)) and (topic := catalog.topic_by_name(place[0])):
-            places.append(LogPlace(topic.topic_id, place[1], index))
+        location = catalog.place_of(group_id)
+        if location is None:
+            continue
+        topic_name, partition = location
+        if topic := catalog.topic_by_name(topic_name):
+            places.append(LogPlace(topic.topic_id, partition, index))
     return tuple(places)
 
 
 async def depend_on(catalog: TopicCatalog, local: LocalReplica, group_id: int, index: int) -> None:
-    """Returns once the later entries of `local` follow that one. Raises RequestRefused."""
+    """Makes a standby copy entry `index` of `group_id` before any later entry of `local`.
+    Raises RequestRefused."""
     if catalog.is_mirrored and group_id != local.group_id:
         try:
             await propose(local, AwaitPlaces(UNSTAMPED, log_places(catalog, [(group_id, index)])))

@@ -50,15 +50,16 @@ _SLICE_PARTITIONS_MIN = 4
 # A trim costs about as much as a message, so a small queue in steady use skips some.
 SKIPPED_TRIMS_MAX = 5
 _SMALL_QUEUE_BYTES = 128 << 10
-_TRIM_STEPS_MAX, _TRIM_PAUSE_S = 100, 0.01  # per partition and interval
-_EVICTION_SCANS = 16  # So many calls of `due_eviction` cover all producers.
-_HELD_BACK_MS_MIN = 10_000
-_DROP_SCANS = 4  # So many calls of `due_drop` cover all positions.
+_TRIM_STEPS_MAX = 100  # per partition and interval
+_TRIM_PAUSE_S = 0.01
+_EVICTION_SCANS = 16  # This many calls of `due_eviction` cover all producers.
+_HELD_BACK_MS_MIN = 10_000  # between attempts to trim an overdue batch of an instance
+_DROP_SCANS = 4  # This many calls of `due_drop` cover all positions.
 
 
 @dataclass(slots=True)
 class _Findings:
-    """Spares a partition the searches for work while their result cannot change."""
+    """The results of a partition's last check, which let later rounds skip unchanged searches."""
 
     drop_inputs: tuple[int, ...] = ()  # what the scans for deleted subscriptions depend on
     empty_drop_scans: int = 0  # in a row, since those inputs changed
@@ -68,7 +69,7 @@ class _Findings:
     growing_rounds: int = 0  # in a row, in which that offset had advanced
     quiet_state: tuple[int, ...] = ()  # the result of `_state` at the last check
     quiet_until: float = 0.0  # Before this loop time, nothing becomes due in that state.
-    aged_at_ms: float = inf  # The same as a wall time, which can jump, for the age limit.
+    aged_at_ms: float = inf  # the wall time at which the oldest batch exceeds the age limit
 
 
 @dataclass(eq=False, repr=False)
@@ -118,15 +119,16 @@ class LeaderMaintenance:
         return checked // slice_size * pause_s
 
     def _count_round(self, local: LocalReplica) -> bool:
-        """Returns whether the partition keeps growing, and has had its turn to trim recently."""
-        found = self._findings[local.group_id]
+        """Counts a round, and returns whether it may skip the trim. While a partition grows in
+        every round, SKIPPED_TRIMS_MAX rounds may do so after each that may not."""
+        findings = self._findings[local.group_id]
         next_offset = local.store.machine.next_offset
-        if next_offset == found.next_offset:
-            found.growing_rounds = 0
+        if next_offset == findings.next_offset:
+            findings.growing_rounds = 0
             return False
-        earlier_rounds = found.growing_rounds
-        found.next_offset = next_offset
-        found.growing_rounds += 1
+        earlier_rounds = findings.growing_rounds
+        findings.next_offset = next_offset
+        findings.growing_rounds += 1
         return earlier_rounds % (SKIPPED_TRIMS_MAX + 1) > 0
 
     async def _finish_trim(self, local: LocalReplica) -> None:
@@ -181,13 +183,13 @@ class LeaderMaintenance:
             is_trimmed = self._trim(local, settings)
         self._propose(local, due_expiry(store, self._is_nameless))
         self._drop(local)
-        found = self._findings[local.group_id]
-        is_done = found.empty_drop_scans >= _DROP_SCANS and not found.has_proposed
+        findings = self._findings[local.group_id]
+        is_done = findings.empty_drop_scans >= _DROP_SCANS and not findings.has_proposed
         quiet_ms = time_to_expiry_ms(store) if is_done and is_trimmed else 0
-        found.aged_at_ms = _aged_at_ms(local, settings) if quiet_ms and may_trim else inf
-        found.quiet_state = self._state(local)
-        found.has_proposed = False
-        found.quiet_until = asyncio.get_running_loop().time() + quiet_ms / 1000
+        findings.aged_at_ms = _aged_at_ms(local, settings) if quiet_ms and may_trim else inf
+        findings.quiet_state = self._state(local)
+        findings.has_proposed = False
+        findings.quiet_until = asyncio.get_running_loop().time() + quiet_ms / 1000
 
     def upgrade_instance(self, group_id: int) -> None:
         """Starts the accounts of an instance that is led here, before it removes anything.
@@ -214,28 +216,30 @@ class LeaderMaintenance:
         if (settings := maintained_settings(self.catalog, local.topic)) is None:
             return inf
         self.check(local)
-        found = self._findings[local.group_id]
-        while 0 < found.empty_drop_scans < _DROP_SCANS:  # Any deletion would restart them.
+        findings = self._findings[local.group_id]
+        while 0 < findings.empty_drop_scans < _DROP_SCANS:  # Any deletion would restart them.
             self._drop(local)
-        if found.empty_drop_scans < _DROP_SCANS:
+        if findings.empty_drop_scans < _DROP_SCANS:
             return 0
         if is_trim_partial(local.store) or local.store.clock.is_correcting:
             return 0
         if not settings.retention_ms:
             return inf
-        left_ms = time_to_retention_ms(local.store, settings.retention_ms)
+        remaining_ms = time_to_retention_ms(local.store, settings.retention_ms)
         # Something holds back an overdue batch, so the pauses grow with its age.
-        return left_ms if left_ms > 0 else max(-left_ms, _HELD_BACK_MS_MIN)
+        return remaining_ms if remaining_ms > 0 else max(-remaining_ms, _HELD_BACK_MS_MIN)
 
     def _is_quiet(self, local: LocalReplica, now: float) -> bool:
-        found = self._findings.get(local.group_id)
-        if found is None or now >= found.quiet_until:
+        """Returns whether nothing can have become due since the partition's last check."""
+        findings = self._findings.get(local.group_id)
+        if findings is None or now >= findings.quiet_until:
             return False
-        if found.aged_at_ms < inf and local.store.confirmed_ms() >= found.aged_at_ms:
+        if findings.aged_at_ms < inf and local.store.confirmed_ms() >= findings.aged_at_ms:
             return False
-        return found.quiet_state == self._state(local)
+        return findings.quiet_state == self._state(local)
 
     def _state(self, local: LocalReplica) -> tuple[int, ...]:
+        """Returns a value that changes with every input of `check`, except for the time."""
         catalog = self.catalog
         store = local.store
         changes = catalog.edits if local.group is local.raft else catalog.alterations
@@ -246,21 +250,21 @@ class LeaderMaintenance:
         """Drops the state of deleted subscriptions, unless nothing has been deleted or added
         since the last full scan."""
         store = local.store
-        found = self._findings[local.group_id]
+        findings = self._findings[local.group_id]
         sizes = store.machine.positions.count, store.machine.origins.count
         deletions = self.catalog.deleted_subscription_count
         inputs = store.leader_term, deletions, len(store.machine.queues), *sizes
-        if inputs != found.drop_inputs:
-            found.drop_inputs = inputs
-            found.empty_drop_scans = 0
-        if found.empty_drop_scans < _DROP_SCANS:
+        if inputs != findings.drop_inputs:
+            findings.drop_inputs = inputs
+            findings.empty_drop_scans = 0
+        if findings.empty_drop_scans < _DROP_SCANS:
             command = due_drop(store, self._is_deleted)
             scans = 1 if any(sizes) else _DROP_SCANS  # Every call covers all queues.
-            found.empty_drop_scans = 0 if command else found.empty_drop_scans + scans
+            findings.empty_drop_scans = 0 if command else findings.empty_drop_scans + scans
             self._propose(local, command)
 
     def _trim(self, local: LocalReplica, settings: TopicSettings) -> bool:
-        """Returns whether the search has covered everything, so that it need not be repeated."""
+        """Proposes a trim if one is due, and returns whether the search has covered everything."""
         is_consumed_known = settings.retention_consumed and not local.is_moving_back
         queues = local.store.machine.queues if settings.retention_keeps_backlog else ()
         try:
@@ -281,13 +285,13 @@ class LeaderMaintenance:
         """Returns the subscriptions, including any that began before this node learned of them.
         A stream that still needs the first record stands for all, because none can be trimmed."""
         machine = local.store.machine
-        found = self._findings[local.group_id]
-        slowest = found.slowest_stream
+        findings = self._findings[local.group_id]
+        slowest = findings.slowest_stream
         is_known = slowest and not self._is_deleted(slowest)
         if is_known and machine.done_below(slowest) <= machine.first_offset:
             return (slowest,)
         streams = list(filterfalse(self._is_deleted, machine.positions.ids()))
-        found.slowest_stream = min(streams, key=machine.done_below, default="")
+        findings.slowest_stream = min(streams, key=machine.done_below, default="")
         queues = filterfalse(self._is_deleted, (queue.subscription_id for queue in machine.queues))
         listed = (row.subscription_id for row in self.catalog.consuming_subscriptions(local.topic))
         return tuple(dict.fromkeys((*listed, *streams, *queues)))
@@ -326,8 +330,8 @@ def _is_small_queue(local: LocalReplica, settings: TopicSettings) -> bool:
 
 
 def due_promotion(catalog: TopicCatalog, local: LocalReplica) -> Promote | None:
-    """Takes a partition of a writable topic. It is still a copy only if a salvage or a forced
-    recovery has lost its mirror or its promotion, and would then refuse every write."""
+    """Returns the command that repairs a partition of a writable topic which is still a read-only
+    copy. That happens if a salvage or a forced recovery has lost its mirror or its promotion."""
     if local.store.machine.mirror.role != Role.COPY:
         return None
     rows = catalog.subscriptions_of(local.topic)

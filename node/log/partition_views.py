@@ -113,7 +113,7 @@ class PartitionViews:
         """Raises RequestRefused RECORD_NOT_FOUND, OFFSET_OUT_OF_RANGE, CorruptEntry, CorruptRow."""
         offset = request.offset
         machine = local.store.machine
-        if offset >= machine.stable_offset:  # what is applied may be read without asking anybody
+        if offset >= machine.stable_offset:  # An applied record needs no check of leadership.
             await local.group.read_index()
         earliest = machine.first_offset
         latest = machine.visible_end
@@ -124,17 +124,17 @@ class PartitionViews:
         if offset >= machine.stable_offset and not is_compacted:
             text = f"record {offset} waits for the transaction at offset {machine.stable_offset}"
             raise refusal("RECORD_NOT_FOUND", text)
-        found = local.store.read(offset, bytes_max=0)
-        is_trimmed = offset < earliest or not found or found[0].row.base_offset > offset
+        batches = local.store.read(offset, bytes_max=0)
+        is_trimmed = offset < earliest or not batches or batches[0].row.base_offset > offset
         if is_trimmed or is_compacted or not machine.redrives.present(offset, 1):
             cause = "trimmed" if is_trimmed else "redriven or purged"
             if is_compacted:
                 group = self._router.catalog.host_group(local.group.group_id)
                 cause = _removal(machine, was_recovered=bool(group and group.recovered_at_ms))
             raise refusal("RECORD_NOT_FOUND", f"record {offset} was {cause}")
-        row = found[0].row
-        place = offset - found[0].row.base_offset
-        single = cut(found[0].batch, first=place, last=place)
+        row = batches[0].row
+        index_in_batch = offset - batches[0].row.base_offset
+        single = cut(batches[0].batch, first=index_in_batch, last=index_in_batch)
         return pb.GetRecordResponse(
             partition=local.partition,
             offset=offset,
@@ -147,7 +147,7 @@ class PartitionViews:
     async def _delete(
         self, local: LocalReplica, request: pb.DeleteRecordsRequest
     ) -> pb.DeleteRecordsResponse:
-        """`before` holds only the offset for this partition."""
+        """Deletes the records below the only offset in `request.before`."""
         store = local.store
         end = request.before[0].offset
         await local.group.read_index()  # A new leader may not have applied all records yet.
@@ -178,16 +178,16 @@ class PartitionViews:
                 await asyncio.sleep(0)  # there may be 100,000
         # The next transaction can open before the last has ended here, so the oldest must win.
         transactions = reversed(local.store.machine.transactions.open.values())
-        oldest = {one.ref.producer_id: one for one in transactions}
-        ids += [i for i in oldest if i > after and producers.get(i) is None]
-        chosen = heapq.nsmallest(request.page_size, ids)
+        oldest_transactions = {one.ref.producer_id: one for one in transactions}
+        ids += [i for i in oldest_transactions if i > after and producers.get(i) is None]
+        page_ids = heapq.nsmallest(request.page_size, ids)
         response = pb.ListProducersResponse()
-        if len(ids) > len(chosen):
-            response.next_page_token = str(chosen[-1])
-        for producer_id in chosen:
-            known = producers.get(producer_id)
-            transaction = oldest.get(producer_id)
-            if known is None and transaction is None:
+        if len(ids) > len(page_ids):
+            response.next_page_token = str(page_ids[-1])
+        for producer_id in page_ids:
+            producer = producers.get(producer_id)
+            transaction = oldest_transactions.get(producer_id)
+            if producer is None and transaction is None:
                 continue  # expired meanwhile
             info = response.producers.add(
                 partition=local.partition, producer_id=producer_id, name=self._name(producer_id)
@@ -197,11 +197,12 @@ class PartitionViews:
                 info.idle_ms = max(0, now_ms - transaction.opened_log_ms)
                 if transaction.first_offset is not None:
                     info.transaction_first_offset = transaction.first_offset
-            if known is not None:
-                info.epoch, info.idle_ms = known.epoch, max(0, now_ms - known.log_time_ms)
-                if known.last_offset >= 0:
-                    info.last_sequence = known.next_sequence - 1
-                    info.last_offset = known.last_offset
+            if producer is not None:
+                info.epoch = producer.epoch
+                info.idle_ms = max(0, now_ms - producer.log_time_ms)
+                if producer.last_offset >= 0:
+                    info.last_sequence = producer.next_sequence - 1
+                    info.last_offset = producer.last_offset
         return response
 
     def _name(self, producer_id: int) -> str:
@@ -210,7 +211,7 @@ class PartitionViews:
 
 
 def _removal(machine: PartitionMachine, *, was_recovered: bool) -> str:
-    """The set of removed offsets does not say which cause applies to one."""
+    """Lists the possible causes of a record's removal, since the actual one is not stored."""
     causes = {
         "lost with a damaged disk": machine.compaction_serial and was_recovered,
         "aborted with its transaction": machine.transactions.removals,

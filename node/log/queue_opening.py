@@ -1,7 +1,8 @@
-"""Finds a queue that the catalog has, but that its creator has not opened in a partition yet.
+"""Completes the creation of a queue whose creator may have died.
 
-The leader opens it, because the creator may have died. Its expiry would then never begin. The
-subscriptions of added partitions have to inherit more, which partition_growth/ does.
+A queue is first added to the catalog, and then opened in each partition. Without the second step
+its expiry would never begin, so the partition's leader also takes that step. Partitions that were
+added after the queue are left to partition_growth/.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from quorumq.v1.messaging_pb2 import StartPosition
 
 
 def due_opening(catalog: TopicCatalog, local: LocalReplica) -> OpenQueue | None:
-    """Returns the command for such a queue, which the leader must precede with `moves_back`."""
+    """Returns the command that opens a missing queue. Call `local.moves_back` before proposing."""
     machine = local.store.machine
     if catalog.count_subscriptions(SubscriptionKind.QUEUE, local.topic) <= len(machine.queues):
         return None

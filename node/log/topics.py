@@ -136,7 +136,7 @@ class AdminTopics:
         *,
         prefers_shared: bool = False,
     ) -> t.CreateTopic:
-        """`queue` is the one for which the topic is created. Raises RequestRefused."""
+        """Builds the command for a topic, which may belong to a `queue`. Raises RequestRefused."""
         partitions = config.partitions if config.HasField("partitions") else 1
         subject = queue or named_subject(name, ResourceKind.TOPIC)
         catalog = self.access.catalog
@@ -160,7 +160,8 @@ class AdminTopics:
         """Raises RequestRefused QUOTA."""
         full = full_limit(self.access.catalog, command)
         if full is not None:
-            text = f"the cluster can have {full[1]} {full[0]} at most"
+            resource, maximum = full
+            text = f"the cluster can have {maximum} {resource} at most"
             raise RequestRefused("QUOTA", text, limit=full)
         return topic_info(
             Topic(
@@ -267,8 +268,8 @@ class AdminTopics:
     def _alteration(
         self, name: str, topic_id: str | None, request: pb.AlterTopicRequest
     ) -> tuple[Topic, t.AlterTopic, int]:
-        """Also returns the wanted number of partitions. Raises RequestRefused TOPIC_NOT_FOUND,
-        TOPIC_REPLACED, BAD_CONFIG, BAD_REQUEST, NOT_ENOUGH_NODES."""
+        """Validates a change, and returns the topic, the command and the wanted number of
+        partitions. Raises RequestRefused."""
         topic = self.access.replicated_topic_here(name, topic_id)
         old = pb.TopicConfig.FromString(topic.settings)
         old.partitions = topic.partitions
@@ -276,23 +277,23 @@ class AdminTopics:
         new = merged(old, request.config, request.update_mask)
         if not new.HasField("feature_level"):
             new.feature_level = self._feature_level
-        wrong = violations(new, feature_level_max=self._feature_level)
-        named = request.update_mask.paths or [f.name for f, _ in request.config.ListFields()]
-        for field in named if topic.is_internal else ():
+        problems = violations(new, feature_level_max=self._feature_level)
+        named_fields = request.update_mask.paths or [f.name for f, _ in request.config.ListFields()]
+        for field in named_fields if topic.is_internal else ():
             if field != "replication_factor":
-                wrong.append((f"config.{field}", "cannot be changed in an internal topic"))
+                problems.append((f"config.{field}", "cannot be changed in an internal topic"))
         if new.placement == pb.PLACEMENT_SHARED and not (topic.is_shared or topic.founders):
-            wrong.append(("config.placement", "a dedicated topic cannot become shared"))
+            problems.append(("config.placement", "a dedicated topic cannot become shared"))
         if new.partitions < topic.partitions:
-            wrong.append(("config.partitions", f"may only rise, from {topic.partitions}"))
+            problems.append(("config.partitions", f"may only rise, from {topic.partitions}"))
         if new.partitions > topic.partitions == 1 and name.endswith(f"/{RETAINED_TOPIC}"):
-            wrong.append(("config.partitions", "must be 1 for retained MQTT messages"))
+            problems.append(("config.partitions", "must be 1 for retained MQTT messages"))
         if new.partitions > topic.partitions == 1 and f"/{SESSION_QUEUE_PREFIX}" in name:
-            wrong.append(("config.partitions", "must be 1 for an MQTT session"))
+            problems.append(("config.partitions", "must be 1 for an MQTT session"))
         level = with_defaults(old).feature_level
         if new.feature_level < level:
-            wrong.append(("config.feature_level", f"may only rise, from {level}"))
-        _refuse_violations(wrong)
+            problems.append(("config.feature_level", f"may only rise, from {level}"))
+        _refuse_violations(problems)
         if new.partitions > topic.partitions:
             for row in self.access.catalog.subscriptions_of(topic.number):
                 subscription = pb.SubscriptionConfig.FromString(row.settings)
@@ -301,11 +302,13 @@ class AdminTopics:
         active = self.access.catalog.active_machine_count()
         if factor > max(active, topic.replication_factor):
             raise RequestRefused("NOT_ENOUGH_NODES", f"{factor} replicas on {active} active nodes")
-        is_chosen = "replication_factor" in named
-        if is_chosen and factor < (least := topic_factor(self.access.catalog, topic)):
+        sets_factor = "replication_factor" in named_fields
+        if sets_factor and factor < (least := topic_factor(self.access.catalog, topic)):
             _refuse_violations([("config.replication_factor", f"a policy requires {least}")])
-        pending = _pending_default(new, factor) if is_chosen else pending_factor(topic)
-        keeps_settings = topic.mirror and list(named) == ["replication_factor"]  # the source's
+        pending = _pending_default(new, factor) if sets_factor else pending_factor(topic)
+        keeps_settings = topic.mirror and list(named_fields) == [
+            "replication_factor"
+        ]  # the source's
         settings = stored_settings(new, self._feature_level, pending)
         command = t.AlterTopic(
             topic_id=topic.topic_id,
@@ -320,8 +323,8 @@ class AdminTopics:
     async def delete_topic(
         self, request: pb.DeleteTopicRequest, call: Call
     ) -> pb.DeleteTopicResponse:
-        """A repeat succeeds if it has a `topic_id`. Of the topic of the shared groups, it deletes
-        only what was in the lost partitions."""
+        """Deletes a topic. A repeat succeeds if it has a `topic_id`. For the internal topic that
+        holds the shared groups, only the contents of the lost groups are deleted."""
         deadline = Deadline.of(call)
         name = _managed_name(request.name)
         topic_id = _topic_id(request)
@@ -358,10 +361,10 @@ def _topic_id(request: pb.AlterTopicRequest | pb.DeleteTopicRequest) -> str | No
     return request.topic_id if request.HasField("topic_id") else None
 
 
-def _refuse_violations(wrong: list[tuple[str, str]]) -> None:
-    if wrong:
-        field, description = wrong[0]
-        raise RequestRefused("BAD_CONFIG", f"{field}: {description}", violations=wrong)
+def _refuse_violations(problems: list[tuple[str, str]]) -> None:
+    if problems:
+        field, description = problems[0]
+        raise RequestRefused("BAD_CONFIG", f"{field}: {description}", violations=problems)
 
 
 def _refuse_other_settings(topic: Topic, config: pb.TopicConfig, by_policy: int) -> None:
@@ -370,17 +373,17 @@ def _refuse_other_settings(topic: Topic, config: pb.TopicConfig, by_policy: int)
     nodes that there were. Any number of partitions that the topic has had is accepted, so that
     programs which create their topics at startup keep working."""
     asked = with_defaults(config)
-    there = with_defaults(topic_config(topic))
+    existing = with_defaults(topic_config(topic))
     if any(len(growth.boundary_offsets) == asked.partitions for growth in topic.growths):
-        asked.partitions = there.partitions
+        asked.partitions = existing.partitions
     for name in ("replication_factor", "feature_level"):
         if not config.HasField(name):
-            setattr(asked, name, getattr(there, name))
+            setattr(asked, name, getattr(existing, name))
     asked.ClearField("placement")
-    there.ClearField("placement")
-    if asked.replication_factor < there.replication_factor <= by_policy:
-        asked.replication_factor = there.replication_factor  # The policy has raised it.
-    refuse_others(f"topic {topic.name}", asked=asked, there=there)
+    existing.ClearField("placement")
+    if asked.replication_factor < existing.replication_factor <= by_policy:
+        asked.replication_factor = existing.replication_factor  # The policy has raised it.
+    refuse_others(f"topic {topic.name}", asked=asked, there=existing)
 
 
 def _managed_name(name: str) -> str:

@@ -1,4 +1,8 @@
-"""Fills many instances of a shared group with few entries, and leaves them parked."""
+"""Speeds up restores and mirrors of many small shared topics.
+
+Each such topic is an *instance*: a partition inside a shared Raft group. The commands of many
+instances are packed into one log entry, and the instances stay *parked*, that is, only on disk.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from node.store.replica.shared_store import SharedStore
 from node.v1.backup_pb2 import BackupInstance
 from node.v1.shared_pb2 import InstanceImage
 
-# An entry ends once it has reached either. Neither may be exceeded by a single instance.
+# An entry is sent when it reaches either limit. A single instance must stay within both.
 _ENTRY_COMMANDS = 128
 _ENTRY_BYTES = 256 << 10
 
@@ -28,8 +32,9 @@ _ENTRY_BYTES = 256 << 10
 class BulkWriter:
     """Collects commands for hidden or mirrored topics, until `send` passes them to the writer.
 
-    An entry has either imports or repeated commands, so one object serves only one of the two. The
-    methods that return False have done nothing, and all raise the errors of the writer.
+    Use either `add_import`, which fills a new instance, or `add_repeated`, which replays a command
+    of a mirror's source; an entry cannot mix them. Both return False if the caller must propose the
+    commands itself, and raise the errors of the writer.
     """
 
     def __init__(self, router: PartitionRouter, writer: CommandWriter, host: LocalReplica) -> None:
@@ -41,8 +46,8 @@ class BulkWriter:
         self._store = host.store
         self._is_enabled = self._catalog.counters.machine_version >= features.PARKED_CREATIONS
         self._commands: list[InstanceCommand] = []
-        self._images: list[InstanceImage] = []
-        self._imported: set[int] = set()
+        self._images: list[InstanceImage] = []  # the resulting state of each collected import
+        self._imported: set[int] = set()  # topic numbers
         self._shared_batch = b""  # of all collected commands; `_bytes` does not include it
         self._bytes = 0
 
@@ -55,14 +60,16 @@ class BulkWriter:
     async def add_import(self, topic: Topic, commands: Sequence[c.Command]) -> bool:
         """Adds all commands of an instance that `may_import` has accepted."""
         addressed = [
-            InstanceCommand(topic.number, one, codec.without_batch(codec.encode(one)))
-            for one in commands
+            InstanceCommand(topic.number, command, codec.without_batch(codec.encode(command)))
+            for command in commands
         ]
         if (built := image_of(topic.number, commands)) is None:
             return False
         image, machine = built
-        rows = self._catalog.consuming_subscriptions(topic.number)
-        backlogs = (read_progress(machine, id_in(machine, row)).backlog_records for row in rows)
+        subscriptions = self._catalog.consuming_subscriptions(topic.number)
+        backlogs = (
+            read_progress(machine, id_in(machine, row)).backlog_records for row in subscriptions
+        )
         image.size.backlog_records = max(backlogs, default=0)
         image.size.namespace = namespace_of(topic.name)
         self._images.append(image)
@@ -112,6 +119,6 @@ class BulkWriter:
 
     async def _add(self, commands: list[InstanceCommand]) -> None:
         self._commands += commands
-        self._bytes += sum(one.size - len(self._shared_batch) for one in commands)
+        self._bytes += sum(command.size - len(self._shared_batch) for command in commands)
         if len(self._commands) >= _ENTRY_COMMANDS or self._bytes >= _ENTRY_BYTES:
             await self.send()

@@ -53,16 +53,20 @@ class CommandWriter:
         await self.submit(local, partial(local.group.propose, data), len(data))
 
     async def submit(self, local: LocalReplica, propose: Proposer, size: int) -> None:
-        """Proposes an entry of this size."""
+        """Calls `propose` once there is room for another entry, which has `size` bytes."""
         self._sent += 1
         if self._sent % _COMMANDS_PER_STEP == 0:
             await asyncio.sleep(0)
-        while self._pending and (
-            self._pending_bytes > _PENDING_BYTES_MAX or self._pending[0][0].done()
-        ):
+        while self._pending:
+            oldest_reply, _ = self._pending[0]
+            if self._pending_bytes <= _PENDING_BYTES_MAX and not oldest_reply.done():
+                break
             await self._finish_first()
         while (future := self._propose(local, propose)) is None:
-            await (self._finish_first() if self._pending else asyncio.sleep(QUICK_RETRY_S))
+            if self._pending:
+                await self._finish_first()
+            else:
+                await asyncio.sleep(QUICK_RETRY_S)
         # After an earlier error nobody awaits it, and asyncio would log its exception.
         future.add_done_callback(lambda done: done.cancelled() or done.exception())
         self._pending.append((future, size))
@@ -93,7 +97,7 @@ class CommandWriter:
 
 
 class PartitionImporter:
-    """Continues from the present end of a partition. Its methods raise the errors of the writer.
+    """Appends captured data to a partition. Its methods raise the errors of the writer.
 
     Each command names the offset or the part at which it applies, so a repeat stores nothing.
     `before_skip` is awaited with the number of offsets that are about to be skipped.

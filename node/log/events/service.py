@@ -42,7 +42,10 @@ Describe = Callable[..., StoredEvent | None]
 
 
 class EventLog:
-    """Offers `add` and `record` of the EventLogWriter, and counts messages for the events."""
+    """A node's entry point to the event log.
+
+    `add` queues an event, `record` also waits for its write, and `tally` counts dropped messages.
+    """
 
     def __init__(
         self, cluster: Cluster, router: PartitionRouter, counters: NodeCounters, tasks: TaskGroup
@@ -88,7 +91,7 @@ class EventLog:
             await self.record(event)
 
     async def count(self, target: Target) -> MessageCount | None:
-        """Returns the sums of all partitions, or None unless all answer soon."""
+        """Counts the target's messages, or returns None unless all its partitions answer soon."""
         group_ids = target.topic.group_ids
         row = target.subscription
         if not self.is_enabled or any(map(self._router.is_leaderless, group_ids)):

@@ -21,12 +21,13 @@ class _Tally:
 
 
 class UnroutableMessages:
-    """Counts messages by exchange or MQTT namespace, and samples their keys. It calls `on_first`
-    when `take` has something to return."""
+    """Counts messages by exchange or MQTT namespace, and samples their keys, until `take` turns
+    the counts into events. `on_first` is called whenever a new count begins."""
 
     def __init__(self, counters: NodeCounters, on_first: Callable[[], None]) -> None:
         self._counters = counters
         self._on_first = on_first
+        # The key has the scope, the namespace, and the exchange's name and number.
         self._tallies: dict[tuple[model.Scope, str, str, int], _Tally] = {}
 
     def at_exchange(self, exchange: StoredExchange, key: str | None) -> None:
@@ -37,11 +38,11 @@ class UnroutableMessages:
         self._counters.mqtt_unroutable_messages += 1
         self._add((model.Scope.MQTT, namespace, "", 0), topic)
 
-    def _add(self, place: tuple[model.Scope, str, str, int], key: str | None) -> None:
-        if place not in self._tallies:
-            self._tallies[place] = _Tally()
+    def _add(self, source: tuple[model.Scope, str, str, int], key: str | None) -> None:
+        if source not in self._tallies:
+            self._tallies[source] = _Tally()
             self._on_first()
-        tally = self._tallies[place]
+        tally = self._tallies[source]
         tally.messages += 1
         if key is not None:
             tally.keys.append(key)
@@ -51,6 +52,9 @@ class UnroutableMessages:
         for (scope, namespace, name, number), tally in tallies.items():
             if scope is model.Scope.EXCHANGE:
                 self._counters.count_unroutable(f"{namespace}/{name}", tally.messages)
+                detail = "no queue matched"
+            else:
+                detail = "nobody had subscribed"
             # A shortened MQTT topic could escape the deny entry that hides the whole one.
             keys = [key for key in reversed(tally.keys) if len(key) <= _KEY_CHARACTERS_MAX]
             yield model.StoredEvent(
@@ -58,9 +62,7 @@ class UnroutableMessages:
                 model.EventResource(scope, namespace, name),
                 str(number),
                 messages=tally.messages,
-                detail="no queue matched"
-                if scope is model.Scope.EXCHANGE
-                else "nobody had subscribed",
+                detail=detail,
                 is_continuous=True,
                 recent_keys=tuple(dict.fromkeys(keys))[: model.RECENT_KEYS_MAX],
             )

@@ -1,4 +1,8 @@
-"""Writes a node's events to the catalog, in batches."""
+"""Writes a node's events, such as deletions and dropped messages, to the catalog in batches.
+
+`PendingEvents` merges and bounds the events of one batch, and `EventLogWriter` proposes the batches
+to the controller. The *source* of an event is its namespace and its caller.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +30,13 @@ from node.store.metadata.events.model import (
 
 logger = logging.getLogger(__name__)
 
+# How long an event waits for its batch. Continuous events, such as drops, merge meanwhile.
 DELAY_S = 1.0
 CONTINUOUS_DELAY_S = 10.0
 WAIT_S = 0.5  # Nobody waits longer for a write, so that a lost controller holds up no purge.
-_PROMPT_PER_S, _PROMPT_BURST = 1, 20  # of each operation
+# The rate, for each operation, at which `record` may force an immediate write.
+_PROMPT_PER_S = 1
+_PROMPT_BURST = 20
 _EVENTS_PER_COMMAND = 100
 _DETAIL_CHARACTERS_MAX = 500
 
@@ -46,8 +53,8 @@ class PendingEvents:
     bounded number of resources, and summarizes the rest."""
 
     def __init__(self) -> None:
-        self._events: dict[int, StoredEvent] = {}  # by arrival
-        self._latest: dict[object, int] = {}  # by operation and resource
+        self._events: dict[int, StoredEvent] = {}  # by arrival number
+        self._latest: dict[object, int] = {}  # the last arrival number, by operation and resource
         self._arrivals = 0
         self._counts = Counter[object]()  # by kind, and by kind and source
         self._summaries: dict[object, dict[object, StoredEvent]] = {}  # by kind, then source
@@ -55,8 +62,8 @@ class PendingEvents:
     def add(self, event: StoredEvent) -> None:
         series = event.operation, event.resource
         arrival = self._latest.get(series)
-        both = None if arrival is None else self._events[arrival].continued_by(event)
-        if both is not None:
+        merged = None if arrival is None else self._events[arrival].continued_by(event)
+        if merged is not None:
             del self._events[self._latest[series]]
         elif self._has_room(event):
             self._counts.update([event.kind, (event.kind, event.source)])
@@ -65,10 +72,12 @@ class PendingEvents:
             return
         self._arrivals += 1
         self._latest[series] = self._arrivals
-        self._events[self._arrivals] = both or event
+        self._events[self._arrivals] = merged or event
 
     def events(self) -> list[StoredEvent]:
-        summaries = [one for of_kind in self._summaries.values() for one in of_kind.values()]
+        summaries = [
+            summary for of_kind in self._summaries.values() for summary in of_kind.values()
+        ]
         return [*self._events.values(), *summaries]
 
     def _has_room(self, event: StoredEvent) -> bool:
@@ -111,8 +120,8 @@ class EventLogWriter:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._due = asyncio.Event()
-        self._is_awaited = False
-        self._pending_written = asyncio.Event()
+        self._is_awaited = False  # A caller of `flush` waits for the pending batch.
+        self._pending_written = asyncio.Event()  # Each batch has its own.
         self._latest_written: asyncio.Event | None = None  # of the batch with the latest event
         self._prompt = defaultdict[str, TokenBucket](
             partial(TokenBucket, _PROMPT_PER_S, _PROMPT_BURST)
@@ -124,7 +133,7 @@ class EventLogWriter:
         detail = event.detail[:_DETAIL_CHARACTERS_MAX]
         self._pending.add(replace(event, first_at_ms=now_ms, at_ms=now_ms, detail=detail))
         self._latest_written = self._pending_written
-        self._counters.events[event.operation] += not event.is_continuous
+        self._counters.events[event.operation] += 0 if event.is_continuous else 1
         self._counters.event_messages[event.operation] += max(0, event.messages)
         due_at = self._loop.time() + (CONTINUOUS_DELAY_S if event.is_continuous else DELAY_S)
         if self._timer is None or due_at < self._timer_at:
@@ -141,6 +150,7 @@ class EventLogWriter:
             await self.flush(within_s)
 
     async def flush(self, within_s: float = WAIT_S) -> None:
+        """Starts the pending write now, and waits briefly until all added events are written."""
         if self._latest_written is self._pending_written:
             self._is_awaited = True
             self._due.set()

@@ -1,4 +1,7 @@
-"""Carries out the addition of partitions.
+"""Adds partitions to a topic, which is called a *growth*.
+
+The slot map assigns keys to partitions. *Fencing* makes a partition reject records that the old map
+routed, and returns its *boundary offset*, where those records end.
 
     BeginGrowth in the catalog ──► FenceSlotMap in every partition ──► FinishGrowth in the catalog
 
@@ -78,6 +81,7 @@ class GrowthDriver:
 
     async def _begin(self, topic: Topic, partitions: int, deadline: Deadline) -> None:
         # A partition that cannot be fenced would keep the producers of all others waiting.
+        # Epoch 0 fences nothing, and only checks that every partition answers.
         await self._fence_all(topic, 0, deadline)
         await self.access.command(
             lambda: self._begin_command(self._current(topic), partitions), c.Done, deadline

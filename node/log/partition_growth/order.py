@@ -24,8 +24,8 @@ from node.store.metadata.topics.model import Topic, TopicGrowth
 from node.store.replica.local import LocalReplica
 from node.v1 import growth_pb2 as own
 
-_ASK_S = 5.0
-_REFRESH_S = 0.25
+_INQUIRY_TIMEOUT_S = 5.0
+_REFRESH_TIMEOUT_S = 0.25
 _BLOCKERS_MAX = 10_000
 
 _Key = tuple[str, int]  # a subscription's id, and the partition count before a growth
@@ -72,7 +72,8 @@ class GrowthOrder:
         return await answered
 
     async def _answer_all(self, key: _Key, waiting: deque[_Inquiry]) -> None:
-        """A caller never joins a running inquiry, whose answers may be older than a seek."""
+        """Runs one inquiry for all waiting callers. Later callers wait for the next inquiry,
+        because the answers to this one may be older than their seek."""
         topic, growth, _ = waiting[0]
         answers = {answer: None for _, _, answer in waiting}
         waiting.clear()
@@ -81,11 +82,12 @@ class GrowthOrder:
             answer(is_reached)
 
     async def _are_boundaries_reached(self, key: _Key, topic: Topic, growth: TopicGrowth) -> bool:
-        deadline = Deadline(_ASK_S)
+        subscription_id, _ = key
+        deadline = Deadline(_INQUIRY_TIMEOUT_S)
 
         async def is_reached(partition: int) -> bool:
             request = own.BoundaryRequest(
-                subscription_id=key[0], boundary_offset=growth.boundary_offsets[partition]
+                subscription_id=subscription_id, boundary_offset=growth.boundary_offsets[partition]
             )
             group_id = topic.group_ids[partition]
             return (await self._router.ask(group_id, self._boundary, request, deadline)).is_reached
@@ -97,7 +99,7 @@ class GrowthOrder:
         # While one partition is known to be behind, asking the others would only add load.
         blockers = await behind([self._blockers.pop(key)] if key in self._blockers else [])
         blockers = blockers or await behind(
-            [p for p, at in enumerate(growth.boundary_offsets) if at]
+            [p for p, boundary in enumerate(growth.boundary_offsets) if boundary]
         )
         if blockers:
             if len(self._blockers) >= _BLOCKERS_MAX:
@@ -132,7 +134,7 @@ class QueueHold:
         """Waits briefly for a new inquiry, since the last one may be long past."""
         seeks = self._queue.seeks
         with suppress(TimeoutError):
-            async with asyncio.timeout(_REFRESH_S):
+            async with asyncio.timeout(_REFRESH_TIMEOUT_S):
                 if await self._order.may_begin(self._local, self._queue.subscription_id):
                     self._release(seeks)
 

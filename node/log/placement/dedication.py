@@ -65,7 +65,8 @@ async def dedicate(access: CatalogAccess, topic: Topic, deadline: Deadline) -> T
         return BeginMove(topic_id=topic.topic_id)
 
     if current().is_shared:
-        if pending_factor(current()) > shared_factors(catalog)[1]:
+        _, final_factor = shared_factors(catalog)
+        if pending_factor(current()) > final_factor:
             await access.command(lambda: _without_pending(current()), TopicAltered, deadline)
         await poll_until(may_begin, QUICK_RETRY_S, Deadline(deadline.left_s() / 2))
         await access.command(make, Done, deadline)
@@ -79,7 +80,8 @@ async def dedicate(access: CatalogAccess, topic: Topic, deadline: Deadline) -> T
 
 
 def _without_pending(topic: Topic) -> AlterTopic:
-    """An operator has chosen a lower factor for the shared groups since the topic was created."""
+    """Returns the command that clears the topic's pending replication factor. It is outdated if an
+    operator has chosen a lower factor for the shared groups since the topic was created."""
     settings = TopicConfig.FromString(topic.settings)
     settings.ClearField("replication_factor")
     return AlterTopic(
@@ -111,18 +113,18 @@ class PolicyMoves:
             self._woken.set()
 
     def _read_only_mirrors(self) -> list[int]:
-        """Leaves out the steps of a promotion, each of which would restart the search."""
+        """Returns the mirrors without their promotion steps, which would restart the search."""
         return list(read_only_state(self._catalog)[::2])
 
     async def _run(self) -> None:
         catalog = self._catalog
-        covered = None
+        handled_state = None
         while True:
             self._woken.clear()
-            factor = shared_factors(catalog)[1]
+            _, factor = shared_factors(catalog)
             nodes = catalog.active_machine_count()
             state = catalog.policy_changes, factor, nodes, self._read_only_mirrors()
-            if state != covered:
+            if state != handled_state:
                 try:
                     await self._move_due(factor, nodes)
                 except RequestRefused as refused:
@@ -130,14 +132,17 @@ class PolicyMoves:
                     if refused.reason != "QUOTA":
                         await asyncio.sleep(SLOW_RETRY_S)
                         continue
-                covered = state
+                handled_state = state
             await self._woken.wait()
 
     async def _move_due(self, factor: int, nodes: int) -> None:
+        """Moves the topics that need more replicas than `factor`, that of the shared groups."""
         catalog = self._catalog
         after = 0
-        wanted = (one.settings.replication_factor for one in policies_of(catalog).policies)
-        if min(max(wanted, default=0), nodes) <= factor:
+        policy_factors = (
+            policy.settings.replication_factor for policy in policies_of(catalog).policies
+        )
+        if min(max(policy_factors, default=0), nodes) <= factor:
             return
         while numbers := list(islice(catalog.shared.numbers(after), MATCHED_PER_TURN)):
             for topic in filter(None, map(catalog.topic, numbers)):

@@ -41,9 +41,9 @@ async def replace_lost_groups(
         assignment = assign_replicas(cluster, 1, factor, group_id)
         return ReplaceSharedGroup(group_id=group_id, assignment=assignment)
 
-    while topics := [one.topic for one in islice(catalog.shared.rows("", after), _TOPICS_PER_TURN)]:
-        lost = (one for one in topics if catalog.host_of(one.group_ids[0]) in group_ids)
-        await ask_each([one for one in lost if not one.is_hidden], delete)
+    while topics := [row.topic for row in islice(catalog.shared.rows("", after), _TOPICS_PER_TURN)]:
+        lost = (topic for topic in topics if catalog.host_of(topic.group_ids[0]) in group_ids)
+        await ask_each([topic for topic in lost if not topic.is_hidden], delete)
         after = topics[-1].name
         await asyncio.sleep(0)
     for group_id in group_ids:

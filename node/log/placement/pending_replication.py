@@ -1,4 +1,8 @@
-"""Raises topics to their pending replication factor, or to that of their policy."""
+"""Raises the replication factor of topics once the cluster has enough nodes.
+
+The target is a policy's factor, or the topic's *pending* factor: the default, which it could not
+get when it was created in a smaller cluster.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +86,7 @@ class PendingReplication:
         return due
 
     async def _raise_some(self, due: list[tuple[Topic, int]], deadline: Deadline) -> None:
-        factor = due[0][1]
+        _, factor = due[0]  # A command has one factor for all its topics.
         topics = [topic for topic, wanted in due if wanted == factor][:_TOPICS_PER_COMMAND]
         command = RaiseReplication(
             topic_ids=tuple(topic.topic_id for topic in topics),

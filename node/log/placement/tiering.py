@@ -32,7 +32,8 @@ class TieringChecks:
         await self.router.ensure_cluster_version(features.TIERING)
 
     async def check_limits(self, old: _Settings | None, new: _Settings, message: str) -> None:
-        """Accepts unchanged limits, which a restore may have brought to nodes without a store."""
+        """Requires a store if a local retention is set or changed. An unchanged one is accepted,
+        because a restore may have brought it to nodes without a store."""
         for name in TIERING_FIELDS:
             if getattr(new, name) not in (0, getattr(old, name, 0)):
                 await self.require_store(f"{message}.{name}")
@@ -40,7 +41,10 @@ class TieringChecks:
     async def check_change(self, topic: Topic, settings: bytes, deadline: Deadline) -> None:
         old, new = map(pb.TopicConfig.FromString, (topic.settings, settings))
         await self.check_limits(old, new, "config")
-        if new.compaction and not old.compaction and (ends := await self.ends(topic, deadline)):
+        enables_compaction = new.compaction and not old.compaction
+        if not enables_compaction:
+            return
+        if ends := await self.ends(topic, deadline):
             raise bad_config(
                 "config.compaction",
                 f"partition {ends[0].partition} has records in the remote store, which cannot be"
@@ -53,7 +57,7 @@ class TieringChecks:
             return []
         queries = [pb.OffsetQuery(partition=number) for number in range(topic.partitions)]
         return [
-            pb.PartitionOffset(partition=one.partition, offset=one.local_offset)
-            for one in await self.offsets.resolve(topic, queries, deadline)
-            if one.local_offset
+            pb.PartitionOffset(partition=result.partition, offset=result.local_offset)
+            for result in await self.offsets.resolve(topic, queries, deadline)
+            if result.local_offset
         ]

@@ -129,7 +129,7 @@ class PartitionBatcher:
         self._topic_number = topic_number
         self._partition = partition
         self._producer_ids = ids
-        self._place: WindowPlace | None = None
+        self._place: WindowPlace | None = None  # in the node's fan-out window
         self._direct_records = 0  # unanswered records, except the copies of wide fan-outs
         self._waiting: deque[PendingRecord] = deque()
         self._is_busy = False  # `_advance` is running, or will be called again
@@ -173,12 +173,12 @@ class PartitionBatcher:
         return len(self._waiting)
 
     def hold(self) -> None:
-        """Keeps an idle batcher from sending, while earlier records are on another way."""
+        """Keeps an idle batcher from sending, while the GroupBatcher sends earlier records."""
         assert self.is_idle, "two batches of one partition are in flight"
         self._is_busy = True
 
     def resume(self, later_records: int) -> None:
-        """Ends the hold. So many of the first waiting records belong behind the others."""
+        """Ends the hold, and moves the first `later_records` waiting records to the back."""
         self._waiting.rotate(-later_records)
         self._loop.call_soon(self._advance)
 
@@ -188,8 +188,10 @@ class PartitionBatcher:
 
     def end_withdrawn(self) -> None:
         """Stops repeating the current batch if all its records have been withdrawn."""
-        if self._offered is not None and self._offered[0].is_withdrawn:
-            self._node.produce.queues.expire(self._offered[1])
+        if self._offered is not None:
+            shipment, batch = self._offered
+            if shipment.is_withdrawn:
+                self._node.produce.queues.expire(batch)
 
     def flush(self) -> None:
         """Sends the waiting records now, unless they have to wait for an earlier batch."""
@@ -200,7 +202,8 @@ class PartitionBatcher:
             self._advance()
 
     def _gathering_s(self, stored: _Shipment, expected: int) -> float:
-        """Returns how long the next batch may wait for as many records as have just overlapped.
+        """Returns how long the next batch may wait until it has `expected` records, which is the
+        number that were in flight or waiting when the last batch was stored.
 
         gRPC hands over one call every few turns of the event loop, so a backlog of calls would be
         stored almost one by one. A publisher with a window of confirmations would always have it
@@ -220,14 +223,15 @@ class PartitionBatcher:
         return min(_CONGESTED_GATHER_S_MAX, answer_s / 2)
 
     def _gather(self, expected: int, wait_s: float) -> None:
-        """Holds the next batch until so many records wait, or the time has passed."""
+        """Holds the next batch until `expected` records wait, or the time has passed."""
         self._is_busy = True
         self._expected = expected
         self._gathering = self._loop.call_later(wait_s, self._advance)
 
     def _advance(self) -> None:
         """Starts the next batch, or begins to wait for the fan-out window or for memory."""
-        self._is_busy, self._gathering = True, None
+        self._is_busy = True
+        self._gathering = None
         while self._waiting:
             topic = self._node.catalog.topic(self._topic_number)
             if topic is None or topic.is_hidden:
@@ -241,9 +245,11 @@ class PartitionBatcher:
             elif not self._node.sending_budget.fits(1):
                 self._wait(self._node.sending_budget.given(), self._advance)
                 return
-            elif records := self._take(limits := settings_of(topic).limits):
-                self._store(topic, records, limits)
-                return
+            else:
+                limits = settings_of(topic).limits
+                if records := self._take(limits):
+                    self._store(topic, records, limits)
+                    return
         self._become_idle()
 
     def _become_idle(self) -> None:
@@ -277,10 +283,13 @@ class PartitionBatcher:
             self._place = None
 
     def _set_waiting_for_disk(self, is_waiting: bool) -> None:
-        """Occupies the whole budget meanwhile, so that callers wait for room."""
+        """Occupies the whole budget while the disk is full, so that callers wait for room."""
         if is_waiting != self._is_waiting_for_disk:
             self._is_waiting_for_disk = is_waiting
-            (self.budget.take if is_waiting else self.budget.give)(self.budget.bytes_max)
+            if is_waiting:
+                self.budget.take(self.budget.bytes_max)
+            else:
+                self.budget.give(self.budget.bytes_max)
 
     def _take(self, limits: BatchLimits) -> list[PendingRecord]:
         """Removes the records of the next batch, and drops those that nobody waits for."""
@@ -299,7 +308,7 @@ class PartitionBatcher:
         return records
 
     def _store(self, topic: Topic, records: list[PendingRecord], limits: BatchLimits) -> None:
-        """Gives each record an outcome or returns it to the front of the batcher, and advances."""
+        """Validates and sends a batch. Each record later gets an outcome, or is put back."""
         shipment, self._checked = self._checked, None
         if shipment is None or shipment.records != records or shipment.topic != topic:
             data = batch_of(list(map(_data_of, records)))
@@ -360,12 +369,14 @@ class PartitionBatcher:
             begun_at=self._loop.time(),
             answer_by=shipment.answer_by,
         )
-        self._is_sending, self._offered = True, (shipment, batch)
+        self._is_sending = True
+        self._offered = shipment, batch
         is_taken = self._node.produce.queues.offer(batch)
         self._is_sending = False
         if is_taken:
             shipment.ingested = None
-            shipment.identities += producer is not None
+            if producer is not None:
+                shipment.identities += 1
             shipment.sent_at = self._loop.time()
         else:
             self._offered = None
@@ -397,7 +408,8 @@ class PartitionBatcher:
         self._sequence = 0
 
     def _attempt_ended(self, shipment: _Shipment) -> None:
-        response, self._offered = shipment.response, None
+        response = shipment.response
+        self._offered = None
         assert response is not None, "the publisher never drops a batch"
         if self._is_sending or response.results or response.HasField("error"):
             # The send queue may be in the middle of its work, and must not be entered again.
@@ -461,7 +473,8 @@ class PartitionBatcher:
                 limits = settings_of(shipment.topic).limits
                 self._wait(self._isolate(records, failure, limits), self._advance)
                 return
-            if (overflow := overflow_of(failure.error)) and not records[0].has_dedup_id:
+            overflow = overflow_of(failure.error)
+            if overflow and not records[0].has_dedup_id:
                 self._split(records, overflow, failure)
             else:
                 self._fail(records, RequestRefused.from_error(failure.error))
@@ -511,13 +524,14 @@ class PartitionBatcher:
         """Fails the records that cannot wait, and sends the others again after a pause."""
         # The margin lets a record fail with this reason instead of its caller's timeout.
         retry_at = asyncio.get_running_loop().time() + 2 * _DISK_RETRY_S
-        refused, waiting = RequestRefused.from_error(why.error), len(self._waiting)
+        refused = RequestRefused.from_error(why.error)
+        waiting_before = len(self._waiting)
         for record in reversed(records):
             if record.publication.waits_for_disk and record.publication.answer_by > retry_at:
                 self._put_back(record)
             else:
                 self._finish(record, refused)
-        self._set_waiting_for_disk(len(self._waiting) > waiting)
+        self._set_waiting_for_disk(len(self._waiting) > waiting_before)
 
     def _put_back(self, *records: PendingRecord) -> None:
         """Returns records that were not stored to the front of the batcher, in this order."""
@@ -533,7 +547,8 @@ class PartitionBatcher:
         size = len(record.data) + RECORD_OVERHEAD_BYTES
         self.budget.give(size)
         self._node.budget.give(size)
-        self._direct_records -= record.publication.fan_out is None
+        if record.publication.fan_out is None:
+            self._direct_records -= 1
         if outcome is not None:
             record.publication.set_outcome(record.place, outcome)
 
@@ -571,7 +586,9 @@ def _outcomes(response: wire.ProduceResponse, records: Sequence[PendingRecord]) 
             for result in response.results
         ]
     # Here `response.duplicate` only means that the batcher's own batch was repeated.
-    partition, first, at_ms = response.partition, response.base_offset, response.append_time_ms
+    partition = response.partition
+    first = response.base_offset
+    at_ms = response.append_time_ms
     return [
         PublishedRecord(partition, first + n, at_ms, duplicate=False) for n in range(len(records))
     ]

@@ -13,8 +13,9 @@ from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 
+# The window's capacity, as a sum of weights. A small batch weighs 1.
 WINDOW_BATCHES = 8
-# A batch counts once more for each of these, which take about as long as a Raft round.
+# Each multiple of this size adds 1 to the weight, since it takes about as long as a Raft round.
 _BATCH_BYTES = 256 << 10
 # A batch leaves the window after this time, so that a slow queue does not hold up the others.
 _HELD_S = 1.0
@@ -26,12 +27,13 @@ _NARROW_BYTES_MAX = 2 << 20
 
 
 def is_wide(queues: int, extra_bytes: int) -> bool:
-    """Returns whether a fan-out has to pass the window. Its first copies are not `extra_bytes`."""
+    """Returns whether a fan-out has to pass the window. `extra_bytes` is the size of all copies
+    except the first of each message."""
     return queues > _NARROW_QUEUES_MAX or (queues > 1 and extra_bytes > _NARROW_BYTES_MAX)
 
 
 class WindowPlace:
-    """Belongs to one batch. `admitted` is done when the batch may be sent."""
+    """A batch's ticket for the window. `admitted` is done when the batch may be sent."""
 
     __slots__ = ("admitted", "group_id", "least_weight", "size_of", "timer", "weight")
 
@@ -58,7 +60,7 @@ class FanOutWindow:
     def enter(
         self, fan_out: Hashable, group_id: int, size_of: Callable[[], int], least_weight: float = 1
     ) -> WindowPlace:
-        """`size_of` returns the bytes of the batch, which may grow while it waits.
+        """Queues a batch for admission. `size_of` returns its bytes, which may grow meanwhile.
 
         The caller must `leave`, whether or not it has waited for its admission.
         """
@@ -76,8 +78,8 @@ class FanOutWindow:
     def passing_copies(
         self, fan_out: Hashable, host_id: int, load: Callable[[], tuple[int, int]]
     ) -> AbstractAsyncContextManager[None]:
-        """Does the same for a request to a shared group, unless `fan_out` is None. `load` returns
-        the number of its copies and their bytes."""
+        """Waits for the admission of a request to a shared group, unless `fan_out` is None. `load`
+        returns the number of the request's copies and their bytes."""
 
         def size_of() -> int:
             copies, size = load()

@@ -1,4 +1,7 @@
-"""Stores copies of some batches in many topics of one shared group, with one entry.
+"""Appends the copies of a fan-out to many topics of one shared Raft group, with one log entry.
+
+`host` is the replica of that group, and each topic is an *instance* in it. The entry also stores a
+*receipt*, from which a repeated request is answered.
 
 A request handles only what succeeds. Its response lists the other copies without a reason, and the
 sender offers those to their topics one by one. Refusals, divided batches and the dead letters of
@@ -61,14 +64,14 @@ _Reply = Appended | AppendedInPart | CommandRefused
 
 @dataclass(slots=True)
 class _Copy:
-    """Holds a valid copy and its place in the request. It is omitted unless it gets a `command`."""
+    """A validated batch for one topic. It is left out of the entry unless it gets a `command`."""
 
-    place: int
-    number: int
+    place: int  # the index in the request
+    number: int  # of the topic
     group_id: int
     append: Append
     command: InstanceCommand | None = None
-    is_awaited: bool = False
+    is_awaited: bool = False  # A consumer is waiting for it.
 
 
 class GroupAppender:
@@ -79,14 +82,14 @@ class GroupAppender:
         self._router = node.router
         self._catalog = node.router.catalog
         self._serving: set[tuple[int, int, int]] = set()  # group, term and producer id
-        # The groups of a fan-out get the same batch in turn. It is kept with its topic's settings.
+        # The last validated batch, by bytes and topic settings. A fan-out sends it to each group.
         self._latest: dict[tuple[bytes, bytes], Append] = {}
         self._operation = node.router.offer("shared.append_copies", self._serve, changes=True)
 
     async def append(
         self, host_id: int, request: pb.AppendCopiesRequest, deadline: Deadline
     ) -> pb.AppendCopiesResponse:
-        """Raises RequestRefused, after which the sender needs another producer id."""
+        """Sends a request to the leader. After RequestRefused, use another producer id."""
         return await self._router.ask(host_id, self._operation, request, deadline, keeps_doubt=True)
 
     async def _serve(
@@ -170,8 +173,9 @@ class GroupAppender:
     async def _check(self, topic: Topic, data: bytes) -> Append | None:
         """Returns None unless the batch is valid, and fits into one command."""
         is_small = len(data) <= _KEPT_BYTES_MAX
-        if is_small and (known := self._latest.get((data, topic.settings))) is not None:
-            return known
+        cached = self._latest.get((data, topic.settings)) if is_small else None
+        if cached is not None:
+            return cached
         batch = ProducedBatch(
             topic=topic,
             partition=0,
@@ -199,13 +203,13 @@ class GroupAppender:
         shared = cast(SharedStore, host.store)
         if shared.parking and any(copy.number in shared.parking for copy in copies):
             await shared.log_parking()  # Steady copies would otherwise load them again and again.
-        others = self._prepare_parked(host, term, copies)
-        unloaded = [copy for copy in others if copy.number not in shared.held]
+        to_load = self._prepare_parked(host, term, copies)
+        unloaded = [copy for copy in to_load if copy.number not in shared.held]
         if len(unloaded) > _LOADS_PER_STEP:
             async for copy in PacedItems(unloaded, _LOADS_PER_STEP):
                 self._load(shared, copy)
-            others = self._prepare_parked(host, term, copies)
-        for copy in others:
+            to_load = self._prepare_parked(host, term, copies)
+        for copy in to_load:
             if (local := self._load(shared, copy)) is not None:
                 copy.command = self._admit(local, copy.append)
                 copy.is_awaited = bool(copy.append.grants) or _is_connected_session(local)
@@ -219,7 +223,7 @@ class GroupAppender:
         self._router.refuse_if_full(host, disk_full=self._node.disk.full)
         if self._node.engine.pressure >= 1.0:
             raise LeaderNotReady("the leader's disk is busy")
-        others = []
+        to_load = []
         for copy in copies:
             copy.command = None
             topic = self._catalog.topic(copy.number)
@@ -230,17 +234,19 @@ class GroupAppender:
             if shared.is_parked(copy.number):
                 copy.command = self._node.parked.prepare(host, topic, copy.append)
             if copy.command is None and not self._catalog.is_passive(copy.number):
-                others.append(copy)
-        return others
+                to_load.append(copy)
+        return to_load
 
     def _takes_letters(self, host: LocalReplica, copy: _Copy) -> bool:
-        """A backup may be holding dead letters back, and a standby has to learn of their sender."""
+        """Returns whether dead letters may be stored this way. They may not while a backup holds
+        them back, or while a standby has to learn of their sender."""
         local = self._router.led_here(copy.group_id, loads=False) or host
         is_held = local.backup_hold.is_active or host.backup_hold.is_active
         return not is_held and not self._catalog.is_mirrored
 
     def _load(self, shared: SharedStore, copy: _Copy) -> LocalReplica | None:
-        """A copy counts as use only if it cannot be stored while its instance is parked."""
+        """Returns the loaded instance. A copy counts as use of it, which delays its parking, only
+        if the copy cannot be stored while the instance is parked."""
         if copy.number in shared.held:
             return self._router.led_here(copy.group_id, loads=False)
         return self._router.instances.get(copy.group_id, is_brief=not shared.is_parked(copy.number))
@@ -275,7 +281,7 @@ class GroupAppender:
 async def _check_letters(
     origin: command_pb2.DeadLetterOrigin, topic: Topic, data: bytes
 ) -> Append | None:
-    """Dead letters have headers of the broker, and their origin replaces any dedup ids."""
+    """Validates dead letters, which have headers of the broker and are deduplicated by origin."""
     settings = settings_of(topic)
     limits = replace(settings.limits, checks_headers=False)
     try:
@@ -292,7 +298,7 @@ async def _check_letters(
 
 
 def _in_transaction(request: pb.AppendCopiesRequest, copies: list[_Copy]) -> list[_Copy]:
-    """Omits the copies with dedup ids, which a transaction refuses."""
+    """Adds the copies to the request's transaction, which refuses those with dedup ids."""
     transaction = codec.decode_transaction(request.transaction)
     rules = SequenceRules.BATCH_NUMBERS
     producer = ProducerSequence(transaction.producer_id, 1, request.batch_number, rules)
@@ -310,7 +316,7 @@ def _is_connected_session(local: LocalReplica) -> bool:
 def _propose(
     host: LocalReplica, request: pb.AppendCopiesRequest, copies: list[_Copy]
 ) -> asyncio.Future[object]:
-    omitted = (1 << len(request.numbers)) - 1
+    omitted = (1 << len(request.numbers)) - 1  # a bit for each copy that the entry lacks
     for copy in copies:
         omitted ^= 1 << copy.place
     stamp = host.store.stamp()

@@ -48,10 +48,10 @@ _DIVERTED_BYTES_PER_US = 30  # Most of these bytes are the overhead of records.
 
 
 class Lane(NamedTuple):
-    """Names the copies that share requests, of which one is in flight at a time.
+    """The key by which copies are merged into requests. A lane has one request in flight.
 
-    Those of a wide `fan_out` pass the window. Those that can be withdrawn stay apart, because the
-    others would keep their request alive.
+    `host_id` is the shared group. A lane with a `fan_out` must pass the FanOutWindow. Withdrawable
+    copies have their own lane, because other copies would keep their request alive.
     """
 
     host_id: int
@@ -111,8 +111,8 @@ class _Backlog:
     number: int
     waiting: deque[GroupCopies] = field(default_factory=deque)
     waiting_bytes: int = 0
-    sent: _Batch = ()
-    held: PartitionBatcher | None = None  # It has later records, and waits for those `sent`.
+    sent: _Batch = ()  # in the request that is in flight
+    held: PartitionBatcher | None = None  # has later records, and is paused until `sent` ends
 
     def next_batch(self) -> tuple[_Batch, int]:
         """Returns the first waiting copies that can be merged, and their size."""
@@ -173,7 +173,7 @@ class GroupBatcher:
             ready[group_id] = backlog
 
     def is_full(self, group_id: int) -> bool:
-        """The limit is one batch, because a whole backlog may be diverted in one step."""
+        """Returns whether the backlog fills a batch. More could not be diverted in one step."""
         backlog = self.backlogs.get(group_id)
         bytes_max = min(BATCH_BYTES_MAX, self._node.partition_bytes_max)
         return backlog is not None and backlog.waiting_bytes >= bytes_max
@@ -268,17 +268,17 @@ class GroupBatcher:
             for backlog in backlogs:
                 self._end_sent(backlog, self._leave_unknown)
             return
-        for place, backlog in enumerate(backlogs):
-            if place not in unstored:
+        for index, backlog in enumerate(backlogs):
+            if index not in unstored:
                 self._end_sent(backlog, self._remove)
         pace = WorkPace()
-        for place in sorted(unstored):
-            size = sum(copies.size for copies in backlogs[place].sent)
-            self._end_sent(backlogs[place], self._divert)
+        for index in sorted(unstored):
+            size = sum(copies.size for copies in backlogs[index].sent)
+            self._end_sent(backlogs[index], self._divert)
             await pace.spend(size // _DIVERTED_BYTES_PER_US)
 
     async def _send(self, host_id: int, backlogs: list[_Backlog]) -> set[int]:
-        """Returns the places of the unstored batches. Any exception leaves the outcome unknown."""
+        """Returns the indexes of unstored `backlogs`. Any exception leaves the outcome unknown."""
         places: dict[_Batch, int] = {}
         batch_places = [places.setdefault(backlog.sent, len(places)) for backlog in backlogs]
         batches = [batch_of([data for one in batch for data in one.records]) for batch in places]

@@ -1,4 +1,4 @@
-"""Produce requests without a partition, which this node splits by key.
+"""Splits produce requests that name no partition by the keys of their records.
 
 When partitions are added, the shares that the old slot map routed are refused, and their records
 are split again. Requests are rerouted in their order of arrival, and new ones wait for that, so no
@@ -46,14 +46,15 @@ class KeyedRequest:
     begun_at: float
     answer_by: float = 0.0
     shares: list[ProducedBatch] = field(default_factory=list)
-    unanswered: int = 0
-    unfinished: int = 0
+    unanswered: int = 0  # shares without a response
+    unfinished: int = 0  # shares that their send queue has not released
     outcomes: list[tuple[Sequence[int], wire.ProduceResponse]] = field(default_factory=list)
     stale: list[int] = field(default_factory=list)
     timer: asyncio.TimerHandle | None = None  # set while it waits for a newer slot map
 
     def answered(self, places: Sequence[int], response: wire.ProduceResponse) -> None:
-        """Records with dedup ids are checked one by one, so a share may be stale in part."""
+        """Records a share's response. Records with dedup ids are checked one by one, so a share
+        may be stale in part."""
         self.unanswered -= 1
         if response.error.reason == REASON_STALE_PARTITIONS:
             self.stale += places
@@ -87,14 +88,14 @@ class _TopicRequests:
     requests: dict[KeyedRequest, None] = field(default_factory=dict)
     epochs: Counter[int] = field(default_factory=Counter)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
-    suspended: int = 0
+    suspended: int = 0  # requests that wait for a newer slot map
 
     def has_older(self, topic: Topic) -> bool:
         return any(count and epoch < topic.partition_epoch for epoch, count in self.epochs.items())
 
 
 class KeyedRequests:
-    """Serves one node. `send` puts a share into the queue of its partition."""
+    """Splits and reroutes a node's requests. `send` queues a share for its partition."""
 
     def __init__(
         self, router: PartitionRouter, random: RandomSource, send: Callable[[ProducedBatch], None]
@@ -108,11 +109,11 @@ class KeyedRequests:
 
     async def admit(self, topic: Topic, deadline: Deadline) -> Topic:
         """Returns the topic once no request of an older slot map is left. Raises RequestRefused."""
-        while (known := self._topics.get(topic.number)) is not None and known.has_older(topic):
-            known.changed.clear()
+        while (pending := self._topics.get(topic.number)) is not None and pending.has_older(topic):
+            pending.changed.clear()
             try:
                 async with asyncio.timeout_at(deadline.at):
-                    await known.changed.wait()
+                    await pending.changed.wait()
             except TimeoutError:
                 raise growth_unfinished(topic) from None
             topic = self._router.catalog.topic(topic.number) or topic
@@ -172,10 +173,10 @@ class KeyedRequests:
         request = shares.request
         request.shares = shares
         request.answer_by = answer_by
-        if (known := self._topics.get(request.topic.number)) is None:
-            known = self._topics[request.topic.number] = _TopicRequests()
-        known.requests[request] = None
-        known.epochs[request.topic.partition_epoch] += 1
+        if (pending := self._topics.get(request.topic.number)) is None:
+            pending = self._topics[request.topic.number] = _TopicRequests()
+        pending.requests[request] = None
+        pending.epochs[request.topic.partition_epoch] += 1
 
     def stop(self, why: RequestRefused) -> None:
         """Refuses the records that wait for a newer slot map, now and later."""
@@ -198,14 +199,15 @@ class KeyedRequests:
             loop.call_soon(self._reroute, request.topic.number)
 
     def _catalog_changed(self) -> None:
-        for number, known in self._topics.items():
-            if known.suspended:
+        for number, pending in self._topics.items():
+            if pending.suspended:
                 asyncio.get_running_loop().call_soon(self._reroute, number)
 
     def _reroute(self, number: int) -> None:
-        known = self._topics.get(number)
+        """Sends a topic's suspended requests again in order, or fails them if it is too late."""
+        pending = self._topics.get(number)
         topic = self._router.catalog.topic(number)
-        for request in list(known.requests) if known is not None else ():
+        for request in list(pending.requests) if pending is not None else ():
             if topic is None or self._refusal is not None:
                 if request.timer is not None:
                     self._give_up(request, self._refusal or topic_deleted())
@@ -215,10 +217,10 @@ class KeyedRequests:
                 self._send_again(request, topic)
 
     def _send_again(self, request: KeyedRequest, topic: Topic) -> None:
-        known = self._topics[topic.number]
-        known.epochs[request.topic.partition_epoch] -= 1
-        known.epochs[topic.partition_epoch] += 1
-        known.changed.set()
+        pending = self._topics[topic.number]
+        pending.epochs[request.topic.partition_epoch] -= 1
+        pending.epochs[topic.partition_epoch] += 1
+        pending.changed.set()
         request.topic = topic
         try:
             request.shares[:] = self.split(request)
@@ -243,13 +245,13 @@ class KeyedRequests:
     def _end(self, request: KeyedRequest) -> None:
         """Answers the request, unless its caller has left."""
         number = request.topic.number
-        known = self._topics[number]
-        del known.requests[request]
-        known.epochs[request.topic.partition_epoch] -= 1
-        known.changed.set()
-        if not known.requests:
+        pending = self._topics[number]
+        del pending.requests[request]
+        pending.epochs[request.topic.partition_epoch] -= 1
+        pending.changed.set()
+        if not pending.requests:
             del self._topics[number]
-        elif known.suspended:
+        elif pending.suspended:
             asyncio.get_running_loop().call_soon(self._reroute, number)
         request.shares = []  # They refer to the request, and would wait for the collector.
         if not request.unanswered:

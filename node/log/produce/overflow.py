@@ -12,10 +12,11 @@ from node.store.replica.local import LocalReplica
 from quorumq.v1 import errors_pb2 as pb
 from quorumq.v1.records_pb2 import Record, RecordBatch
 
+# The names under which `Error.limit` carries the two counts of an Overflow.
 _FITTING = "queue_fitting_records"
 _REFUSED = "queue_refused_records"
 
-# Is asked on the leader before an Append is proposed. It returns False if it cannot decide yet, and
+# The leader calls this before it proposes an Append. It returns False if it cannot decide yet, and
 # raises RequestRefused if the batch must not be stored.
 AppendGate = Callable[[LocalReplica, Append], bool]
 

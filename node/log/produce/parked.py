@@ -1,6 +1,8 @@
-"""Decides on a shared group's leader whether an instance can stay parked while it gets records.
+"""Appends to an idle shared topic without loading it, on the leader of its shared group (`host`).
 
-It can if its services would have nothing to do until some later time, which becomes its due time.
+The topic's partition is an *instance*, which is *parked* while it is only on disk. It can stay so
+if the new records need no work, such as expiry, for a while: its *rest*. It is woken after that.
+
 The decision uses the catalog and upper bounds of the backlog. Whenever a limit might be reached,
 the instance is loaded, so only the queue's own leader ever refuses or removes a record.
 """
@@ -30,7 +32,7 @@ from node.store.replica.shared_entries import InstanceCommand
 from node.store.replica.shared_store import NOTHING_PROPOSED, SharedStore
 from node.v1.command_pb2 import Columns
 
-# An instance is woken once in so many commands, so that its queues never have much to classify.
+# An instance is woken after this many commands, so that its queues never have much to classify.
 UNATTENDED_COMMANDS_MAX = 1_000
 _UNAPPLIED_BYTES_MAX = 1 << 20  # Only a loaded instance is throttled.
 _PRODUCERS_MAX = 256  # Only a loaded instance expires them.
@@ -83,14 +85,15 @@ class ParkedAppends:
         if not store.machine.applied_index:
             self._instances.open(host, [topic])
         settings = effective_settings(self._catalog, topic)
-        rows = self._catalog.consuming_subscriptions(number)
-        if len(rows) > _SUBSCRIPTIONS_MAX or _needs_services(store, settings, append):
+        subscriptions = self._catalog.consuming_subscriptions(number)
+        if len(subscriptions) > _SUBSCRIPTIONS_MAX or _needs_services(store, settings, append):
             return None
         if (stamp := store.parked_stamp()) is None:
             return None
         append.stamp = stamp
         append.grants = ()
 
+        # Bound the backlog from above, including the appends that are not applied yet.
         machine = store.machine
         proposed = shared.proposed.get(number, NOTHING_PROPOSED)
         added_bytes = proposed.batch_bytes + len(append.batch)
@@ -100,9 +103,11 @@ class ParkedAppends:
         if added_bytes > _UNAPPLIED_BYTES_MAX or 0 < settings.retention_bytes < size:
             return None
         rest_ms = settings.retention_ms or inf
-        for row in rows:
-            if row.kind == SubscriptionKind.QUEUE:
-                rest_ms = min(rest_ms, self._queue_rest_ms(shared, row, append, records, size))
+        for subscription in subscriptions:
+            if subscription.kind == SubscriptionKind.QUEUE:
+                rest_ms = min(
+                    rest_ms, self._queue_rest_ms(shared, subscription, append, records, size)
+                )
         if (due_at_ms := self._instances.due_at_ms(rest_ms)) is None:
             return None
         # Adding the number keeps the queues of one exchange from waking together.
@@ -111,7 +116,15 @@ class ParkedAppends:
             due_at_ms = stamp.wall_time_ms
         header = codec.encode_append(append, omits_batch=True)
         namespace = namespace_of(topic.name)
-        return InstanceCommand(number, append, header, True, due_at_ms, namespace, bool(rows))
+        return InstanceCommand(
+            number,
+            append,
+            header,
+            stays_parked=True,
+            due_at_ms=due_at_ms,
+            namespace=namespace,
+            has_subscriptions=bool(subscriptions),
+        )
 
     def _queue_rest_ms(
         self, shared: SharedStore, row: Subscription, append: Append, records: int, size: int

@@ -45,8 +45,8 @@ class ProducerService:
         owner: str = "",
         takes_over: bool = False,
     ) -> pb.OpenProducerResponse:
-        """Raises RequestRefused. A nameless identity is new, so there is nothing older to fence,
-        and no partition is asked. `owner` and `takes_over` are those of OpenNamedProducer."""
+        """Returns an identity, or raises RequestRefused. A nameless one is new, so nothing has to
+        be fenced. See OpenNamedProducer for `owner` and `takes_over`."""
         deadline = Deadline.of(call)
         if not 1 <= len(request.topics) <= TOPICS_MAX:
             raise bad_request(
@@ -64,7 +64,7 @@ class ProducerService:
         response = _opened(producer_id, epoch, topics)
         while named:
             await self._fence(response, topics, deadline)
-            # An older epoch that has heard of a growth must not get to its partitions first.
+            # Repeat if partitions were added meanwhile, or an older epoch could write to them.
             topics = await self._router.settled(topics, deadline)
             if sum(topic.partitions for topic in topics) == len(response.partitions):
                 break

@@ -31,7 +31,7 @@ Outcome = PublishedRecord | RequestRefused
 
 
 class Submitter(Protocol):
-    """Once it `is_withdrawn`, it no longer wants its unanswered records to be stored."""
+    """The sender of records. Once it `is_withdrawn`, its unanswered records need not be stored."""
 
     is_withdrawn: bool
 
@@ -107,7 +107,7 @@ class Publication:
             raise
 
     def report_to(self, done: Callable[[list[Outcome]], None]) -> None:
-        """Is the alternative to `outcomes` for callers without a task. `done` is never called
+        """Passes the outcomes to `done`, for callers without a task. `done` is never called
         before this method has returned."""
         if self.is_over:
             asyncio.get_running_loop().call_soon(done, cast("list[Outcome]", self._outcomes))
@@ -147,7 +147,7 @@ class PublicationTimeouts:
     """
 
     def __init__(self) -> None:
-        self._recent: dict[Expiring, None] = {}
+        self._recent: dict[Expiring, None] = {}  # covered by the shared timer
         self._timers: dict[Expiring, asyncio.Handle] = {}
         self._shared: asyncio.Handle | None = None
         self._shared_at = inf

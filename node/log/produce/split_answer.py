@@ -1,4 +1,7 @@
-"""Builds the response to a request that was split into several batches."""
+"""Builds the response to a produce request that was split into several batches.
+
+A *place* is the index of a record in the request, and a *share* lists the places of one batch.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +59,7 @@ def combined_answer(
 ) -> wire.ProduceResponse:
     """Returns a response with one result per record. If all batches have failed, it has a single
     error instead: preferably one with an unknown outcome, and then one that is not retriable."""
-    first = next(r for r, places in zip(responses, shares, strict=True) if not places[0])
+    first = next(r for r, places in zip(responses, shares, strict=True) if places[0] == 0)
     if all(response.HasField("error") for response in responses):
         combined = wire.ProduceResponse()
         errors = (response.error for response in responses)
@@ -109,23 +112,23 @@ def _encoded_results(response: wire.ProduceResponse, count: int) -> list[bytes]:
     if response.HasField("error"):
         failed = wire.ProduceResult(partition=response.partition, error=response.error)
         return [_encoded(failed)] * count
-    rest = wire.ProduceResult(
+    common_fields = wire.ProduceResult(
         partition=response.partition,
         append_time_ms=response.append_time_ms,
         duplicate=response.duplicate,
     ).SerializeToString()
-    found: list[bytes] = []
-    at = response.base_offset
+    encoded: list[bytes] = []
+    offset = response.base_offset
     end = response.base_offset + count
-    while at < end:
+    while offset < end:
         # A varint begins with its lowest seven bits, so 128 consecutive results differ in one byte.
-        high, low = divmod(at, 128)
-        tail = wire.ProduceResult(offset=high).SerializeToString()[1:] + rest
+        high, low = divmod(offset, 128)
+        tail = wire.ProduceResult(offset=high).SerializeToString()[1:] + common_fields
         head = bytes((_RESULTS_TAG, 2 + len(tail), _OFFSET_TAG))
         low_bytes = _BYTES[128:] if high else _BYTES[:128]
-        found += [head + byte + tail for byte in low_bytes[low : low + end - at]]
-        at = (high + 1) * 128
-    return found
+        encoded += [head + byte + tail for byte in low_bytes[low : low + end - offset]]
+        offset = (high + 1) * 128
+    return encoded
 
 
 def _encoded(result: wire.ProduceResult) -> bytes:

@@ -77,15 +77,15 @@ class UnaryProduce:
         deadline = Deadline.of(call)
         user = call.restricted_user
         if (single := _single_record(received)) is not None:
+            encoded, record = single
             topic = await self._router.topic(request.topic, request.topic_id or None, deadline)
             check_request(request)
             if user:
                 try:
-                    self._service.shares.take(user, len(single[0]) + RECORD_OVERHEAD_BYTES)
+                    self._service.shares.take(user, len(encoded) + RECORD_OVERHEAD_BYTES)
                 except RequestRefused:
                     self._counters.throttled_requests += 1
                     raise
-            record = single[1]
             run = None
             if request.HasField("partition"):
                 partition = request.partition
@@ -96,10 +96,10 @@ class UnaryProduce:
                 run = self._join_run(topic)
                 partition = run.partition
             try:
-                response = await self._share(request, topic, partition, *single, deadline)
+                response = await self._share(request, topic, partition, encoded, record, deadline)
             finally:
                 if user:
-                    self._service.shares.give(user, len(single[0]) + RECORD_OVERHEAD_BYTES)
+                    self._service.shares.give(user, len(encoded) + RECORD_OVERHEAD_BYTES)
                 if run is not None:
                     self._leave_run(topic, run)
             if response is not None:
@@ -115,7 +115,8 @@ class UnaryProduce:
         record: Record,
         deadline: Deadline,
     ) -> wire.ProduceResponse | None:
-        """Returns None if the record is not stored and has to be sent as a batch of its own."""
+        """Stores the record in a batch with those of other calls. Returns None if it is not stored
+        and has to be sent as a batch of its own."""
         if partition >= topic.partitions or deadline.left_s() < _PATIENCE_S_MIN:
             return None
         group_id = topic.group_ids[partition]
@@ -134,7 +135,8 @@ class UnaryProduce:
                 has_dedup_id=bool(record.dedup_id),
             )
         except RequestRefused as refused:
-            self._counters.throttled_requests += refused.reason == "THROTTLED"
+            if refused.reason == "THROTTLED":
+                self._counters.throttled_requests += 1
             raise
         (outcome,) = await publication.outcomes()
         if not isinstance(outcome, PublishedRecord):
@@ -187,14 +189,15 @@ def _single_record(received: ReceivedProduce) -> tuple[bytes, Record] | None:
         records = wire.OpaqueRecordBatch.FromString(bytes(batch)).records.records
         if len(records) != 1:
             return None
-        record = Record.FromString(encoded := records[0])
+        encoded = records[0]
+        record = Record.FromString(encoded)
     except DecodeError:
         return None
     # Any further field of the batch or its list takes two more bytes.
     list_bytes = _field_bytes(len(encoded))
     if len(batch) != 2 + _field_bytes(list_bytes):
         return None
-    # A neighbour from a protocol adapter would make a higher priority valid.
+    # In a batch with a record from a protocol adapter, an invalid priority would be accepted.
     return None if record.priority > PRIORITY_MAX else (encoded, record)
 
 

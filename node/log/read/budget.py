@@ -31,12 +31,12 @@ class ReadBudget:
         # Bytes by which users exceed their own budgets. They do not delay other users.
         self.excess_bytes = 0
         self._of_users = WeakValueDictionary[str, ReadBudget]()
-        self.holding: dict[BudgetShare, None] = {}
+        self.holding: dict[BudgetShare, None] = {}  # the shares that hold any bytes
         # Readers whose clients have received nothing yet alternate with the others. Otherwise many
         # clients that never read would delay all readers for minutes.
         # The key is `BudgetShare.has_received`.
         self._waiting: dict[bool, dict[BudgetShare, None]] = {False: {}, True: {}}
-        self._last_served = False
+        self._last_served = False  # the key in `_waiting` that had the last turn
         self._admitted: BudgetShare | None = None  # the share whose turn it is
         self._admitted_before: BudgetShare | None = None  # the admitted share at the last check
         self._timer: asyncio.TimerHandle | None = None
@@ -69,7 +69,8 @@ class ReadBudget:
             return
         for has_received in (not self._last_served, self._last_served):
             if waiting := self._waiting[has_received]:
-                share = self._admitted = next(iter(waiting))
+                share = next(iter(waiting))
+                self._admitted = share
                 del waiting[share]
                 self._last_served = has_received
                 share.wake()
@@ -153,7 +154,8 @@ class BudgetShare:
         self._budget.bytes -= size
         assert self.bytes >= 0, f"{size} bytes given back, {self.bytes} are left"
         self.reader.note_progress()
-        self.has_received |= size > 0
+        if size > 0:
+            self.has_received = True
         if not self.bytes:
             self._budget.holding.pop(self, None)
         if self._user_budget is not None:

@@ -137,45 +137,49 @@ class FetchService:
         deadline = Deadline(wait_s)
         # A denial lasts, so answering it at once would make the client poll its other topics.
         partitions = [
-            one
-            for one in partitions
-            if not one.refused or one.refused.reason != "PERMISSION_DENIED"
+            fetched
+            for fetched in partitions
+            if not fetched.refused or fetched.refused.reason != "PERMISSION_DENIED"
         ]
-        await self._locate([one for one in partitions if one.refused is None])
-        if not partitions or any(one.refused for one in partitions):
+        await self._locate([fetched for fetched in partitions if fetched.refused is None])
+        if not partitions or any(fetched.refused for fetched in partitions):
             return
-        for one in partitions:
-            self._reload(one)
+        for fetched in partitions:
+            self._reload(fetched)
         cached = _start_fetching(partitions)
         missing = self._missing_bytes(cached, min_bytes)
         if deadline.left_s() > 0 and missing > 0:
             await self._await_bytes(cached, partitions, call, missing, deadline, woken)
-        for one in partitions:
-            self._reload(one)
-            if one.local is not None:
-                self._update(one, one.local)
-                if one.refused is None and self._is_behind(one, one.local):
-                    one.refused = RequestRefused("NOT_LEADER", "the replica on this node is behind")
+        for fetched in partitions:
+            self._reload(fetched)
+            if fetched.local is not None:
+                self._update(fetched, fetched.local)
+                if fetched.refused is None and self._is_behind(fetched, fetched.local):
+                    fetched.refused = RequestRefused(
+                        "NOT_LEADER", "the replica on this node is behind"
+                    )
 
-    async def read(self, one: FetchedPartition, call: Call, bytes_max: int) -> list[wire.Delivery]:
+    async def read(
+        self, fetched: FetchedPartition, call: Call, bytes_max: int
+    ) -> list[wire.Delivery]:
         """Returns the next uncompressed batches, about one turn or `bytes_max` of them.
 
-        It advances `one.offset` unless nothing more can be read for now. Raises RequestRefused.
+        It advances the offset unless nothing more can be read for now. Raises RequestRefused.
         """
-        self._reload(one)
-        if one.local is None:
-            return await self._read_remote(one, call, bytes_max)
-        return await self._read_local(one, one.local, bytes_max)
+        self._reload(fetched)
+        if fetched.local is None:
+            return await self._read_remote(fetched, call, bytes_max)
+        return await self._read_local(fetched, fetched.local, bytes_max)
 
     def count_sent(self, delivery: wire.Delivery) -> int:
         return self._reading.count_sent(delivery)
 
-    def replicas(self, one: FetchedPartition) -> PartitionReplicas:
-        leader, _ = self._router.leadership(one.group_id) or (0, 0)
-        if (row := self._router.catalog.host_group(one.group_id)) is None:
+    def replicas(self, fetched: FetchedPartition) -> PartitionReplicas:
+        leader, _ = self._router.leadership(fetched.group_id) or (0, 0)
+        if (row := self._router.catalog.host_group(fetched.group_id)) is None:
             return PartitionReplicas(leader, [], [])
         voters = {row.node_of(voter): voter for voter in row.observed.voters or row.founding}
-        if (local := self._router.led_here(one.group_id, loads=False)) is None:
+        if (local := self._router.led_here(fetched.group_id, loads=False)) is None:
             return PartitionReplicas(leader, list(voters), [])
         is_voter = local.raft.configuration.is_voter
         in_sync = [
@@ -183,109 +187,120 @@ class FetchService:
         ]
         return PartitionReplicas(leader, list(voters), in_sync)
 
-    def _reload(self, one: FetchedPartition) -> None:
+    def _reload(self, fetched: FetchedPartition) -> None:
         """Replaces a replica that was unloaded or removed during a wait."""
-        if one.local is not None and one.local.group.failure is not None:
-            one.local = local_voter(self._router, one.group_id)
+        if fetched.local is not None and fetched.local.group.failure is not None:
+            fetched.local = local_voter(self._router, fetched.group_id)
 
     async def _locate(self, partitions: Sequence[FetchedPartition]) -> None:
         """Finds the local replica and the bounds of each partition, or refuses it."""
         unsure = []
         remote = 0
-        for one in partitions:
-            one.local = local = local_voter(self._router, one.group_id)
-            remote += local is None
+        for fetched in partitions:
+            fetched.local = local = local_voter(self._router, fetched.group_id)
+            if local is None:
+                remote += 1
             if local is None and remote > REMOTE_PARTITIONS_MAX:
-                one.refused = RequestRefused("NOT_LEADER", "this node has no replica")
-            elif local is not None and self._use_known_end(one, local):
-                self._update(one, local)
+                fetched.refused = RequestRefused("NOT_LEADER", "this node has no replica")
+            elif local is not None and self._use_known_end(fetched, local):
+                self._update(fetched, local)
             else:
-                unsure.append(one)
+                unsure.append(fetched)
         if unsure:
             await ask_all(
                 unsure,
                 partial(self._ask_leader, Deadline(ASK_S)),
-                comes_last=lambda one: self._router.is_leaderless(one.group_id),
+                comes_last=lambda fetched: self._router.is_leaderless(fetched.group_id),
             )
 
-    def _use_known_end(self, one: FetchedPartition, local: LocalReplica) -> bool:
+    def _use_known_end(self, fetched: FetchedPartition, local: LocalReplica) -> bool:
         """Returns whether the leader need not be asked, and then gives a follower's fetch the ends
         that it has confirmed. Even a leader asks about an offset beyond its end, because it may
         have been deposed."""
-        if one.offset > local.store.machine.visible_end:
+        if fetched.offset > local.store.machine.visible_end:
             return False
-        if self._router.led_here(one.group_id) is not None:
+        if self._router.led_here(fetched.group_id) is not None:
             return True
-        known = self._confirmed.get(one.group_id)
-        if known is None or known.expires_at <= asyncio.get_running_loop().time():
+        confirmation = self._confirmed.get(fetched.group_id)
+        if confirmation is None or confirmation.expires_at <= asyncio.get_running_loop().time():
             return False
-        one.stable_offset = known.stable_offset
-        one.end_offset = known.end_offset
-        is_same_leader = known.leadership == self._router.leadership(one.group_id)
+        fetched.stable_offset = confirmation.stable_offset
+        fetched.end_offset = confirmation.end_offset
+        is_same_leader = confirmation.leadership == self._router.leadership(fetched.group_id)
         return is_same_leader and self._router.keeps_up(local)
 
-    async def _ask_leader(self, deadline: Deadline, one: FetchedPartition) -> None:
+    async def _ask_leader(self, deadline: Deadline, fetched: FetchedPartition) -> None:
         queries = [
             admin.OffsetQuery(start=pb.StartPosition(earliest=pb.Earliest())),
             admin.OffsetQuery(),
             admin.OffsetQuery(include_uncommitted=True),
         ]
-        leadership = self._router.leadership(one.group_id)
+        leadership = self._router.leadership(fetched.group_id)
         try:
             first, stable, end = await self._offsets.of_partition(
-                one.group_id, queries, pb.TIME_BY_APPENDED, deadline
+                fetched.group_id, queries, pb.TIME_BY_APPENDED, deadline
             )
         except RequestRefused as refused:
-            one.refused = refused
+            fetched.refused = refused
             return
-        one.first_offset = first.offset
-        one.stable_offset = stable.offset
-        one.end_offset = end.offset
+        fetched.first_offset = first.offset
+        fetched.stable_offset = stable.offset
+        fetched.end_offset = end.offset
         if len(self._confirmed) >= _CONFIRMATIONS_MAX:
             self._confirmed.clear()
         now = asyncio.get_running_loop().time()
-        known = self._confirmed.get(one.group_id)
-        target = _Target(one.stable_offset, one.end_offset, now + LAG_S)
-        if known is not None and one.local is not None and not known.target.is_reached(one.local):
-            target = known.target
-        self._confirmed[one.group_id] = _Confirmation(
-            leadership, one.stable_offset, one.end_offset, now + CONFIRMED_S, target
+        confirmation = self._confirmed.get(fetched.group_id)
+        target = _Target(fetched.stable_offset, fetched.end_offset, now + LAG_S)
+        if (
+            confirmation is not None
+            and fetched.local is not None
+            and not confirmation.target.is_reached(fetched.local)
+        ):
+            target = confirmation.target
+        self._confirmed[fetched.group_id] = _Confirmation(
+            leadership, fetched.stable_offset, fetched.end_offset, now + CONFIRMED_S, target
         )
-        self._update(one, one.local)
+        self._update(fetched, fetched.local)
 
-    def _update(self, one: FetchedPartition, local: LocalReplica | None) -> None:
-        """The bounds only rise, so the higher of two values is the newer one."""
+    def _update(self, fetched: FetchedPartition, local: LocalReplica | None) -> None:
+        """Raises the partition's bounds to those of the replica, and refuses an offset outside
+        them. Bounds only rise, so the higher of two values is the newer one."""
         if local is not None:
             machine = local.store.machine
-            one.first_offset = max(one.first_offset, machine.first_offset)
-            one.end_offset = max(one.end_offset, machine.visible_end)
-            one.stable_offset = max(one.stable_offset, machine.stable_offset)
-        if not one.first_offset <= one.offset <= one.end_offset:
-            text = f"offset {one.offset} is not within {one.first_offset} to {one.end_offset}"
-            one.refused = RequestRefused("OFFSET_OUT_OF_RANGE", text)
+            fetched.first_offset = max(fetched.first_offset, machine.first_offset)
+            fetched.end_offset = max(fetched.end_offset, machine.visible_end)
+            fetched.stable_offset = max(fetched.stable_offset, machine.stable_offset)
+        if not fetched.first_offset <= fetched.offset <= fetched.end_offset:
+            bounds = f"{fetched.first_offset} to {fetched.end_offset}"
+            text = f"offset {fetched.offset} is not within {bounds}"
+            fetched.refused = RequestRefused("OFFSET_OUT_OF_RANGE", text)
 
-    def _is_behind(self, one: FetchedPartition, local: LocalReplica) -> bool:
+    def _is_behind(self, fetched: FetchedPartition, local: LocalReplica) -> bool:
         """Returns whether an empty result would hide records that other replicas may have.
 
         A replica that the client prefers may always be a moment behind, but not for long.
         """
-        if one.prefers_replica and (known := self._confirmed.get(one.group_id)) is not None:
-            is_due = known.target.due_at <= asyncio.get_running_loop().time()
-            if is_due and not known.target.is_reached(local):
+        if (
+            fetched.prefers_replica
+            and (confirmation := self._confirmed.get(fetched.group_id)) is not None
+        ):
+            is_due = confirmation.target.due_at <= asyncio.get_running_loop().time()
+            if is_due and not confirmation.target.is_reached(local):
                 return True
-        if one.offset < one.readable_in(local):
+        if fetched.offset < fetched.readable_in(local):
             return False
-        hides_records = one.offset < one.readable_end and not one.prefers_replica
+        hides_records = fetched.offset < fetched.readable_end and not fetched.prefers_replica
         return hides_records or not self._router.keeps_up(local)
 
     def _missing_bytes(self, partitions: Sequence[FetchedPartition], min_bytes: int) -> int:
-        for one in partitions:
-            if min_bytes <= 0 or one.offset >= one.readable_end:
+        for fetched in partitions:
+            if min_bytes <= 0 or fetched.offset >= fetched.readable_end:
                 continue
-            if one.local is None:
+            if fetched.local is None:
                 return 0
-            if one.offset < (end := one.readable_in(one.local)):
-                min_bytes -= _stored_bytes(one.local, one.offset, end, min_bytes)
+            end = fetched.readable_in(fetched.local)
+            if fetched.offset < end:
+                min_bytes -= _stored_bytes(fetched.local, fetched.offset, end, min_bytes)
         return min_bytes
 
     async def _await_bytes(
@@ -302,34 +317,36 @@ class FetchService:
         # The bytes ever stored, the readable end, and whether that is the partition's end.
         counted: dict[FetchedPartition, tuple[int, int, bool]] = {}
 
-        def moved(one: FetchedPartition, local: LocalReplica) -> None:
+        def moved(fetched: FetchedPartition, local: LocalReplica) -> None:
             nonlocal missing
             machine = local.store.machine
-            end = machine.stable_offset if one.committed_only else machine.visible_end
-            stored_bytes, counted_end, was_whole = counted[one]
+            end = machine.stable_offset if fetched.committed_only else machine.visible_end
+            stored_bytes, counted_end, was_whole = counted[fetched]
             is_whole = end == machine.visible_end
-            if end > max(one.offset, counted_end):
+            if end > max(fetched.offset, counted_end):
                 if was_whole and is_whole:
                     missing -= machine.stored_bytes_ever - stored_bytes
                 else:  # The end of a transaction reveals records without adding bytes.
-                    missing -= _stored_bytes(local, max(one.offset, counted_end), end, missing)
-            counted[one] = machine.stored_bytes_ever, end, is_whole
-            if missing <= 0 or machine.first_offset > one.offset or local.group.failure:
+                    missing -= _stored_bytes(local, max(fetched.offset, counted_end), end, missing)
+            counted[fetched] = machine.stored_bytes_ever, end, is_whole
+            if missing <= 0 or machine.first_offset > fetched.offset or local.group.failure:
                 woken.set()
 
         tasks = TaskGroup("fetch")
         try:
             with ExitStack() as listening, suppress(TimeoutError):
-                for one in partitions:
-                    if one.fetcher is not None:
-                        tasks.start(_await_store(one, woken.set), name="store")
-                for one in cached:
-                    if one.local is None:
-                        tasks.start(self._watch_remote(one, call, woken.set), name="watch")
+                for fetched in partitions:
+                    if fetched.fetcher is not None:
+                        tasks.start(_await_store(fetched, woken.set), name="store")
+                for fetched in cached:
+                    if fetched.local is None:
+                        tasks.start(self._watch_remote(fetched, call, woken.set), name="watch")
                         continue
-                    store, listener = one.local.store, partial(moved, one, one.local)
-                    machine, end = store.machine, one.readable_in(one.local)
-                    counted[one] = machine.stored_bytes_ever, end, end == machine.visible_end
+                    store = fetched.local.store
+                    listener = partial(moved, fetched, fetched.local)
+                    machine = store.machine
+                    end = fetched.readable_in(fetched.local)
+                    counted[fetched] = machine.stored_bytes_ever, end, end == machine.visible_end
                     store.listeners.append(listener)
                     listening.callback(store.listeners.remove, listener)
                 async with asyncio.timeout_at(deadline.at):
@@ -338,79 +355,82 @@ class FetchService:
             await tasks.cancel_and_wait()
 
     async def _read_local(
-        self, one: FetchedPartition, local: LocalReplica, bytes_max: int
+        self, fetched: FetchedPartition, local: LocalReplica, bytes_max: int
     ) -> list[wire.Delivery]:
-        assert one.topic is not None
-        self._update(one, local)  # Retention may have passed the offset meanwhile.
-        if one.refused is not None or one.offset >= one.readable_in(local):
+        assert fetched.topic is not None
+        self._update(fetched, local)  # Retention may have passed the offset meanwhile.
+        if fetched.refused is not None or fetched.offset >= fetched.readable_in(local):
             return []
-        cursor = Cursor(one.partition, one.group_id, one.offset)
-        cursor.includes_uncommitted = not one.committed_only
+        cursor = Cursor(fetched.partition, fetched.group_id, fetched.offset)
+        cursor.includes_uncommitted = not fetched.committed_only
         try:
             if bytes_max < TURN_BYTES:
-                cursor.until = _end_within(local, one.offset, bytes_max)
-            responses = LocalSource(cursor, local, one.topic.topic_id).take()
+                cursor.until = _end_within(local, fetched.offset, bytes_max)
+            responses = LocalSource(cursor, local, fetched.topic.topic_id).take()
         except NotCached:
             return []  # The next fetch waits for it.
         except (CorruptEntry, CorruptRow) as error:
             if await self._router.repair(local, error):
                 return []
             raise refused_of(error) from error
-        one.offset = cursor.next_offset
+        fetched.offset = cursor.next_offset
         return [response.delivery for response in responses if response.HasField("delivery")]
 
     async def _read_remote(
-        self, one: FetchedPartition, call: Call, bytes_max: int
+        self, fetched: FetchedPartition, call: Call, bytes_max: int
     ) -> list[wire.Delivery]:
         deliveries: list[wire.Delivery] = []
-        if one.offset >= one.readable_end:
+        if fetched.offset >= fetched.readable_end:
             return deliveries
         try:
-            responses = self._follow(one, call, until_offset=one.readable_end)
+            responses = self._follow(fetched, call, until_offset=fetched.readable_end)
             async with asyncio.timeout(ASK_S), aclosing(responses):
                 async for response in responses:
                     if response.HasField("delivery"):
                         deliveries.append(response.delivery)
-                        one.offset = response.delivery.next_offset
-                        if (bytes_max := bytes_max - len(response.delivery.batch)) <= 0:
+                        fetched.offset = response.delivery.next_offset
+                        bytes_max -= len(response.delivery.batch)
+                        if bytes_max <= 0:
                             break
                     elif response.HasField("end_of_partition"):
                         if response.end_of_partition.HasField("error"):
                             raise RequestRefused.from_error(response.end_of_partition.error)
-                        one.offset = one.readable_end
+                        fetched.offset = fetched.readable_end
         except (TimeoutError, RequestRefused) as error:
             if not deliveries:
                 raise RequestRefused("NOT_LEADER", f"no replica can be read: {error}") from error
         return deliveries
 
     async def _watch_remote(
-        self, one: FetchedPartition, call: Call, wake: Callable[[], None]
+        self, fetched: FetchedPartition, call: Call, wake: Callable[[], None]
     ) -> None:
         try:
-            async with aclosing(self._follow(one, call, until_offset=None)) as responses:
+            async with aclosing(self._follow(fetched, call, until_offset=None)) as responses:
                 async for response in responses:
                     if response.HasField("delivery"):
-                        one.end_offset = max(one.end_offset, response.delivery.next_offset)
-                        if one.committed_only:
-                            one.stable_offset = response.delivery.next_offset
+                        fetched.end_offset = max(fetched.end_offset, response.delivery.next_offset)
+                        if fetched.committed_only:
+                            fetched.stable_offset = response.delivery.next_offset
                         break
         except RequestRefused as refused:
-            one.refused = RequestRefused("NOT_LEADER", f"no replica can be read: {refused}")
+            fetched.refused = RequestRefused("NOT_LEADER", f"no replica can be read: {refused}")
         wake()
 
     def _follow(
-        self, one: FetchedPartition, call: Call, *, until_offset: int | None
+        self, fetched: FetchedPartition, call: Call, *, until_offset: int | None
     ) -> AsyncGenerator[wire.ReadResponse, None]:
-        assert one.topic is not None
-        start = pb.StartPosition(offset=one.offset)
-        wanted = pb.ReadPartition(partition=one.partition, start=start, until_offset=until_offset)
+        assert fetched.topic is not None
+        start = pb.StartPosition(offset=fetched.offset)
+        wanted = pb.ReadPartition(
+            partition=fetched.partition, start=start, until_offset=until_offset
+        )
         request = pb.ReadRequest(
-            topic=one.topic.name,
-            topic_id=one.topic.topic_id,
+            topic=fetched.topic.name,
+            topic_id=fetched.topic.topic_id,
             partitions=[wanted],
             follow=True,
             max_message_bytes=MESSAGE_BYTES_MAX,
-            include_uncommitted=not one.committed_only,
+            include_uncommitted=not fetched.committed_only,
         )
         # Every response is taken at once, so this reader never has to be dropped.
         return self._reading.read(request, call, drop=lambda: None)
@@ -420,30 +440,34 @@ def _start_fetching(partitions: Sequence[FetchedPartition]) -> list[FetchedParti
     """Begins to fetch the first few missing batches. Returns the partitions that miss none."""
     cached = []
     offloaded = 0
-    for one in partitions:
+    for fetched in partitions:
         try:
-            if one.local is not None and one.offset < one.local.store.machine.local_offset:
+            if (
+                fetched.local is not None
+                and fetched.offset < fetched.local.store.machine.local_offset
+            ):
                 offloaded += 1
-                check_cached(one.local, one.offset)
+                check_cached(fetched.local, fetched.offset)
         except NotCached as miss:
             if offloaded <= _OFFLOADED_MAX:
-                one.fetcher = Fetcher()
+                fetched.fetcher = Fetcher()
                 miss.start()
             continue
         except (CorruptEntry, CorruptRow):
             pass  # Reading will repair it.
-        cached.append(one)
+        cached.append(fetched)
     return cached
 
 
-async def _await_store(one: FetchedPartition, wake: Callable[[], None]) -> None:
-    """A failure does not end the wait, or the client would repeat its fetch without a pause."""
-    assert one.local is not None
-    assert one.fetcher is not None
+async def _await_store(fetched: FetchedPartition, wake: Callable[[], None]) -> None:
+    """Calls `wake` when the next batch has arrived from the remote store. A failure does not end
+    the wait, or the client would repeat its fetch without a pause."""
+    assert fetched.local is not None
+    assert fetched.fetcher is not None
     try:
-        await one.fetcher.read(check_cached, one.local, one.offset)
+        await fetched.fetcher.read(check_cached, fetched.local, fetched.offset)
     except (CorruptEntry, CorruptRow) as failure:
-        one.refused = refused_of(failure)
+        fetched.refused = refused_of(failure)
     else:
         wake()
 

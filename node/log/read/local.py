@@ -87,7 +87,7 @@ class LocalSource:
 
     def take(self) -> list[wire.ReadResponse]:
         """Returns up to about TURN_BYTES of responses, and advances the cursor. Raises CorruptEntry
-        or CorruptRow only when all records before the damage or the miss have been returned."""
+        or CorruptRow only when all records before the unreadable batch have been returned."""
         cursor = self.cursor
         machine = self.local.store.machine
         # This replica filters the aborted records, so only its own stable offset is safe.
@@ -96,33 +96,34 @@ class LocalSource:
         until = cursor.until
         end = readable if until is None else min(readable, until)
         responses: list[wire.ReadResponse] = []
-        at = begin
+        position = begin
         size = 0
         try:
             for row in self.local.store.live_rows(begin) if begin < end else ():
                 if row.base_offset >= end or (size and size + row_bytes(row) > TURN_BYTES):
                     break
                 batch = self._batch(row)
-                first = max(at, row.base_offset)
-                at = min(row.next_offset, end)
+                first = max(position, row.base_offset)
+                position = min(row.next_offset, end)
                 # The fixed cost keeps thousands of small batches from stalling the node.
                 size += _ENVELOPE_BYTES + len(batch)
                 if not row_features(row) & ADDRESSED or self._is_addressee(row):
-                    responses += self._responses(row, batch, first, at)
+                    responses += self._responses(row, batch, first, position)
         except (CorruptEntry, CorruptRow):
-            if at == begin:
+            if position == begin:
                 raise
         # A replica that is being deleted has no rows, although its state machine reports records.
-        has_found = at > begin
-        at = machine.live_offset(at)
-        cursor.next_offset = at
-        if until is not None and at >= until:
-            ended = wire.EndOfPartition(partition=cursor.partition, next_offset=at)
+        has_advanced = position > begin
+        position = machine.live_offset(position)
+        cursor.next_offset = position
+        if until is not None and position >= until:
+            ended = wire.EndOfPartition(partition=cursor.partition, next_offset=position)
             responses.append(wire.ReadResponse(end_of_partition=ended))
-        self.has_more = has_found and at < readable
+        self.has_more = has_advanced and position < readable
         return responses
 
     def _is_addressee(self, row: RecordRow) -> bool:
+        """Returns whether a batch for a single subscription is meant for this reader."""
         if not self.cursor.addressee:
             return False
         stored_id = Columns.FromString(row_columns(row)).subscription_id
@@ -181,7 +182,9 @@ class LocalSource:
 def check_cached(local: LocalReplica, offset: int) -> None:
     """Raises NotCached if the next batch from the offset on has yet to be fetched."""
     store = local.store
-    if (offset := store.machine.live_offset(offset)) < (end := store.machine.local_offset):
+    offset = store.machine.live_offset(offset)
+    end = store.machine.local_offset
+    if offset < end:
         store.read(offset, bytes_max=0, end_offset=end)
 
 

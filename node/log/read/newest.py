@@ -47,7 +47,7 @@ class NewestRecords:
 
 
 async def _find_here(local: LocalReplica, _request: admin.OffsetQuery) -> admin.OffsetResult:
-    """Fetches only the offloaded blocks that may have a newer record than the local part."""
+    """Searches the local records, and then the remote blocks that may have a newer one."""
     await local.group.read_index()
     store = local.store
     machine = local.store.machine
@@ -55,9 +55,12 @@ async def _find_here(local: LocalReplica, _request: admin.OffsetQuery) -> admin.
     boundary = machine.local_offset
     newest_ms = await _newest_between(local, boundary, machine.stable_offset, -1)
     blocks: list[RemoteBlock] = []
-    while offset < boundary and (some := list(islice(remote_blocks(store, offset), _STEP_ROWS))):
-        blocks = heapq.nlargest(_CANDIDATES_MAX, [*blocks, *some], key=_created_max_ms)
-        offset = some[-1].next_offset
+    while offset < boundary:
+        page = list(islice(remote_blocks(store, offset), _STEP_ROWS))
+        if not page:
+            break
+        blocks = heapq.nlargest(_CANDIDATES_MAX, [*blocks, *page], key=_created_max_ms)
+        offset = page[-1].next_offset
         await asyncio.sleep(0)
     for block in blocks:
         if block.created_max_ms > newest_ms:
@@ -67,12 +70,18 @@ async def _find_here(local: LocalReplica, _request: admin.OffsetQuery) -> admin.
 
 
 async def _newest_between(local: LocalReplica, offset: int, end: int, newest_ms: int) -> int:
-    """A row's time may be that of a removed record, so the best rows are opened."""
+    """Returns the highest creation time in a range of offsets, or `newest_ms` if that is higher.
+
+    An index row's time may be that of a removed record, so the best batches are also read.
+    """
     candidates = list[RecordRow]()
     fetcher = Fetcher()
-    while offset < end and (rows := await fetcher.rows(local.store, offset, _STEP_ROWS)):
-        rows, offset = [*candidates, *rows], rows[-1].next_offset
-        stable = (row for row in rows if row.base_offset < end)
+    while offset < end:
+        rows = await fetcher.rows(local.store, offset, _STEP_ROWS)
+        if not rows:
+            break
+        offset = rows[-1].next_offset
+        stable = (row for row in [*candidates, *rows] if row.base_offset < end)
         candidates = heapq.nlargest(_CANDIDATES_MAX, stable, key=_created_max_ms)
         await asyncio.sleep(0)
     for row in candidates:
@@ -84,9 +93,11 @@ async def _newest_between(local: LocalReplica, offset: int, end: int, newest_ms:
 
 def _newest_in(local: LocalReplica, row: RecordRow) -> int:
     cursor = Cursor(local.partition, local.group_id, row.base_offset, until=row.next_offset)
-    has_own = not row_features(row) & APPEND_TIMED
+    uses_record_times = not row_features(row) & APPEND_TIMED
     times_ms = (
-        record.timestamp_ms if has_own and record.HasField("timestamp_ms") else row.append_time_ms
+        record.timestamp_ms
+        if uses_record_times and record.HasField("timestamp_ms")
+        else row.append_time_ms
         for response in LocalSource(cursor, local, topic_id="").take()
         for record in RecordBatch.FromString(response.delivery.batch).records.records
     )

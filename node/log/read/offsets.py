@@ -81,27 +81,27 @@ class Offsets:
     ) -> list[admin.OffsetResult]:
         """Returns a result for each validated query, in order, with its partition's error if
         any."""
-        places_of: dict[int, list[int]] = {}
-        for place, query in enumerate(queries):
-            places_of.setdefault(query.partition, []).append(place)
+        indexes_by_partition: dict[int, list[int]] = {}
+        for index, query in enumerate(queries):
+            indexes_by_partition.setdefault(query.partition, []).append(index)
 
         async def ask(partition: int) -> list[admin.OffsetResult]:
-            known = await self._router.with_partition(topic, partition, deadline)
-            group_id = self._router.group_id(known, partition)
-            wanted = [queries[place] for place in places_of[partition]]
+            current_topic = await self._router.with_partition(topic, partition, deadline)
+            group_id = self._router.group_id(current_topic, partition)
+            wanted = [queries[index] for index in indexes_by_partition[partition]]
             return await self.of_partition(group_id, wanted, by, deadline)
 
         results: dict[int, admin.OffsetResult] = {}
         answers = await ask_all(
-            list(places_of), ask, comes_last=partial(self._router.lacks_leader, topic)
+            list(indexes_by_partition), ask, comes_last=partial(self._router.lacks_leader, topic)
         )
-        for (partition, places), answer in zip(places_of.items(), answers, strict=True):
-            for number, place in enumerate(places):
+        for (partition, indexes), answer in zip(indexes_by_partition.items(), answers, strict=True):
+            for number, index in enumerate(indexes):
                 if isinstance(answer, RequestRefused):
-                    results[place] = admin.OffsetResult(partition=partition, error=answer.error)
+                    results[index] = admin.OffsetResult(partition=partition, error=answer.error)
                 else:
-                    results[place] = answer[number]
-        return [results[place] for place in range(len(queries))]
+                    results[index] = answer[number]
+        return [results[index] for index in range(len(queries))]
 
     # --- on the leader ---------------------------------------------------------------------------
 
@@ -264,7 +264,8 @@ def _first_created(store: PartitionStore, first_offset: int, time_ms: int) -> in
     batch = stored.batch
     skipped: int | None = 0
     omitted = store.machine.compacted.bits(row.base_offset, row.record_count)
-    if omitted := omitted | run_bits(0, first_offset - row.base_offset):
+    omitted |= run_bits(0, first_offset - row.base_offset)
+    if omitted:
         skipped, batch = surviving(batch, omitted)
     if skipped is None:
         return None

@@ -1,4 +1,4 @@
-"""Spares the fetches of one client the partitions in which nothing has happened."""
+"""Caches a client's empty fetch results, so that polling many idle partitions stays cheap."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ class QuietPartitions:
             store, listener = self._listeners.pop(self._changed.pop())
             store.listeners.remove(listener)
 
-    def keep(self, key: Hashable, one: FetchedPartition, answer: Callable[[], bytes]) -> None:
+    def keep(self, key: Hashable, fetched: FetchedPartition, answer: Callable[[], bytes]) -> None:
         """Keeps the answer for a partition that has returned nothing, if it is still right."""
-        local = one.local
-        if key in self._listeners or local is None or one.refused is not None:
+        local = fetched.local
+        if key in self._listeners or local is None or fetched.refused is not None:
             return
         if not local.store.leader_term or local.group.failure is not None:
             return
         machine = local.store.machine
         bounds = machine.first_offset, machine.stable_offset, machine.visible_end
-        is_current = bounds == (one.first_offset, one.stable_offset, one.end_offset)
-        if is_current and one.offset == one.readable_end:
+        is_current = bounds == (fetched.first_offset, fetched.stable_offset, fetched.end_offset)
+        if is_current and fetched.offset == fetched.readable_end:
             listener = partial(self._drop, key)
             local.store.listeners.append(listener)
             self._listeners[key] = local.store, listener

@@ -1,4 +1,8 @@
-"""Reviews many Reads or Consume streams with one timer, and without resuming their tasks."""
+"""Runs the periodic checks of idle Read and Consume streams with one timer.
+
+A *review* is a callback that checks, for example, that a stream's topic still exists. Calling it
+from here is cheaper than waking the stream's task.
+"""
 
 from __future__ import annotations
 

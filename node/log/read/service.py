@@ -77,7 +77,8 @@ class ReadService:
         router = self._node.router
         task = asyncio.current_task()
         assert task is not None, "a generator runs in the task that iterates it"
-        if user := "" if is_forwarded else call.restricted_user:
+        user = "" if is_forwarded else call.restricted_user
+        if user:
             self.streams.take(user)
         self._counters.read_streams_now += 1
         try:
@@ -101,7 +102,8 @@ class ReadService:
                 async for response in responses:
                     event = response.WhichOneof("event")
                     if not is_forwarded and event in _EVENTS_WITH_ERRORS:
-                        if (notice := getattr(response, event)).HasField("error"):
+                        notice = getattr(response, event)
+                        if notice.HasField("error"):
                             self._counters.count_error(reason_of(notice.error))
                     elif event == "delivery" and not (is_forwarded or drop):
                         self.count_sent(response.delivery)

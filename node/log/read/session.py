@@ -175,6 +175,7 @@ class ReadSession:
         self._share = BudgetShare(budget, wake=self._woken.set, drop=drop, user=user)
         self._turn_bytes = 0  # of batches
         self._cursors = _Cursors()
+        # Only a Read of the whole topic follows added partitions, and keeps their order.
         self._held = None if request.partitions else HeldCursors(self._cursors.all)
         self._announcement: wire.ReadResponse | None = None  # of added partitions
         self._ready: dict[Source, None] = {}
@@ -259,7 +260,7 @@ class ReadSession:
             self._tasks.start(self._resolve(cursor, wanted), name=f"begin {cursor.partition}")
 
     async def _with_added(self, wanted: Sequence[pb.ReadPartition]) -> list[pb.ReadPartition]:
-        """A node with an old catalog would end the Read without the added partitions."""
+        """Adds the partitions that this node's catalog did not have yet."""
         self._topic = await self._node.router.latest(self._topic)
         added = range(len(wanted), self._topic.partitions)
         return [*wanted, *(pb.ReadPartition(partition=n, start=wanted[0].start) for n in added)]
@@ -488,8 +489,8 @@ class ReadSession:
         return [sent for response in responses for sent in self._send(response)]
 
     def _take_for_relay(self, source: Source) -> list[wire.ReadResponse]:
-        """Reports a gap at the end by a delivery without a batch, which only nodes understand.
-        Their readers may be waiting for the partition to pass the boundary of a growth."""
+        """Takes the responses for another node, and reports removed records at their end by an
+        empty delivery. That node's reader may be waiting to pass the boundary of a growth."""
         assert isinstance(source, LocalSource), "a forwarded Read is not forwarded again"
         cursor = source.cursor
         before = source.cursor.next_offset
@@ -532,7 +533,8 @@ class ReadSession:
         size = len(delivery.batch)
         if self._allowance.records is not None:
             offsets = delivered_offsets(delivery)
-            if (count := len(offsets)) > self._allowance.records:
+            count = len(offsets)
+            if count > self._allowance.records:
                 end = offsets[self._allowance.records]
                 cut = cut_delivery(delivery, first=base_offset, end=end, limits=self._limits)
                 return [sent for piece in cut for sent in self._send(piece)]
@@ -568,6 +570,7 @@ class ReadSession:
             self._close(source)
 
     async def _repair(self, source: LocalSource, error: StorageError) -> None:
+        """Fetches an offloaded batch or repairs a damaged one, then resumes or ends the cursor."""
         cursor = source.cursor
         group = source.local.group
         if isinstance(error, NotCached):

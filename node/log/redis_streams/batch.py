@@ -60,7 +60,7 @@ class NewEntry(NamedTuple):
 
 
 class EntryBatch:
-    """Takes the full name under which the callers have found the `topic`."""
+    """The entries of several XADDs. `topic` is the full name that their callers used."""
 
     def __init__(self, limits: BatchLimits, topic: str = "") -> None:
         self.topic = topic
@@ -69,7 +69,8 @@ class EntryBatch:
         self._records: list[bytes] = []
         self._modes = bytearray()
         self._operands = bytearray()
-        self._trims: list[tuple[TrimRule, int, int]] = []  # with their first and end place
+        # Each rule has the range of entries that asked for it, as a first and an end index.
+        self._trims: list[tuple[TrimRule, int, int]] = []
 
     def __len__(self) -> int:
         return len(self._records)
@@ -77,11 +78,11 @@ class EntryBatch:
     def add(self, entry: NewEntry) -> bool:
         """Returns False if the batch is full. An empty one takes any entry."""
         record, mode, operand, trim = entry
-        place = len(self._records)
+        index = len(self._records)
         size = self.size + len(record)
-        if place and (size > self._bytes_max or place == BATCH_ENTRIES_MAX):
+        if index and (size > self._bytes_max or index == BATCH_ENTRIES_MAX):
             return False
-        if trim is not None and not self._add_trim(trim, mode, place):
+        if trim is not None and not self._add_trim(trim, mode, index):
             return False
         self.size = size
         self._records.append(record)
@@ -100,13 +101,13 @@ class EntryBatch:
         self._modes += _AUTOMATIC * len(records)
         return True
 
-    def _add_trim(self, trim: TrimRule, mode: IdMode, place: int) -> bool:
+    def _add_trim(self, trim: TrimRule, mode: IdMode, index: int) -> bool:
         """Attaches a trim to the entry at this index, or returns False if there are too many."""
         earlier, first, end = self._trims[-1] if self._trims else (None, 0, 0)
-        if earlier is not None and end == place and _replaces(trim, mode, earlier):
-            self._trims[-1] = trim, first, place + 1
+        if earlier is not None and end == index and _replaces(trim, mode, earlier):
+            self._trims[-1] = trim, first, index + 1
         elif len(self._trims) < (_BATCH_GROUP_TRIMS_MAX if trim.policy else _BATCH_TRIMS_MAX):
-            self._trims.append((trim, place, place + 1))
+            self._trims.append((trim, index, index + 1))
         else:
             return False
         return True
@@ -132,11 +133,12 @@ def _replaces(trim: TrimRule, mode: IdMode, earlier: TrimRule) -> bool:
     if trim == earlier:
         return True
     is_higher = trim.is_by_id and trim.threshold > earlier.threshold
-    return is_higher and mode is IdMode.AUTOMATIC and trim[1:] == earlier[1:]
+    has_same_options = trim[1:] == earlier[1:]  # all fields except the threshold
+    return is_higher and mode is IdMode.AUTOMATIC and has_same_options
 
 
 async def pause_if_large(size: int) -> None:
-    """Ends the turn between the stages of a large entry, each of which copies it several times."""
+    """Yields to the event loop between the stages of a large entry, each of which copies it."""
     if size > 2 * _BATCH_BYTES_MAX:
         await asyncio.sleep(0)
 

@@ -1,4 +1,4 @@
-"""Serves the deadlines of streams on their leaders, and deletes the streams that have expired.
+"""Serves EXPIRE and TTL on the leaders of Redis streams, and deletes the expired streams.
 
 A stream first expires in its own log, which orders that with every XADD, EXPIRE and PERSIST. Only
 then is its topic deleted. Requests wait meanwhile, and end as for any deleted topic.
@@ -82,7 +82,7 @@ class StreamExpiry:
             self._review(local.group_id)
 
     async def change(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
-        """Is the partition operation for every change of a stream."""
+        """Makes any change to a stream, and resets its timer if the deadline may have moved."""
         change = request.change
         store = local.store
         if change.expiry_rules:
@@ -126,13 +126,13 @@ class StreamExpiry:
         return Empty()
 
     def _refuse_if_due(self, local: LocalReplica) -> None:
-        """The request is retried until the topic is deleted, or its deadline has moved."""
+        """Makes a request to an expired stream retry, until it is deleted or has a new deadline."""
         if _is_due(local) and not self._is_read_only(local):
             self._review(local.group_id)
             raise LeaderNotReady("the key has expired, and is being deleted")
 
     def _is_read_only(self, local: LocalReplica) -> bool:
-        """Such a key stays readable, until its source deletes it or it becomes writable."""
+        """A read-only key outlives its deadline until its source deletes it or it is writable."""
         return read_only_refusal(self._router.catalog, local.topic) is not None
 
     async def _review_when_applied(self, local: LocalReplica, index: int) -> None:
@@ -173,8 +173,8 @@ class StreamExpiry:
     async def _remove(self, local: LocalReplica) -> None:
         failures = 0
         try:
-            while (topic := self._router.catalog.topic(local.topic)) and _is_due(local):
-                if self._is_read_only(local):
+            while topic := self._router.catalog.topic(local.topic):
+                if not _is_due(local) or self._is_read_only(local):
                     break
                 try:
                     await self._try_removal(local, topic)
@@ -187,6 +187,7 @@ class StreamExpiry:
             self._review(local.group_id)
 
     async def _try_removal(self, local: LocalReplica, topic: Topic) -> None:
+        """Takes the next step: awaiting transactions, logging the expiry, or deleting the topic."""
         store = local.store
         expiry = store.machine.entries.expiry
         if expiry.deadline_ms == EXPIRED:

@@ -32,7 +32,9 @@ _GALLOP = 32  # Most searches are for recent entries, so they step back from the
 
 def row_ids(store: PartitionStore, row: RecordRow, reader: EngineReader | None = None) -> RowIds:
     """Returns an id for each offset of the row, even if its record is removed."""
-    if (columns := row_columns(row)) and (packed := Columns.FromString(columns).entry_ids):
+    columns = row_columns(row)
+    packed = Columns.FromString(columns).entry_ids if columns else b""
+    if packed:
         return unpack_runs(packed) if len(packed) == RUN_BYTES else PackedRuns(packed)
     time_ms = store.index.stored_time_ms(row, reader)
     first = store.machine.entries.implied_id(row.base_offset, time_ms)
@@ -72,7 +74,8 @@ def last_live_offset(machine: PartitionMachine, end: int) -> int | None:
     """Returns the offset of the last record below `end`."""
     offset = end - 1
     while (offset := machine.compacted.skip_back(offset)) >= machine.first_offset:
-        if not (holes := machine.holes.within(offset, offset + 1) if machine.holes else ()):
+        holes = machine.holes.within(offset, offset + 1) if machine.holes else ()
+        if not holes:
             return offset
         offset = holes[0].first_offset - 1
     return None
@@ -95,7 +98,8 @@ def offset_after(store: PartitionStore, entry_id: int, near: int = 0) -> int:
     while low < high:
         live = machine.live_offset(middle)
         row = store.index.find(live) if live < high else None
-        if row is None or (first := machine.live_offset(max(low, row.base_offset))) >= high:
+        first = high if row is None else machine.live_offset(max(low, row.base_offset))
+        if row is None or first >= high:
             high = middle
         else:  # Within a row, the ids of removed records rise too.
             ids = row_ids(store, row)
@@ -118,26 +122,28 @@ def offset_after(store: PartitionStore, entry_id: int, near: int = 0) -> int:
 
 async def offsets_of_ids(store: PartitionStore, ids: Sequence[int]) -> list[int]:
     """Returns the offset of each id, or -1. Each search continues from the one before."""
-    found: dict[int, int] = {}
-    known: RowIds = range(0)
+    offset_by_id: dict[int, int] = {}
+    batch_ids: RowIds = range(0)
     base_offset = 0
     searches = 0
     fetcher = Fetcher()
-    last_id = -1  # of the last record that the known batch still has
+    last_id = -1  # of the last record that the current batch still has
     for entry_id in sorted(set(ids)):
-        if searches == _SEARCHES_PER_TURN or len(found) % _IDS_PER_TURN == _IDS_PER_TURN - 1:
+        if searches == _SEARCHES_PER_TURN or len(offset_by_id) % _IDS_PER_TURN == _IDS_PER_TURN - 1:
             await asyncio.sleep(0)
             searches = 0
         if entry_id > last_id:
             searches += 1
-            following, row = await fetcher.read(row_from, store, entry_id, base_offset + len(known))
+            following, row = await fetcher.read(
+                row_from, store, entry_id, base_offset + len(batch_ids)
+            )
             if row is not None:
-                known = row_ids(store, row)
+                batch_ids = row_ids(store, row)
                 base_offset = row.base_offset
                 last = last_live_offset(store.machine, row.next_offset) or following
-                last_id = known[last - base_offset]
-        found[entry_id] = _offset_in(store, known, base_offset, entry_id)
-    return [found[entry_id] for entry_id in ids]
+                last_id = batch_ids[last - base_offset]
+        offset_by_id[entry_id] = _offset_in(store, batch_ids, base_offset, entry_id)
+    return [offset_by_id[entry_id] for entry_id in ids]
 
 
 def row_from(store: PartitionStore, entry_id: int, near: int = 0) -> tuple[int, RecordRow | None]:
@@ -167,8 +173,11 @@ def facts(
     *,
     needs_first_id: bool = True,
 ) -> StreamCounts:
-    """`find` can replace `store.find` by a lookup in a cache. A caller that only compares the first
-    id with later ones does without the remote store, and may get the lowest possible id."""
+    """Returns the stream's length, counters and bounding ids.
+
+    `find` can replace `store.find` by a lookup in a cache. Without `needs_first_id`, an offloaded
+    first entry is not fetched, and the lowest possible id stands in for its id.
+    """
     machine = store.machine
     table = store.machine.entries
     length = machine.count_records()

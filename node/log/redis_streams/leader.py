@@ -82,7 +82,7 @@ class _Undecided(Exception):
 
 
 class RedisStreamLeader:
-    """Its methods are partition operations, and may be repeated."""
+    """The partition operations that RedisStreamService calls. Each is safe to repeat."""
 
     def __init__(self, node: SendContext, access: CatalogAccess) -> None:
         self._access = access
@@ -192,7 +192,7 @@ class RedisStreamLeader:
         return description
 
     def _check_name(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> None:
-        """Runs in the turn of the proposal, because a renaming may complete during any wait."""
+        """Refuses a request for an old name. No await may lie between this and the proposal."""
         if has_other_name(self._router, local, request.topic):
             raise LeaderNotReady("the stream has just been renamed")
 
@@ -229,7 +229,8 @@ class RedisStreamLeader:
         if any(trim.policy == RefPolicy.ACKED for trim in request.change.add.trims):
             add_needed_offset(self._router, local, request.change)
         self._check_name(local, request)
-        append.stamp, append.entries = store.stamp(), request.change.SerializeToString()
+        append.stamp = store.stamp()
+        append.entries = request.change.SerializeToString()
         if request.transaction:
             append.transaction = ref = codec.decode_transaction(request.transaction)
             rules = SequenceRules.BATCH_NUMBERS
@@ -288,7 +289,7 @@ def _announcing(local: LocalReplica, writer: int, append: Append) -> Iterator[No
 async def _propose(
     local: LocalReplica, command: Append | ChangeEntries, term: int
 ) -> EntriesChanged:
-    """The offsets in a command were looked up in `term`, and hold for no other."""
+    """Proposes the command only in `term`, in which its offsets were looked up."""
     try:
         reply = await local.group.propose(codec.encode(command), command, expected_term=term)
     except Throttled as error:
@@ -355,13 +356,13 @@ def _find_trim_offset(store: PartitionStore, trim: pb.EntryTrim) -> None:
 
 
 async def _await_transactions(store: PartitionStore) -> None:
-    """An open transaction hides the acknowledged entries behind it, but rarely for long."""
+    """Waits briefly for the open transactions that hide acknowledged entries behind them."""
     end = store.machine.entries.added_end
     await await_transactions(store, lambda: store.machine.stable_offset < end)
 
 
 async def _await_any_end(store: PartitionStore, deadline: Deadline) -> None:
-    """The awaited transaction may have ended already, so this wait is short."""
+    """Waits for any transaction to end, but briefly, since the blocking one may have already."""
     transactions = store.machine.transactions
     deadline = Deadline(min(_RETRY_S, deadline.left_s()))
     before = transactions.last_ended()

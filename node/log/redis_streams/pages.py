@@ -1,5 +1,8 @@
-"""Reads entries into the pages that travel between nodes. Records stay serialized until they reach
-the node of their client. Functions raise CorruptEntry and CorruptRow."""
+"""Reads the entries of a Redis stream into an EntryPage, a bounded reply for the client's node.
+
+`fill_at` selects entries by offset, and `fill_between` by a range of ids. To *open* a batch is to
+split it into records, which stay serialized. Functions raise CorruptEntry and CorruptRow.
+"""
 
 from __future__ import annotations
 
@@ -54,12 +57,11 @@ def page_ids(page: EntryPage) -> Sequence[int]:
 
 
 async def fill_at(page: EntryPage, store: PartitionStore, offsets: Sequence[int]) -> int:
-    """Adds the entries at the first of these offsets, in this order and without the removed ones.
-    Returns the number of offsets that the page covers."""
-    machine = store.machine
+    """Adds the entries at these offsets until the page is full. Returns how many it has covered."""
     records: list[bytes] = []
-    id_runs, ids = bytearray(), list[int]()  # The latter follow, and are not packed yet.
-    done = 0
+    id_runs = bytearray()
+    ids: list[int] = []  # These follow `id_runs`, and are not packed yet.
+    done = 0  # the number of offsets covered
     opened_bytes = 0
     size = 0
     # The current batch has this range of offsets, bitmap of removed records, records and ids.
@@ -68,44 +70,47 @@ async def fill_at(page: EntryPage, store: PartitionStore, offsets: Sequence[int]
     removed = 0
     stored: Sequence[bytes] = ()
     stored_ids: RowIds = ()
-    # This has those five values for each batch that has been decoded, sorted by base offset.
+    # The batches opened so far, in order: (base_offset, next_offset, stored, stored_ids, removed).
     opened: list[tuple[int, int, Sequence[bytes], RowIds, int]] = []
     while done < len(offsets):
-        is_open = base_offset <= (offset := offsets[done]) < next_offset
+        offset = offsets[done]
+        is_open = base_offset <= offset < next_offset
         is_spent = len(opened) >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES
         if size >= _PAGE_BYTES or (is_spent and not is_open):
             break
         done += 1
-        if offset < machine.first_offset:
+        if offset < store.machine.first_offset:
             continue
         if not is_open:
-            at = bisect_right(opened, offset, key=itemgetter(1))
-            if at == len(opened) or offset < opened[at][0]:
+            slot = bisect_right(opened, offset, key=itemgetter(1))
+            if slot == len(opened) or offset < opened[slot][0]:
                 try:
                     if (row := store.find(offset)) is None:
                         continue
-                    (batch, cost), first = _open(store, row), row.base_offset
+                    batch, cost = _open(store, row)
                 except NotCached:
                     done -= 1  # The next page begins with the miss.
                     if not done:
                         raise
                     break
-                gone = machine.compacted.bits(first, row.record_count)
-                opened.insert(at, (first, row.next_offset, batch, row_ids(store, row), gone))
+                first = row.base_offset
+                removed = store.machine.compacted.bits(first, row.record_count)
+                opened.insert(slot, (first, row.next_offset, batch, row_ids(store, row), removed))
                 opened_bytes += cost
-            base_offset, next_offset, stored, stored_ids, removed = opened[at]
-        place = offset - base_offset
-        if not removed and (count := _run_length(offsets, done - 1, next_offset)) > 1:
-            run, run_bytes = _fitting(stored[place : place + count], _PAGE_BYTES - size)
+            base_offset, next_offset, stored, stored_ids, removed = opened[slot]
+        index = offset - base_offset
+        count = 1 if removed else _run_length(offsets, done - 1, next_offset)
+        if count > 1:
+            run, run_bytes = _fitting(stored[index : index + count], _PAGE_BYTES - size)
             run_ids = ids_at(stored_ids, base_offset, range(offset, offset + len(run)))
             id_runs += pack_runs(ids) + pack_runs(run_ids)
             ids.clear()
             records += run
-            done = done + len(run) - 1
-            size = size + run_bytes
-        elif not (removed and removed >> place & 1):
-            ids.append(stored_ids[place])
-            records.append(record := stored[place])
+            done += len(run) - 1
+            size += run_bytes
+        elif not (removed and (removed >> index) & 1):
+            ids.append(stored_ids[index])
+            records.append(record := stored[index])
             size += len(record)
     page.records.extend(records)
     page.id_runs = bytes(id_runs) + pack_runs(ids)
@@ -161,14 +166,16 @@ async def fill_between(
                 continue
             base = row.base_offset
             offsets = (offsets[::-1] if is_reverse else offsets)[:wanted]
-            (stored, cost), ids = _open(store, row), row_ids(store, row)
+            stored, cost = _open(store, row)
+            ids = row_ids(store, row)
             records, size = _fitting([stored[offset - base] for offset in offsets], room)
             page.records.extend(records)
             id_runs.append(pack_runs(ids_at(ids, base, offsets[: len(records)])))
             wanted -= len(records)
             room -= size
             opened_bytes += cost
-            if not wanted or room <= 0 or number >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES:
+            is_spent = number >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES
+            if not wanted or room <= 0 or is_spent:
                 page.is_full = True
                 break
             if not is_reverse and machine.live_offset(row.next_offset) >= end:
@@ -185,7 +192,8 @@ async def fill_between(
 def _shared_offsets(
     machine: PartitionMachine, row: RecordRow, first: int, end: int
 ) -> Sequence[int]:
-    """Like any reader, a range omits redriven dead letters, and their copies for one queue."""
+    """Returns the row's offsets that every reader sees, which excludes redriven dead letters and
+    their copies for one queue."""
     if row_features(row) & ADDRESSED:
         return ()
     offsets = live_offsets(machine, row, first, end)
@@ -193,7 +201,7 @@ def _shared_offsets(
     present = machine.redrives.present(base, row.record_count)
     if present.bit_count() == row.record_count:
         return offsets
-    return [offset for offset in offsets if present >> offset - base & 1]
+    return [offset for offset in offsets if (present >> (offset - base)) & 1]
 
 
 def _rows_backwards(store: PartitionStore, first: int, end: int) -> Iterator[RecordRow]:

@@ -32,7 +32,8 @@ from node.v1 import definitions_pb2 as own
 from node.v1 import entries_pb2 as pb
 
 _APPLIED_POLL_S = 0.002
-_RENAMER = 0  # No node has this writer, whose changes are numbered by settings versions.
+# The writer id under which renamings are logged, with the settings version as the change's number.
+_RENAMER = 0
 
 
 @dataclass(eq=False, repr=False)
@@ -51,7 +52,7 @@ class StreamRenaming:
         refuse the renamed and the replaced topic. Raises RequestRefused."""
         await self._router.ensure_cluster_version(features.SHARED_GROUPS)
         catalog = self._access.catalog
-        source = list[Topic]()
+        source = list[Topic]()  # the topic that each attempt found
         mark = self._random.randrange(1, 1 << 64).to_bytes(8)
 
         def make() -> RenameTopic:
@@ -85,6 +86,7 @@ class StreamRenaming:
         return False
 
     async def _settle_here(self, local: LocalReplica, _request: Empty) -> Empty:
+        """Makes the leader learn the new name, and log its settings version."""
         await self._router.ensure_machine_version(local, features.KEY_EXPIRY)
         await catch_up(self._access, local)
         if (topic := self._access.catalog.topic(local.topic)) is not None:
@@ -112,7 +114,11 @@ async def catch_up(access: CatalogAccess, local: LocalReplica) -> None:
 
 
 def may_miss_renaming(router: PartitionRouter, local: LocalReplica) -> bool:
-    """After a restore or a forced recovery, even a current catalog may have a lower version."""
+    """Returns whether the log has a renaming that this node's catalog may lack.
+
+    One catch-up per term suffices: after a restore or a forced recovery, even a current catalog may
+    have a lower version.
+    """
     logged = local.store.machine.entries.writers.get(_RENAMER)
     if logged is None or local.redis.caught_up_term == local.store.leader_term:
         return False

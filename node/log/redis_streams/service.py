@@ -53,7 +53,7 @@ _OTHER_WRITERS = 16  # So many changes other than batches of the lane run at onc
 class _WaitingBatch:
     batch: EntryBatch
     deadline: Deadline
-    # Each has the end of its entries in the batch.
+    # Each caller's future, its reporter, and the index at which its entries end in the batch.
     callers: list[tuple[asyncio.Future[Any], Reporter[Any], int]] = field(default_factory=list)
 
     def expect(self, report: Reporter[T]) -> asyncio.Future[T]:
@@ -95,7 +95,7 @@ class _Writers:
 
 
 class RedisStreamService:
-    """Works on any node. Its methods raise RequestRefused."""
+    """Adds, changes and reads entries from any node. Its methods raise RequestRefused."""
 
     def __init__(
         self,
@@ -161,7 +161,7 @@ class RedisStreamService:
         records: Sequence[bytes],
         report: Reporter[T],
     ) -> asyncio.Future[T]:
-        """Does the same for entries with automatic ids and no trim, which fit into one batch."""
+        """Queues entries with automatic ids and no trim, which fit into one batch. See `add`."""
         lane = self._lanes.get(group_id)
         size = sum(map(len, records))
         if not (lane and lane[-1].batch.topic == name and lane[-1].batch.add_plain(records, size)):
@@ -173,7 +173,7 @@ class RedisStreamService:
     def _begin_batch(self, group_id: int, name: str, limits: BatchLimits) -> deque[_WaitingBatch]:
         lane = self._lanes[group_id]
         lane.append(_WaitingBatch(EntryBatch(limits, name), Deadline(HOLD_S)))
-        self._budget.take(0)
+        self._budget.take(0)  # This counts the batch. Its bytes are added with each entry.
         return lane
 
     async def change(

@@ -42,8 +42,8 @@ from node.store.tiering.remote import RemoteStore
 
 SWEEP_DELAY_S = 2.0  # It lets one listing of the folders serve many events.
 SWEEP_PAUSE_S = 15.0  # between two sweeps of a partition
-GRACE_S = 20.0  # Replicas that have yet to apply a trim may read its objects for so long.
-LATE_S = 900.0
+GRACE_S = 20.0  # Replicas that have yet to apply a trim may read its objects for this long.
+LATE_S = 900.0  # A put that its caller gave up is assumed to complete within this time.
 DEFAULT_GRACE_MS = 86_400_000
 _PAUSE_PER_OBJECT_S = 0.01  # Listing a large folder is expensive.
 _DELETIONS_MAX = 10_000  # More are left to a later sweep.
@@ -129,7 +129,8 @@ class ObjectCollector:
                 if isinstance(error, StoreFailed):
                     self.problems.report(_LISTING, f"unused objects cannot be collected: {error}")
                 self._due.update(dict.fromkeys(due, 0.0))
-                await asyncio.sleep(retry_pause_s(failures := failures + 1))
+                failures += 1
+                await asyncio.sleep(retry_pause_s(failures))
             else:
                 failures = 0
                 self.problems.clear(_LISTING)
@@ -141,8 +142,8 @@ class ObjectCollector:
             for group_id in [group_id for group_id, at in times.items() if at <= now]:
                 del times[group_id]
                 due[group_id] = None
-        self._paused_until = {one: at for one, at in self._paused_until.items() if at > now}
-        self._kept_until = {one: at for one, at in self._kept_until.items() if at > now}
+        self._paused_until = {group: at for group, at in self._paused_until.items() if at > now}
+        self._kept_until = {group: at for group, at in self._kept_until.items() if at > now}
         return due
 
     async def _sweep_all(self, due: dict[int, None]) -> None:
@@ -156,10 +157,13 @@ class ObjectCollector:
             await self.cluster.controller.refresh()
         await self.agreement.check_own()  # The wrong store would look clean.
         listed = await self.store.folders(names.cluster_folder(self.catalog.cluster_id))
-        folders = {one: folder for folder in listed if (one := names.group_of(folder))}
+        folders: dict[int, str] = {}
+        for folder in listed:
+            if group := names.group_of(folder):
+                folders[group] = folder
         if folders:
             await self.ownership.require()
-        for group_id in [one for one in due if one != CONTROLLER_GROUP_ID]:
+        for group_id in [group for group in due if group != CONTROLLER_GROUP_ID]:
             if group_id in folders and (led := self.led(group_id)):
                 await self._sweep_partition(led, folders[group_id])
             del due[group_id]
@@ -190,7 +194,8 @@ class ObjectCollector:
             self.request_sweep(group_id)
 
     async def _sweep_deleted(self, folders: dict[int, str]) -> None:
-        """Asks the controller after each listing, since a salvage can lower the next group id."""
+        """Sweeps the folders of deleted partitions. It asks the controller after each listing,
+        since a salvage can lower the next group id."""
         catalog = self.catalog
         for group_id, folder in folders.items():
             if catalog.group(group_id) is not None or group_id in self._kept_until:
@@ -209,8 +214,8 @@ class ObjectCollector:
             self._expires[CONTROLLER_GROUP_ID] = min(self._kept_until.values())
 
     def _may_be_salvaged(self, group_id: int) -> bool:
-        """A catalog that a salvage has rebuilt lacks the groups of other nodes, and has given new
-        ids to the partitions that were once shared."""
+        """Returns whether the group may be missing only because a salvage rebuilt the catalog,
+        which loses the groups of other nodes and renumbers the partitions that were once shared."""
         topics = (one for one in self.catalog.topics() if one.name.startswith(_SALVAGED_TOPICS))
         newest = max((topic.group_ids[0] for topic in topics), default=0)
         return newest > 0 and not newest < group_id < FIRST_INSTANCE_ID
@@ -218,7 +223,9 @@ class ObjectCollector:
     async def _dispose_deleted(
         self, files: dict[str, StoredFile], unused: dict[str, StoredFile]
     ) -> float:
-        """By default, a deleted partition stays no longer than its oldest object had existed. Its
+        """Disposes of a deleted partition's objects, and returns when to sweep it again.
+
+        By default, a deleted partition stays no longer than its oldest object had existed. Its
         objects then go together, since deleting the oldest would shorten the time of the rest."""
         dispose = partial(self._dispose, CONTROLLER_GROUP_ID, files, unused)
         if not (self.grace_ms is None and unused):
@@ -261,7 +268,7 @@ class ObjectCollector:
         return _now() + time.real_wait_ms(plan.wait_ms) / 1000
 
     def _schedule_expired(self, group_id: int, expired: Iterable[str], epoch: int) -> bool:
-        """Returns whether there was room for all."""
+        """Passes the objects to the deleter, and returns whether it had room for all."""
         for name in expired:
             if self.deleter.is_full:
                 self._paused_until[group_id] = _now() + GRACE_S + SWEEP_PAUSE_S
@@ -315,7 +322,9 @@ class ObjectDeleter:
             if not due:
                 await _wait(self._has_deletions, self._deletions[0].at if self._deletions else inf)
                 continue
-            self._scheduled_names.difference_update((one.name, one.epoch) for one in due)
+            self._scheduled_names.difference_update(
+                (deletion.name, deletion.epoch) for deletion in due
+            )
             errors: list[Exception] = []
             try:
                 due = await self._permitted(due)
@@ -324,7 +333,8 @@ class ObjectDeleter:
             await for_each(due, partial(self._delete, errors), _DELETES_AT_ONCE)
             if errors:
                 self.problems.report(_DELETING, f"unused objects cannot be deleted: {errors[0]}")
-                await asyncio.sleep(retry_pause_s(failures := failures + 1))
+                failures += 1
+                await asyncio.sleep(retry_pause_s(failures))
             else:
                 failures = 0
                 self.problems.clear(_DELETING)
@@ -332,11 +342,11 @@ class ObjectDeleter:
     async def _permitted(self, due: list[_Deletion]) -> list[_Deletion]:
         """Leaves out what was found under an ownership that has ended since."""
         epochs = [_ABANDONED]
-        if any(one.epoch != _ABANDONED for one in due):
+        if any(deletion.epoch != _ABANDONED for deletion in due):
             with suppress(NotOwner):
                 await self.ownership.require()
                 epochs.append(self.ownership.epoch)
-        return [one for one in due if one.epoch in epochs]
+        return [deletion for deletion in due if deletion.epoch in epochs]
 
     async def _delete(self, errors: list[Exception], deletion: _Deletion) -> None:
         _, name, epoch = deletion
@@ -360,7 +370,10 @@ class ObjectDeleter:
 def _plan(
     files: Iterable[str], unused: Iterable[str], epoch: int, *, now_ms: int, cutoff_ms: int
 ) -> Steps[_Disposal]:
-    """A former owner's tombstone does not count, since this one may have needed the object."""
+    """Sorts the unused objects by whether they have a tombstone, and whether it is past the cutoff.
+
+    A former owner's tombstone does not count, since this owner may have needed the object.
+    """
     plan = _Disposal()
     unmarked = dict.fromkeys(unused)
     for count, name in enumerate(files, 1):

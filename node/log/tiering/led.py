@@ -14,31 +14,35 @@ from node.store.replica.local import LocalReplica, LocalReplicas
 # Objects are never merged, and each costs the same requests. Small ones are therefore rationed.
 SMALL_OBJECT_INTERVAL_S = 600.0
 _SMALL_OBJECTS_AT_ONCE = 3
-_SMALL_PER_SEGMENT = 16  # An object is small below this fraction of a full one.
-_TINY_PER_SEGMENT = 1024  # A limit in bytes is enforced from this fraction on.
+_SMALL_PER_SEGMENT = 16  # An object is small below 1/16 of a full segment.
+_TINY_PER_SEGMENT = 1024  # A limit in bytes overrides the rationing above 1/1024 of a segment.
 
 
 class LocalLimits(NamedTuple):
-    """A limit of 0 is disabled."""
+    """How much of a partition stays on local disks. A limit of 0 is disabled."""
 
     size_bytes: int = 0
     age_ms: int = 0
 
 
 def local_limits(settings: TopicSettings) -> LocalLimits:
-    """Leaves out a limit at which retention deletes the records anyway."""
+    """Returns a topic's limits, except any at which retention deletes the records anyway."""
     if settings.compaction:
         return LocalLimits()
     size_bytes = settings.local_retention_bytes
     age_ms = settings.local_retention_ms
-    expires = 0 < settings.retention_ms <= age_ms and not settings.retention_keeps_backlog
-    return LocalLimits(
-        0 if 0 < settings.retention_bytes <= size_bytes else size_bytes, 0 if expires else age_ms
-    )
+    if 0 < settings.retention_ms <= age_ms and not settings.retention_keeps_backlog:
+        age_ms = 0
+    if 0 < settings.retention_bytes <= size_bytes:
+        size_bytes = 0
+    return LocalLimits(size_bytes, age_ms)
 
 
 class LedPartition:
-    """Exists from the time at which the leader has applied the entries of all earlier terms."""
+    """Tells the uploader how much of a partition is due, and whether this node still leads it.
+
+    It is created once the leader has applied the entries of all earlier terms.
+    """
 
     def __init__(self, replicas: LocalReplicas, local: LocalReplica) -> None:
         self.local = local
@@ -77,9 +81,8 @@ class LedPartition:
         store = self.local.store
         size_bytes = self.limits.size_bytes
         local_bytes = store.stored_bytes(max(offset, store.machine.local_offset))
-        if size_bytes and local_bytes > max(
-            size_bytes, offloads.SEGMENT_BYTES // _TINY_PER_SEGMENT
-        ):
+        tiny_bytes = offloads.SEGMENT_BYTES // _TINY_PER_SEGMENT
+        if size_bytes and local_bytes > max(size_bytes, tiny_bytes):
             return False
         return self.excess_bytes(offset) < offloads.SEGMENT_BYTES // _SMALL_PER_SEGMENT
 
@@ -87,8 +90,10 @@ class LedPartition:
         """Returns how much exceeds the local retention from the offset on. Raises NotLeader or
         CorruptRow."""
         self.require_current()
-        store, (size_bytes, age_ms) = self.local.store, self.limits
-        kept_bytes = local_bytes = store.stored_bytes(max(offset, store.machine.local_offset))
+        store = self.local.store
+        size_bytes, age_ms = self.limits
+        local_bytes = store.stored_bytes(max(offset, store.machine.local_offset))
+        kept_bytes = local_bytes
         if age_ms:
             young = store.index.find_by_time(store.confirmed_ms() - age_ms)
             kept_bytes = store.stored_bytes(young.base_offset) if young else 0

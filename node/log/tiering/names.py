@@ -2,6 +2,13 @@
 
 Everything lies below the cluster's public id, which a restored cluster and a mirror do not share.
 The files that describe the cluster itself are all named `marker`.
+
+    marker                                     identifies the store (agreement.py)
+    probes/NODE/marker                         a node's test write
+    owner/claim-EPOCH-SERIAL-TOKEN/marker      evidence of ownership (ownership.py)
+    owner/dispute-EPOCH/marker                 two copies of the cluster ran at once
+    GROUP/BASE_OFFSET-NEXT_OFFSET-TERM-RANDOM  a segment of a partition's records
+    GROUP/unused-EPOCH-SINCE_MS-SEGMENT        a tombstone (collector.py)
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ RENEW_BUSY_S = 30.0
 RECHECK_S = 30.0
 # The first sweeps of a restored cluster can find later objects before it would write a claim.
 _FIRST_RENEWAL_S = 8.0
-_TRUSTED_S = 5.0  # For so long, uploads rely on the last check.
+_TRUSTED_S = 5.0  # For this long, uploads rely on the last check.
 _TOKENS_KEPT = 16
 _PEER_TIMEOUT_S = 2.0
 _CLAIM = b"This file tells the owner of the folder from copies of its data directories.\n"
@@ -81,7 +81,8 @@ class StoreOwnership:
     def __post_init__(self) -> None:
         self.refusal = ""
         self.resumptions = 0
-        # An idle owner must notice a running snapshot before that can delete anything.
+        # An idle owner renews three times per grace period, to notice a running snapshot before
+        # that can delete anything.
         self._idle_s = min(RENEW_IDLE_S, self.grace_ms / 3000) if self.grace_ms else RENEW_IDLE_S
         self._checking = asyncio.Lock()
         self._checked_at = -inf
@@ -99,13 +100,14 @@ class StoreOwnership:
     # --- checking --------------------------------------------------------------------------------
 
     async def require(self) -> None:
-        """Precedes deletions. It asks the controller and the store."""
+        """Checks the ownership with the controller and the store, as a deletion requires."""
         async with self._checking:
             await self.cluster.controller.refresh()
             await self._check()
 
     async def require_recent(self) -> None:
-        """Precedes uploads, which go on while the controller has no leader."""
+        """Checks the ownership unless a recent check holds. That suffices for uploads, which go on
+        while the controller has no leader."""
         async with self._checking:
             if self.refusal or self._is_outdated(_TRUSTED_S):
                 await self._check()
@@ -171,7 +173,8 @@ class StoreOwnership:
         )
 
     def _is_recovered(self) -> bool:
-        """The nodes that were named as lost may be the live cluster."""
+        """Returns whether the controller was recovered by force since ownership was taken. The
+        nodes that were named as lost may then be the live cluster."""
         note = self._note()
         accepted_ms = max(note.created_at_ms if note else 0, self._state().recovered_at_ms)
         return self._recovered_at_ms() > accepted_ms
@@ -188,19 +191,19 @@ class StoreOwnership:
     # --- directories -----------------------------------------------------------------------------
 
     async def _check_directories(self) -> str:
-        """One listed directory among the members vouches for all, so nodes can be replaced."""
+        """Returns COPIED or "". One listed directory vouches for all, so nodes can be replaced."""
         listed = self._state().directories
         own = await self._own_directory(Empty())
         may_list = self._is_enabled and self.agreement.is_in_use
         if listed.get(self.cluster.node_id) == own or not (may_list or own.is_salvaged):
             return ""
-        found = await self._ask_directories()
+        directories = await self._ask_directories()
         if listed:
-            is_original = any(listed.get(node_id) == one for node_id, one in found.items())
+            is_original = any(listed.get(node_id) == one for node_id, one in directories.items())
         else:  # An older release has begun to use the store.
-            is_original = any(not one.is_salvaged for one in found.values())
+            is_original = any(not one.is_salvaged for one in directories.values())
         if is_original and may_list:
-            await self._update(lambda state: self._list_directories(state, found))
+            await self._update(lambda state: self._list_directories(state, directories))
         return "" if is_original else COPIED
 
     async def _own_directory(self, _request: Empty) -> DataDirectory:
@@ -215,10 +218,10 @@ class StoreOwnership:
         answers = await ask_each([member.node_id for member in self.catalog.members()], ask)
         return {node_id: one for node_id, one in answers if one is not None}
 
-    def _list_directories(self, state: RemoteOwner, found: dict[int, DataDirectory]) -> None:
+    def _list_directories(self, state: RemoteOwner, directories: dict[int, DataDirectory]) -> None:
         for node_id in [one for one in state.directories if self.catalog.member(one) is None]:
             del state.directories[node_id]
-        for node_id, directory in found.items():
+        for node_id, directory in directories.items():
             state.directories[node_id].CopyFrom(directory)
 
     async def note_use(self) -> None:
@@ -226,8 +229,8 @@ class StoreOwnership:
         if self.agreement.is_in_use:
             await self.require_recent()
             return
-        found = await self._ask_directories() if self._is_enabled else {}
-        await self._update(lambda state: self._list_directories(state, found))
+        directories = await self._ask_directories() if self._is_enabled else {}
+        await self._update(lambda state: self._list_directories(state, directories))
 
     # --- claims ----------------------------------------------------------------------------------
 
@@ -245,6 +248,7 @@ class StoreOwnership:
         return refusal
 
     def _refusal_in(self, files: Collection[str]) -> str:
+        """Returns why these claim files deny the ownership, or an empty string."""
         state = self._state()
         if names.dispute_name(self.catalog.cluster_id, state.epoch) in files:
             return DISPUTED

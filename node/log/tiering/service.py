@@ -52,7 +52,7 @@ _OWNING = "owning"
 
 
 class _Watch:
-    """Spares a partition the searches for work while their result cannot change."""
+    """A led partition's last check, which holds until it applies an entry or `quiet_until_ms`."""
 
     __slots__ = ("applied_index", "led", "quiet_until_ms", "removed")
 
@@ -98,7 +98,7 @@ class TieringService:
         self._damaged = DamagedObjects(catalog, replicas)
         self._led: dict[int, _Watch] = {}  # by group
         self._tiered: list[_Watch] = []  # those with a local retention or with remote records
-        self._surveyed: tuple[int, ...] = ()
+        self._surveyed: tuple[int, ...] = ()  # the change counters at the last `_survey`
         self._has_store = store is not None
         cluster.calls.serve(REPORT, self._report)
         self._resumptions = 0
@@ -161,7 +161,7 @@ class TieringService:
             if self._agreement.is_in_use:
                 return TieringStatus(problem=f"offloaded records cannot be read: {NO_STORE}")
             return TieringStatus(problem=KEEPS_ALL_RECORDS if self._tiered else "")
-        self._damaged.pieces()
+        self._damaged.pieces()  # This forgets the pieces whose records are gone.
         return TieringStatus(
             has_store=True,
             problem=self._problems.oldest,
@@ -243,7 +243,7 @@ class TieringService:
                     self._check_partition(watch)
 
     async def _survey(self) -> None:
-        """Follows elections and changes of the settings."""
+        """Rebuilds `_led` and `_tiered` after an election or a change of the catalog."""
         catalog = self._catalog
         counters = self._counters
         state = catalog.edits, counters.elections_won, counters.elections_lost
@@ -297,9 +297,11 @@ class TieringService:
         if self._uploader.has_work(led):
             self._duties.start(led, self._uploader.run, led)
         with suppress(CorruptRow):  # Retention has it repaired.
-            if store.remote and watch.removed != (removed := _removal_state(led.local)):
-                watch.removed = removed
-                self._collector.request_sweep(store.group_id)
+            if store.remote:
+                removed = _removal_state(led.local)
+                if watch.removed != removed:
+                    watch.removed = removed
+                    self._collector.request_sweep(store.group_id)
             if led not in self._duties.running:
                 watch.quiet_until_ms = _aged_at_ms(led)
 
@@ -330,7 +332,8 @@ class TieringService:
                 await self._agreement.check_own()
             except StoreFailed as error:
                 self._problems.report(_READING, f"offloaded records cannot be read: {error}")
-                await asyncio.sleep(retry_pause_s(failures := failures + 1))
+                failures += 1
+                await asyncio.sleep(retry_pause_s(failures))
             else:
                 self._problems.clear(_READING)
                 return

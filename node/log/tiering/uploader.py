@@ -59,7 +59,7 @@ class _Outgoing:
 
 
 def _fills_segment(led: LedPartition) -> bool:
-    """Also returns True if waiting is pointless."""
+    """Returns whether a whole segment is due, or waiting for one is pointless."""
     try:
         return not led.is_current or led.excess_bytes() >= offloads.SEGMENT_BYTES
     except CorruptRow:
@@ -145,7 +145,8 @@ class Uploader:
         return None
 
     async def _prepare(self, led: LedPartition) -> None:
-        """A failure keeps its turn a while, which bounds the requests of many partitions."""
+        """Checks that an upload can succeed. After a failure it holds the semaphore for a while,
+        which bounds the requests of many partitions."""
         async with self._memory:
             led.require_current()
             try:
@@ -156,7 +157,7 @@ class Uploader:
                 raise
 
     async def _upload_backlog(self, led: LedPartition, transfer: Transfer) -> None:
-        """Records that arrive meanwhile are included only while they fill large segments."""
+        """Uploads the due records. Later ones are included only while they fill large segments."""
         goal = led.local.store.machine.next_offset
         after = 0
         is_bulk = False
@@ -185,8 +186,9 @@ class Uploader:
             self._memory.release()
 
     def _draft(self, led: LedPartition, after: int = 0) -> SegmentDraft | None:
-        """Raises CorruptRow."""
-        store, (local_bytes, local_ms) = led.local.store, led.limits
+        """Returns the next segment to upload, if one is due. Raises CorruptRow."""
+        store = led.local.store
+        local_bytes, local_ms = led.limits
         if not led.is_current or not (local_bytes or local_ms):
             return None
         is_copy = store.machine.mirror.role == Role.COPY  # It has the version of its source.
@@ -226,6 +228,7 @@ class Uploader:
     async def _offload(
         self, led: LedPartition, outgoing: _Outgoing, earlier: list[asyncio.Task[None]]
     ) -> None:
+        """Uploads a segment, and proposes it after the previous one, whose task is in `earlier`."""
         segment = outgoing.segment
         may_commit = False
         try:
