@@ -12,7 +12,7 @@ from node.partition.commands import Append, Appended, CommandRefused, ProducerSe
 
 
 def run_places(dedup_ids: Sequence[bytes]) -> Iterator[range]:
-    """Yields the places of each run in the batch."""
+    """Yields the range of record indexes, called *places*, of each run in the batch."""
     first = 0
     count = len(dedup_ids)
     for end in range(1, count + 1):
@@ -46,18 +46,16 @@ def runs_of(append: Append) -> Iterator[Append]:
 def add_answer(
     runs: list[tuple[int, Appended | CommandRefused]], count: int, answer: Appended | CommandRefused
 ) -> None:
-    """Adds the answer to `count` records, as part of the last one if it continues that."""
-    before, last = runs[-1] if runs else (0, None)
+    """Appends the answer for `count` records to `runs`, or extends the last run if it can."""
+    last_count, last = runs[-1] if runs else (0, None)
     if isinstance(last, Appended) and isinstance(answer, Appended):
-        if (last.base_offset + before, last.append_time_ms, last.duplicate) == (
-            answer.base_offset,
-            answer.append_time_ms,
-            answer.duplicate,
-        ):
+        is_adjacent = last.base_offset + last_count == answer.base_offset
+        has_same_time = last.append_time_ms == answer.append_time_ms
+        if is_adjacent and has_same_time and last.duplicate == answer.duplicate:
             last.record_count += count
-            runs[-1] = before + count, last
+            runs[-1] = last_count + count, last
             return
     elif last == answer:
-        runs[-1] = before + count, answer
+        runs[-1] = last_count + count, answer
         return
     runs.append((count, answer))

@@ -19,8 +19,11 @@ _NO_ROWS: Mapping[Any, Any] = MappingProxyType({})
 
 
 class BucketTable(Generic[Key, Row]):
-    """Stores each bucket as one segment, which `encode` writes and `decode(name, data)` reads. Rows
-    are replaced rather than modified, so a freeze copies only references."""
+    """The base of a large StateTable (see state.py), whose subclass assigns keys to buckets.
+
+    Each bucket is one checkpoint segment, which `encode` writes and `decode(name, data)` reads.
+    Rows are replaced rather than modified, so a freeze copies only references.
+    """
 
     def __init__(
         self,
@@ -60,7 +63,7 @@ class BucketTable(Generic[Key, Row]):
         return self._buckets.setdefault(bucket, {})
 
     def mark_all_changed(self) -> None:
-        """An emptied bucket stays in memory, so no other one can have a stored segment."""
+        # Emptied buckets stay in `_buckets`, so this also covers the segments to delete.
         self._dirty = dict.fromkeys(self._buckets)
 
     def succeed(self, replaced: BucketTable[Key, Row]) -> None:

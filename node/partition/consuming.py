@@ -24,7 +24,7 @@ _UNKNOWN_QUEUE = c.CommandRefused(
 
 
 def deliver(machine: Partition, command: c.Deliver) -> c.Reply:
-    """Applies each turn. That of a deleted queue has no outcomes."""
+    """Applies the leader's changes to each queue. A deleted queue gets empty outcomes."""
     outcomes = []
     for turn in command.turns:
         if (queue := machine.queues.numbered(turn.queue)) is None:
@@ -80,7 +80,10 @@ def purge(machine: Partition, command: c.PurgeQueue) -> c.Reply:
 
 
 def redrive(machine: Partition, command: c.Redrive | c.EndRedrive) -> c.Reply:
-    """From machine version 7 on, queues stop delivering dead letters as they depart."""
+    """Begins or ends the return of dead letters to their queue (see queues/redrives.py).
+
+    From machine version 7 on, this partition's own queues stop delivering those that have departed.
+    """
     redrives = machine.redrives
     if isinstance(command, c.Redrive) and machine.compacted:
         removed = machine.compacted.bits(command.base_offset, command.bits.bit_length())
@@ -92,7 +95,7 @@ def redrive(machine: Partition, command: c.Redrive | c.EndRedrive) -> c.Reply:
         reply = redrives.begin(command, next_offset=machine.stable_offset)
     else:
         reply = redrives.end(command)
-    bits ^= redrives.departed.unsettled(base_offset, bits)
+    bits ^= redrives.departed.unsettled(base_offset, bits)  # Only the newly departed ones remain.
     if bits and machine.machine_version >= features.LEASE_OPTIONS:
         cause = Cause.PURGE if isinstance(command, c.Redrive) else Cause.REDRIVE
         offsets = offsets_of(base_offset, bits)

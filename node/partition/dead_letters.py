@@ -19,9 +19,9 @@ from node.partition.state import VERSION_BYTE, SegmentReader
 
 _PREFIX = b"origins/"
 _ROW = struct.Struct("<HHIQ")  # lengths of the topic's and the subscription's id, partition, number
-_HAS_BITS = 1 << 31  # in the partition: the row ends with a length and bits
+_HAS_BITS = 1 << 31  # a flag in the partition field: the row continues with a length and bits
 _BITS_BYTES = struct.Struct("<I")
-_HAS_EXPIRY = 1 << 30  # in the partition: a log time follows, after any bits
+_HAS_EXPIRY = 1 << 30  # another flag there: a log time follows, after any bits
 _EXPIRY = struct.Struct("<Q")
 MEMORY_ORIGIN_MS = 3_600_000  # A node repeats letters from memory for a few minutes at most.
 # These take the place of a topic id in the rows that describe this partition itself.
@@ -65,10 +65,12 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
     def stored(self, origin: DeadLetterOrigin) -> int:
         """Returns those of `origin.bits` that must not be stored again."""
         last, bits, _ = self._get(_key(origin))
-        ahead = last + 1 - origin.number
+        ahead = last + 1 - origin.number  # how far the stored bits begin after `origin.bits`
         if ahead >= origin.bits.bit_length():
             return origin.bits
-        return origin.bits & (bits << ahead | run_bits(0, ahead) if ahead > 0 else bits >> -ahead)
+        if ahead > 0:
+            return origin.bits & ((bits << ahead) | run_bits(0, ahead))
+        return origin.bits & (bits >> -ahead)
 
     def appended(self, origin: DeadLetterOrigin, count: int, log_time_ms: int) -> None:
         """Records a batch that `check` has accepted."""
@@ -77,9 +79,9 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
             last, bits, expires_at_ms = self._get(_key(origin))
             ahead = last + 1 - origin.number
             if ahead > 0:
-                row = StoredNumbers(last, bits | origin.bits >> ahead)
+                row = StoredNumbers(last, bits | (origin.bits >> ahead))
             else:
-                row = StoredNumbers(origin.number - 1, bits >> -ahead | origin.bits)
+                row = StoredNumbers(origin.number - 1, (bits >> -ahead) | origin.bits)
             if not origin.subscription_id:
                 row = row._replace(expires_at_ms=log_time_ms + MEMORY_ORIGIN_MS)
                 if not expires_at_ms:
@@ -96,7 +98,9 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
     ) -> None:
         """Notes what precedes features.ROUTED_LETTERS: the records that may be dead letters without
         an origin, and the letters in transit, which a leader may have stored by dedup id."""
-        for queue in queues if version_before < features.ROUTED_LETTERS <= version else ():
+        if not version_before < features.ROUTED_LETTERS <= version:
+            return
+        for queue in queues:
             if next_offset:
                 self._set((_BEFORE_UPGRADE, 0, ""), StoredNumbers(next_offset))
             if queue.dead_letters:
@@ -145,10 +149,12 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
         return sorted({key[2] for key in rows if key[2]}) if rows else []
 
     def _set(self, key: _Key, row: StoredNumbers) -> None:
-        self._change(subscription_bucket(key[2]))[key] = row
+        _, _, subscription_id = key
+        self._change(subscription_bucket(subscription_id))[key] = row
 
     def _get(self, key: _Key) -> StoredNumbers:
-        return self._rows(subscription_bucket(key[2])).get(key, StoredNumbers())
+        _, _, subscription_id = key
+        return self._rows(subscription_bucket(subscription_id)).get(key, StoredNumbers())
 
 
 def _key(origin: DeadLetterOrigin) -> _Key:
@@ -158,9 +164,13 @@ def _key(origin: DeadLetterOrigin) -> _Key:
 def _encode(rows: dict[_Key, StoredNumbers]) -> bytes:
     parts = [VERSION_BYTE]
     for key, (last, bits, expires_at_ms) in sorted(rows.items()):
-        topic_id = key[0].encode()
-        subscription_id = key[2].encode()
-        partition = key[1] | (_HAS_BITS if bits else 0) | (_HAS_EXPIRY if expires_at_ms else 0)
+        topic, partition, subscription = key
+        topic_id = topic.encode()
+        subscription_id = subscription.encode()
+        if bits:
+            partition |= _HAS_BITS
+        if expires_at_ms:
+            partition |= _HAS_EXPIRY
         parts.append(_ROW.pack(len(topic_id), len(subscription_id), partition, last))
         parts += (topic_id, subscription_id)
         if data := bytes_of(bits):

@@ -121,7 +121,8 @@ class DedupWindow:
         self.next = number + 1
 
     def remember(self, command: c.RememberIds, settings: c.Settings, now: c.Stamp) -> None:
-        """An id may expire before older ones. `find` ignores it until those are dropped."""
+        """Adds ids that were first used at another broker, dated by that use. Such an id may expire
+        before the ids ahead of it, and `find` then ignores it until those are dropped."""
         for dedup_id, offset, sent_at_ms in zip(
             command.ids, command.offsets, command.sent_at_ms, strict=True
         ):

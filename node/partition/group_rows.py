@@ -1,4 +1,8 @@
-"""Holds the Kafka groups or MQTT client ids that hash to a partition, as rows it does not read."""
+"""Replicates the state of the coordinators of Kafka groups and MQTT client ids.
+
+Each group or client id, the *key*, hashes to one internal partition. Its state is a set of numbered
+rows, which are opaque here. Each new coordinator takes a higher *epoch*, which fences the last one.
+"""
 
 from __future__ import annotations
 
@@ -13,25 +17,25 @@ _ROWS = b"groups/rows/"
 _BUCKETS = 256
 _ROWS_PER_RUN = 16  # A large group spans buckets, so that a checkpoint rewrites little of it.
 
-_Place = tuple[str, int]
+_Place = tuple[str, int]  # a key and a row number
 
 
 class GroupRowTable(BucketTable[_Place, bytes]):
-    """Is a StateTable of every partition, and stays empty except in the internal ones.
+    """The rows of one partition. Every partition has this table, but only internal ones use it.
 
-    Only the coordinator that began the term `epoch` can change rows. `groups` has the rows by key
-    and number.
+    Only the coordinator with the latest `epoch` can change rows. `groups` indexes them by key and
+    number.
     """
 
     def __init__(self) -> None:
         super().__init__(_ROWS, _BUCKETS, encode=_encode_rows, decode=_decode_rows)
         self.epoch = 0
         self.groups: dict[str, dict[int, bytes]] = {}
-        self._sequence = 0
+        self._sequence = 0  # of the epoch's last change, so that a repeat is ignored
         self._is_head_changed = False
 
     def apply(self, data: bytes, wall_time_ms: int) -> int:
-        """Applies a GroupRowsChange, and returns the latest epoch."""
+        """Applies a GroupRowsChange, and returns the latest epoch. Epoch 0 asks for a new one."""
         change = pb.GroupRowsChange.FromString(data)
         if not change.epoch:
             # The time exceeds the controller's terms, which were the epochs of earlier versions,
@@ -73,7 +77,8 @@ class GroupRowTable(BucketTable[_Place, bytes]):
         first = zlib.crc32(key.encode()) >> 8
         bucket = self._change((first + number // _ROWS_PER_RUN) % _BUCKETS)
         if value:
-            bucket[key, number] = self.groups.setdefault(key, {})[number] = value
+            bucket[key, number] = value
+            self.groups.setdefault(key, {})[number] = value
         elif bucket.pop((key, number), None) is not None:
             del self.groups[key][number]
             if not self.groups[key]:

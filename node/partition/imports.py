@@ -54,11 +54,11 @@ class StateImport:
         self.is_complete = False
         self._parts: list[bytes] = []
         self._stored_parts = 0  # in the checkpoint
-        self._unchanged_parts = 0
+        self._unchanged_parts = 0  # the leading parts that the next checkpoint need not write
         self._completion_changed = False
 
     def stage(self, command: StageState) -> CommandRefused | None:
-        """Keeps a part. One that differs from its predecessor discards the parts after it."""
+        """Keeps a part. If it replaces a different one, the parts after it are discarded."""
         number = command.number
         if number > len(self._parts):
             text = f"part {number} of the state follows {len(self._parts)} parts"

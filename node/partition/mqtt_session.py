@@ -53,7 +53,7 @@ def may_take(taker: str, owner: str) -> bool:
 
 
 class MqttSessionTable(SingleSegmentTable):
-    """Is a StateTable of every partition. `state` is read-only for callers."""
+    """The MQTT session of a partition, if it has one. `state` is read-only for callers."""
 
     __slots__ = ("state",)
 
@@ -131,6 +131,7 @@ class MqttSessionTable(SingleSegmentTable):
     def _open(
         self, epoch: int, opening: pb.MqttOpening, queue: Queue, end: int, now_ms: int
     ) -> Noted | CommandRefused:
+        """Gives the session to a new connection, or ends it if it has expired or is unwanted."""
         if self.state.subscription_id not in ("", queue.subscription_id):
             self.state = _NO_STATE  # The topic has outlived the former session's subscription.
         if self.state.phase == ENDED or self.serves(epoch):
@@ -163,7 +164,9 @@ class MqttSessionTable(SingleSegmentTable):
         state = self._change()
         if state.phase == CONNECTED:
             state.doubtful_epoch = state.epoch  # This connection has ended uncleanly.
-        state.epoch, state.sequence = epoch, state.sequence if epoch == state.epoch else 0
+        if epoch != state.epoch:
+            state.epoch = epoch
+            state.sequence = 0
         if state.phase == UNUSED:  # The node has died between creating and opening it.
             state.phase = ENDED
         elif state.phase == CONNECTED:
@@ -174,7 +177,7 @@ class MqttSessionTable(SingleSegmentTable):
         state = self._change()
         state.sequence = progress.sequence
         if progress.held or progress.settled or progress.expired:
-            _advance(state, queue, progress, end, now.wall_time_ms)
+            _apply_offsets(state, queue, progress, end, now.wall_time_ms)
         if progress.spare_ids or state.spare_ids:
             state.spare_ids.update(progress.spare_ids)
             _free_spare_ids(state)
@@ -226,7 +229,8 @@ class MqttSessionTable(SingleSegmentTable):
         self._abandon(0, end, now_ms)  # The other cluster's clock has issued the epochs.
         state = self.state
         state.subscription_id = subscription_ids.get(state.subscription_id, state.subscription_id)
-        state.node_id, state.is_inherited = 0, bool(state.received)
+        state.node_id = 0
+        state.is_inherited = bool(state.received)
 
     # --- checkpoints -----------------------------------------------------------------------------
 
@@ -249,7 +253,7 @@ def _receive(state: pb.MqttSessionState, packet_ids: Sequence[int]) -> None:
 
 def _without(packet_ids: Iterable[int], removed: Iterable[int]) -> list[int]:
     gone = set(removed)
-    return [one for one in dict.fromkeys(packet_ids) if one not in gone]
+    return [packet_id for packet_id in dict.fromkeys(packet_ids) if packet_id not in gone]
 
 
 def _release_withdrawn(state: pb.MqttSessionState, queue: Queue) -> None:
@@ -257,7 +261,8 @@ def _release_withdrawn(state: pb.MqttSessionState, queue: Queue) -> None:
     since the client would otherwise take the next message with that packet id for a repeat."""
     is_moved = queue.seeks != state.seeks
     state.seeks = queue.seeks
-    if gone := [one for one in state.held if is_moved or queue.settled.holds_all(one, 1)]:
+    gone = [offset for offset in state.held if is_moved or queue.settled.holds_all(offset, 1)]
+    if gone:
         state.held[:] = _without(state.held, gone)
         packet_ids = [held_packet_id(state, offset) for offset in gone]
         state.released[:] = dict.fromkeys((*state.released, *packet_ids))
@@ -269,23 +274,26 @@ def _free_spare_ids(state: pb.MqttSessionState) -> None:
         del state.spare_ids[offset]
 
 
-def _advance(
+def _apply_offsets(
     state: pb.MqttSessionState, queue: Queue, progress: pb.MqttProgress, end: int, wall_time_ms: int
 ) -> None:
     """Applies the offsets of a progress report: takes sent records out of the queue, holds the
     unacknowledged ones, and settles and counts the others."""
     held = set(state.held)
     reported = sorted((*progress.held, *progress.settled, *progress.expired))
-    taken = _take(queue, tuple(one for one in reported if one < end and one not in held))
+    taken = _take(
+        queue, tuple(offset for offset in reported if offset < end and offset not in held)
+    )
     owned = held.union(taken)
     # The length limit may have dropped records that the connection had read and has delivered.
     sent = (*progress.held, *progress.settled)
-    if late := [one for one in sent if one not in owned and queue.settled.holds_all(one, 1)]:
+    late = [offset for offset in sent if offset not in owned and queue.settled.holds_all(offset, 1)]
+    if late:
         state.dropped_records -= min(len(late), state.dropped_records)
         owned.update(late)
-    settled = [one for one in progress.settled if one in owned]
-    expired = [one for one in progress.expired if one in owned]
-    discarded = [one for one in progress.discarded if one in owned]
+    settled = [offset for offset in progress.settled if offset in owned]
+    expired = [offset for offset in progress.expired if offset in owned]
+    discarded = [offset for offset in progress.discarded if offset in owned]
     _count_acknowledged(queue, _without(settled, discarded) if discarded else settled)
     for cause, offsets in ((Cause.TTL, expired), (Cause.REJECTION, discarded)):
         for first, run_end in _runs(sorted(offsets)) if offsets else ():
@@ -293,7 +301,7 @@ def _advance(
             queue.count_removed(cause, first, bits, wall_time_ms)
     for first, run_end in _runs(sorted((*settled, *expired))):
         queue.settled.add_run(first, run_end)
-    queue.count_delivered(len(taken) - sum(one not in held for one in expired))
+    queue.count_delivered(len(taken) - sum(offset not in held for offset in expired))
     queue.dropped.ttl += len(expired)
     queue.context.counts.ttl_dropped_records += len(expired)
     queue.context.counts.ttl_discarded_records += len(expired)
@@ -318,7 +326,9 @@ def _take(queue: Queue, offsets: tuple[int, ...]) -> list[int]:
     """Removes those of the sorted offsets that wait in the queue, and returns them."""
     found: dict[int, None] = {}
     if queue.waiting and offsets and offsets[0] < queue.cursor:
-        wanted = sum(one < queue.cursor and not queue.settled.holds_all(one, 1) for one in offsets)
+        wanted = sum(
+            offset < queue.cursor and not queue.settled.holds_all(offset, 1) for offset in offsets
+        )
         parts = []
         for row_id, row in queue.waiting.items():  # The oldest rows come first.
             if len(found) == wanted:
@@ -327,12 +337,14 @@ def _take(queue: Queue, offsets: tuple[int, ...]) -> list[int]:
                 parts.append((row_id, row, bits))
         for row_id, row, bits in parts:
             queue.waiting.remove(row_id, row, bits)
-        queue.withdrawals += bool(parts)
+        if parts:
+            queue.withdrawals += 1
     taken = list(found)
     for first, end in _runs(offsets):
         while queue.cursor < first and queue.cursor in queue.cancelled:
             queue.advance(1)
-        if first <= (cursor := queue.cursor) < end:
+        cursor = queue.cursor
+        if first <= cursor < end:
             taken += offsets_of(cursor, queue.advance(end - cursor))
     return taken
 

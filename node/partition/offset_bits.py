@@ -72,6 +72,7 @@ def offsets_of(base: int, bits: int) -> Sequence[int]:
         return span
     if count < _SPARSE_MAX:
         return [n for first, last in runs(base, bits) for n in range(first, last + 1)]
+    # The binary digits, lowest first and with "0" as a zero byte, select offsets without a loop.
     return list(compress(span, f"{bits >> gap:b}"[::-1].replace("0", "\0").encode()))
 
 
@@ -79,7 +80,8 @@ def lowest(bits: int, count: int) -> int:
     """Returns the `count` lowest set bits, or all if there are fewer."""
     if bits.bit_count() <= count:
         return bits
-    low, high = 0, bits.bit_length()  # the answer ends within low < end <= high
+    low = 0
+    high = bits.bit_length()  # the answer ends within low < end <= high
     while high - low > 1:
         middle = (low + high) // 2
         if (bits & ((1 << middle) - 1)).bit_count() < count:
@@ -115,7 +117,7 @@ class SettledOffsets:
             part = bits & _FULL
             if part:
                 block = blocks.get(number, 0) | part
-                blocks[number] = _FULL if block == _FULL else block
+                blocks[number] = _FULL if block == _FULL else block  # Full blocks share one object.
                 self._dirty[number // _SEGMENT_BLOCKS] = None
             bits >>= BLOCK_OFFSETS
             number += 1
@@ -170,7 +172,7 @@ class SettledOffsets:
         number, shift = divmod(base, BLOCK_OFFSETS)
         for place in range((shift + bits.bit_length() - 1) // BLOCK_OFFSETS + 1):
             if block := self._blocks.get(number + place):
-                bits &= ~(block << place * BLOCK_OFFSETS >> shift)
+                bits &= ~((block << (place * BLOCK_OFFSETS)) >> shift)
         return bits
 
     def ranges(self) -> Iterator[tuple[int, int]]:
@@ -178,7 +180,7 @@ class SettledOffsets:
         yield 0, self.floor
         for number in sorted(self._blocks):
             base = max(self.floor, number * BLOCK_OFFSETS)
-            yield from ranges_of(base, self._blocks[number] >> base - number * BLOCK_OFFSETS)
+            yield from ranges_of(base, self._blocks[number] >> (base - number * BLOCK_OFFSETS))
 
     def copy(self) -> SettledOffsets:
         copy = SettledOffsets(self.floor)

@@ -53,6 +53,7 @@ class PartialMachine(PartitionMachine):
         self._derive_offsets()
 
     def restore_table(self, table_name: bytes) -> Any:
+        """Loads a table from its segments, and makes it an ordinary attribute of the machine."""
         attribute = TABLES[table_name]
         table = self._empty_table(attribute)
         for name in self._names.get(table_name, ()):
@@ -102,7 +103,7 @@ class PartialMachine(PartitionMachine):
 
 
 class _UnrestoredTable:
-    """Stands for a table until the machine has an attribute of that name, which hides it.
+    """A descriptor that loads a table on first access. The instance attribute then hides it.
 
     `__getattr__` could do the same, but would slow down the access to every other attribute.
     """

@@ -135,10 +135,10 @@ class Partition:
         queue = self.queues.get(subscription_id)
         if queue is not None:
             return queue.done_below
-        known = self.positions.get(subscription_id)
-        if known is not None and known.position >= self.shared_end:
+        committed = self.positions.get(subscription_id)
+        if committed is not None and committed.position >= self.shared_end:
             return self.stable_offset
-        return 0 if known is None else known.position
+        return 0 if committed is None else committed.position
 
     def account_of(self, subscription_id: str) -> Account | None:
         queue = self.queues.get(subscription_id)
@@ -147,7 +147,7 @@ class Partition:
     @property
     def arrived_records(self) -> int:
         """A number that rises by one with each record that becomes stable."""
-        unstable_gaps = self.compacted.above(self.stable_offset)[0]
+        unstable_gaps, _ = self.compacted.above(self.stable_offset)
         return self.stable_offset - self.accounts.unused_offsets + unstable_gaps
 
     def count_unused(self, offsets: int) -> None:
@@ -177,10 +177,11 @@ class Partition:
 
     def count_records(self, first: int = 0, end: int | None = None) -> int:
         """Returns the number of records with first <= offset < end, by default stable ones."""
-        first, end = (
-            self.live_offset(at) for at in (first, self.stable_offset if end is None else end)
-        )
-        gone = self.holes.above(first)[0] - self.holes.above(end)[0]
+        first = self.live_offset(first)
+        end = self.live_offset(self.stable_offset if end is None else end)
+        in_holes_from_first, _ = self.holes.above(first)
+        in_holes_from_end, _ = self.holes.above(end)
+        gone = in_holes_from_first - in_holes_from_end
         if self.compacted:
             gone += self.compacted.count(first, end)
         return max(0, end - first - gone)
@@ -214,9 +215,8 @@ class Partition:
         bits &= run_bits(0, max(0, min(bits.bit_length(), end - base)))
         for queue in self.queues:
             bits ^= queue.needed(base, bits)
-        if (letters := self.redrives.departing) and self.redrives.needs(
-            base, base + bits.bit_length()
-        ):
+        letters = self.redrives.departing
+        if letters and self.redrives.needs(base, base + bits.bit_length()):
             shift = letters.base_offset - base
             bits &= ~(letters.bits << shift if shift >= 0 else letters.bits >> -shift)
         return bits
@@ -275,7 +275,7 @@ class Partition:
     def restoring(
         cls, applied_index: int, stored: Iterable[tuple[bytes, bytes]]
     ) -> Iterator[Self | None]:
-        """Does the same in steps. It yields None after each, and at last the machine."""
+        """Builds a machine in steps. It yields None after each step, and finally the machine."""
         machine = cls()
         segments = []
         machine.applied_index = applied_index

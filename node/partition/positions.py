@@ -113,29 +113,33 @@ class Positions(BucketTable[str, Position]):
         log_time_ms: int,
         count_max: int = POSITIONS_MAX,
     ) -> PositionCommitted | CommandRefused:
-        known = self.get(commit.subscription_id)
-        generation = known.generation if known is not None else 0
+        """Sets a position outside a transaction, unless a later commit has superseded it."""
+        current = self.get(commit.subscription_id)
+        generation = current.generation if current is not None else 0
         if commit.mark is not None:
-            if known is not None and (
-                answer := self._answer_if_superseded(commit, commit.mark, known)
-            ):
-                return answer
+            if current is not None:
+                answer = self._answer_if_superseded(commit, commit.mark, current)
+                if answer:
+                    return answer
             at = min(commit.position, next_offset)
             marked = Position(at, generation, log_time_ms, commit.metadata, commit.mark)
             self._discard_overtaken(commit)
             return self._put(commit.subscription_id, marked, count_max) or PositionCommitted(at)
         if refused := _refusal_of_unmarked(commit, generation, next_offset):
             return refused
-        if known is not None and commit.position < known.position and self._is_owners(commit):
-            return PositionCommitted(known.position)  # A later commit has overtaken this one.
+        if current is not None and commit.position < current.position and self._is_owners(commit):
+            return PositionCommitted(current.position)  # A later commit has overtaken this one.
         # The mark stays, so that a late commit of a group cannot undo this one.
-        mark = GroupMark(*_order(known.mark), commit.position) if known and known.mark else None
+        mark = (
+            GroupMark(*_order(current.mark), commit.position) if current and current.mark else None
+        )
         position = Position(commit.position, generation, log_time_ms, commit.metadata, mark)
         self._discard_overtaken(commit)
         refused = self._put(commit.subscription_id, position, count_max)
         return refused or PositionCommitted(commit.position)
 
     def _is_owners(self, commit: PositionCommit) -> bool:
+        """Returns whether the commit claims to come from the session that owns the partition."""
         return commit.generation is not None and commit.subscription_id in self.owners
 
     def _follows(self, commit: PositionCommit, other: PositionCommit) -> bool:
@@ -150,15 +154,15 @@ class Positions(BucketTable[str, Position]):
                 self._staged.remove(transaction, commit.subscription_id)
 
     def _answer_if_superseded(
-        self, commit: PositionCommit, mark: GroupMark, known: Position
+        self, commit: PositionCommit, mark: GroupMark, current: Position
     ) -> PositionCommitted | CommandRefused | None:
         """Returns the answer to a group's commit that must not replace the known position."""
-        last = known.mark or GroupMark(0, 0, 0)
+        last = current.mark or GroupMark(0, 0, 0)
         if mark.sequence and mark.epoch < last.epoch:
             text = f"a coordinator of epoch {last.epoch} has committed since epoch {mark.epoch}"
             return CommandRefused(Reason.STALE_GENERATION, text)
         if not mark.sequence or (mark.epoch == last.epoch and mark.sequence <= last.sequence):
-            return PositionCommitted(known.position)
+            return PositionCommitted(current.position)
         if commit.subscription_id in self.owners:
             return CommandRefused(Reason.OPERATION_CONFLICT, "a consumer session has the partition")
         return None
@@ -179,18 +183,18 @@ class Positions(BucketTable[str, Position]):
     def _staging_refusal(
         self, transaction: int, commit: PositionCommit, next_offset: int
     ) -> CommandRefused | None:
-        known = self.get(commit.subscription_id) or Position(0, 0, 0, "")
+        current = self.get(commit.subscription_id) or Position(0, 0, 0, "")
         if commit.mark is not None:
-            answer = self._answer_if_superseded(commit, commit.mark, known)
+            answer = self._answer_if_superseded(commit, commit.mark, current)
             return _SUPERSEDED if isinstance(answer, PositionCommitted) else answer
-        if refused := _refusal_of_unmarked(commit, known.generation, next_offset):
+        if refused := _refusal_of_unmarked(commit, current.generation, next_offset):
             return refused
         if not self._is_owners(commit):
             return None
         # Its records would be processed twice if another commit also covered them.
         staged = self._staged.of(commit.subscription_id).items()
         others = [other.position for number, other in staged if number != transaction]
-        return _SUPERSEDED if commit.position <= max([known.position, *others]) else None
+        return _SUPERSEDED if commit.position <= max([current.position, *others]) else None
 
     def stage(
         self, transaction: int, commit: PositionCommit, *, first_offset: int, log_time_ms: int
@@ -198,13 +202,13 @@ class Positions(BucketTable[str, Position]):
         """Stages a position that `check_staging` has accepted."""
         subscription_id = commit.subscription_id
         mark = commit.mark
-        known = self.get(subscription_id)
-        if known is None:  # The entry is made now, so that the commit cannot fail.
-            known = Position(first_offset, 0, log_time_ms, "", mark and GroupMark(0, 0, -1))
-        if mark is not None and (known.mark is None or known.mark.epoch < mark.epoch):
-            raised = GroupMark(mark.epoch, 0, known.group_offset, known.leader_epoch)
-            known = known._replace(mark=raised)
-        self._put(subscription_id, known._replace(log_time_ms=log_time_ms), POSITIONS_MAX)
+        current = self.get(subscription_id)
+        if current is None:  # The entry is made now, so that the commit cannot fail.
+            current = Position(first_offset, 0, log_time_ms, "", mark and GroupMark(0, 0, -1))
+        if mark is not None and (current.mark is None or current.mark.epoch < mark.epoch):
+            raised = GroupMark(mark.epoch, 0, current.group_offset, current.leader_epoch)
+            current = current._replace(mark=raised)
+        self._put(subscription_id, current._replace(log_time_ms=log_time_ms), POSITIONS_MAX)
         former = self._staged.of(subscription_id).get(transaction)
         if former is None or self._follows(commit, former):
             self._staged.put(transaction, commit)
@@ -220,24 +224,29 @@ class Positions(BucketTable[str, Position]):
             self._staged.remove(transaction, commit.subscription_id)
 
     def _discard_earlier(self, transaction: int, commit: PositionCommit) -> None:
-        """Transactions may end in another order than that in which they staged their positions."""
+        """Drops the positions that other transactions staged before `commit`, since those
+        transactions may commit later."""
         is_earlier = True
         for number, other in self._staged.of(commit.subscription_id).copy().items():
             if number == transaction:
                 is_earlier = False
-            elif self._follows(commit, other) if commit.mark and other.mark else is_earlier:
+                continue
+            is_overtaken = (
+                self._follows(commit, other) if commit.mark and other.mark else is_earlier
+            )
+            if is_overtaken:
                 self._staged.remove(number, commit.subscription_id)
 
     def _apply_staged(self, commit: PositionCommit, at: int, log_time_ms: int) -> None:
-        known = self.get(commit.subscription_id)
-        assert known is not None, f"{commit.subscription_id} is staged and has no position"
-        mark = known.mark
+        current = self.get(commit.subscription_id)
+        assert current is not None, f"{commit.subscription_id} is staged and has no position"
+        mark = current.mark
         if commit.mark is not None:  # A newer coordinator may have raised the epoch since.
             latest = max(commit.mark, mark or commit.mark, key=_order)
             mark = replace(commit.mark, epoch=latest.epoch, sequence=latest.sequence)
         elif mark is not None:
             mark = GroupMark(*_order(mark), at)
-        position = Position(at, known.generation, log_time_ms, commit.metadata, mark)
+        position = Position(at, current.generation, log_time_ms, commit.metadata, mark)
         self._put(commit.subscription_id, position, POSITIONS_MAX)
 
     # --- owners ----------------------------------------------------------------------------------
@@ -254,22 +263,22 @@ class Positions(BucketTable[str, Position]):
         partition again, because no other session has had it meanwhile."""
         subscription_id = command.subscription_id
         session_id = command.session_id
-        known = self.get(subscription_id) or Position(first_offset, 0, log_time_ms, "")
+        current = self.get(subscription_id) or Position(first_offset, 0, log_time_ms, "")
         owner = self.owners.get(subscription_id)
         stream = owner.stream if owner is not None else 0
-        if (command.generation, command.stream) != (known.generation, stream):
+        if (command.generation, command.stream) != (current.generation, stream):
             return CommandRefused(
                 Reason.STALE_GENERATION,
-                f"generation {known.generation}, stream {stream} hold now, not"
+                f"generation {current.generation}, stream {stream} hold now, not"
                 f" {command.generation}, {command.stream}",
             )
         if owner is None or owner.session_id != session_id:
             if session_id and self.is_staged(subscription_id):
                 text = "an open transaction may still change the position"
                 return CommandRefused(Reason.STALE_GENERATION, text)
-            known = known._replace(generation=known.generation + 1)
+            current = current._replace(generation=current.generation + 1)
             stream = 0
-            if refused := self._put(subscription_id, known, count_max):
+            if refused := self._put(subscription_id, current, count_max):
                 return refused
         if session_id:
             stream += 1
@@ -277,7 +286,7 @@ class Positions(BucketTable[str, Position]):
         else:
             self.owners.pop(subscription_id, None)
         self._owners_changed = True
-        return PartitionAssigned(known.generation, stream, known.position)
+        return PartitionAssigned(current.generation, stream, current.position)
 
     def _put(
         self, subscription_id: str, position: Position, count_max: int
@@ -306,8 +315,8 @@ class Positions(BucketTable[str, Position]):
         """Advances every generation by `count`, and removes all owners."""
         for subscription_id in self.ids():
             rows = self._change(subscription_bucket(subscription_id))
-            known = rows[subscription_id]
-            rows[subscription_id] = known._replace(generation=known.generation + count)
+            current = rows[subscription_id]
+            rows[subscription_id] = current._replace(generation=current.generation + count)
         self.owners = {}
         self._owners_changed = True
 
@@ -360,13 +369,15 @@ def _refusal_of_unmarked(
 def _encode(bucket: dict[str, Position]) -> bytes:
     parts = [VERSION_BYTE]
     for subscription_id in sorted(bucket):
-        known = bucket[subscription_id]
+        current = bucket[subscription_id]
         name = subscription_id.encode()
-        metadata = known.metadata.encode()
-        form, mark = _pack_mark(known.mark)
+        metadata = current.metadata.encode()
+        form, mark = _pack_mark(current.mark)
         flagged = len(metadata) | _MARK_FLAGS[form]
         parts.append(
-            _HEAD.pack(len(name), flagged, known.position, known.generation, known.log_time_ms)
+            _HEAD.pack(
+                len(name), flagged, current.position, current.generation, current.log_time_ms
+            )
         )
         parts += (name, metadata, mark)
     return b"".join(parts)
@@ -425,7 +436,8 @@ class StagedPositions:
         return self._by_subscription.get(subscription_id, {})
 
     def put(self, transaction: int, commit: PositionCommit) -> None:
-        self.count += transaction not in self.of(commit.subscription_id)
+        if transaction not in self.of(commit.subscription_id):
+            self.count += 1
         self._by_subscription.setdefault(commit.subscription_id, {})[transaction] = commit
         self._by_transaction.setdefault(transaction, {})[commit.subscription_id] = commit
         self._has_changed = True

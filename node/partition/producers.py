@@ -180,11 +180,12 @@ class Producers(BucketTable[int, KnownProducer]):
     def evictable_in(self, bucket: int, log_time_ms: int) -> list[tuple[bool, int, int]]:
         """Returns the producers that may make room, each as whether its repeat would be stored
         again, its log time and its id. They sort in the order in which they should go."""
-        latest_ms = log_time_ms - RETRIES_END_MS, log_time_ms - PRODUCER_IDLE_MS_MIN
+        evictable_until_ms = log_time_ms - PRODUCER_IDLE_MS_MIN
+        others_until_ms = log_time_ms - RETRIES_END_MS
         return [
             (not known.is_evictable, known.log_time_ms, producer_id)
             for producer_id, known in self._rows(bucket).items()
-            if known.log_time_ms <= latest_ms[known.is_evictable]
+            if known.log_time_ms <= (evictable_until_ms if known.is_evictable else others_until_ms)
         ]
 
     def _check_self_fencing(
@@ -289,7 +290,7 @@ def _encode(bucket: dict[int, KnownProducer]) -> bytes:
                 known.next_sequence,
                 known.last_offset + 1,
                 known.log_time_ms,
-                len(known.window) // _BATCH.size | known.is_evictable * _EVICTABLE,
+                (len(known.window) // _BATCH.size) | (_EVICTABLE if known.is_evictable else 0),
                 len(known.state),
             )
         )

@@ -21,7 +21,7 @@ _SKIPPED_IDS = 1 << 32
 
 
 def abort_open_transactions(machine: Partition) -> None:
-    """Unlike an ordinary abort, this counts no failed attempt."""
+    """Aborts them, and requeues the records that they acknowledged without a failed attempt."""
     for queue in machine.queues:
         for row_id, row in list(queue.prepared.items()):
             queue.prepared.remove(row_id, row, row.bits)
@@ -38,11 +38,11 @@ def take_ids(
     _rename_positions(machine, subscription_ids)
     machine.accounts.rename(subscription_ids)
     machine.mqtt.succeed(subscription_ids, machine.stable_offset, machine.log_time_ms)
-    old = machine.producers.items()
+    old_producers = machine.producers.items()
     machine.producers = Producers()
-    for old_id, known in old:
+    for old_id, producer in old_producers:
         if old_id in producer_ids:
-            machine.producers.put(producer_ids[old_id], known)
+            machine.producers.put(producer_ids[old_id], producer)
     machine.redrives.forget_operation()
     machine.settings.version = 0  # The new topic has versions of its own.
 
@@ -59,15 +59,19 @@ def _rename_queues(machine: Partition, ids: Mapping[str, str]) -> None:
 
 
 def _rename_positions(machine: Partition, ids: Mapping[str, str]) -> None:
-    old = machine.positions.items()
+    old_positions = machine.positions.items()
     machine.positions = Positions()
-    for old_id, known in old:
+    for old_id, committed in old_positions:
         if old_id in ids:
             # The epochs of the old cluster's group coordinators mean nothing in the new one.
-            mark = GroupMark(0, 0, known.mark.offset, known.leader_epoch) if known.mark else None
-            commit = PositionCommit(ids[old_id], known.position, None, known.metadata, mark)
-            machine.positions.commit(
-                commit, next_offset=machine.next_offset, log_time_ms=known.log_time_ms
+            mark = (
+                GroupMark(0, 0, committed.mark.offset, committed.leader_epoch)
+                if committed.mark
+                else None
             )
-    newest = max((known.generation for _, known in old), default=0)
+            commit = PositionCommit(ids[old_id], committed.position, None, committed.metadata, mark)
+            machine.positions.commit(
+                commit, next_offset=machine.next_offset, log_time_ms=committed.log_time_ms
+            )
+    newest = max((committed.generation for _, committed in old_positions), default=0)
     machine.positions.skip_generations(newest + _SKIPPED_IDS)

@@ -63,7 +63,7 @@ class TimeCorrections(SingleSegmentTable):
         return copy
 
     def has_refuted(self, now: Stamp) -> bool:
-        return any(one.is_refuted(now) for one in self._corrections)
+        return any(correction.is_refuted(now) for correction in self._corrections)
 
     def add(self, now: Stamp, step_ms: int, *, first_offset: int, next_offset: int) -> None:
         """Records that wall time went back to `now`, and forgets what affects no record."""
@@ -72,24 +72,30 @@ class TimeCorrections(SingleSegmentTable):
         self._replace([*self._corrections[trimmed:], added])
 
     def revoke_refuted(self, now: Stamp) -> None:
+        """Moves the boundary of each refuted correction back up to the time before its step, or to
+        the present if that is earlier. No later correction keeps a lower boundary."""
         corrections = []
         floor_ms = 0
-        for one in self._corrections:
-            if one.is_refuted(now):
-                floor_ms = max(floor_ms, min(one.boundary_ms + one.step_ms, now.wall_time_ms))
-            is_raised = floor_ms > one.boundary_ms
-            corrections.append(one._replace(boundary_ms=floor_ms, step_ms=0) if is_raised else one)
+        for correction in self._corrections:
+            if correction.is_refuted(now):
+                floor_ms = max(
+                    floor_ms, min(correction.boundary_ms + correction.step_ms, now.wall_time_ms)
+                )
+            is_raised = floor_ms > correction.boundary_ms
+            corrections.append(
+                correction._replace(boundary_ms=floor_ms, step_ms=0) if is_raised else correction
+            )
         self._replace(corrections)
 
     def _replace(self, corrections: list[_Correction]) -> None:
         self._corrections = corrections
         self._has_changed = True
-        self._end_offsets = [one.end_offset for one in corrections]
-        newest_first = (one.boundary_ms for one in reversed(corrections))
+        self._end_offsets = [correction.end_offset for correction in corrections]
+        newest_first = (correction.boundary_ms for correction in reversed(corrections))
         self._boundaries_ms = list(accumulate(newest_first, min))[::-1]
 
     def _encode(self) -> bytes:
-        return b"".join(_ROW.pack(*one) for one in self._corrections)
+        return b"".join(_ROW.pack(*correction) for correction in self._corrections)
 
     def _decode(self, reader: SegmentReader) -> None:
         self._replace([_Correction(*row) for row in reader.rest(_ROW)])

@@ -59,7 +59,8 @@ def end_transaction(
     if ended is None:
         return c.TransactionEnded(transactions.outcome(ref))
     machine.stable_offset = transactions.stable_offset(machine.next_offset)
-    if (expiry := machine.entries.expiry).undecided:
+    expiry = machine.entries.expiry
+    if expiry.undecided:
         expiry.end_transaction((ref.producer_id, ref.number), is_committed=is_committed)
     if ended.records:
         end_entries(machine, ended, is_committed=is_committed)
@@ -94,16 +95,19 @@ def check_inputs(
     machine: Partition, transaction: int, inputs: StageInputs
 ) -> CommandRefused | None:
     """Returns why the inputs cannot be prepared, and changes nothing. A repeat is accepted."""
-    for one in inputs.acks:
-        if (queue := machine.queues.get(one.subscription_id)) is None:
+    for acks in inputs.acks:
+        if (queue := machine.queues.get(acks.subscription_id)) is None:
             return CommandRefused(Reason.LEASE_LOST, "the subscription was deleted")
-        lost = prepared_acks.first_lost(queue, transaction, one)
-        if (lost := lost or staged.first_lost(queue, transaction, one)) is not None:
+        lost = prepared_acks.first_lost(queue, transaction, acks)
+        lost = lost or staged.first_lost(queue, transaction, acks)
+        if lost is not None:
             first, last = lost
             which = f"offset {first}" if first == last else f"offsets {first} to {last}"
             return CommandRefused(Reason.LEASE_LOST, f"the lease of {which} has ended")
-    if inputs.mqtt_receipt and (refused := machine.mqtt.check_receipt(inputs.mqtt_receipt)):
-        return refused
+    if inputs.mqtt_receipt:
+        refused = machine.mqtt.check_receipt(inputs.mqtt_receipt)
+        if refused:
+            return refused
     if not inputs.positions:
         return None
     return machine.positions.check_staging(
@@ -137,7 +141,8 @@ def end_inputs(machine: Partition, transaction: int, *, is_committed: bool) -> N
             )
     machine.mqtt.end_transaction(transaction, is_committed=is_committed)
     before = {
-        one: stable_position(machine, one) for one in machine.positions.staged_in(transaction)
+        subscription_id: stable_position(machine, subscription_id)
+        for subscription_id in machine.positions.staged_in(transaction)
     }
     machine.positions.end_transaction(
         transaction,

@@ -87,7 +87,7 @@ class _Ended(NamedTuple):
 
 
 class Transactions:
-    """Holds both tables. Callers must not modify them.
+    """The open and the recently ended transactions. Callers must not modify the attributes.
 
     - `open` has the open transactions, in the order of their opening.
     - `writing` has those of them with records, in the order of their first offsets.
@@ -118,9 +118,10 @@ class Transactions:
         return self.open.get((ref.producer_id, ref.number))
 
     def has_ended(self, key: Key) -> bool:
-        """Returns False for a transaction whose producer is forgotten."""
-        ended = self._ended.get(key[0])
-        return key not in self.open and ended is not None and key[1] <= ended.number
+        """Returns whether the transaction is known to have ended, which a forgotten one is not."""
+        producer_id, number = key
+        ended = self._ended.get(producer_id)
+        return key not in self.open and ended is not None and number <= ended.number
 
     def check(self, ref: TransactionRef) -> CommandRefused | None:
         """Returns None if the transaction is open or may be opened."""
@@ -148,8 +149,8 @@ class Transactions:
 
     def repeated_batch(self, ref: TransactionRef, number: int) -> Appended | None:
         """Returns the original reply if the open transaction has stored this batch."""
-        known = self.get(ref)
-        reply = known.batches.get(number) if known is not None else None
+        transaction = self.get(ref)
+        reply = transaction.batches.get(number) if transaction is not None else None
         return None if reply is None else Appended(*reply, duplicate=True)
 
     def repeated_commit(self, ref: TransactionRef) -> Appended | None:
@@ -176,31 +177,37 @@ class Transactions:
         self, ref: TransactionRef, *, index: int, log_time_ms: int, wall_time_ms: int
     ) -> OpenTransaction:
         """Returns a transaction that `check` has accepted, and opens it if necessary."""
-        if (known := self.get(ref)) is None:
-            known = OpenTransaction(ref, index, log_time_ms, wall_time_ms)
-            self.open[ref.producer_id, ref.number] = known
+        if (transaction := self.get(ref)) is None:
+            transaction = OpenTransaction(ref, index, log_time_ms, wall_time_ms)
+            self.open[ref.producer_id, ref.number] = transaction
             self._is_open_changed = True
-        return known
+        return transaction
 
     def add_batch(
-        self, known: OpenTransaction, reply: Appended, stored_bytes: int, number: int | None
+        self, transaction: OpenTransaction, reply: Appended, stored_bytes: int, number: int | None
     ) -> None:
         """Adds a stored batch. Its `number`, if it has one, identifies repeats."""
-        self._rows -= known.row_count
+        self._rows -= transaction.row_count
         first = reply.base_offset
         end = reply.base_offset + reply.record_count
-        runs = known.runs
+        runs = transaction.runs
         if not runs:
-            self.writing[known.ref.producer_id, known.ref.number] = known
-        elif (last := _RUN.unpack_from(runs, len(runs) - _RUN.size))[1] == first:
-            first = last[0]
-            stored_bytes = last[2] + stored_bytes
-            del runs[-_RUN.size :]
+            self.writing[transaction.ref.producer_id, transaction.ref.number] = transaction
+        else:
+            last_first, last_end, last_bytes = _RUN.unpack_from(runs, len(runs) - _RUN.size)
+            if last_end == first:  # The batch extends the last run.
+                first = last_first
+                stored_bytes += last_bytes
+                del runs[-_RUN.size :]
         runs += _RUN.pack(first, end, stored_bytes)
         if number is not None:
-            known.batches[number] = reply.base_offset, reply.record_count, reply.append_time_ms
-        known.records += reply.record_count
-        self._rows += known.row_count
+            transaction.batches[number] = (
+                reply.base_offset,
+                reply.record_count,
+                reply.append_time_ms,
+            )
+        transaction.records += reply.record_count
+        self._rows += transaction.row_count
         self._is_open_changed = True
 
     def end(
@@ -215,11 +222,11 @@ class Transactions:
         """Records the end, and returns the transaction if it was open. `reply` is that of the
         append which commits it."""
         key = ref.producer_id, ref.number
-        if (known := self.open.pop(key, None)) is not None:
+        if (transaction := self.open.pop(key, None)) is not None:
             self.writing.pop(key, None)
-            self._rows -= known.row_count
+            self._rows -= transaction.row_count
             self._is_open_changed = True
-            ref = known.ref
+            ref = transaction.ref
         last = self._ended.get(ref.producer_id)
         if last is None or last.number < ref.number:
             # A start in the future would, once forgotten, refuse all transactions until then.
@@ -231,7 +238,7 @@ class Transactions:
             self._ended.move_to_end(ref.producer_id)
             self._forget_old(log_time_ms)
         self._is_ended_changed = True
-        return known
+        return transaction
 
     def _forget_old(self, log_time_ms: int) -> None:
         while True:
@@ -290,25 +297,33 @@ class Transactions:
 
 def _encode_open(transactions: list[OpenTransaction]) -> bytes:
     parts = [VERSION_BYTE]
-    for one in transactions:
-        ref = one.ref
-        name = one.ref.name.encode()
-        numbers = ref.producer_id, ref.number, ref.started_ms, one.index
-        lengths = len(name), len(one.runs), len(one.batches)
-        parts.append(_OPEN.pack(*numbers, one.opened_log_ms, one.opened_ms, one.records, *lengths))
-        parts += (name, bytes(one.runs))
-        parts += [_BATCH.pack(number, *reply) for number, reply in one.batches.items()]
+    for transaction in transactions:
+        ref = transaction.ref
+        name = transaction.ref.name.encode()
+        numbers = ref.producer_id, ref.number, ref.started_ms, transaction.index
+        lengths = len(name), len(transaction.runs), len(transaction.batches)
+        parts.append(
+            _OPEN.pack(
+                *numbers,
+                transaction.opened_log_ms,
+                transaction.opened_ms,
+                transaction.records,
+                *lengths,
+            )
+        )
+        parts += (name, bytes(transaction.runs))
+        parts += [_BATCH.pack(number, *reply) for number, reply in transaction.batches.items()]
     return b"".join(parts)
 
 
 def _decode_open(reader: SegmentReader) -> Iterator[OpenTransaction]:
     for producer_id, number, started_ms, *numbers, name, runs, batches in reader.rows(_OPEN):
         ref = TransactionRef(producer_id, number, started_ms, reader.text(name))
-        one = OpenTransaction(ref, *numbers)
-        one.runs += reader.take(runs)
+        transaction = OpenTransaction(ref, *numbers)
+        transaction.runs += reader.take(runs)
         rows = _BATCH.iter_unpack(reader.take(batches * _BATCH.size))
-        one.batches = {row[0]: row[1:] for row in rows}
-        yield one
+        transaction.batches = {row[0]: row[1:] for row in rows}
+        yield transaction
 
 
 def _encode_ended(head: bytes, rows: list[tuple[int, _Ended]]) -> bytes:

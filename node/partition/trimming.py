@@ -30,18 +30,16 @@ def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.O
     counted = machine.queues if is_counted else ()
     pending = [(queue, queue.pending_records(machine.stable_offset)) for queue in counted]
     letters = machine.queues.dead_letter_offsets(machine.machine_version)
-    added = [
-        hole
-        for hole in command.holes
-        if machine.first_offset <= hole.first_offset < hole.next_offset < machine.next_offset
-        and hole.next_offset <= machine.stable_offset
-        and not machine.redrives.needs(hole.first_offset, hole.next_offset)
-        and bisect_left(letters, hole.first_offset) == bisect_left(letters, hole.next_offset)
-        and _add_hole(machine, hole)
-    ]
+
+    added = []
+    for hole in command.holes:
+        if _may_cut_out(machine, hole, letters) and _add_hole(machine, hole):
+            added.append(hole)
     in_order = sorted(added)
-    for queue in machine.queues if added else ():
-        queue.cut_out(in_order)
+    if added:
+        for queue in machine.queues:
+            queue.cut_out(in_order)
+
     first_offset = min(command.first_offset, machine.stable_offset, *letters[:1])
     first_offset = machine.redrives.needed_from(first_offset)
     first_offset = machine.holes.trim(max(first_offset, machine.first_offset))
@@ -53,10 +51,16 @@ def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.O
         machine.redrives.trim(first_offset)
     elif not added:
         return c.Trimmed(first_offset), ()
+
     for queue, before in pending:
         queue.count_trimmed(before - queue.pending_records(machine.stable_offset))
     prefix = [(former_first, first_offset)] if former_first < first_offset else []
-    deletion.count(cause, prefix + [hole[:2] for hole in in_order if hole[0] >= first_offset])
+    holes = [
+        (hole.first_offset, hole.next_offset)
+        for hole in in_order
+        if hole.first_offset >= first_offset
+    ]
+    deletion.count(cause, prefix + holes)
     trimmed = c.Trimmed(first_offset, tuple(added), records - machine.count_records())
     return trimmed, (trimmed,)
 
@@ -74,8 +78,20 @@ def _cause_of(machine: Partition, command: c.Trim) -> Cause:
     return Cause.PURGE if departure and departure.cause is Cause.PURGE else Cause.REDRIVE
 
 
+def _may_cut_out(machine: Partition, hole: Hole, dead_letter_offsets: list[int]) -> bool:
+    """Returns whether a hole has only stable records, spares the last one, and has no dead letter
+    that is in transit."""
+    first = hole.first_offset
+    end = hole.next_offset
+    if not machine.first_offset <= first < end < machine.next_offset:
+        return False
+    if end > machine.stable_offset or machine.redrives.needs(first, end):
+        return False
+    return bisect_left(dead_letter_offsets, first) == bisect_left(dead_letter_offsets, end)
+
+
 def _add_hole(machine: Partition, hole: Hole) -> bool:
-    """A hole takes over the compacted records within it, so that none is counted twice."""
+    """Adds a hole if it fits. It absorbs its compacted records, so that none is counted twice."""
     first = hole.first_offset
     end = hole.next_offset
     if machine.compacted:
@@ -87,7 +103,8 @@ def _add_hole(machine: Partition, hole: Hole) -> bool:
 
 
 def compact(machine: Partition, command: c.Compact | c.EndCompaction) -> c.Outcome:
-    """Checks the leader's choice again, since a queue may have been opened or moved back."""
+    """Removes the records that the leader has chosen, or ends a round. The choice is checked again,
+    since a queue may have been opened or moved back."""
     if machine.machine_version < features.COMPACTION:
         text = f"compaction needs machine version {features.COMPACTION}"
         return c.CommandRefused(c.Reason.FEATURE_NOT_ENABLED, text), ()

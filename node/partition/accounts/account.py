@@ -1,4 +1,8 @@
-"""Holds the counts of one subscription in one partition, and the offsets of its latest removals."""
+"""Defines the *account* of a subscription: what became of its records in one partition.
+
+An account counts the acknowledged records, and by cause those that the broker removed. Its history
+keeps the offsets of the latest removals, so that a user can ask why a record was not delivered.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +22,9 @@ Range = tuple[int, int]  # the first and the end offset
 
 # An Account's numbers, its count of totals, and whether it is pooled.
 _HEAD = struct.Struct("<Q?qQQQQB?")
-_TOTAL = struct.Struct("<B?QQ")
+_TOTAL = struct.Struct("<B?QQ")  # a key and a value of Totals
 _HISTORY = struct.Struct("<QH")  # `complete_from`, and how many runs follow
-_RUN = struct.Struct("<QQB?QQ")
+_RUN = struct.Struct("<QQB?QQ")  # a RemovedRun
 
 
 class Cause(IntEnum):
@@ -83,13 +87,16 @@ class RemovalHistory(NamedTuple):
     def added(
         self, ranges: Iterable[Range], end: int, cause: Cause, is_dead_letter: bool, at_ms: int
     ) -> RemovalHistory:
-        """Adds sorted ranges below `end`. It reads no more of them than it can keep."""
+        """Returns the history with further sorted ranges, which lie below `end`. If there are too
+        many to keep, it stops reading them, and is complete only from `end` on."""
         runs = list(self.runs)
         new = list(islice(ranges, RUNS_KEPT + 1))
         for first, stop in new:
             start = first
             first_at_ms = at_ms
-            if runs and runs[-1][1:4] == (first, cause, is_dead_letter):
+            last = runs[-1] if runs else None
+            is_alike = last and last.cause == cause and last.is_dead_letter == is_dead_letter
+            if last and is_alike and last.end == first:
                 joined = runs.pop()
                 start = joined.first
                 first_at_ms = joined.first_at_ms
@@ -133,8 +140,8 @@ def read_history(reader: SegmentReader) -> RemovalHistory:
 class Account:
     """Counts the records that have left a subscription since wall time `since_ms`.
 
-    The received records follow from the log, so that an append visits no subscription. They are the
-    partition's `arrived_records`, less `arrived_before` and `filtered`, plus `replayed`.
+    Received records are not counted, so that an append need not visit every subscription. They are
+    the partition's `arrived_records`, less `arrived_before` and `filtered`, plus `replayed`.
 
     A stream's `acknowledged` covers the offsets below `counted_below`, which catches up with its
     position only before a removal or a move back. AccountTable explains `pooled_at`. The values of
@@ -142,11 +149,11 @@ class Account:
     """
 
     since_ms: int
-    began_late: bool
-    arrived_before: int
+    began_late: bool  # The subscription is older than its account.
+    arrived_before: int  # records of the partition that precede the account
     acknowledged: int = 0
-    replayed: int = 0
-    filtered: int = 0
+    replayed: int = 0  # received again after a move back
+    filtered: int = 0  # not meant for this subscription
     counted_below: int = 0
     totals: Totals | None = None
     history: RemovalHistory = NO_REMOVALS
@@ -161,7 +168,8 @@ class Account:
         if run is None or run.is_dead_letter or not self.totals:
             return
         if (total := self.totals.get((run.cause, False))) is not None:
-            self.totals = with_total(self.totals, run.cause, False, -1, total[1])
+            _, latest_ms = total
+            self.totals = with_total(self.totals, run.cause, False, -1, latest_ms)
             self.history = self.history.without(offset, offset + 1)
             self.acknowledged += 1
 

@@ -85,8 +85,8 @@ def remaining_records(machine: Partition, queue: Queue) -> int:
 
 def stable_position(machine: Partition, subscription_id: str) -> int:
     """Returns a stream's position, unless it is beyond records that may still be aborted."""
-    known = machine.positions.get(subscription_id)
-    return 0 if known is None else min(known.position, machine.stable_offset)
+    committed = machine.positions.get(subscription_id)
+    return 0 if committed is None else min(committed.position, machine.stable_offset)
 
 
 def start_queue_account(machine: Partition, queue: Queue, *, is_late: bool = False) -> None:

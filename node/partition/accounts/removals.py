@@ -1,7 +1,8 @@
-"""Counts the commands that remove or skip whole ranges of records.
+"""Updates the subscriptions' accounts for commands that remove or skip ranges of records.
 
-Such a command is measured by what each subscription holds before and after it. A record that
-disappears at any other time is counted nowhere, and so shows in the balance.
+A caller creates a `QueueRemoval` or a `Deletion`, makes its change, and calls `count`. The
+difference in what each subscription holds is then booked under a cause. A record that disappears at
+any other time is counted nowhere, and so shows as unaccounted in the balance.
 """
 
 from __future__ import annotations
@@ -17,14 +18,15 @@ from node.partition.accounts.table import POOL_ID
 from node.partition.partition import Partition
 from node.partition.queues.queue import Queue
 
-UNPOOLED_STREAMS_MAX = 200  # Only these have events and a history of their further losses.
+# Further abandoned streams share one account (see AccountTable), and get no events or history.
+UNPOOLED_STREAMS_MAX = 200
 
 _NO_END = 1 << 63
 _RANGES_MAX = 1_000  # A more scattered removal is counted, but its offsets are not kept.
 
 
 class QueueRemoval:
-    """Is created before a command changes a queue, and counts the change afterwards."""
+    """A snapshot of a queue from before a command, against which the change is counted."""
 
     __slots__ = ("_machine", "_records", "_settled", "queue")
 
@@ -64,19 +66,18 @@ class QueueRemoval:
         queue.context.count_removed(queue.subscription_id, account, cause, records, now_ms)
         for row in queue.dead_letters.values():  # They keep their own causes.
             self._settled.add(row.base_offset, row.bits)
-        within = list(islice(queue.settled.ranges() if ranges is None else ranges, _RANGES_MAX))
-        spared = list(islice(self._settled.ranges(), _RANGES_MAX))
+        candidates = list(islice(queue.settled.ranges() if ranges is None else ranges, _RANGES_MAX))
+        already_gone = list(islice(self._settled.ranges(), _RANGES_MAX))
         end = self._machine.stable_offset
-        if _RANGES_MAX in (len(within), len(spared)):
+        if _RANGES_MAX in (len(candidates), len(already_gone)):
             account.history = account.history._replace(complete_from=end)
         else:
-            removed = _difference(within, spared)
+            removed = _difference(candidates, already_gone)
             account.history = account.history.added(removed, end, cause, False, now_ms)
 
 
 class Deletion:
-    """Is created before records below `end` leave the partition, and afterwards counts what each
-    subscription has lost."""
+    """A snapshot of all subscriptions from before records below `end` leave the partition."""
 
     def __init__(self, machine: Partition, end: int, queues: Iterable[Queue]) -> None:
         self._machine = machine
@@ -87,8 +88,10 @@ class Deletion:
         ]
         # Thousands of abandoned groups share one position, which is then measured only once.
         self._streams: dict[int, list[tuple[str, Account]]] = {}
-        for subscription_id, known in () if machine.accounts.is_empty else machine.accounts.items():
-            if known.counted_below < end and known.pooled_at is None:
+        for subscription_id, stored in (
+            () if machine.accounts.is_empty else machine.accounts.items()
+        ):
+            if stored.counted_below < end and stored.pooled_at is None:
                 position = balance.stable_position(machine, subscription_id)
                 account = _count_commits(machine, subscription_id, position)
                 if position < end:
@@ -97,26 +100,29 @@ class Deletion:
         self._backlogs = list(map(self._backlog, self._streams))
 
     def _backlog(self, position: int) -> tuple[int, int]:
-        """Returns the records that a stream has yet to read, and those for queues behind them."""
+        """Returns how many records a stream has yet to read, and how many of the records after
+        those are addressed to a single queue."""
         machine = self._machine
         end = self._machine.shared_end
         return machine.count_records(position, end), machine.count_records(max(position, end))
 
     def count(self, cause: Cause, ranges: Sequence[Range]) -> None:
-        """Takes sorted ranges that cover the deleted records."""
+        """Books what each subscription has lost. The sorted ranges cover the deleted records."""
         machine = self._machine
-        end = ranges[-1][1]
+        first, _ = ranges[0]
+        _, end = ranges[-1]
         if cause not in (Cause.RETENTION, Cause.COMPACTION, Cause.REDRIVE):
             note_deletion(machine, cause, ranges)
         for removal in self._queues:
             removal.count(cause, ranges)
         for (position, accounts), before in zip(self._streams.items(), self._backlogs, strict=True):
+            waiting_before, addressed_before = before
             waiting, addressed = self._backlog(position)
-            unread = (max(position, ranges[0][0]), end)
+            unread = (max(position, first), end)
             is_exact = len(ranges) == 1 and cause is not Cause.COMPACTION
             for subscription_id, account in accounts:
-                account.filtered += before[1] - addressed
-                if records := before[0] - waiting:
+                account.filtered += addressed_before - addressed
+                if records := waiting_before - waiting:
                     self._count_stream(subscription_id, account, cause, records, unread, is_exact)
         if self._streams:
             self._pool_abandoned()
@@ -130,7 +136,8 @@ class Deletion:
         unread: Range,
         is_exact: bool,
     ) -> None:
-        """With `is_exact`, the stream has lost all records of the range."""
+        """Books a stream's lost records. With `is_exact`, they are all those of `unread`."""
+        _, end = unread
         context = self._machine.queues.context
         now_ms = self._machine.wall_time_ms
         if subscription_id == POOL_ID:
@@ -138,13 +145,12 @@ class Deletion:
         else:
             context.count_removed(subscription_id, account, cause, records, now_ms)
         if is_exact and subscription_id != POOL_ID:
-            account.history = account.history.added([unread], unread[1], cause, False, now_ms)
-        elif account.history.complete_from < unread[1]:
-            account.history = account.history._replace(complete_from=unread[1])
+            account.history = account.history.added([unread], end, cause, False, now_ms)
+        elif account.history.complete_from < end:
+            account.history = account.history._replace(complete_from=end)
 
     def _pool_abandoned(self) -> None:
-        """Lets one account count for most of the streams that have lost their positions'
-        records."""
+        """Pools the streams that the deletion has overtaken, beyond UNPOOLED_STREAMS_MAX."""
         abandoned = {
             subscription_id: account
             for position, accounts in self._streams.items()
@@ -160,7 +166,7 @@ def note_deletion(machine: Partition, cause: Cause, ranges: Sequence[Range]) -> 
     """Remembers why the records of sorted ranges have left the partition."""
     if machine.machine_version >= features.ACCOUNTS:
         table = machine.accounts
-        end = ranges[-1][1]
+        _, end = ranges[-1]
         table.deletions = table.deletions.added(ranges, end, cause, False, machine.wall_time_ms)
 
 
@@ -179,13 +185,13 @@ def count_stream_move(
 ) -> None:
     """Counts a commit, given the `stable_position` before it. Without a cause, the records that it
     has passed were consumed, and are counted later."""
-    if (known := machine.accounts.get(subscription_id)) is None:
+    if (stored := machine.accounts.get(subscription_id)) is None:
         balance.start_stream_account(machine, subscription_id)
         return
     position = balance.stable_position(machine, subscription_id)
     now_ms = machine.wall_time_ms
     if position >= before and not cause:
-        if known.pooled_at is not None:
+        if stored.pooled_at is not None:
             machine.accounts.edit(subscription_id)
         return
     account = _count_commits(machine, subscription_id, before)

@@ -22,7 +22,7 @@ _PREFIX = b"accounts/"
 _LOG = b"accounts/log"
 _UNUSED_OFFSETS = struct.Struct("<Q")
 _ID_BYTES = struct.Struct("<H")
-_UNCHANGED = 0, NO_REMOVALS
+_UNCHANGED = 0, NO_REMOVALS  # the initial `unused_offsets` and `deletions`, which need no segment
 
 
 class AccountTable(BucketTable[str, Account]):
@@ -40,6 +40,7 @@ class AccountTable(BucketTable[str, Account]):
         super().__init__(_PREFIX, SUBSCRIPTION_BUCKETS, encode=_encode, decode=_decode)
         self.unused_offsets = 0
         self.deletions = NO_REMOVALS
+        # The two values above as of the last checkpoint.
         self._stored: tuple[int, RemovalHistory] | None = _UNCHANGED  # None forces a write.
 
     def get(self, subscription_id: str) -> Account | None:
@@ -50,6 +51,7 @@ class AccountTable(BucketTable[str, Account]):
         return self._with_pool(account, account.pooled_at)
 
     def _with_pool(self, pooled: Account, joined: Account) -> Account:
+        """Returns a copy of an account, plus what the pool has counted since its state `joined`."""
         account = pooled.copy()
         pool = self._rows(subscription_bucket(POOL_ID))[POOL_ID]
         account.filtered += pool.filtered - joined.filtered
@@ -76,8 +78,8 @@ class AccountTable(BucketTable[str, Account]):
         """Replaces an account with a copy for modification, since a checkpoint may refer to it.
         The account leaves the pool."""
         rows = self._change(subscription_bucket(subscription_id))
-        known = rows[subscription_id]
-        account = self._with_pool(known, known.pooled_at) if known.pooled_at else known.copy()
+        stored = rows[subscription_id]
+        account = self._with_pool(stored, stored.pooled_at) if stored.pooled_at else stored.copy()
         account.pooled_at = None
         rows[subscription_id] = account
         return account

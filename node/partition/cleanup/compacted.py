@@ -1,9 +1,13 @@
 """Tracks the offsets whose records key compaction (machine version 8) or an abort has removed.
 
 The set is replicated state. Reads, queues and counts follow it at once, and each replica frees the
-disk space later. It is stored in chunks of offsets. Neighbouring chunks without survivors share one
-piece, and any other chunk takes two bytes per survivor, or one bit per offset if that is less.
-A chunk with a few aborted transactions takes four bytes for each.
+disk space later. Offsets are divided into *chunks* of CHUNK_OFFSETS. A *piece* describes one chunk,
+or neighbouring chunks without survivors. The length of its `packed` bytes tells their format:
+
+- empty: all offsets are removed;
+- CHUNK_OFFSETS / 8: a bitmap of the removed offsets;
+- odd: a tag and four bytes per removed run, as aborted transactions leave them;
+- otherwise: two bytes per removed offset, or per survivor if those are fewer.
 """
 
 from __future__ import annotations
@@ -45,7 +49,7 @@ class _Piece(NamedTuple):
 
     first: int
     end: int
-    records: int
+    records: int  # the number of removed offsets
     stored_bytes: int
     serial: int
     packed: bytes = b""
@@ -57,7 +61,7 @@ class _Piece(NamedTuple):
     def records_from(self, offset: int) -> int:
         if self.is_full:
             return self.end - offset
-        return (_unpack(self.packed, self.records) >> offset - self.first).bit_count()
+        return (_unpack(self.packed, self.records) >> (offset - self.first)).bit_count()
 
     def share(self, records: int) -> int:
         """Estimates the bytes of some of its records."""
@@ -90,22 +94,22 @@ class CompactedOffsets:
     def bits(self, base: int, count: int) -> int:
         """Returns which of `count` offsets from `base` on are removed."""
         pieces = self._pieces
-        found = 0
+        removed = 0
         if not pieces:
             return 0
-        for at in self._overlapping(base, base + count):
-            piece = pieces[at]
+        for index in self._overlapping(base, base + count):
+            piece = pieces[index]
             first = max(base, piece.first)
             part = run_bits(0, min(base + count, piece.end) - first)
             if not piece.is_full:
-                part &= _unpack(piece.packed, piece.records) >> first - piece.first
-            found |= part << first - base
-        return found
+                part &= _unpack(piece.packed, piece.records) >> (first - piece.first)
+            removed |= part << (first - base)
+        return removed
 
     def skip(self, offset: int) -> int:
         """Returns the first offset from `offset` on that is not removed."""
         while (piece := self._holding(offset)) is not None:
-            if kept := _kept(piece) >> offset - piece.first:
+            if kept := _kept(piece) >> (offset - piece.first):
                 return offset + first_bit(kept)
             offset = piece.end
         return offset
@@ -113,7 +117,10 @@ class CompactedOffsets:
     def skip_back(self, offset: int) -> int:
         """Returns the last offset up to `offset` that is not removed, or -1."""
         while (piece := self._holding(offset)) is not None:
-            if (kept := _kept(piece)) and (kept := kept & run_bits(0, offset + 1 - piece.first)):
+            kept = _kept(piece)
+            if kept:
+                kept &= run_bits(0, offset + 1 - piece.first)
+            if kept:
                 return piece.first + kept.bit_length() - 1
             offset = piece.first - 1
         return offset
@@ -125,13 +132,14 @@ class CompactedOffsets:
             return 0, 0
         totals = self._totals
         for piece in pieces[len(totals) - 1 :]:
-            totals.append((totals[-1][0] + piece.records, totals[-1][1] + piece.stored_bytes))
-        at = bisect_right(pieces, offset, key=_end)
-        piece = pieces[at]
-        total = totals[-1]
-        below = totals[at + 1]
+            sum_records, sum_bytes = totals[-1]
+            totals.append((sum_records + piece.records, sum_bytes + piece.stored_bytes))
+        index = bisect_right(pieces, offset, key=_end)
+        piece = pieces[index]
+        all_records, all_bytes = totals[-1]
+        lower_records, lower_bytes = totals[index + 1]  # up to and including this piece
         records = piece.records_from(max(offset, piece.first))
-        return total[0] - below[0] + records, total[1] - below[1] + piece.share(records)
+        return all_records - lower_records + records, all_bytes - lower_bytes + piece.share(records)
 
     def count(self, first: int, end: int) -> int:
         """Returns how many offsets from `first` to `end` are removed."""
@@ -160,19 +168,19 @@ class CompactedOffsets:
         if not kept:
             self.add_run(first, end, 0)
             return
-        gaps = (run_bits(0, end - first) & ~kept) << first % CHUNK_OFFSETS
+        gaps = (run_bits(0, end - first) & ~kept) << (first % CHUNK_OFFSETS)
         for base in range(first - first % CHUNK_OFFSETS, end, CHUNK_OFFSETS):
             if gaps & _FULL:
                 self._add(base, gaps & _FULL, 0)
             gaps >>= CHUNK_OFFSETS
 
     def _add(self, base: int, bits: int, stored_bytes: int) -> None:
-        if at := self._overlapping(base, base + CHUNK_OFFSETS):
-            known = self._pieces[at.start]
-            bits |= _unpack(known.packed, known.records)
-            stored_bytes += known.stored_bytes
+        if indexes := self._overlapping(base, base + CHUNK_OFFSETS):
+            existing = self._pieces[indexes.start]
+            bits |= _unpack(existing.packed, existing.records)
+            stored_bytes += existing.stored_bytes
         self.serial += 1
-        self._put(at, _chunk(base, bits, stored_bytes, self.serial))
+        self._put(indexes, _chunk(base, bits, stored_bytes, self.serial))
 
     def add_run(self, first: int, end: int, stored_bytes: int) -> None:
         """Adds new offsets from `first` to `end`, even if the set is at its limit."""
@@ -181,19 +189,23 @@ class CompactedOffsets:
             base = first - first % CHUNK_OFFSETS
             stop = min(end, base + CHUNK_OFFSETS)
             share = stored_bytes * (stop - first) // (end - first)
-            at = self._overlapping(base, base + CHUNK_OFFSETS)
-            known = self._pieces[at.start] if at else _Piece(base, base + CHUNK_OFFSETS, 0, 0, 0)
-            records = known.records + stop - first
-            size = known.stored_bytes + share
-            packed = _with_run(known, first, stop) if records < CHUNK_OFFSETS else b""
-            self._put(at, _Piece(base, known.end, records, size, self.serial, packed))
+            indexes = self._overlapping(base, base + CHUNK_OFFSETS)
+            existing = (
+                self._pieces[indexes.start]
+                if indexes
+                else _Piece(base, base + CHUNK_OFFSETS, 0, 0, 0)
+            )
+            records = existing.records + stop - first
+            size = existing.stored_bytes + share
+            packed = _with_run(existing, first, stop) if records < CHUNK_OFFSETS else b""
+            self._put(indexes, _Piece(base, existing.end, records, size, self.serial, packed))
             first = stop
             stored_bytes = stored_bytes - share
 
-    def _put(self, at: range, piece: _Piece) -> None:
-        """Stores a chunk in place of the pieces `at`, and joins it with its neighbours."""
-        begin = at.start
-        end = at.stop
+    def _put(self, indexes: range, piece: _Piece) -> None:
+        """Stores a chunk in place of the pieces at `indexes`, and joins it with its neighbours."""
+        begin = indexes.start
+        end = indexes.stop
         if begin and _can_join(self._pieces[begin - 1], piece):
             begin -= 1
             piece = _joined(self._pieces[begin], piece)
@@ -204,13 +216,13 @@ class CompactedOffsets:
 
     def discard(self, first: int, end: int) -> int:
         """Forgets the offsets from `first` to `end`, which a trim covers. Returns their bytes."""
-        if not (at := self._overlapping(first, end)):
+        if not (indexes := self._overlapping(first, end)):
             return 0
-        old = self._pieces[at.start : at.stop]
+        old = self._pieces[indexes.start : indexes.stop]
         kept = _part(old[0], old[0].first, first) + _part(old[-1], end, old[-1].end)
         if len(kept) > 1 and len(old) == 1:
             kept = _without_shared_chunk(kept)
-        self._replace(at, kept)
+        self._replace(indexes, kept)
         return sum(piece.stored_bytes for piece in old) - sum(piece.stored_bytes for piece in kept)
 
     def forget_sizes(self) -> None:
@@ -218,17 +230,18 @@ class CompactedOffsets:
         pieces = [piece._replace(stored_bytes=0) for piece in self._pieces]
         self._replace(range(len(pieces)), pieces)
 
-    def _replace(self, at: range, pieces: list[_Piece]) -> None:
-        for piece in self._pieces[at.start : at.stop]:
+    def _replace(self, indexes: range, pieces: list[_Piece]) -> None:
+        for piece in self._pieces[indexes.start : indexes.stop]:
             self._size_bytes -= _PIECE_BYTES + len(piece.packed)
             self._changed[piece.first] = None
         for piece in pieces:
             self._size_bytes += _PIECE_BYTES + len(piece.packed)
             self._changed[piece.first] = piece
-        self._pieces[at.start : at.stop] = pieces
-        del self._totals[at.start + 1 :]
+        self._pieces[indexes.start : indexes.stop] = pieces
+        del self._totals[indexes.start + 1 :]
 
     def _overlapping(self, first: int, end: int) -> range:
+        """Returns the indexes of the pieces that overlap first <= offset < end."""
         begin = bisect_right(self._pieces, first, key=_end)
         return range(begin, bisect_left(self._pieces, end, begin, key=_first))
 
@@ -307,6 +320,7 @@ def _unpack(packed: bytes, records: int) -> int:
 
 
 def _kept(piece: _Piece) -> int:
+    """Returns the bits of the surviving offsets."""
     return 0 if piece.is_full else _unpack(piece.packed, piece.records) ^ _FULL
 
 

@@ -24,7 +24,8 @@ class _Mark(NamedTuple):
 class CompactionProgress(SingleSegmentTable):
     """Holds the outcome of the rounds so far. EndCompaction explains the attributes.
 
-    A tombstone's retention starts when the older records of its key are gone. Marks keep these
+    A *tombstone* is a record that deletes its key, and is itself removed after a retention time.
+    That time starts when it is *alone*: the older records of its key are gone. Marks keep these
     times for ranges of offsets. Dropping a mark only makes its tombstones wait for the next one.
     """
 
@@ -71,6 +72,7 @@ class CompactionProgress(SingleSegmentTable):
         marks = self._marks
         marks.append(mark._replace(at_ms=max(mark.at_ms, self.expired_until_ms + 1)))
         if len(marks) > MARKS_MAX:
+            # Dropping the mark with the closest neighbours delays tombstones the least.
             inner = range(1, len(marks) - 1)
             del marks[min(inner, key=lambda at: marks[at + 1].at_ms - marks[at - 1].at_ms)]
 

@@ -51,18 +51,20 @@ class ConsumedBatches:
         end = min(end, begin + _OFFSETS_PER_SCAN)
         settled = list(islice(_runs(machine, removable, begin, end), _RUNS_PER_SCAN))
         if len(settled) == _RUNS_PER_SCAN:
-            self._resume_offset = settled[-1][1]
-        known = {run: None for run in settled if run in self._without_batch}
-        new = (run for run in settled if run not in known and machine.holes.has_room_for(*run))
+            _, self._resume_offset = settled[-1]
+        without_batch = {run: None for run in settled if run in self._without_batch}
+        candidates = (
+            run for run in settled if run not in without_batch and machine.holes.has_room_for(*run)
+        )
         holes = []
-        for run in nlargest(_LOOKED_UP_AT_ONCE, new, key=lambda run: run[1] - run[0]):
+        for run in nlargest(_LOOKED_UP_AT_ONCE, candidates, key=lambda run: run[1] - run[0]):
             if hole := _whole_batches(batch_at, *run):
                 holes.append(hole)
             else:
-                known[run] = None
-        self._without_batch = known
-        is_whole = begin == first_offset and not self._resume_offset
-        self.is_exhausted = is_whole and len(known) == len(settled)
+                without_batch[run] = None
+        self._without_batch = without_batch
+        has_scanned_all = begin == first_offset and not self._resume_offset
+        self.is_exhausted = has_scanned_all and len(without_batch) == len(settled)
         return tuple(sorted(holes))
 
 
@@ -77,9 +79,11 @@ class _RemovableRecords:
         expired_end: int,
         delayed: Mapping[int, int],
     ) -> None:
-        found = {name: machine.queues.get(name) for name in subscription_ids}
-        self._queues = [queue for queue in found.values() if queue is not None]
-        positions = [machine.done_below(name) for name, queue in found.items() if queue is None]
+        queue_by_id = {name: machine.queues.get(name) for name in subscription_ids}
+        self._queues = [queue for queue in queue_by_id.values() if queue is not None]
+        positions = [
+            machine.done_below(name) for name, queue in queue_by_id.items() if queue is None
+        ]
         ends = positions + [queue.cursor for queue in self._queues]
         # Streams consume in order, so only queues can leave holes.
         self._consumed_end = min(ends) if self._queues else 0
@@ -113,32 +117,32 @@ def _runs(
     machine: PartitionMachine, removable: _RemovableRecords, begin: int, end: int
 ) -> Iterator[Run]:
     """Yields the maximal runs of removable records that are still stored."""
-    at = machine.live_offset(begin)
-    for hole in (*machine.holes.within(at, end), None):
-        first = last = at
-        for number, bits in by_block(at, end if hole is None else hole.first_offset):
+    position = machine.live_offset(begin)
+    for hole in (*machine.holes.within(position, end), None):
+        first = stop = position
+        for number, bits in by_block(position, end if hole is None else hole.first_offset):
             for run_first, run_last in runs(number * BLOCK_OFFSETS, bits & removable.block(number)):
-                if run_first != last:
-                    if first < last:
-                        yield first, last
+                if run_first != stop:
+                    if first < stop:
+                        yield first, stop
                     first = run_first
-                last = run_last + 1
-        if first < last:
-            yield first, last
-        at = end if hole is None else hole.next_offset
+                stop = run_last + 1
+        if first < stop:
+            yield first, stop
+        position = end if hole is None else hole.next_offset
 
 
 def _dead_letters(machine: PartitionMachine, expired_end: int) -> dict[int, int]:
     """Returns, by block, the pending dead letters that would otherwise be removed because they are
     too old or a seek has passed them."""
-    found: dict[int, int] = {}
+    bits_by_block: dict[int, int] = {}
     for queue in machine.queues:
         for row in queue.dead_letters.values():
             if row.base_offset < max(queue.settled.floor, expired_end):
                 for first, last in runs(row.base_offset, row.bits):
                     for number, bits in by_block(first, last + 1):
-                        found[number] = found.get(number, 0) | bits
-    return found
+                        bits_by_block[number] = bits_by_block.get(number, 0) | bits
+    return bits_by_block
 
 
 def _whole_batches(batch_at: FindBatch, first: int, end: int) -> Hole | None:
@@ -150,14 +154,14 @@ def _whole_batches(batch_at: FindBatch, first: int, end: int) -> Hole | None:
     first_offset = batch.base_offset
     start_bytes = batch.start_bytes
     first_index = batch.entry_index
-    if first_offset < first:
+    if first_offset < first:  # The first batch begins before the run, so it stays.
         first_offset = batch.next_offset
         start_bytes += batch.stored_bytes
         first_index += 1
     next_offset = min(last.base_offset, end)  # compaction may have emptied the batches before it
     end_bytes = last.start_bytes
     last_index = last.entry_index - 1
-    if last.next_offset <= end:
+    if last.next_offset <= end:  # The last batch ends within the run, so it goes too.
         next_offset = last.next_offset
         end_bytes += last.stored_bytes
         last_index += 1

@@ -41,7 +41,9 @@ class _Block:
 
 
 class DelayedBatches:
-    """Tracks the kept batches below `scanned_end`; retention by age must not pass that offset.
+    """Finds the old batches that retention by age must keep, because they have delayed records.
+
+    It has checked the batches below `scanned_end`, so retention by age must not pass that offset.
 
     A batch's age counts from its latest due time. Due times do not rise with offsets, so the leader
     scans the record index as batches become old by append time, and remembers the exceptions. The
@@ -79,7 +81,7 @@ class DelayedBatches:
         needed = {}
         for number, block in self._blocks.items():
             skipped = min(BLOCK_OFFSETS, max(0, first_offset - number * BLOCK_OFFSETS))
-            bits = block.bits >> skipped << skipped
+            bits = (block.bits >> skipped) << skipped
             settled = bits if len(machine.queues) else 0
             for queue in machine.queues:
                 settled &= queue.settled.block(number)
@@ -120,7 +122,11 @@ class DelayedBatches:
 
 
 class DueTrims:
-    """Scans incrementally: each call continues where the previous one stopped."""
+    """Combines a partition's retention limits into one Trim at a time.
+
+    Each call of `next` does bounded work, and continues where the previous one stopped.
+    `is_partial` means that old batches remain unchecked, so the caller should call again soon.
+    """
 
     def __init__(self, scan: ScanBatches) -> None:
         self.is_partial = False
@@ -172,11 +178,14 @@ class DueTrims:
             )
         if consumed_by:
             first_offset = max(first_offset, min(map(machine.done_below, consumed_by)))
-        expired_end = first_offset = max(first_offset, machine.redrives.departed.floor)
+        first_offset = max(first_offset, machine.redrives.departed.floor)
+        expired_end = first_offset
         delayed: dict[int, int] = {}
         if cutoff_ms is not None:
             aged_end = self._scan_aged(machine, batch_at, cutoff_ms)
-            expired_end = kept_from = max(expired_end, aged_end)
+            expired_end = max(expired_end, aged_end)
+            # The prefix ends at the first delayed batch. Expired batches beyond it become holes.
+            kept_from = expired_end
             if delayed := self._delayed.needed(machine, first_offset):
                 number = min(delayed)
                 offset, _ = next(runs(number * BLOCK_OFFSETS, delayed[number]))

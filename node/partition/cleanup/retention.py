@@ -45,7 +45,8 @@ def first_offset_by_bytes(
 
 
 def _last_start_bytes(batch: BatchPlace) -> int:
-    """A block stays as long as any of its batches might."""
+    """Returns the highest `start_bytes` that a batch within it can have, so that a remote block
+    stays as long as any of its batches might."""
     return batch.start_bytes + (batch.stored_bytes - 1 if batch.is_block else 0)
 
 
@@ -74,7 +75,7 @@ def _first_kept(
     start, because usually nothing or little has become due since the last trim."""
     low = first_offset
     step = 1
-    found = next_offset
+    kept_offset = next_offset
     last_base = first_offset
     high = next_offset
     while low < high:
@@ -84,12 +85,13 @@ def _first_kept(
             high = probe
             continue
         if is_kept(batch):
-            found = high = max(batch.base_offset, first_offset)
+            high = max(batch.base_offset, first_offset)
+            kept_offset = high
         else:
             last_base = max(last_base, batch.base_offset)
             low = batch.next_offset
             step = step * 2
-    if found == next_offset and keep_last:
+    if kept_offset == next_offset and keep_last:
         return max(last_base, first_offset)
     # Compacted and aborted offsets stay valid positions until a batch after them expires.
     return low

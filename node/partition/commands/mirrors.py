@@ -1,4 +1,8 @@
-"""Defines the commands of mirrors (machine version 19), at their sources and in their copies."""
+"""Defines the commands of mirrors (machine version 19), at their sources and in their copies.
+
+A mirror keeps a read-only *copy* of a partition of another cluster, its *source*. It fills the copy
+from a snapshot, called a *capture*, and then replays the source's log until a promotion.
+"""
 
 from dataclasses import dataclass
 

@@ -1,6 +1,7 @@
 """Applies the commands of producers that are identified by their epoch alone, as Kafka's are.
 
-Each function modifies its row in place, and returns the reply or raises Refusal.
+Each function modifies its row in place, and returns the reply or raises Refusal. The row of an
+unknown transactional id has no `key`. rows.py defines the states and the verdicts.
 
 `row.producer` is the current producer id and epoch. `row.previous` is the one before, and
 `row.change` states why that ended, so that a repeated request is told from a fenced producer's.
@@ -23,6 +24,7 @@ from node.partition.coordinator.rows import (
 from node.v1 import transactions_pb2 as own
 from quorumq.v1 import errors_pb2 as errors
 
+# Why an epoch has ended, by whether its transaction committed.
 _ENDED = {True: own.EPOCH_CHANGE_COMMITTED, False: own.EPOCH_CHANGE_ABORTED}
 
 
@@ -31,11 +33,11 @@ def open_id(
 ) -> own.CoordinatorReply:
     """Begins a new epoch, as for InitProducerId. A command that names a producer renews that one,
     and any other takes the id over."""
-    current = command.client.producer
+    claimed = command.client.producer
     is_renewal = command.client.HasField("producer")
     is_repeat = bool(row.key) and row.opening_attempt == command.attempt
-    if is_renewal and row.key and current != row.producer and not is_repeat:
-        if current != row.previous or not row.change:
+    if is_renewal and row.key and claimed != row.producer and not is_repeat:
+        if claimed != row.previous or not row.change:
             raise _fenced(row)
         is_repeat = row.change == own.EPOCH_CHANGE_RENEWED
     if is_repeat:
@@ -122,13 +124,14 @@ def decide(
 
 
 def _needs_id(row: own.CoordinatorRow, command: own.CoordinatorCommand) -> bool:
+    """Returns whether the next epoch needs a new producer id, and the command has brought none."""
     return (not row.key or row.producer.epoch >= rows.EPOCH_MAX) and not command.spare_producer_id
 
 
 def _raise_epoch(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, change: own.EpochChange | None
 ) -> None:
-    """With a `change`, the command's producer may repeat its request."""
+    """Begins the next epoch. With a `change`, the old producer may still repeat its request."""
     row.ClearField("previous")
     row.change = change or own.EPOCH_CHANGE_UNSPECIFIED
     row.opening_attempt = 0
@@ -142,6 +145,7 @@ def _raise_epoch(
 
 
 def _outdated(row: own.CoordinatorRow, command: own.CoordinatorCommand) -> own.CoordinatorReply:
+    """Answers or refuses a command whose producer is not the row's current one."""
     producer = command.client.producer
     if producer == row.previous and row.change == own.EPOCH_CHANGE_INTERRUPTED:
         return own.CoordinatorReply(error=rows.aborted(row.transaction))

@@ -32,8 +32,10 @@ def begin_step(
     """Replies RUN if this attempt may write the step's records, and otherwise WAIT or the
     outcome."""
     step = command.begin_step
-    if not _is_latest(row, command) and (answer := _begin(row, command, now)) is not None:
-        return answer
+    if not _is_latest(row, command):
+        answer = _begin(row, command, now)
+        if answer is not None:
+            return answer
     transaction = row.transaction
     if transaction.state in rows.COMMITS and step.step >= transaction.steps:
         raise Refusal(errors.REASON_TRANSACTION_NOT_OPEN, "an earlier step has committed it")
@@ -61,7 +63,7 @@ def complete_step(
 ) -> own.CoordinatorReply:
     """Records that an attempt has written its step to all partitions."""
     if not _is_latest(row, command):
-        return _past(row, command) or _forgotten()
+        return _past_outcome(row, command) or _forgotten()
     if row.transaction.running_attempt != command.attempt:
         return _outcome(row)
     return _complete(row, command, command.complete_step.commits, now)
@@ -70,9 +72,9 @@ def complete_step(
 def abort(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
 ) -> own.CoordinatorReply:
-    """Records even a transaction that has not begun, because its first step may arrive later."""
+    """Aborts a transaction, even one that has not begun, since its first step may arrive later."""
     if not _is_latest(row, command):
-        if (answer := _past(row, command) or _supersede(row)) is not None:
+        if (answer := _past_outcome(row, command) or _supersede(row)) is not None:
             return answer
         _open(row, command, 0, now)
     if row.transaction.state == OPEN:
@@ -84,7 +86,7 @@ def await_outcome(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, _now: Circumstances
 ) -> own.CoordinatorReply:
     if not _is_latest(row, command):
-        return _past(row, command) or _forgotten()
+        return _past_outcome(row, command) or _forgotten()
     return reply(row, WAIT if rows.is_undecided(row.transaction) else rows.DONE)
 
 
@@ -93,7 +95,7 @@ def _begin(
 ) -> own.CoordinatorReply | None:
     """Makes the command's transaction the row's latest, or returns why that is not possible."""
     step = command.begin_step
-    if (answer := _past(row, command) or _supersede(row)) is not None:
+    if (answer := _past_outcome(row, command) or _supersede(row)) is not None:
         return answer
     if step.step and not row.key:
         if step.commits:
@@ -119,6 +121,7 @@ def _open(
 def _start(
     transaction: own.CoordinatedTransaction, command: own.CoordinatorCommand, now: Circumstances
 ) -> None:
+    """Marks the attempt as running, and adds the step's partitions. Raises Refusal at a limit."""
     step = command.begin_step
     if not transaction.running_attempt:
         if transaction.step_bytes + step.step_bytes > rows.TRANSACTION_BYTES_MAX:
@@ -167,7 +170,9 @@ def _supersede(row: own.CoordinatorRow) -> own.CoordinatorReply | None:
     return reply(row, WAIT) if row.transaction.state in ENDING else None
 
 
-def _past(row: own.CoordinatorRow, command: own.CoordinatorCommand) -> own.CoordinatorReply | None:
+def _past_outcome(
+    row: own.CoordinatorRow, command: own.CoordinatorCommand
+) -> own.CoordinatorReply | None:
     """Returns the outcome of a transaction that is not the latest, or None if it may begin."""
     client = command.client
     latest = row.transaction.client
@@ -179,15 +184,21 @@ def _past(row: own.CoordinatorRow, command: own.CoordinatorCommand) -> own.Coord
     is_fenced = client.producer != row.producer
     if not is_fenced and not (is_same_epoch and client.number < latest.number):
         return None
-    last = next((one.number for one in row.commits if one.producer == client.producer), 0)
-    if client.number == last:
+    last_committed = next(
+        (commit.number for commit in row.commits if commit.producer == client.producer), 0
+    )
+    if client.number == last_committed:
         return _ended(COMMITTED)
-    if client.number < last:
+    if client.number < last_committed:
         return _forgotten()
     if not is_fenced:
         return _ended(ABORTED, errors.REASON_UNSPECIFIED, "its client began another transaction")
     text = "a newer producer has opened its transactional id"
-    if not last and len(row.commits) == rows.COMMITS_KEPT and _precedes(client, row.commits[0]):
+    if (
+        not last_committed
+        and len(row.commits) == rows.COMMITS_KEPT
+        and _precedes(client, row.commits[0])
+    ):
         raise Refusal(errors.REASON_PRODUCER_FENCED, text)  # Its commits are forgotten.
     return _ended(ABORTED, errors.REASON_PRODUCER_FENCED, text)
 

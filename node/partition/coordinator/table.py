@@ -45,7 +45,7 @@ class _Rows(BucketTable[str, bytes]):
 
 
 class CoordinatorTable:
-    """Is a StateTable of every partition, and stays empty except in the internal ones.
+    """The transactions that this partition coordinates. Only internal partitions have any.
 
     `due_ms` has a log time for each row with an unfinished transaction: the deadline while it is
     open, and 0 once it is decided. `running_ms` has the start of each step that is running.
@@ -56,12 +56,12 @@ class CoordinatorTable:
         self.running_ms: dict[str, int] = {}
         self.row_count = 0
         self._rows = _Rows()
-        self._own_rows: Counter[str] = Counter()
-        self._own_unfinished: Counter[str] = Counter()
+        self._own_rows: Counter[str] = Counter()  # by principal
+        self._own_unfinished: Counter[str] = Counter()  # by principal
         self._counts: Counter[str] = Counter()  # for metrics; no command depends on them
-        self._last_number = 0
-        self._free_ids: list[int] = []
-        self._holds: dict[int, int] = {}
+        self._last_number = 0  # of any transaction
+        self._free_ids: list[int] = []  # producer ids that sessions have given back
+        self._holds: dict[int, int] = {}  # the log time at which each holder's hold expires
         self._is_head_changed = False
 
     def row(self, key: str) -> own.CoordinatorRow:
@@ -102,7 +102,8 @@ class CoordinatorTable:
             return self._hold(command.attempt, command.hold.duration_ms, log_time_ms)
         if command.HasField("expire"):
             for key in command.expire.keys:
-                if (idle := self.row(key)).key and rows.is_idle(idle, now):
+                idle = self.row(key)
+                if idle.key and rows.is_idle(idle, now):
                     self._rows.remove(key)
                     self._index(idle, -1)
             return own.CoordinatorReply()
@@ -120,7 +121,8 @@ class CoordinatorTable:
     def lost_majority(self) -> None:
         """Aborts the open transactions, because some of their participants may be forgotten."""
         for key in sorted(self.due_ms):
-            if (row := self.row(key)).transaction.state == rows.OPEN:
+            row = self.row(key)
+            if row.transaction.state == rows.OPEN:
                 rows.interrupt(row, errors.REASON_NO_LEADER, "its coordinator was recovered")
                 self._store(row)
 
@@ -134,7 +136,8 @@ class CoordinatorTable:
             reply = _dispatch(row, command, now)
         except Refusal as refusal:
             reply = own.CoordinatorReply(error=refusal.error)
-        return row if row.key and row.SerializeToString() != before else None, reply
+        has_changed = row.key and row.SerializeToString() != before
+        return (row if has_changed else None), reply
 
     def _store(self, row: own.CoordinatorRow) -> None:
         old = self.row(row.key)
@@ -152,14 +155,16 @@ class CoordinatorTable:
 
     def _count(self, old: own.CoordinatedTransaction, new: own.CoordinatedTransaction) -> None:
         is_new = new.number != old.number
-        self._counts["begun"] += is_new
+        self._counts["begun"] += 1 if is_new else 0
         if is_new and old.state == rows.OPEN:
             self._counts[_outcome_name(old)] += 1
-        if (is_new or rows.is_undecided(old)) and new.state and not rows.is_undecided(new):
+        was_undecided = is_new or rows.is_undecided(old)
+        if was_undecided and new.state and not rows.is_undecided(new):
             self._counts[_outcome_name(new)] += 1
 
     def _lend_id(self, old: own.CoordinatedTransaction, new: own.CoordinatedTransaction) -> None:
-        """A session holds a producer id only during a transaction, so partitions see few ids."""
+        """Takes a session's producer id from the free ones, or returns it when its transaction
+        ends. Reusing them keeps the number of ids that partitions must remember small."""
         is_new = new.number != old.number
         if is_new and self._free_ids and self._free_ids[-1] == new.producer_id:
             self._free_ids.pop()
@@ -182,13 +187,16 @@ class CoordinatorTable:
             if sign < 0:
                 del self.due_ms[row.key]
                 self.running_ms.pop(row.key, None)
-        for tally in tallies if row.owner else ():
+        if not row.owner:
+            return
+        for tally in tallies:
             tally[row.owner] += sign
             if not tally[row.owner]:
                 del tally[row.owner]
 
     def _hold(self, holder: int, duration_ms: int, log_time_ms: int) -> own.CoordinatorReply:
-        """Ending a hold fails if it has expired, because commits may have passed since."""
+        """Begins a hold, or ends it if the duration is 0. Ending an expired hold fails, because
+        commits may have passed since."""
         self._holds = {one: until for one, until in self._holds.items() if until > log_time_ms}
         self._is_head_changed = True
         if duration_ms:
@@ -222,7 +230,8 @@ class CoordinatorTable:
         try:
             if name == _HEAD:
                 head = own.CoordinatorHead.FromString(data[1:])
-                self._last_number, self._free_ids = head.last_number, list(head.free_producer_ids)
+                self._last_number = head.last_number
+                self._free_ids = list(head.free_producer_ids)
                 self._holds = dict(sorted(head.holds.items()))
                 return
             self._rows.restore(name, data)

@@ -1,4 +1,4 @@
-"""Applies the commands that bring a partition up to a capture of its source.
+"""Applies the commands that bring a mirrored partition up to a snapshot (capture) of its source.
 
 The records that it lacks are appended, and the captured state then replaces its own. The state
 keeps the source's ids and indexes, so the source's later commands apply to it unchanged.
@@ -80,29 +80,34 @@ def _finish(machine: Partition, command: c.FinishCopy) -> c.Outcome:
     for at in range(0, len(command.holes), _HOLE_NUMBERS):
         hole = Hole(*command.holes[at : at + _HOLE_NUMBERS])
         # The index no longer has the sizes of the holes that this log had before.
-        known_bytes = sum(one.stored_bytes for one in machine.holes.within(*hole[:2]))
-        holes.add(hole._replace(stored_bytes=max(hole.stored_bytes, known_bytes)))
-    is_matching = [hole[:2] for hole in holes] == [hole[:2] for hole in state.holes]
+        covered = machine.holes.within(hole.first_offset, hole.next_offset)
+        covered_bytes = sum(old.stored_bytes for old in covered)
+        holes.add(hole._replace(stored_bytes=max(hole.stored_bytes, covered_bytes)))
+    is_matching = list(map(_range_of, holes)) == list(map(_range_of, state.holes))
     if not is_matching or state.next_offset != machine.next_offset:
         return c.CommandRefused(c.Reason.BAD_REQUEST, "the state does not match the records"), ()
-    known = {hole[:2] for hole in machine.holes}
+    old_ranges = set(map(_range_of, machine.holes))
     state.holes.copy_from(holes)
     state.stored_bytes_ever = machine.stored_bytes_ever
     state.remote = machine.remote
     state.compacted.forget_sizes()
     state.imports = StateImport()
-    own = machine.mirror
-    theirs = state.mirror
-    own.decisions = theirs.decisions
-    own.former_ids = theirs.former_ids
-    own.source_index = command.source_index
-    own.copied_at_ms = command.copied_at_ms
-    own.copy_index = 0
-    own.copy_offset = 0
-    state.mirror = own
+    own_table = machine.mirror
+    source_table = state.mirror
+    own_table.decisions = source_table.decisions
+    own_table.former_ids = source_table.former_ids
+    own_table.source_index = command.source_index
+    own_table.copied_at_ms = command.copied_at_ms
+    own_table.copy_index = 0
+    own_table.copy_offset = 0
+    state.mirror = own_table
     machine.become(state)
-    new_holes = tuple(hole for hole in holes if hole[:2] not in known)
+    new_holes = tuple(hole for hole in holes if _range_of(hole) not in old_ranges)
     return c.Noted(), (c.Trimmed(machine.first_offset, new_holes),)
+
+
+def _range_of(hole: Hole) -> tuple[int, int]:
+    return hole.first_offset, hole.next_offset
 
 
 def abandon(machine: Partition) -> tuple[c.Effect, ...]:

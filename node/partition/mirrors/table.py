@@ -14,7 +14,7 @@ from node.partition.state import (
 from node.v1 import command_pb2 as pb
 
 _SEGMENT = b"mirror"
-_CURSOR_FIELDS = MoveCursor.__match_args__[1:]
+_CURSOR_FIELDS = MoveCursor.__match_args__[1:]  # all except the stamp
 
 
 class Role(IntEnum):
@@ -25,7 +25,9 @@ class Role(IntEnum):
 
 @dataclass(slots=True)
 class MirrorTable:
-    """Is stored as one segment, which is absent while all fields have their defaults.
+    """A partition's role in mirroring, and how far it has followed its source.
+
+    It is stored as one segment, which is absent while all fields have their defaults.
 
     Commands set `has_changed`. `decisions` has the participants of each transaction that will
     commit. `former_ids` maps the subscription ids in redriven batches to the present ones.
@@ -79,9 +81,9 @@ class MirrorTable:
         message = SegmentReader(name, data).message(pb.MirrorSegment)
         for plain in _PLAIN_FIELDS:
             setattr(self, plain, getattr(message, plain))
-        for one in message.decisions:
-            places = (LogPlace(place.topic_id, place.partition) for place in one.places)
-            self.decisions[one.producer_id, one.number] = tuple(places)
+        for decision in message.decisions:
+            places = (LogPlace(place.topic_id, place.partition) for place in decision.places)
+            self.decisions[decision.producer_id, decision.number] = tuple(places)
         for cursor in message.cursors:
             values = (getattr(cursor, part) for part in _CURSOR_FIELDS)
             self.cursors[cursor.mirror] = MoveCursor(UNSTAMPED, *values)

@@ -19,7 +19,7 @@ DEADLINES_MAX = 128
 
 def with_deadline(lease: Lease, bits: int, expires_at_ms: int) -> Lease:
     """Returns the lease with a new deadline for the records in `bits`."""
-    groups = {at_ms: rest for at_ms, held in _deadlines(lease) if (rest := held & ~bits)}
+    groups = {at_ms: held & ~bits for at_ms, held in _deadlines(lease) if held & ~bits}
     groups[expires_at_ms] = groups.get(expires_at_ms, 0) | bits
     if len(groups) > DEADLINES_MAX:
         neighbours = pairwise(sorted(filter(None, groups)))
@@ -45,16 +45,18 @@ def overdue(lease: Lease, now_ms: int) -> int:
 
 def deadline_of(lease: Lease, offset: int) -> int:
     """Returns the deadline of one record that the lease holds."""
-    place = offset - lease.base_offset
-    return next(at_ms for at_ms, bits in _deadlines(lease) if bits >> place & 1)
+    shift = offset - lease.base_offset
+    return next(at_ms for at_ms, bits in _deadlines(lease) if (bits >> shift) & 1)
 
 
 def _deadlines(lease: Lease) -> tuple[tuple[int, int], ...]:
+    """Returns each deadline with the bits of its records."""
     return lease.deadlines or ((lease.expires_at_ms, lease.bits),)
 
 
 def _regrouped(lease: Lease, bits: int, groups: Iterable[tuple[int, int]]) -> Lease:
-    deadlines = tuple((at_ms, rest) for at_ms, held in groups if (rest := held & bits))
+    """Returns the lease with only the records in `bits`, and their deadlines from `groups`."""
+    deadlines = tuple((at_ms, held & bits) for at_ms, held in groups if held & bits)
     return replace(
         lease,
         bits=bits,

@@ -18,6 +18,7 @@ from node.partition.redis_groups.group import PENDING_LEASE_ID
 
 TRANSACTION_ABORTED = "the transaction was aborted"  # the reason of such a failed attempt
 
+# The reason and the headers of a dead letter, or None for a plain acknowledgement.
 _Letter = tuple[str, bytes] | None
 
 
@@ -32,7 +33,8 @@ def first_lost(queue: Queue, transaction: int, acks: QueueAcks) -> tuple[int, in
         lease = queue.leases.get(_holder(queue, lease_id, first, count))
         held = 0 if lease is None else within(lease, first, count).bit_count()
         if held < count:
-            taken = _by_lease(queue, transaction) if taken is None else taken
+            if taken is None:
+                taken = _by_lease(queue, transaction)
             held += sum(within(row, first, count).bit_count() for row in taken.get(lease_id, ()))
         if held < count:
             return first, first + count - 1
@@ -48,7 +50,11 @@ def prepare(queue: Queue, transaction: int, acks: QueueAcks) -> None:
             key = row_id, lease_id, letter
             chosen[key] = chosen.get(key, 0) | within(lease, first, count)
     for (row_id, lease_id, letter), wanted in chosen.items():
-        if (lease := queue.leases.get(row_id)) is None or not (bits := wanted & lease.bits):
+        lease = queue.leases.get(row_id)
+        if lease is None:
+            continue
+        bits = wanted & lease.bits
+        if not bits:
             continue
         queue.has_changed = True
         session_id = queue.sessions[lease.session].session_id
@@ -84,20 +90,24 @@ def end(queue: Queue, transaction: int, *, is_committed: bool, wall_time_ms: int
 
 
 def _runs(acks: QueueAcks) -> Iterator[tuple[int, int, int, _Letter]]:
+    """Yields the lease id, the first offset, the count and the action of each run of records."""
     numbers = iter(acks.acknowledged)
     for lease_id, first, count in zip(numbers, numbers, numbers, strict=True):
         if lease_id != PENDING_LEASE_ID:  # redis_groups/staged.py handles those.
             yield lease_id, first, count, None
-    for one in acks.given_up:
-        yield one.lease_id, one.first, one.count, (one.reason, one.headers)
+    for run in acks.given_up:
+        yield run.lease_id, run.first, run.count, (run.reason, run.headers)
 
 
 def _holder(queue: Queue, lease_id: int, first: int, count: int) -> int:
-    """Returns the lease that has reclaimed this record after `lease_id` expired, or else that."""
+    """Returns the id of the lease that has the records now. That is `lease_id`, unless it has
+    expired and its consumer has reclaimed the record under a new lease."""
     number = queue.session_numbers.get(reclaim_session_id(lease_id)) if count == 1 else None
     if number is None:
         return lease_id
-    holders = (one for one in queue.leases_of[number] if queue.leases[one].base_offset == first)
+    holders = (
+        row_id for row_id in queue.leases_of[number] if queue.leases[row_id].base_offset == first
+    )
     return next(holders, lease_id)
 
 

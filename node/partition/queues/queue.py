@@ -150,7 +150,7 @@ class Queue:
         self.group: StreamGroup | None = None
         self.dropped = DroppedRecords()
         self.account: Account | None = None  # from features.ACCOUNTS on
-        self.seeks = 0
+        self.seeks = 0  # counts them, so that work planned before a seek is recognized
         self.withdrawals = 0  # counts removals by operators or retention; not checkpointed
         self.delivered_records = self.acknowledged_records = 0  # for rates; not checkpointed
         self.has_changed = True  # since the last checkpoint
@@ -515,8 +515,9 @@ class Queue:
         """Settles the records below `position` that are neither leased nor given up."""
         self.has_changed = True
         self.withdrawals += 1
-        for row in self.waiting.values() if self.group is not None else ():
-            self.bypass_group(row, below(row, position))
+        if self.group is not None:
+            for row in self.waiting.values():
+                self.bypass_group(row, below(row, position))
         for base_offset, bits in self.waiting.remove_selected(lambda row: below(row, position)):
             self.settled.add(base_offset, bits)
         if self.group is not None and position > self.cursor:
@@ -579,14 +580,14 @@ class Queue:
     def remove_deleted(self, ranges: Sequence[tuple[int, int]]) -> None:
         """Settles the records of sorted (first, end) ranges that were just added to `compacted`."""
         ranges = [run for run in ranges if not self.settled.holds_run(*run)]
-        if behind := [
-            (first, min(end, self.cursor)) for first, end in ranges if first < self.cursor
-        ]:
+        behind = [(first, min(end, self.cursor)) for first, end in ranges if first < self.cursor]
+        if behind:
             self._withdraw(behind)
             for first, end in behind:
                 self.settled.add_run(first, end)
-        for first, end in ranges if self.cancelled else ():
-            self.cancelled = {n: None for n in self.cancelled if not first <= n < end}
+        if self.cancelled:
+            for first, end in ranges:
+                self.cancelled = {n: None for n in self.cancelled if not first <= n < end}
         if ranges:
             self.has_changed = True
             self.withdrawals += 1

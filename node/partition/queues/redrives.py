@@ -50,10 +50,10 @@ class Redrives:
     def __init__(self) -> None:
         self.departing: DepartingLetters | None = None
         self.departed = SettledOffsets()
-        self._operation = 0
-        self._end_offset = 0
-        self._count = 0
-        self._next_number = 1
+        self._operation = 0  # the number of the latest redrive
+        self._end_offset = 0  # It covers the dead letters below this offset.
+        self._count = 0  # It has moved this many, including those in transit.
+        self._next_number = 1  # of the next dead letter to depart
         # The latest run of returned records is _returned_from <= offset < _returned_to.
         self._returned_from = 0
         self._returned_to = 0
@@ -62,6 +62,7 @@ class Redrives:
     # --- in the dead-letter topic ----------------------------------------------------------------
 
     def begin(self, command: Redrive, *, next_offset: int) -> Redriven | CommandRefused:
+        """Applies Redrive. Its records are ignored while another transfer is under way."""
         if command.operation < self._operation:
             return CommandRefused(Reason.OPERATION_CONFLICT, "a later redrive has begun")
         if command.operation > self._operation and self.departing is not None:
@@ -219,10 +220,10 @@ class Redrives:
         self._next_number, self._returned_from, self._returned_to, floor = rest
         self.departed.raise_to(floor)
         if not reader.is_at_end:
-            number, base_offset, partition, *sizes = reader.numbers(_ROW)
-            bits = int.from_bytes(reader.take(sizes[0]), "little")
-            topic_id = reader.text(sizes[1])
-            subscription_id = reader.text(sizes[2])
+            number, base_offset, partition, bits_size, topic_size, id_size = reader.numbers(_ROW)
+            bits = int.from_bytes(reader.take(bits_size), "little")
+            topic_id = reader.text(topic_size)
+            subscription_id = reader.text(id_size)
             self.departing = DepartingLetters(
                 number, base_offset, bits, subscription_id, topic_id, partition
             )

@@ -90,7 +90,8 @@ class Queues:
                 return CommandRefused(Reason.QUOTA, text, limit=("queues_per_partition", count_max))
             queue = self._queues[index] = Queue(index, subscription_id, position, self.context)
             if exclusive is not None:
-                queue.sessions.presence[queue.open_session(exclusive)] = SessionPresence(1, True)
+                session = queue.open_session(exclusive)
+                queue.sessions.presence[session] = SessionPresence(consumers=1, is_exclusive=True)
             self._numbers[subscription_id] = index
             self.changes += 1
         return QueueOpened(queue.number, queue.settled.floor)

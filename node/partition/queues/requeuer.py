@@ -39,6 +39,7 @@ class Requeuer:
         self._machine_version = queue.context.machine_version
         is_crowded = 0 < turn.retry_rows_max <= len(queue.waiting)
         self._retry_rows = RetryRows(queue.waiting) if is_crowded else None
+        # Each of these caches has the inputs and the result of the last derivation.
         self._last_failure: tuple[object, History] | None = None
         self._last_loss: tuple[object, tuple[History, bool]] | None = None
 
@@ -66,7 +67,8 @@ class Requeuer:
         """Counts a failed attempt, and gives the records up if it was their last."""
         counts = self._queue.context.counts
         counts.failed_records += bits.bit_count()
-        if not 0 < self._turn.failed_attempts_max <= row.history.failed_attempts + 1:
+        is_last_attempt = 0 < self._turn.failed_attempts_max <= row.history.failed_attempts + 1
+        if not is_last_attempt:
             self.requeue(row, bits, due_at_ms, reason)
             return
         if self._machine_version >= features.DROP_COUNTS:
@@ -136,6 +138,7 @@ class Requeuer:
         )
 
     def _is_final(self, reason: str) -> bool:
+        """Returns whether a protocol adapter has rejected the record as needing no dead letter."""
         if reason == STORED_BY_ADAPTER:
             return self._machine_version < features.DEAD_LETTER_OUTCOMES
         return reason in FINAL_REASONS

@@ -224,7 +224,8 @@ def among(row: Row, offsets: tuple[int, ...], found: dict[int, None]) -> int:
 
 
 def numbered(row: DeadLetters, bounds: Sequence[int]) -> int:
-    """Returns the bits of the letters in sorted runs, each given by its first and end number."""
+    """Returns the bits of the dead letters whose numbers lie in sorted runs. `bounds` has the first
+    and the end number of each run in turn."""
     bits = 0
     counted = row.bits | row.gaps
     begin = bisect_right(bounds, row.first_number) // 2 * 2
@@ -298,7 +299,9 @@ _LETTERS_WITH_GAPS = 6  # from version 25 on; the gaps follow the cause, and are
 _ROUTE = struct.Struct("<Q?HH")  # end number, whether it has a key, lengths of exchange and key
 _PREPARED_TAIL = struct.Struct("<I?")  # the limit of failed attempts, whether a letter follows
 _HAS_ATTEMPTS = 0x80  # a flag in the kind: a count and the attempts follow the bits
-_WAS_LOST, _IS_SUSPECT, _HAS_DEADLINES = 0x40, 0x20, 0x10  # more flags, from version 5 on
+_WAS_LOST = 0x40  # This flag and the next two exist from version 5 on.
+_IS_SUSPECT = 0x20
+_HAS_DEADLINES = 0x10
 _HAS_DELIVERY_TIMES = 0x08  # from version 7 on
 _KIND_MASK = 0x07
 _DELIVERY_TIMES = struct.Struct("<QQ")
@@ -374,7 +377,8 @@ def decode_rows(name: bytes, data: bytes) -> list[tuple[int, Row]]:
     for flags, row_id, base_offset, size, *numbers, first, second in reader.rows(_HEAD):
         bits = int.from_bytes(reader.take(size), "little")
         history = History(*numbers)
-        history.was_lost, history.is_suspect = bool(flags & _WAS_LOST), bool(flags & _IS_SUSPECT)
+        history.was_lost = bool(flags & _WAS_LOST)
+        history.is_suspect = bool(flags & _IS_SUSPECT)
         kind = flags & _KIND_MASK
         if flags & _HAS_ATTEMPTS:
             history.attempts = _decode_attempts(reader)

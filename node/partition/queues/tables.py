@@ -43,8 +43,10 @@ class SessionTable(dict[int, rows.Session]):
 
     def put(self, session: rows.Session, number: int = 0) -> int:
         """Opens or updates a session and returns its number. Only a restore passes `number`."""
-        if not (number := number or self.numbers.get(session.session_id, 0)):
-            number, self.next_number = self.next_number, self.next_number + 1
+        number = number or self.numbers.get(session.session_id, 0)
+        if not number:
+            number = self.next_number
+            self.next_number += 1
         self[number] = session
         self.numbers[session.session_id] = number
         self.track(number)
@@ -67,7 +69,8 @@ class SessionTable(dict[int, rows.Session]):
         """Applies `QueueTurn.presence` and `QueueTurn.had_consumer`."""
         self.had_consumer |= had_consumer
         self.has_changed = True
-        for number, consumers, is_exclusive in zip(*[iter(column)] * 3, strict=True):
+        values = iter(column)
+        for number, consumers, is_exclusive in zip(values, values, values, strict=True):
             if number in self:
                 self.presence[number] = rows.SessionPresence(consumers, bool(is_exclusive))
 
@@ -86,7 +89,8 @@ class RowIds:
         self.changed_blocks: dict[int, None] = {}  # since the last checkpoint
 
     def allocate(self) -> int:
-        row_id, self.next = self.next, self.next + 1
+        row_id = self.next
+        self.next += 1
         self.changed_blocks[row_id // rows.ROWS_PER_BLOCK] = None
         return row_id
 
@@ -297,9 +301,11 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
         """Avoids the numbers that a mirror's source may have used. Afterwards the table can only be
         written to a whole checkpoint."""
         self.next_number += SKIPPED_LETTER_NUMBERS
-        for row in self.values() if includes_pending else ():
+        if not includes_pending:
+            return
+        for row in self.values():
             row.first_number += SKIPPED_LETTER_NUMBERS
-        if includes_pending and self.route is not None and self.route.end_number:
+        if self.route is not None and self.route.end_number:
             end_number = self.route.end_number + SKIPPED_LETTER_NUMBERS
             self.route = self.route._replace(end_number=end_number)
 
@@ -317,6 +323,7 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
         if not rest:
             del self[row_id]
             return
+        # The others keep their numbers: removed records raise `first_number` or become gaps.
         gone = row.gaps | bits
         earlier = gone & run_bits(0, first_bit(rest))
         gaps = (gone ^ earlier) & run_bits(0, rest.bit_length())

@@ -171,92 +171,76 @@ class LetterRoute(NamedTuple):
 class QueueTurn:
     """Lists the changes to one queue, which are applied in the order of the fields.
 
-    A turn may have thousands of entries, so these fields are flat columns of numbers instead of
-    objects. A count of 0 means all that the lease still holds.
-
-    - `settled`: lease id, first, count.
-    - `returned`: lease id, first, count, whether it is a failure, wall time at which it is due.
-    - `extended`: lease id, lease_ms (0 lasts as long as the session).
-    - `closed`: session, whether it was lost.
-    - `expired`: lease id. `dropped`: id of a waiting row whose records have expired.
-    - `granted`: session, lease_ms, source (a waiting row, or 0 for the cursor), first, count.
-
-    A record that fails `failed_attempts_max` times is given up, unless that is 0. All dead letters
-    with numbers below `dead_lettered_below` are stored in their topic.
-
-    From machine version 3 on, `dropped` rows are given up for `dropped_reason`, or settled without
-    one. `keeps_attempts` keeps the time and reason of each failure, and `reasons` gives them by
-    entry of `returned`. From `retry_rows_max` waiting rows on, unless 0, failed records share rows.
-
-    The next fields are ignored before machine version 5. `extended_ranges` restricts entries
-    of `extended` to some records: entry number, first, count. `disconnected` lists sessions without
-    a stream; if their leases expire, the consumer counts as lost. `is_only_partition` means that a
-    lost consumer cannot have held records elsewhere.
-
-    The fields after those are ignored before machine version 7. With `settles_waiting`, an entry
-    of `settled` may name a waiting row whose records were delivered before. With
-    `counts_every_delivery`, every lease that ends without an acknowledgement is a failed attempt.
-    `lease_total_ms_max` limits the time from a delivery to its extended deadline, unless it is 0.
-    `undelivered` numbers the entries of `returned` whose delivery is not counted.
-
-    The next fields are ignored before machine version 9. The `evicted` records are given up
-    for `evicted_reason`, or settled without one. `presence` has three numbers for each entry:
-    session, the consumers that it stands for, whether they are exclusive. `had_consumer` is
-    remembered. An undelivered lease with an id below `purged_below` is settled, not requeued.
-
-    From machine version 10 on, `reclaimed` marks entries of `extended` that take back one expired
-    record: entry number, and the waiting row that has the record, or 0 if it became a dead letter.
-
-    From machine version 16 on, `interrupted` numbers the entries of `returned` that a stopping node
-    has released. They are no failed attempts. Only a first delivery is counted, so that the next
-    consumer still learns that another may have seen the record.
-
-    From machine version 17 on, `grant_terms` has three numbers for some leases from the cursor: the
-    first offset, and the priority and the expiry that the records keep if they return.
-    `expiry_delays_ms` has the first and the longest retry delay of records whose lease expires.
-
-    From machine version 23 on, `discarded_letters` has the first and the end number of each run of
-    dead letters below `dead_lettered_below` that no destination has stored.
-
-    From machine version 25 on, `waiting_letters` has such runs of those that stay in the queue, and
-    `letter_route` is remembered for later leaders.
+    A turn may have thousands of entries, so many fields are *columns*: flat tuples with a fixed
+    group of numbers for each entry. A count of 0 means all that the lease still holds.
     """
 
     queue: int
-    failed_attempts_max: int = 0
+    failed_attempts_max: int = 0  # A record that fails this often is given up. 0 is no limit.
     opened: tuple[SessionOpening, ...] = ()
-    settled: tuple[int, ...] = ()
+    settled: tuple[int, ...] = ()  # Column: lease id, first, count.
+    # Column: lease id, first, count, whether it is a failure, wall time at which it is due.
     returned: tuple[int, ...] = ()
     given_up: tuple[GiveUp, ...] = ()
-    extended: tuple[int, ...] = ()
-    closed: tuple[int, ...] = ()
-    expired: tuple[int, ...] = ()
-    dropped: tuple[int, ...] = ()
+    extended: tuple[int, ...] = ()  # Column: lease id, lease_ms (0 lasts as long as the session).
+    closed: tuple[int, ...] = ()  # Column: session, whether it was lost.
+    expired: tuple[int, ...] = ()  # lease ids
+    dropped: tuple[int, ...] = ()  # ids of waiting rows whose records have expired
     sorted: tuple[Sorting, ...] = ()
-    dead_lettered_below: int = 0
+    dead_lettered_below: int = 0  # All dead letters with lower numbers are stored in their topic.
+    # Column: session, lease_ms, source (a waiting row, or 0 for the cursor), first, count.
     granted: tuple[int, ...] = ()
     ahead: GrantsAhead | None = None
     selected: tuple[Selection, ...] = ()
-    dropped_reason: str = ""
-    keeps_attempts: bool = False
-    reasons: tuple[tuple[int, str], ...] = ()
-    retry_rows_max: int = 0
+
+    # From machine version 3 on:
+    dropped_reason: str = ""  # `dropped` rows are given up for this reason, or settled without one.
+    keeps_attempts: bool = False  # The time and the reason of each failure are kept.
+    reasons: tuple[tuple[int, str], ...] = ()  # of failures, by entry number in `returned`
+    retry_rows_max: int = 0  # From this many waiting rows on, unless 0, failed records share rows.
+
+    # From machine version 5 on:
+    # Column that restricts entries of `extended` to some records: entry number, first, count.
     extended_ranges: tuple[int, ...] = ()
+    # Sessions without a stream. If their leases expire, the consumer counts as lost.
     disconnected: tuple[int, ...] = ()
-    is_only_partition: bool = False
-    settles_waiting: bool = False
-    counts_every_delivery: bool = False
-    lease_total_ms_max: int = 0
-    undelivered: tuple[int, ...] = ()
+    is_only_partition: bool = False  # A lost consumer cannot have held records elsewhere.
+
+    # From machine version 7 on:
+    settles_waiting: bool = False  # `settled` may name a waiting row that was delivered before.
+    counts_every_delivery: bool = False  # Every lease that ends unacknowledged is a failed attempt.
+    lease_total_ms_max: int = 0  # from a delivery to its extended deadline; 0 is no limit
+    undelivered: tuple[int, ...] = ()  # entry numbers in `returned` whose delivery is not counted
+
+    # From machine version 9 on:
     evicted: tuple[Eviction, ...] = ()
-    evicted_reason: str = ""
+    evicted_reason: str = ""  # They are given up for this reason, or settled without one.
+    # Column: session, the consumers that it stands for, whether they are exclusive.
     presence: tuple[int, ...] = ()
-    had_consumer: bool = False
-    purged_below: int = 0
+    had_consumer: bool = False  # The queue remembers this once it is set.
+    purged_below: int = 0  # An undelivered lease with a lower id is settled, not requeued.
+
+    # From machine version 10 on:
+    # Column that marks entries of `extended` which take back one expired record: entry number, and
+    # the waiting row that has the record, or 0 if it became a dead letter.
     reclaimed: tuple[int, ...] = ()
+
+    # From machine version 16 on:
+    # Entry numbers in `returned` that a stopping node has released. They are no failed attempts.
+    # Only a first delivery is counted, so the next consumer learns that another may have seen it.
     interrupted: tuple[int, ...] = ()
+
+    # From machine version 17 on:
+    # Column for some leases from the cursor: the first offset, and the priority and the expiry that
+    # the records keep if they return.
     grant_terms: tuple[int, ...] = ()
-    expiry_delays_ms: tuple[int, ...] = ()
+    expiry_delays_ms: tuple[int, ...] = ()  # the first and the longest delay after a lease expires
+
+    # From machine version 23 on:
+    # Column of the runs of dead letters below `dead_lettered_below` that no destination has stored:
+    # first number, end number.
     discarded_letters: tuple[int, ...] = ()
-    waiting_letters: tuple[int, ...] = ()
-    letter_route: LetterRoute | None = None
+
+    # From machine version 25 on:
+    waiting_letters: tuple[int, ...] = ()  # such runs of the dead letters that stay in the queue
+    letter_route: LetterRoute | None = None  # The queue remembers it for later leaders.

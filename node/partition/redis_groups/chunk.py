@@ -143,7 +143,8 @@ class Chunk:
     def owners(self, bits: int) -> Iterable[tuple[int, int]]:
         """Returns the consumers of these entries, each with its number of them."""
         last = self.consumers[bisect_left(self.offsets, self.base + bits.bit_length() - 1)]
-        if (count := bits.bit_count()) == 1 or self.owned_by(last) & bits == bits:
+        count = bits.bit_count()
+        if count == 1 or (self.owned_by(last) & bits) == bits:
             return ((last, count),)
         return Counter(self.values(self.consumers, bits)).items()
 
@@ -199,8 +200,9 @@ class Chunk:
         self.stamps[at] = entry.stamp
         self._columns[-1][at] = entry.deliveries
         self._planes += [0] * (entry.consumer.bit_length() - len(self._planes))
-        for n in range((flipped := former ^ entry.consumer).bit_length()):
-            if flipped >> n & 1:
+        flipped = former ^ entry.consumer
+        for n in range(flipped.bit_length()):
+            if (flipped >> n) & 1:
                 self._planes[n] ^= 1 << (entry.offset - self.base)
         self.stamp_floor = min(self.stamp_floor, entry.stamp)
         return former

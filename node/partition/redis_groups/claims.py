@@ -37,12 +37,17 @@ def claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> No
         group.last_id = last_id
         with removing(context.machine, context.queue, Cause.SEEK):
             _skip_unread(context.queue, min(step.position, context.machine.stable_offset))
-    at_ms = now_ms - step.idle_ms if step.HasField("idle_ms") else now_ms
-    at_ms = step.time_ms if step.HasField("time_ms") else at_ms
-    at_ms = at_ms if 0 <= at_ms <= now_ms else now_ms
+    at_ms = now_ms  # the delivery time, which the options IDLE and TIME may set back
+    if step.HasField("idle_ms"):
+        at_ms = now_ms - step.idle_ms
+    if step.HasField("time_ms"):
+        at_ms = step.time_ms
+    if not 0 <= at_ms <= now_ms:
+        at_ms = now_ms
     stamp_max = idle_stamp_max(now_ms, step.min_idle_ms)
-    for at, entry_id in enumerate(ids_of(step.entries)):
-        if (entry := group.pending.get(entry_id) or _forced(context, step, at, 1)) is None:
+    for index, entry_id in enumerate(ids_of(step.entries)):
+        entry = group.pending.get(entry_id) or _forced(context, step, index, deliveries=1)
+        if entry is None:
             continue
         if not context.is_stored(entry.offset):
             group.pending.remove_range(entry.offset, entry.offset + 1)
@@ -99,6 +104,7 @@ def _take(
     at_ms: int,
     result: pb.StepResult,
 ) -> None:
+    """Gives an entry to a consumer, unless a transaction has it or it becomes a dead letter."""
     if context.group.pending.is_staged(entry.offset):
         return
     if step.HasField("retry_count"):
@@ -113,22 +119,30 @@ def _take(
     add_entry(result.entries, entry.id, entry.offset)
 
 
-def _forced(context: StepContext, step: pb.GroupStep, at: int, deliveries: int) -> Pending | None:
+def _forced(
+    context: StepContext, step: pb.GroupStep, index: int, deliveries: int
+) -> Pending | None:
     """Returns the entry that FORCE creates. Its record stays wherever the queue has it."""
     entries = step.entries
-    if not step.force or not context.is_stored(offset := entries.offsets[at]):
+    if not step.force:
+        return None
+    offset = entries.offsets[index]
+    if not context.is_stored(offset):
         return None
     if context.group.pending.count >= PENDING_MAX:
         return None
-    return Pending(offset, entries.ms[at], entries.seq[at], NO_CONSUMER, -1, deliveries, 0)
+    ms = entries.ms[index]
+    seq = entries.seq[index]
+    return Pending(offset, ms, seq, NO_CONSUMER, stamp=-1, deliveries=deliveries, holds=0)
 
 
 def nack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
     """Takes entries from their consumers. They stay pending, and any claim succeeds."""
     group = context.group
     is_fatal = step.mode == pb.GroupStep.MODE_FATAL
-    for at, entry_id in enumerate(ids_of(step.entries)):
-        if (entry := group.pending.get(entry_id) or _forced(context, step, at, 0)) is None:
+    for index, entry_id in enumerate(ids_of(step.entries)):
+        entry = group.pending.get(entry_id) or _forced(context, step, index, deliveries=0)
+        if entry is None:
             continue
         result.count += 1
         if step.HasField("retry_count"):
@@ -150,10 +164,11 @@ def release(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> 
     queue = context.queue
     consumer = None if step.HasField("entries") else group.consumers.get(step.consumer)
     if consumer is None:
-        own = list(filter(None, map(group.pending.get, sorted(set(ids_of(step.entries))))))
+        released = list(filter(None, map(group.pending.get, sorted(set(ids_of(step.entries))))))
     else:
-        own = list(islice(group.pending.scan(consumer=consumer.number), step.count))
-    for _, similar in groupby(own, lambda one: (one.offset // CHUNK_OFFSETS, one.deliveries)):
+        released = list(islice(group.pending.scan(consumer=consumer.number), step.count))
+    # Nearby entries with the same delivery count share one waiting row.
+    for _, similar in groupby(released, lambda one: (one.offset // CHUNK_OFFSETS, one.deliveries)):
         if not queue.has_room_for_rows:
             result.limit = "rows_per_queue"
             return
@@ -162,7 +177,7 @@ def release(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> 
             group.pending.let_go(entry.offset, entry.offset + 1)
             group.pending.remove_range(entry.offset, entry.offset + 1)
         base = entries[0].offset
-        if bits := sum(1 << entry.offset - base for entry in entries if entry.holds):
+        if bits := sum(1 << (entry.offset - base) for entry in entries if entry.holds):
             queue.waiting.add(Waiting(base, bits, history_of(entries[0]), 0))
         queue.context.counts.released_records += len(entries)
         result.count += len(entries)

@@ -1,4 +1,4 @@
-"""Holds the named consumers of a queue. Unlike other sessions, they never time out."""
+"""Holds the named consumers of a Redis group. Unlike a queue's sessions, they never time out."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 NEVER = -1
 
-_PER_BLOCK = 64
+_PER_BLOCK = 64  # consumers in one checkpoint segment
 _ROW = struct.Struct("<IQqH")  # number, seen and active times, length of the name
 
 

@@ -1,4 +1,7 @@
-"""Holds what the steps of one ChangeGroup command share, and the rules common to several kinds."""
+"""Holds what the steps of one ChangeGroup command share.
+
+A *step* is one command of a Redis client for a consumer group, such as XREADGROUP or XCLAIM.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _CLAIMED = "the entry was claimed from its consumer"
 
 
 class StepContext:
-    """Has no state that outlives its command."""
+    """The queue and group that a command changes, with the operations that several steps need."""
 
     def __init__(
         self, machine: Partition, queue: Queue, group: StreamGroup, failed_attempts_max: int = 0
@@ -40,6 +43,7 @@ class StepContext:
         return consumer
 
     def activate(self, consumer: Consumer) -> None:
+        """Records that the consumer has received entries just now."""
         self.group.consumers.put(Consumer(consumer.number, self.now_ms, self.now_ms, consumer.name))
 
     def is_stored(self, offset: int) -> bool:
@@ -76,6 +80,7 @@ class StepContext:
 
 
 def delivered_again(entry: Pending) -> int:
+    """Returns the entry's delivery count after one more delivery."""
     return min(entry.deliveries + 1, DELIVERIES_MAX)
 
 

@@ -32,29 +32,37 @@ class StreamCounts(NamedTuple):
         return StreamCounts(length, added, self.first_id or ids[0], ids[-1], self.max_deleted_id)
 
     def read_after(
-        self, read: int | None, last_id: int, delivered: Iterable[int], count: int
+        self, entries_read: int | None, last_id: int, delivered: Iterable[int], count: int
     ) -> int | None:
         """Returns the read counter of a group at `last_id` once it has received `count` ids."""
         for done, entry_id in enumerate(delivered):
-            if read is not None and last_id >= self.first_id and not self._has_gaps_from(last_id):
-                return read + count - done
-            read = self._entries_up_to(entry_id)
+            if (
+                entries_read is not None
+                and last_id >= self.first_id
+                and not self._has_gaps_from(last_id)
+            ):
+                return entries_read + count - done
+            entries_read = self._entries_up_to(entry_id)
             last_id = entry_id
-        return read
+        return entries_read
 
-    def lag(self, read: int | None, last_id: int) -> int | None:
+    def lag(self, entries_read: int | None, last_id: int) -> int | None:
+        """Returns how many entries a group that has read up to `last_id` has yet to read."""
         if not self.entries_added or not self.length:
             return 0
         if max(last_id, self.max_deleted_id) < self.first_id:
             return self.length
-        if read is None or self._has_gaps_from(last_id):
-            read = self._entries_up_to(last_id)
-        return None if read is None else self.entries_added - read
+        if entries_read is None or self._has_gaps_from(last_id):
+            entries_read = self._entries_up_to(last_id)
+        return None if entries_read is None else self.entries_added - entries_read
 
     def _has_gaps_from(self, entry_id: int) -> bool:
+        """Returns whether an entry with this or a higher id was deleted."""
         return bool(self.length and self.max_deleted_id) and entry_id <= self.max_deleted_id
 
     def _entries_up_to(self, entry_id: int) -> int | None:
+        """Returns how many entries were ever added up to and including this id. The counters tell
+        that only at the two ends of the stream."""
         if not self.entries_added or (not self.length and entry_id <= self.last_id):
             return self.entries_added
         if 0 < entry_id < self.max_deleted_id:
@@ -63,4 +71,5 @@ class StreamCounts(NamedTuple):
             return self.entries_added
         if entry_id > min(self.first_id, self.last_id) or self.max_deleted_id >= self.first_id:
             return None
-        return self.entries_added - self.length + (entry_id == self.first_id)
+        trimmed = self.entries_added - self.length
+        return trimmed + 1 if entry_id == self.first_id else trimmed

@@ -30,7 +30,7 @@ PENDING_LEASE_ID = (1 << 53) - 1
 PENDING_MAX = 5_000_000
 
 _TICK_MASK = (1 << TICK_BITS) - 1
-_TIME_MS_MAX = (1 << 63 - TICK_BITS) - 1
+_TIME_MS_MAX = (1 << (63 - TICK_BITS)) - 1
 
 CALLERS_MAX = 1_000
 # In log time. A node gives up a step after seconds, so this only has to outlast a stalled message.
@@ -38,7 +38,7 @@ CALLER_KEPT_MS = 3_600_000
 
 
 class StreamGroup:
-    """Belongs to a queue from its first step on.
+    """The Redis state of a queue, which is created by the first step for that queue.
 
     `last_id` is the highest id that was delivered or set, and None if only the cursor is known.
     `entries_read` is None if it is unknown. The group `is_shared` once anything else has taken,
@@ -53,15 +53,16 @@ class StreamGroup:
         self.entries_read: int | None = None
         self.is_created = False  # by XGROUP CREATE
         self.is_shared = True
-        self._ticks = 0
+        self._ticks = 0  # counts the stamps issued
 
     def stamp(self, at_ms: int) -> int:
         """Returns the stamp of a delivery at this wall time."""
         self._ticks += 1
-        return min(at_ms, _TIME_MS_MAX) << TICK_BITS | self._ticks & _TICK_MASK
+        return (min(at_ms, _TIME_MS_MAX) << TICK_BITS) | (self._ticks & _TICK_MASK)
 
     def release_stamp(self) -> int:
-        """Returns the stamp of an entry that loses its consumer now."""
+        """Returns the stamp of an entry that loses its consumer now. It is negative, so the entry
+        counts as idle for longer than any delivered one."""
         self._ticks += 1
         return self._ticks - (1 << 62)
 
@@ -165,7 +166,8 @@ class RecentSteps:
 
     def add(self, step: pb.GroupStep, result: pb.StepResult, log_time_ms: int) -> None:
         callers = self._callers
-        caller = callers[step.caller] = callers.pop(step.caller, _Caller())
+        caller = callers.pop(step.caller, _Caller())
+        callers[step.caller] = caller  # It moves to the end.
         caller.heard_at_ms = log_time_ms
         if (floor := step.floor) > caller.floor:
             caller.floor = floor
@@ -178,16 +180,16 @@ class RecentSteps:
             del callers[key]
 
     def messages(self) -> Iterator[pb.GroupCheckpoint.Caller]:
-        for key, one in self._callers.items():
+        for key, caller in self._callers.items():
             yield pb.GroupCheckpoint.Caller(
                 caller=key,
-                floor=one.floor,
-                heard_at_ms=one.heard_at_ms,
-                sequences=one.results,
-                results=one.results.values(),
+                floor=caller.floor,
+                heard_at_ms=caller.heard_at_ms,
+                sequences=caller.results,
+                results=caller.results.values(),
             )
 
     def restore(self, messages: Iterable[pb.GroupCheckpoint.Caller]) -> None:
-        for one in messages:
-            results = dict(zip(one.sequences, one.results, strict=True))
-            self._callers[one.caller] = _Caller(one.floor, one.heard_at_ms, results)
+        for message in messages:
+            results = dict(zip(message.sequences, message.results, strict=True))
+            self._callers[message.caller] = _Caller(message.floor, message.heard_at_ms, results)

@@ -1,4 +1,4 @@
-"""Converts entry ids between integers, which sort like the ids, and messages."""
+"""Converts Redis entry ids between protobuf messages and the integer `ms << 64 | seq`."""
 
 from __future__ import annotations
 
@@ -21,12 +21,13 @@ def ids_of(entries: pb.EntryColumns) -> Iterator[int]:
 
 
 def columns_of(ids: Sequence[int]) -> pb.EntryColumns:
-    add_ids(entries := pb.EntryColumns(), ids)
+    entries = pb.EntryColumns()
+    add_ids(entries, ids)
     return entries
 
 
 def add_ids(entries: pb.EntryColumns, ids: Sequence[int]) -> None:
-    """Needs no arithmetic for each id if they are consecutive, as those of a batch are."""
+    """Appends ids to the columns, with a fast path for a range within one millisecond."""
     if type(ids) is range and ids.step == 1 and ids.start >> 64 == ids.stop >> 64:
         entries.ms.extend([ids.start >> 64] * len(ids))
         entries.seq.extend(list(range(ids.start & SEQUENCE_MAX, ids.stop & SEQUENCE_MAX)))

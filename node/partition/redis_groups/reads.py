@@ -39,7 +39,7 @@ class NewEntries:
         self._offsets = window.fresh.offsets[:]
         self._ms = window.fresh.ms[:]
         self._seq = window.fresh.seq[:]
-        self._waiting_done = 0
+        self._waiting_done = 0  # how many of the window's waiting entries are used up
         self._is_partly_taken = False  # An earlier read has taken from the window.
 
     def _add_entries_ahead(self, ahead: pb.EntriesAhead) -> None:
@@ -61,14 +61,15 @@ class NewEntries:
         self._stream = self._stream.after_adding(ids)
 
     def read(self, step: pb.GroupStep, result: pb.StepResult) -> None:
+        """Applies XREADGROUP with ">": idle entries if it claims, then waiting and fresh ones."""
         context = self._context
         window = self._window
         queue = context.queue
         group = context.group
         wanted = step.count
         fresh = len(self._offsets) - bisect_left(self._offsets, queue.cursor)
-        left = fresh + len(window.rows) - self._waiting_done
-        is_short = left < wanted if self._is_partly_taken else not left
+        available = fresh + len(window.rows) - self._waiting_done
+        is_short = available < wanted if self._is_partly_taken else not available
         if window.seeks != queue.seeks or (is_short and not window.is_complete):
             result.is_postponed = True
             return
@@ -79,20 +80,21 @@ class NewEntries:
         claimed = len(result.entries.ms)
         if not step.no_ack:
             wanted = min(wanted, claimed + max(0, PENDING_MAX - group.pending.count))
-            if not wanted and left:
+            if not wanted and available:
                 result.limit = "pending_entries_per_group"
                 return
         owner = 0 if step.no_ack else consumer.number
         self._take_waiting(wanted - claimed, owner, result.entries)
         self._take_fresh(wanted - len(result.entries.ms), owner, result.entries)
-        if new := len(result.entries.ms) - claimed:
+        if delivered := len(result.entries.ms) - claimed:
             self._is_partly_taken = True
-            queue.count_delivered(new)
-            queue.count_acknowledged(new if step.no_ack else 0)
-        if claimed or (new and owner):
+            queue.count_delivered(delivered)
+            queue.count_acknowledged(delivered if step.no_ack else 0)
+        if claimed or (delivered and owner):
             context.activate(consumer)
 
     def _take_waiting(self, wanted: int, owner: int, taken: pb.EntryColumns) -> None:
+        """Takes entries out of the queue's waiting rows. See `_take_fresh` for `owner`."""
         context = self._context
         rows = self._window.rows
         entries = self._window.waiting
@@ -100,22 +102,29 @@ class NewEntries:
         group = context.group
         counts_waiting = context.machine.machine_version >= features.CLASSIFIED_GROUPS
         is_counted = counts_waiting and not group.is_shared
-        while wanted and (at := self._waiting_done) < len(rows):
+        while wanted and self._waiting_done < len(rows):
+            index = self._waiting_done
             self._waiting_done += 1
-            row = queue.waiting.get(rows[at])
-            offset = entries.offsets[at]
-            if row is None or not (bit := within(row, offset, 1)):
+            row = queue.waiting.get(rows[index])
+            offset = entries.offsets[index]
+            if row is None:
                 continue
-            queue.waiting.remove(rows[at], row, bit)
+            bit = within(row, offset, 1)
+            if not bit:
+                continue
+            queue.waiting.remove(rows[index], row, bit)
             queue.withdrawals += 1  # The leader's index of the rows follows this count.
             stamp = group.stamp(context.now_ms)
             deliveries = row.history.delivery_count + 1
-            entry = Pending(offset, entries.ms[at], entries.seq[at], owner, stamp, deliveries, 1)
+            entry = Pending(
+                offset, entries.ms[index], entries.seq[index], owner, stamp, deliveries, 1
+            )
             if owner:
                 group.pending.put(entry)
             else:
                 queue.settled.add(offset, 1)
-            queue.context.counts.redelivered_records += deliveries > 1
+            if deliveries > 1:
+                queue.context.counts.redelivered_records += 1
             if is_counted and deliveries == 1:
                 self._count_read([entry.ms], [entry.seq])
             group.last_id = max(group.last_id or 0, entry.id)
@@ -126,30 +135,35 @@ class NewEntries:
         """Moves the cursor over new entries. They become pending for `owner`, or are settled at
         once if that is 0, as with NOACK."""
         context = self._context
-        known = self._offsets
+        fresh = self._offsets
         queue = context.queue
         group = context.group
         queue.skip_unwanted(self._window.first_offset)
-        while wanted and (first := bisect_left(known, base := queue.cursor)) < len(known):
-            end = min(first + wanted, bisect_left(known, base + _SPAN_OFFSETS_MAX, first))
+        while wanted:
+            base = queue.cursor
+            first = bisect_left(fresh, base)
+            if first >= len(fresh):
+                break
+            end = min(first + wanted, bisect_left(fresh, base + _SPAN_OFFSETS_MAX, first))
             if end == first:
-                queue.skip_unwanted(known[first])
+                queue.skip_unwanted(fresh[first])
                 continue
-            offsets = known[first:end]
+            offsets = fresh[first:end]
             ms = self._ms[first:end]
             seq = self._seq[first:end]
             span = offsets[-1] + 1 - base
-            bits = unused = queue.advance(span, is_for_group=True)
+            bits = queue.advance(span, is_for_group=True)
             if len(offsets) == span and bits == run_bits(0, span):
                 unused = 0
             else:  # Some were deleted or cancelled.
-                kept = [at for at, offset in enumerate(offsets) if bits >> offset - base & 1]
+                kept = [at for at, offset in enumerate(offsets) if (bits >> (offset - base)) & 1]
                 offsets, ms, seq = ([column[at] for at in kept] for column in (offsets, ms, seq))
-                unused ^= sum(1 << offset - base for offset in offsets)
+                unused = bits ^ sum(1 << (offset - base) for offset in offsets)
                 queue.count_filtered(unused.bit_count())
             if owner:
                 group.pending.add_delivered(offsets, ms, seq, owner, group.stamp(context.now_ms))
-            if settled := unused if owner else bits:
+            settled = unused if owner else bits
+            if settled:
                 queue.settled.add(base, settled)
             if offsets:
                 self._count_read(ms, seq)
@@ -200,6 +214,7 @@ def idle_entries(context: StepContext, stamp_max: int, count: int) -> list[Pendi
     machine = context.machine
 
     def claimable(chunk: Chunk) -> Iterator[tuple[int, int, bool]]:
+        """Yields (stamp, offset, is an entry): a lower bound, and then the entries by stamp."""
         stored = machine.stored_bits(chunk.base, CHUNK_OFFSETS)
         if bits := stored & group.pending.unstaged(chunk.base // CHUNK_OFFSETS):
             yield chunk.lowest_stamp(), chunk.base, False  # This may save the sorting.
@@ -215,11 +230,11 @@ def idle_entries(context: StepContext, stamp_max: int, count: int) -> list[Pendi
         if chunk.stamp_floor <= stamp_max
     ]
     heapify(heap)
-    found: list[Pending] = []
-    while heap and len(found) < count:
-        _, offset, is_open, chunk, rest = heappop(heap)
-        if is_open:
-            found.append(chunk.entry(offset))
+    oldest: list[Pending] = []
+    while heap and len(oldest) < count:
+        _, offset, is_entry, chunk, rest = heappop(heap)
+        if is_entry:
+            oldest.append(chunk.entry(offset))
         if (following := next(rest, None)) is not None and following[0] <= stamp_max:
             heappush(heap, (*following, chunk, rest))
-    return found
+    return oldest

@@ -69,7 +69,10 @@ def drop_id(queues: Iterable[Queue], entry_id: int, wall_time_ms: int) -> None:
     ms = [entry_id >> 64]
     seq = [entry_id & SEQUENCE_MAX]
     for queue in queues:
-        if queue.group is not None and (entry := queue.group.pending.get(entry_id)) is not None:
+        if queue.group is None:
+            continue
+        entry = queue.group.pending.get(entry_id)
+        if entry is not None:
             queue.group.pending.remove_ids(ms, seq)
             if entry.holds:
                 queue.count_removed(Cause.CANCELLATION, entry.offset, 1, wall_time_ms)

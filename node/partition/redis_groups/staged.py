@@ -1,4 +1,4 @@
-"""Applies the acknowledgements of pending entries that are part of a transaction.
+"""Applies a transaction's acknowledgements of the pending entries of a Redis group.
 
 A staged entry stays pending with its consumer. Claims skip it and other acknowledgements wait for
 the outcome, so it is counted once.
@@ -16,24 +16,28 @@ from node.partition.redis_groups.group import PENDING_LEASE_ID
 
 
 def first_lost(queue: Queue, transaction: int, acks: QueueAcks) -> tuple[int, int] | None:
-    """Returns a range of one offset that is not pending or belongs to another transaction."""
-    for key, bits in _runs(acks):
-        free = 0 if queue.group is None else queue.group.pending.unstaged(key, transaction)
+    """Returns the first offset that is not pending or belongs to another transaction, as a range
+    like that of `prepared_acks.first_lost`. Returns None if all can be staged."""
+    for chunk_key, bits in _runs(acks):
+        free = 0 if queue.group is None else queue.group.pending.unstaged(chunk_key, transaction)
         if lost := bits & ~free:
-            offset = key * CHUNK_OFFSETS + first_bit(lost)
+            offset = chunk_key * CHUNK_OFFSETS + first_bit(lost)
             return offset, offset
     return None
 
 
 def prepare(queue: Queue, transaction: int, acks: QueueAcks) -> None:
     if queue.group is not None:
-        for key, bits in _runs(acks):
-            queue.group.pending.stage(transaction, key, bits)
+        for chunk_key, bits in _runs(acks):
+            queue.group.pending.stage(transaction, chunk_key, bits)
         queue.has_changed = True
 
 
 def end(queue: Queue, transaction: int, *, is_committed: bool) -> None:
-    if queue.group is not None and transaction in (pending := queue.group.pending).staged:
+    if queue.group is None:
+        return
+    pending = queue.group.pending
+    if transaction in pending.staged:
         queue.has_changed = True
         held = pending.held
         entries = pending.end_transaction(transaction, is_committed=is_committed)
@@ -41,6 +45,7 @@ def end(queue: Queue, transaction: int, *, is_committed: bool) -> None:
 
 
 def _runs(acks: QueueAcks) -> Iterator[tuple[int, int]]:
+    """Yields the key and the bits of each chunk of pending entries that `acks` names."""
     numbers = iter(acks.acknowledged)
     runs = zip(numbers, numbers, numbers, strict=True)
     return by_chunk((first, count) for lease, first, count in runs if lease == PENDING_LEASE_ID)

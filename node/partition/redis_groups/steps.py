@@ -1,4 +1,8 @@
-"""Applies the command ChangeGroup, whose steps are the commands of a group's clients."""
+"""Applies ChangeGroup, a batch of Redis commands for one consumer group.
+
+Each command, such as XACK or XGROUP SETID, is a *step*. The group is a queue with a StreamGroup
+attached. reads.py and claims.py apply the reads and the claims, and this module the other steps.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ from node.partition.redis_streams.removal import delete_entries
 from node.v1 import pending_pb2 as pb
 
 _Step = pb.GroupStep
+# The replies of XACKDEL for each id.
 _NOT_PENDING = -1
 _DELETED = 1
 _STILL_REFERENCED = 2
@@ -64,8 +69,8 @@ def _is_staged(group: StreamGroup, step: pb.GroupStep) -> bool:
 
 
 def _create(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
-    """Only the first creator succeeds. The queue was opened at about this position, and stays
-    where it is if a reader has been faster."""
+    """Applies XGROUP CREATE, which succeeds only once. The queue was opened at about this
+    position, and stays where it is if a reader has been faster."""
     group = context.group
     queue = context.queue
     if group.is_created:
@@ -108,6 +113,7 @@ def move_group(context: StepContext, step: pb.GroupStep) -> int:
     pending = context.group.pending
     position = _position(context, step)
     passed = queue.seek(position, is_for_group=True)
+    # The seek has settled everything below the position. Redo that without the pending entries.
     queue.settled.move(0)
     done = 0
     for chunk in pending.chunks(machine.first_offset, position):
@@ -158,6 +164,7 @@ def _ack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> Non
 def _ack_delete(
     context: StepContext, step: pb.GroupStep, result: pb.StepResult, needed_from: int
 ) -> tuple[Effect, ...]:
+    """Applies XACKDEL, which acknowledges entries and deletes them from the stream."""
     machine = context.machine
     pending = context.group.pending
     queues = machine.queues

@@ -83,8 +83,11 @@ class PendingTable:
             yield 2_000
 
     def get(self, entry_id: int) -> Pending | None:
-        found = self._locate(entry_id)
-        return None if found is None else found[0].entry(found[0].offsets[found[1]])
+        location = self._locate(entry_id)
+        if location is None:
+            return None
+        chunk, row = location
+        return chunk.entry(chunk.offsets[row])
 
     def at_offset(self, offset: int) -> Pending | None:
         chunk = self._chunks.get(offset // CHUNK_OFFSETS)
@@ -136,20 +139,20 @@ class PendingTable:
         all_seq = array("Q", seq[:])
         done = 0
         while done < len(all_ms):
-            if (found := self._locate(all_ms[done] << 64 | all_seq[done])) is None:
+            if (location := self._locate(all_ms[done] << 64 | all_seq[done])) is None:
                 done += 1
                 yield None
                 continue
-            chunk, at = found
+            chunk, row = location
             # Ids usually come in the order of the rows, so the longest run is tried first.
-            count = min(len(all_ms) - done, len(chunk.offsets) - at)
+            count = min(len(all_ms) - done, len(chunk.offsets) - row)
             while count > 1 and (
-                chunk.seq[at : at + count] != all_seq[done : done + count]
-                or chunk.ms[at : at + count] != all_ms[done : done + count]
+                chunk.seq[row : row + count] != all_seq[done : done + count]
+                or chunk.ms[row : row + count] != all_ms[done : done + count]
             ):
                 count = count // 4 or 1
             done += count
-            yield chunk, chunk.in_rows(at, at + count)
+            yield chunk, chunk.in_rows(row, row + count)
 
     def _key_place(self, entry_id: int) -> int:
         """Returns the position in `_keys` of the first chunk that ends at or after the id."""
@@ -167,9 +170,9 @@ class PendingTable:
         if (place := self._key_place(entry_id)) == len(self._keys):
             return None
         chunk = self._searchable(place)
-        at = chunk.row_of(entry_id)
-        is_pending = (chunk.bits >> (chunk.offsets[at] - chunk.base)) & 1
-        return (chunk, at) if is_pending and chunk.id_at(at) == entry_id else None
+        row = chunk.row_of(entry_id)
+        is_pending = (chunk.bits >> (chunk.offsets[row] - chunk.base)) & 1
+        return (chunk, row) if is_pending and chunk.id_at(row) == entry_id else None
 
     # --- changing --------------------------------------------------------------------------------
 
@@ -208,10 +211,12 @@ class PendingTable:
 
     def remove_range(self, first: int, end: int) -> int:
         """Removes the entries with first <= offset < end, and returns their number."""
-        return self._remove_all({one: one.between(first, end) for one in self.chunks(first, end)})
+        return self._remove_all(
+            {chunk: chunk.between(first, end) for chunk in self.chunks(first, end)}
+        )
 
     def remove_ranges(self, ranges: Sequence[tuple[int, int]]) -> int:
-        """Does the same for sorted ranges, at a cost that follows the entries among them."""
+        """Removes the entries in sorted ranges, and returns their number."""
         removed = {}
         for chunk in self.chunks(ranges[0][0], ranges[-1][1]) if ranges else ():
             begin = bisect_right(ranges, chunk.offsets[0], key=itemgetter(1))
@@ -248,8 +253,10 @@ class PendingTable:
 
     def _chunk_for(self, offset: int, entry_id: int) -> Chunk:
         """Returns the chunk for a new entry, and notes if its id is not above the one before."""
-        self._has_rising_ids |= not self._keys
-        if (chunk := self._chunks.get(key := offset // CHUNK_OFFSETS)) is None:
+        if not self._keys:
+            self._has_rising_ids = True
+        key = offset // CHUNK_OFFSETS
+        if (chunk := self._chunks.get(key)) is None:
             chunk = self._chunks[key] = Chunk(key * CHUNK_OFFSETS)
             insort(self._keys, key)
             self._run_deferred()
@@ -276,7 +283,9 @@ class PendingTable:
 
     def _remove_all(self, removed: dict[Chunk, int]) -> int:
         defers = len(removed) > _COUNTED_CHUNKS_MAX
-        return sum(self._remove(one, bits, defers=defers) for one, bits in removed.items() if bits)
+        return sum(
+            self._remove(chunk, bits, defers=defers) for chunk, bits in removed.items() if bits
+        )
 
     def _clear(self, chunk: Chunk, bits: int) -> int:
         """Removes entries, but leaves the counts of their consumers to the caller."""
@@ -286,7 +295,8 @@ class PendingTable:
             self.count -= count
             self.held -= held.bit_count()
             chunk.remove(bits)
-            self._changed[key := chunk.base // CHUNK_OFFSETS] = None
+            key = chunk.base // CHUNK_OFFSETS
+            self._changed[key] = None
             if not chunk.bits:
                 del self._chunks[key], self._keys[bisect_left(self._keys, key)]
         return count
@@ -359,12 +369,15 @@ class PendingTable:
         """Returns a segment for each chunk that has changed or gone since the last call."""
         changed, self._changed = self._changed, {}
         chunks = ((key, self._chunks.get(key)) for key in changed)
-        return [(prefix + b"%016x" % key, one.freeze() if one else None) for key, one in chunks]
+        return [
+            (prefix + b"%016x" % key, chunk.freeze() if chunk else None) for key, chunk in chunks
+        ]
 
     def restore(self, name: bytes, key: int, data: bytes) -> None:
         chunk = self._chunks[key] = Chunk(key * CHUNK_OFFSETS)
         chunk.restore(name, data)
-        self._keys.insert(place := bisect_left(self._keys, key), key)
+        place = bisect_left(self._keys, key)
+        self._keys.insert(place, key)
         near = [self._chunks[one] for one in self._keys[max(0, place - 1) : place + 2]]
         is_in_order = all(one.last_id < later.id_at(0) for one, later in pairwise(near))
         self._has_rising_ids &= is_in_order and chunk.has_rising_ids

@@ -13,9 +13,10 @@ from node.partition.transactions import Key, OpenTransaction
 
 
 class OtherTransactions:
-    """Finds the refusals and repeats that the abort of another transaction would make untrue.
+    """The open transactions of a Redis stream, other than the `own` one of an XADD.
 
-    A client takes both to mean that its entry is stored, and may then acknowledge its input.
+    An XADD must not be answered as a repeat, or as having too low an id, because of an entry that
+    may still be aborted. A client takes both answers to mean that its entry is stored.
     """
 
     def __init__(self, machine: Partition, own: Key | None) -> None:
@@ -26,6 +27,7 @@ class OtherTransactions:
         self.taken_id = max(table.decided_id, table.undecided.get(own, 0) if own else 0)
 
     def hold(self, offset: int) -> bool:
+        """Returns whether one of these transactions has written the record."""
         if offset < self._machine.stable_offset or not undoes_aborts(self._machine):
             return False
         return _is_within(self._ranges, offset)
@@ -37,12 +39,17 @@ class OtherTransactions:
 
 
 def _is_within(ranges: Sequence[tuple[int, int, int]], offset: int) -> bool:
-    at = bisect_right(ranges, offset, key=lambda run: run[0])
-    return at > 0 and offset < ranges[at - 1][1]
+    """Returns whether the offset is in one of the sorted (first, end, bytes) ranges."""
+    index = bisect_right(ranges, offset, key=lambda run: run[0])
+    if index == 0:
+        return False
+    _, end, _ = ranges[index - 1]
+    return offset < end
 
 
 def note_ids(machine: Partition, append: Append, decided_id: int) -> None:
-    """Notes whether an abort can free the ids of a stored append. `decided_id` is from before."""
+    """Notes whether an abort can free the ids of a stored append. `decided_id` is the value of
+    `EntryTable.decided_id` before that append."""
     ref = append.transaction
     if ref is None or append.commits:
         machine.entries.note_decided()

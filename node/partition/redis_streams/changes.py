@@ -69,8 +69,8 @@ _NO_ROOM = CommandRefused(
 class _Numbering:
     """Holds the decisions about a batch. They take effect only if the partition accepts it."""
 
-    ids: Sequence[int]
-    outcomes: bytes = b""
+    ids: Sequence[int]  # of the stored entries
+    outcomes: bytes = b""  # an AddOutcome for each entry, or empty if all are stored
     repeated_ids: list[int] = field(default_factory=list)
     remembered: dict[bytes, int] = field(default_factory=dict)  # places in `ids`, by digests
 
@@ -161,7 +161,8 @@ def change_entries(machine: Partition, data: bytes) -> Outcome:
 
 
 def _answer_repeat(machine: Partition, change: pb.EntryChange) -> Reply | None:
-    """Also refuses any new change of a stream that has expired."""
+    """Returns the reply to a repeated or late change, or to any change of an expired stream.
+    Returns None if the change must be applied."""
     assert machine.entries.is_active, "a change of entries below machine version 13"
     latest = machine.entries.writers.get(change.writer)
     if latest is None or change.number > latest.number:
@@ -187,26 +188,27 @@ def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | N
     numbering = _Numbering(ids)
     outcomes = bytearray()
     operands = add.operands
-    at = 0
+    operand_at = 0
     others = OtherTransactions(machine, own)
     for mode in add.modes or bytes(count):
         entry_id = automatic_id(last_id, now_ms)
         highest_id = ID_MAX  # the highest id that the entry would accept
         digests = b""
         if mode == IdMode.IDEMPOTENT:
-            digests = operands[at : at + 2 * DIGEST_BYTES]
-            at = at + 2 * DIGEST_BYTES
+            digests = operands[operand_at : operand_at + 2 * DIGEST_BYTES]
+            operand_at += 2 * DIGEST_BYTES
             place = numbering.remembered.get(digests)
-            if known := _known(machine, digests) if place is None else Remembered(ids[place], 0):
-                if others.hold(known.offset):
+            original = _known(machine, digests) if place is None else Remembered(ids[place], 0)
+            if original:
+                if others.hold(original.offset):
                     outcomes.append(AddOutcome.UNDECIDED)
                 else:
-                    numbering.repeated_ids.append(known.entry_id)
+                    numbering.repeated_ids.append(original.entry_id)
                     outcomes.append(AddOutcome.REPEATED)
                 continue
-        elif mode:
-            entry_id = unpack_id(operands[at : at + ID_BYTES])
-            at = at + ID_BYTES
+        elif mode:  # The client has given the id, or its milliseconds.
+            entry_id = unpack_id(operands[operand_at : operand_at + ID_BYTES])
+            operand_at += ID_BYTES
             highest_id = entry_id | SEQUENCE_MAX if mode == IdMode.NEXT_SEQUENCE else entry_id
             if mode == IdMode.NEXT_SEQUENCE and entry_id >> 64 == (last_id + 1) >> 64:
                 entry_id = last_id + 1
@@ -219,7 +221,8 @@ def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | N
         if digests:
             numbering.remembered[digests] = len(ids)
         outcomes.append(AddOutcome.STORED)
-        ids.append(last_id := entry_id)
+        ids.append(entry_id)
+        last_id = entry_id
     numbering.outcomes = bytes(outcomes) if len(ids) < count else b""
     return numbering
 
@@ -233,6 +236,7 @@ def _known(machine: Partition, digests: bytes) -> Remembered | None:
 
 
 def _trim_after(trimmer: Trimmer, add: pb.EntryAdditions, outcomes: bytes) -> tuple[Effect, ...]:
+    """Applies the trims of a batch, except those whose entries were all refused."""
     for trim in add.trims:
         if not outcomes:
             trimmer.trim(trim, trim.end_place)
@@ -269,9 +273,11 @@ def repeat_expiry_rules(machine: Partition, append: Append) -> None:
 
 
 def _apply_rules(machine: Partition, rules: Sequence[pb.ExpiryRule], own: Key | None) -> bytes:
+    """Changes the stream's deadline, and returns for each rule whether its conditions held."""
     outcomes = bytearray()
     for rule in rules:
-        deadline_ms = min(rule.ms + machine.wall_time_ms * rule.is_relative, DEADLINE_MS_MAX)
+        base_ms = machine.wall_time_ms if rule.is_relative else 0
+        deadline_ms = min(base_ms + rule.ms, DEADLINE_MS_MAX)
         outcomes.append(machine.entries.expiry.change(deadline_ms, rule.conditions, own))
     return bytes(outcomes)
 

@@ -70,11 +70,14 @@ def copy_group(machine: Partition, copy: GroupCopy) -> None:
     for entry in copy.pending:
         _put_pending(group, entry)
     for name in copy.removed_consumers:
-        if (known := consumers.get(name)) and known.number not in pending.by_consumer:
-            consumers.remove(known)
-    for one in copy.consumers:
-        if (known := _consumer(group, one.name, one.seen_at_ms)) is not None:
-            consumers.put(Consumer(known.number, one.seen_at_ms, one.active_at_ms, one.name))
+        consumer = consumers.get(name)
+        if consumer and consumer.number not in pending.by_consumer:
+            consumers.remove(consumer)
+    for source in copy.consumers:
+        if (consumer := _consumer(group, source.name, source.seen_at_ms)) is not None:
+            consumers.put(
+                Consumer(consumer.number, source.seen_at_ms, source.active_at_ms, source.name)
+            )
     step = GroupStep(id=id_message(unpack_id(copy.last_id)), position=copy.position)
     if copy.HasField("entries_read"):
         step.entries_read = copy.entries_read

@@ -15,8 +15,8 @@ EXPIRED = 1
 DEADLINE_MS_MAX = (1 << 63) - 1
 EXPIRY_NAME = b"entries/expiry"
 
-_HEAD = struct.Struct("<Q")
-_ROW = struct.Struct("<QQQB")
+_HEAD = struct.Struct("<Q")  # the deadline
+_ROW = struct.Struct("<QQQB")  # producer id, transaction number, deadline, conditions
 
 
 class Condition(IntFlag):
@@ -34,8 +34,11 @@ class _Change(NamedTuple):
     conditions: int
 
     def holds(self, old_ms: int) -> bool:
-        if old_ms == EXPIRED or not self.conditions:
-            return old_ms != EXPIRED
+        """Returns whether the conditions allow replacing the deadline `old_ms`."""
+        if old_ms == EXPIRED:
+            return False
+        if not self.conditions:
+            return True
         if old_ms == NEVER:
             return not self.conditions & (Condition.SET | Condition.LATER)
         return not (
@@ -49,8 +52,11 @@ class _Change(NamedTuple):
 
 
 class Expiry:
-    """Changes take effect in the order of the log, because a transaction may be acknowledged before
-    its commit arrives here. Those from the first open transaction on are `undecided`."""
+    """A stream's deadline, as EXPIRE and PERSIST have set it.
+
+    Changes take effect in the order of the log, because a transaction may be acknowledged before
+    its commit arrives here. Those from the first open transaction on are `undecided`.
+    """
 
     def __init__(self) -> None:
         self.deadline_ms = NEVER  # without the undecided changes
@@ -76,7 +82,7 @@ class Expiry:
         return deadline_ms
 
     def change(self, deadline_ms: int, conditions: int, transaction: Key | None = None) -> bool:
-        """Returns whether the conditions hold, provided that the open transactions commit."""
+        """Records a change, and returns whether its conditions hold if all transactions commit."""
         change = _Change(transaction, deadline_ms, conditions)
         holds = change.holds(self._expected_ms)
         self._expected_ms = change.applied_to(self._expected_ms)
@@ -88,12 +94,15 @@ class Expiry:
         return holds
 
     def expire(self, due_ms: int) -> None:
-        """Does nothing if the deadline has changed since the leader found it due."""
+        """Marks the stream as expired, unless its deadline has changed since it was found due."""
         if self.deadline_ms == due_ms and not self.undecided:
             self.change(EXPIRED, 0)
 
     def end_transaction(self, ended: Key, *, is_committed: bool) -> None:
-        changes, self.undecided, self._expected_ms = self.undecided, [], self.deadline_ms
+        """Replays the undecided changes, with those of `ended` either committed or left out."""
+        changes = self.undecided
+        self.undecided = []
+        self._expected_ms = self.deadline_ms
         for transaction, deadline_ms, conditions in changes:
             self._is_changed = True
             if transaction != ended:
@@ -113,7 +122,8 @@ class Expiry:
         return [(EXPIRY_NAME, (lambda: data) if self.deadline_ms or self.undecided else None)]
 
     def restore(self, reader: SegmentReader) -> None:
-        (self.deadline_ms,) = (self._expected_ms,) = reader.numbers(_HEAD)
+        (self.deadline_ms,) = reader.numbers(_HEAD)
+        self._expected_ms = self.deadline_ms
         for producer_id, number, deadline_ms, conditions in reader.rest(_ROW):
             self.change(deadline_ms, conditions, (producer_id, number) if number else None)
         self._is_changed = False

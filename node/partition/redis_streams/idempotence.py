@@ -1,7 +1,8 @@
-"""Remembers the entries that were added with IDMP or IDMPAUTO.
+"""Detects repeats of XADD with the options IDMP and IDMPAUTO, which name a producer and a message.
 
 Redis bounds this memory for each producer and by settings of the stream, and answers a repeat with
-an entry id. The topic's dedup window can do none of that. Names arrive as digests of 16 bytes.
+an entry id. The topic's dedup window can do none of that. The argument `digests` is the digest of
+the producer's name, followed by that of the message's.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ MESSAGES_MAX = 100_000  # Beyond this, the producers that have been silent longe
 
 _HEAD_NAME = b"idempotence/head"
 _PRODUCER_PREFIX = b"idempotence/producer/"
-_HEAD = struct.Struct("<IIQQQ")
-_ROW = struct.Struct("<16s16sQq")
+_HEAD = struct.Struct("<IIQQQ")  # duration_s, size_max, added, repeated, time of the last sweep
+_ROW = struct.Struct("<16s16sQq")  # message digest, entry id, log time, offset
 _TIME_AND_OFFSET = struct.Struct("<32xQq")  # of a row
-_DEFAULTS = (100, 100, 0, 0, 0)
+_DEFAULTS = (100, 100, 0, 0, 0)  # of the head
 
 
 class Remembered(NamedTuple):
-    """`offset` is -1 unless a transaction has stored the entry, and may therefore abort it."""
+    """A message's entry. `offset` is -1 unless a transaction has stored it, and may abort it."""
 
     entry_id: int
     log_time_ms: int
@@ -47,7 +48,9 @@ class IdempotenceWindow:
         self._stored_head: tuple[int, ...] = _DEFAULTS
 
     def find(self, digests: bytes, now_ms: int) -> Remembered | None:
-        if row := self._producers.get(digests[:DIGEST_BYTES], {}).get(digests[DIGEST_BYTES:]):
+        producer = digests[:DIGEST_BYTES]
+        message = digests[DIGEST_BYTES:]
+        if row := self._producers.get(producer, {}).get(message):
             _, entry_id, log_time_ms, offset = _ROW.unpack(row)
             if log_time_ms > self._cutoff_ms(now_ms):
                 return Remembered(unpack_id(entry_id), log_time_ms, offset)
@@ -68,7 +71,9 @@ class IdempotenceWindow:
         messages = self._producers.setdefault(producer, {})
         self._count -= len(messages)
         messages.pop(message, None)
-        messages[message] = _ROW.pack(message, pack_id(entry.entry_id), *entry[1:])
+        messages[message] = _ROW.pack(
+            message, pack_id(entry.entry_id), entry.log_time_ms, entry.offset
+        )
         self._last_ms[producer] = entry.log_time_ms
         if len(messages) > self.size_max:
             del messages[next(iter(messages))]
@@ -78,12 +83,12 @@ class IdempotenceWindow:
 
     def forget_aborted(self, first_offset: int, is_aborted: Callable[[int], object]) -> None:
         """Forgets the messages from `first_offset` on whose transaction was aborted."""
-        aborted = [
-            (producer, message)
-            for producer, messages in self._producers.items()
-            for message, row in messages.items()
-            if (offset := _TIME_AND_OFFSET.unpack(row)[1]) >= first_offset and is_aborted(offset)
-        ]
+        aborted = []
+        for producer, messages in self._producers.items():
+            for message, row in messages.items():
+                _, offset = _TIME_AND_OFFSET.unpack(row)
+                if offset >= first_offset and is_aborted(offset):
+                    aborted.append((producer, message))
         for producer, message in aborted:
             del self._producers[producer][message]
         self._count -= len(aborted)
@@ -109,9 +114,12 @@ class IdempotenceWindow:
 
     def _sweep(self, now_ms: int) -> None:
         """Forgets the expired producers, and further ones until a tenth of the room is free."""
-        self._swept_ms, cutoff_ms = now_ms, self._cutoff_ms(now_ms)
+        self._swept_ms = now_ms
+        cutoff_ms = self._cutoff_ms(now_ms)
         self._forget([producer for producer, ms in self._last_ms.items() if ms <= cutoff_ms])
-        if (excess := self._count - (kept := MESSAGES_MAX * 9 // 10)) > 0:
+        kept = MESSAGES_MAX * 9 // 10
+        excess = self._count - kept
+        if excess > 0:
             newest_ms = sorted(self._last_ms.values())[:excess][-1]  # Each has at least one row.
             oldest = sorted(one for one, ms in self._last_ms.items() if ms <= newest_ms)
             oldest.sort(key=self._last_ms.__getitem__)  # Sorting tuples is several times slower.
@@ -137,7 +145,8 @@ class IdempotenceWindow:
             frozen.append((_PRODUCER_PREFIX + hexlify(producer), encode))
         head = (self.duration_s, self.size_max, self.added, self.repeated, self._swept_ms)
         if head != self._stored_head:
-            self._stored_head, data = head, VERSION_BYTE + _HEAD.pack(*head)
+            self._stored_head = head
+            data = VERSION_BYTE + _HEAD.pack(*head)
             frozen.append((_HEAD_NAME, None if head == _DEFAULTS else lambda: data))
         return frozen
 
@@ -150,5 +159,7 @@ class IdempotenceWindow:
         producer = bytes.fromhex(name.removeprefix(_PRODUCER_PREFIX).decode())
         messages = self._producers[producer] = {}
         for row in reader.rest(_ROW):
-            messages[row[0]], self._last_ms[producer] = _ROW.pack(*row), row[2]
+            message, _, log_time_ms, _ = row
+            messages[message] = _ROW.pack(*row)
+            self._last_ms[producer] = log_time_ms
         self._count += len(messages)

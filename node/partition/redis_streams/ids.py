@@ -17,7 +17,7 @@ ID_MAX = (1 << 128) - 1
 ID_BYTES = 16
 BLOCK_OFFSETS = 100  # An approximate trim removes whole blocks, as Redis removes whole nodes.
 
-_RUN = struct.Struct(">QQI")
+_RUN = struct.Struct(">QQI")  # the milliseconds and the sequence of the first id, and the count
 RUN_BYTES = _RUN.size
 
 
@@ -93,10 +93,11 @@ def unpack_runs(data: bytes) -> Sequence[int]:
 
 
 class PackedRuns:
-    """Returns the ids of runs by their places, without unpacking them all."""
+    """A read-only sequence of the ids in packed runs, which unpacks only those that are read."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
+        # The count is the last 32-bit word of each run, in big-endian order.
         counts = array("I", data)[_RUN.size // 4 - 1 :: _RUN.size // 4]
         counts.byteswap()
         self._starts = list(accumulate(counts, initial=0))

@@ -1,4 +1,4 @@
-"""Deletes and trims entries.
+"""Removes entries from a Redis stream, for XDEL, XTRIM and the trimming options of XADD.
 
 A removed prefix becomes a trim, and any other entry joins the set of compacted offsets, which all
 readers and queues already skip. A record that is about to be moved as a dead letter stays.
@@ -94,8 +94,9 @@ def acknowledged_ranges(machine: Partition, end: int, count_max: int) -> list[Ra
         spared = stored & references.referenced_bits(machine.queues, at, count)
         if bits := lowest(stored ^ spared, count_max):
             ranges += ((first, last + 1) for first, last in runs(at, bits))
-        count_max = count_max - bits.bit_count()
-        spared_chunks = spared_chunks + bool(spared)
+        count_max -= bits.bit_count()
+        if spared:
+            spared_chunks += 1
         at = machine.live_offset(at + count)
     return ranges
 
@@ -126,13 +127,14 @@ def remove_ranges(machine: Partition, ranges: Sequence[Range], cause: Cause) -> 
 
 
 def removable_runs(machine: Partition, ranges: Sequence[Range]) -> Iterator[Range]:
+    """Yields the runs of stored records in the ranges, except dead letters that are in transit."""
     held = _held_offsets(machine)
     for first, end in ranges:
         while (first := machine.live_offset(first)) < end:
             stop = min(end, first + _STEP_OFFSETS)
             bits = machine.stored_bits(first, stop - first)
             for offset in held[bisect_left(held, first) : bisect_left(held, stop)]:
-                bits &= ~(1 << offset - first)
+                bits &= ~(1 << (offset - first))
             yield from ((start, last + 1) for start, last in runs(first, bits))
             first = stop
 
@@ -197,13 +199,15 @@ class Trimmer:
         return tuple(self._effects)
 
     def _offset_of(self, trim: EntryTrim) -> int:
+        """Returns the offset for MINID. The leader has looked it up, except among the new ids."""
         id_min = unpack_id(trim.id_min)
         if id_min <= self._old_last_id:
             return trim.offset
         return self._base_offset + bisect_left(self._new_ids, id_min)
 
     def _drop_references(self, end: int) -> None:
-        """Entries that were deleted earlier stay pending, as they do in Redis."""
+        """Removes the trimmed entries from the pending lists. Those that were deleted earlier stay
+        pending, as they do in Redis."""
         runs = list(removable_runs(self._machine, [(self._first, end)]))
         references.drop_references(self._machine, runs, self._cause)
 

@@ -1,4 +1,7 @@
-"""Holds what a partition must remember about its entries. None of it grows with their number."""
+"""Holds the state that lets a partition serve as a Redis stream, whose *entries* are its records.
+
+None of it grows with their number. A *writer* is an id under which a node sends numbered changes.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ class LatestChange(NamedTuple):
 
 
 class EntryTable:
-    """Is inactive, and stores nothing, below machine version 13.
+    """The ids and counters of a stream. It is inactive and empty below machine version 13.
 
     - `last_id` is at least the id of every record, including those of open transactions.
     - `added_shift` is what XSETID has added to the count of all entries ever.
@@ -60,8 +63,9 @@ class EntryTable:
     def activate(self, next_offset: int, wall_time_ms: int, corrections: TimeCorrections) -> None:
         self.is_active = True
         if next_offset:
-            self.last_id = wall_time_ms << 64 | next_offset - 1
-            self._earlier_end, self._earlier_times = next_offset, corrections.copy()
+            self.last_id = (wall_time_ms << 64) | (next_offset - 1)
+            self._earlier_end = next_offset
+            self._earlier_times = corrections.copy()
 
     def implied_id(self, offset: int, stored_time_ms: int) -> int:
         """Returns the id of a record whose index row names none."""
@@ -80,7 +84,7 @@ class EntryTable:
         return self._decided_id if self.undecided else self.last_id
 
     def note_undecided(self, transaction: Key, decided_id: int) -> None:
-        """Notes that an open transaction has taken the last id. `decided_id` is from before."""
+        """Notes that an open transaction took the last id, given the earlier `decided_id`."""
         self.undecided[transaction] = self.last_id
         self._decided_id = decided_id
         self._is_undecided_changed = True
@@ -143,12 +147,16 @@ class EntryTable:
             self.expiry.restore(reader)
         elif name == _HEAD_NAME:
             last, deleted, *numbers = reader.numbers(_HEAD)
-            self.last_id, self.max_deleted_id = unpack_id(last), unpack_id(deleted)
+            self.last_id = unpack_id(last)
+            self.max_deleted_id = unpack_id(deleted)
             self.added_shift, self.added_end, self._earlier_end = numbers
             self._stored_head = data
         elif name == _UNDECIDED_NAME:
             self._decided_id = unpack_id(reader.take(ID_BYTES))
-            self.undecided = {row[:2]: unpack_id(row[2]) for row in reader.rest(_UNDECIDED)}
+            self.undecided = {
+                (producer_id, number): unpack_id(highest_id)
+                for producer_id, number, highest_id in reader.rest(_UNDECIDED)
+            }
         else:
             number, index = reader.numbers(_WRITER_HEAD)
             writer = int(name.removeprefix(_WRITER_PREFIX), 16)
