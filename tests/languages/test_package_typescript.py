@@ -33,7 +33,8 @@ async def project(tmp_path_factory):
     folder = tmp_path_factory.mktemp("typescript")
     await succeeds(["make", "package"], LIBRARY)
     (folder / "package.json").write_text(json.dumps({"type": "module"}))
-    tarball = LIBRARY / "build/quorumq-client-0.4.0.tgz"
+    version = json.loads((LIBRARY / "package.json").read_text())["version"]
+    tarball = LIBRARY / f"build/quorumq-client-{version}.tgz"
     install = ["npm", "install", "--prefer-offline", "--no-audit", "--no-fund"]
     await succeeds([*install, str(tarball), "@types/node@20"], folder)
     (folder / "context.d.ts").write_text(CONTEXT)

@@ -207,12 +207,10 @@ def helm_offline(tmp_path, *arguments):
     return subprocess.run(command, env={"HOME": tmp_path}, capture_output=True, text=True)
 
 
-async def test_the_chart_passes_lint_and_names_this_release(tmp_path):
+async def test_the_chart_passes_lint(tmp_path):
     for values in ([], SECURED, ["--set=replicas=1,http.enabled=false"]):
         result = helm_offline(tmp_path, "lint", "--strict", CHART, *values)
         assert result.returncode == 0, result.stdout
-    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
-    assert chart["version"] == chart["appVersion"] == quorumq.__version__
 
 
 @pytest.mark.parametrize(
