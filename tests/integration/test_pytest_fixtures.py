@@ -72,7 +72,8 @@ def run_suite(folder, files, *options):
 
 
 @pytest.mark.longer
-async def test_the_documented_examples_pass_and_tests_are_isolated(tmp_path):
+async def test_the_documented_examples_pass_and_tests_are_isolated(tmp_path, monkeypatch):
+    monkeypatch.setenv("QUORUMQ_TLS", "true")  # meant for another cluster
     files = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE.read_text(), re.DOTALL))
     files |= dict.fromkeys(["node.py", "cluster.py"], "OWNER = 'application'")
     files |= {"test_not_shared.py": ISOLATION, "test_modules.py": OWN_MODULES}

@@ -16,6 +16,7 @@ import pytest
 from quorumq import blocking
 from quorumq.errors import NotFound
 from quorumq.loop_thread import LoopThread
+from quorumq.security_options import VARIABLES
 from quorumq.testing.launcher import ClusterError as ClusterError
 from quorumq.testing.real_cluster import Cluster as Cluster
 
@@ -71,7 +72,11 @@ def quorumq_client(quorumq_cluster: Cluster) -> Iterator[blocking.BlockingClient
 
 
 def _connect(cluster: Cluster) -> blocking.BlockingClient:
-    return blocking.connect(cluster.servers, **cluster.client_options)
+    # The developer's shell may hold the TLS options and credentials of another cluster.
+    with pytest.MonkeyPatch.context() as patch:
+        for variable in VARIABLES.values():
+            patch.delenv(variable, raising=False)
+        return blocking.connect(cluster.servers, **cluster.client_options)
 
 
 def _delete_everything(client: blocking.BlockingClient) -> None:
