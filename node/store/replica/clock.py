@@ -6,6 +6,9 @@ The state machine reads no clock. Each command carries a `Stamp` with two times 
                 new leader continues from the last applied command.
     wall time   dates records. It decreases only through a CorrectTime command, which the leader
                 proposes if a wrong clock has moved it into the future.
+
+A correction sets the stored times back. It is *refuted* if the clocks later show that it was itself
+the mistake, and another CorrectTime command then undoes it.
 """
 
 from __future__ import annotations
@@ -81,17 +84,21 @@ class PartitionClock:
         Consumers may have had no leader during that time, so the step ends before any lease does.
         """
         idle_ms = self._idle_ms(machine, self._time.offset_ms())
-        ends_ms = (lease.expires_at_ms for one in machine.queues for lease in one.leases.values())
-        first_end_ms = min(filter(None, ends_ms), default=0)
-        if first_end_ms:
-            idle_ms = min(idle_ms, first_end_ms - machine.log_time_ms - _LEASE_LEFT_MS)
+        expiries_ms = (
+            lease.expires_at_ms for queue in machine.queues for lease in queue.leases.values()
+        )
+        first_expiry_ms = min(filter(None, expiries_ms), default=0)  # 0 means no expiry
+        if first_expiry_ms:
+            until_expiry_ms = first_expiry_ms - machine.log_time_ms
+            idle_ms = min(idle_ms, until_expiry_ms - _LEASE_LEFT_MS)
         return max(0, idle_ms)
 
     def _idle_ms(self, machine: PartitionMachine, offset_ms: int) -> int:
         """Returns for how long this node has been up since the last applied command."""
         if not machine.wall_time_ms:
             return 0
-        # This node has usually stamped that command, and its skew would add up over many loads.
+        # This node has usually stamped that command, so the stamp includes its tolerated skew. The
+        # skew is taken out, or it would enter the log time again whenever the partition is loaded.
         skew_ms = offset_ms if abs(offset_ms) <= self._time.skew_ms_max else 0
         return self._time.uptime_since_ms(machine.wall_time_ms - skew_ms)
 
@@ -114,8 +121,9 @@ class PartitionClock:
         return Stamp(log_time_ms, self._stamped_wall_ms)
 
     def parked_stamp(self, machine: PartitionMachine) -> Stamp | None:
-        """Returns what `stamp` would return after `start`, for a partition without leases. Returns
-        None if its time may need a correction."""
+        """Returns the times for a command to a parked partition: an idle one without leases, whose
+        clock is not running. They equal those of `start` followed by `stamp`. Returns None if the
+        partition's time may need a correction."""
         wall_ms = self.node_clock.wall_ms()
         offset_ms = self._time.offset_ms()
         if abs(offset_ms) > self._time.skew_ms_max:
@@ -138,7 +146,7 @@ class PartitionClock:
             self._time.request_correction(self._group_id)
             return 0
         if self._cluster_ms() < now.wall_time_ms - self._ahead_ms_max:
-            now.wall_time_ms = self._cluster_ms()
+            now.wall_time_ms = self._cluster_ms()  # The stamps are ahead, and await a correction.
         return now.wall_time_ms - self._time.unconfirmed_ms()
 
     def _cluster_ms(self) -> int:

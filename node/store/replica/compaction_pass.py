@@ -5,7 +5,10 @@ full, and then sweeps the partition from its start for the records that these su
 
 A record that a queue or a redrive still needs is *held*, and a later pass tries again. A tombstone
 (a record that deletes its key) is removed only when it has expired and no older record of its key
-is held.
+is held. Its expiry counts from the round that left it as the only record of its key.
+
+A redriven copy (a dead letter returned to its queue, in a batch marked ADDRESSED) is invisible to
+other readers. It therefore supersedes no record, and never counts as an expired tombstone.
 """
 
 from __future__ import annotations
@@ -42,13 +45,13 @@ class _Chunk:
 
     base: int = -CHUNK_OFFSETS  # the first offset; by default the chunk contains no record
     removable: int = 0  # a bit for each offset whose record is not held
-    places: list[int] = field(default_factory=list)  # the offsets to remove, relative to `base`
+    removed: list[int] = field(default_factory=list)  # the offsets to remove, relative to `base`
     stored_bytes: int = 0  # the estimated size of their records
 
 
 class CompactionPass:
-    """Compacts the records below `end`, and removes the tombstones that have been alone since
-    `expired_until_ms`. `submit` stamps and replicates a command."""
+    """Compacts the records below `end`. A tombstone has expired if it has been the only record of
+    its key since `expired_until_ms`. `submit` stamps and replicates a command."""
 
     def __init__(
         self, store: PartitionStore, submit: Submit, *, end: int, expired_until_ms: int
@@ -59,9 +62,14 @@ class CompactionPass:
         self._pace = WorkPace(BACKGROUND_PAUSE_S)
         self._first = progress.clean_offset  # Earlier passes have mapped the keys below it.
         self._end = end
+        # The tombstones below this offset have expired.
         self._expired_offset = progress.expired_offset(expired_until_ms)
-        self._outcome = EndCompaction(UNSTAMPED, 0, 0, expired_until_ms)
-        # The latest offset of each key. It is negated once an older record of the key is held.
+        # The command that reports the progress. Each round updates and submits it.
+        self._outcome = EndCompaction(
+            UNSTAMPED, scanned_offset=0, clean_offset=0, expired_until_ms=expired_until_ms
+        )
+        # The latest offset of each key. It is negated once an older record of the key is held,
+        # which saves a second table of up to KEYS_MAX keys.
         self._latest: dict[bytes, int] = {}
         self._clean_limit = max(end, self._first)  # where the next pass must begin, at the latest
         self._chunk = _Chunk()
@@ -89,8 +97,8 @@ class CompactionPass:
     async def _map_keys(self, first: int) -> int:
         """Fills the map from `first` on, and returns the offset that it has reached."""
         latest = self._latest = {}
-        async for row, records in self._keyed(first, self._end):
-            if row_features(row) & ADDRESSED:  # readers do not see a redriven copy
+        async for row, records in self._keyed_slices(first, self._end):
+            if row_features(row) & ADDRESSED:
                 continue
             base_offset = row.base_offset
             for position, key, _ in records:
@@ -105,7 +113,7 @@ class CompactionPass:
         """Proposes the removal of the superseded records and the expired tombstones below `end`."""
         latest = self._latest
         outcome = self._outcome
-        async for row, records in self._keyed(0, end):
+        async for row, records in self._keyed_slices(0, end):
             base_offset = row.base_offset
             is_redriven = row_features(row) & ADDRESSED
             size = row_bytes(row)
@@ -114,8 +122,9 @@ class CompactionPass:
                 if len(key) >= _DIGEST_BYTES:
                     key = _digest(key)
                 offset = base_offset + position
-                newest = latest.get(key, 0)
-                is_superseded = abs(newest) > offset
+                signed_offset = latest.get(key, 0)
+                latest_offset = abs(signed_offset)
+                is_superseded = latest_offset > offset
                 is_expired = is_tombstone and not is_redriven and offset < self._expired_offset
                 if not is_superseded and not is_expired:
                     outcome.has_tombstones |= is_tombstone and offset >= self._first
@@ -125,16 +134,18 @@ class CompactionPass:
                     return
                 chunk = self._chunk
                 bit = offset - chunk.base
-                if is_tombstone and newest < 0:  # It must outlast the older record that is held.
+                is_older_held = signed_offset < 0
+                is_removable = (chunk.removable >> bit) & 1
+                if is_tombstone and is_older_held:  # Its removal would revive the older record.
                     self._hold(offset)
-                elif (chunk.removable >> bit) & 1:
-                    chunk.places.append(bit)
+                elif is_removable:
+                    chunk.removed.append(bit)
                     # An equal share of the batch, rounded so that the shares add up to its size.
                     chunk.stored_bytes += size * (position + 1) // count - size * position // count
-                elif is_superseded:
-                    latest[key] = -abs(newest)
-                    self._hold(abs(newest))
-                else:
+                elif is_superseded:  # A later pass must map the superseding record again.
+                    latest[key] = -latest_offset
+                    self._hold(latest_offset)
+                else:  # A later pass finds an expired tombstone without mapping its key.
                     self._hold(self._clean_limit)
         await self._flush()
 
@@ -153,12 +164,14 @@ class CompactionPass:
     async def _flush(self) -> None:
         """Proposes the removals of the current chunk."""
         chunk, self._chunk = self._chunk, _Chunk()
-        if chunk.places:
-            bits = bits_at(chunk.places, CHUNK_OFFSETS)
+        if chunk.removed:
+            bits = bits_at(chunk.removed, CHUNK_OFFSETS)
             reply = await self._submit(Compact(UNSTAMPED, chunk.base, bits, chunk.stored_bytes))
             self._was_refused |= reply.held_records > 0
 
-    async def _keyed(self, first: int, end: int) -> AsyncIterator[tuple[RecordRow, list[_Keyed]]]:
+    async def _keyed_slices(
+        self, first: int, end: int
+    ) -> AsyncIterator[tuple[RecordRow, list[_Keyed]]]:
         """Yields the visible records with keys from `first` to `end`, in slices."""
         store = self._store
         while (first := max(first, store.machine.first_offset)) < end:
@@ -186,7 +199,7 @@ class CompactionPass:
         bits = machine.stored_bits(base_offset, min(end, row.next_offset) - base_offset)
         if machine.redrives.is_used:
             bits &= machine.redrives.present(base_offset, row.record_count)
-        return bits >> skipped << skipped
+        return bits >> skipped << skipped  # clears the bits of the records below `first`
 
 
 def _digest(key: bytes) -> bytes:

@@ -2,6 +2,10 @@
 
 node/log/maintenance.py calls these functions periodically and proposes what they return. Each call
 examines a bounded part of the state, and `PartitionStore.scans` records where the next continues.
+
+A partition remembers its producers in order to detect repeated batches. Only *nameless* producers
+are forgotten, because the next process of a named one resumes from its state. They *expire* after
+an idle time, or are *evicted* sooner to make room in a nearly full table.
 """
 
 from __future__ import annotations
@@ -41,17 +45,14 @@ def due_trim(
     consumed_by: Sequence[str] = (),
     kept_for: Sequence[str] = (),
 ) -> Trim | None:
-    """Returns the trim that is due; `DueTrims.next` explains the arguments. It reads a bounded
-    part of the index. Raises CorruptRow.
+    """Returns the trim that is due. It reads a bounded part of the index. Raises CorruptRow.
 
-    The age limit ends at the first record that a subscription in `kept_for` still needs.
+    Records go when they exceed the age or size limit (0 for none), or when all subscriptions in
+    `consumed_by` are done with them. The age limit spares what those in `kept_for` still need.
     """
     cutoff_ms = store.confirmed_ms() - retention_ms if retention_ms > 0 else None
     if cutoff_ms is not None and kept_for:
-        done_below = min(map(store.machine.done_below, kept_for))
-        needed = max(store.machine.first_offset, done_below)
-        if needed < store.machine.next_offset and (batch := store.locate_batch(needed)):
-            cutoff_ms = min(cutoff_ms, batch.append_time_ms)
+        cutoff_ms = _cutoff_sparing(store, kept_for, cutoff_ms)
     if retention_bytes and store.machine.compacted and store.stored_bytes() <= retention_bytes:
         retention_bytes = 0  # the total is more accurate than the sizes of single batches
     if store.scans.trims is None:
@@ -65,6 +66,8 @@ def due_trim(
         consumed_by=consumed_by,
     )
     if store.remote is not None:
+        # Offloaded records are trimmed by whole blocks, until `refine` has fetched the index rows
+        # of the block in which a limit lies.
         start_bytes = store.machine.stored_bytes_ever - retention_bytes if retention_bytes else 0
         first_offset = trim.first_offset if trim else store.machine.first_offset
         store.remote.refine(
@@ -73,7 +76,18 @@ def due_trim(
     return trim
 
 
+def _cutoff_sparing(store: PartitionStore, subscriptions: Sequence[str], cutoff_ms: int) -> int:
+    """Lowers the cutoff to the append time of the first record that a subscription still needs."""
+    done_below = min(map(store.machine.done_below, subscriptions))
+    first_needed = max(store.machine.first_offset, done_below)
+    if first_needed >= store.machine.next_offset:
+        return cutoff_ms
+    batch = store.locate_batch(first_needed)
+    return min(cutoff_ms, batch.append_time_ms) if batch else cutoff_ms
+
+
 def _due_times(store: PartitionStore, offset: int) -> Iterator[BatchDue]:
+    """Yields the delivery times of the batches from `offset` on, first remote and then local."""
     if store.remote is not None:
         yield from store.remote.due_times(offset)
     yield from map(batch_due, store.live_rows(max(offset, store.machine.remote.end_offset)))
@@ -102,7 +116,7 @@ def time_to_retention_ms(store: PartitionStore, retention_ms: int) -> float:
 
 
 def due_expiry(store: PartitionStore, is_nameless: Callable[[int], bool]) -> ExpireProducers | None:
-    """Returns a command to expire idle nameless producers. Each call scans a sixteenth."""
+    """Returns a command to expire the idle nameless producers in the next buckets of the table."""
     producers = store.machine.producers
     if producers.is_empty:
         return None
@@ -123,7 +137,7 @@ def time_to_expiry_ms(store: PartitionStore) -> float:
     producers = store.machine.producers
     if producers.count > min(_SCANNED_PRODUCERS_MAX, _CROWDED_PRODUCERS):
         return 0
-    oldest_ms = min((known.log_time_ms for _, known in producers.items()), default=inf)
+    oldest_ms = min((producer.log_time_ms for _, producer in producers.items()), default=inf)
     return oldest_ms + store.machine.settings.producer_expiry_ms - store.stamp().log_time_ms
 
 
@@ -139,7 +153,7 @@ def due_eviction(
     Each call scans a sixteenth of the table."""
     producers = store.machine.producers
     stamp = store.stamp()
-    evictable: list[tuple[bool, int, int]] = []
+    evictable: list[tuple[bool, int, int]] = []  # (risks a duplicate, last use, producer id)
     for bucket in _next_buckets(store.scans.producer_buckets, producers.bucket_count):
         evictable += producers.evictable_in(bucket, stamp.log_time_ms)
     in_transaction = {producer_id for producer_id, _ in store.machine.transactions.open}
@@ -153,7 +167,8 @@ def due_eviction(
         return None
     producer_ids = tuple(producer_id for producer_id, _ in due)
     last_used_at_ms = max(used_at_ms for _, used_at_ms in due)
-    return ExpireProducers(stamp, producer_ids, stamp.log_time_ms - last_used_at_ms)
+    idle_ms = stamp.log_time_ms - last_used_at_ms  # All of them have been idle for this long.
+    return ExpireProducers(stamp, producer_ids, idle_ms)
 
 
 # --- subscriptions -------------------------------------------------------------------------------
@@ -164,14 +179,14 @@ def due_drop(store: PartitionStore, is_deleted: Callable[[str], bool]) -> DropPo
     partition had no leader at the time, or if an outdated node used the subscription later.
     Each call scans a quarter of the positions."""
     machine = store.machine
-    known = [queue.subscription_id for queue in machine.queues]
+    subscription_ids = [queue.subscription_id for queue in machine.queues]
     tables = [table for table in (machine.positions, machine.origins) if not table.is_empty]
     if tables:
         for bucket in _next_buckets(store.scans.subscription_buckets, SUBSCRIPTION_BUCKETS):
             for table in tables:
-                known += table.ids_in(bucket)
-    due = tuple(dict.fromkeys(filter(is_deleted, known)))
-    return DropPositions(store.stamp(), due) if due else None
+                subscription_ids += table.ids_in(bucket)
+    deleted_ids = tuple(dict.fromkeys(filter(is_deleted, subscription_ids)))
+    return DropPositions(store.stamp(), deleted_ids) if deleted_ids else None
 
 
 def _next_buckets(cursor: Iterator[int], bucket_count: int) -> list[int]:

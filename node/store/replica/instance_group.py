@@ -44,10 +44,11 @@ class InstanceGroup:
         self.users = 0  # the open `with` blocks
         self.gate: Callable[[bytes], None] | None = None  # may reject a proposal by raising
         self._ended = ended
-        self._end_reason: BaseException | None = None
+        self._end_reason: BaseException | None = None  # None until `end`
         shared.held[number] = self.store, self.end
         host.set_may_lag(False)  # A replica with readers must learn of commits at once.
         self.store.set_leader_term(shared.leader_term)
+        # Take over the count of the commands that were proposed while the instance was not held.
         if (proposed := shared.proposed.get(number)) is not None:
             self.store.proposed_index = proposed.last_index
 
@@ -145,7 +146,8 @@ def propose_commands(
     images: Sequence[InstanceImage] = (),
 ) -> asyncio.Future[object]:
     """Proposes commands for several instances as one entry. The future's result lists the reply to
-    each command, and is empty if there are `images`.
+    each command, and is empty if there are `images`. The InstanceCommands message in shared.proto
+    documents `receipt` and `images`, which are passed through.
 
     The caller must have checked that their topics are shared and writable. It raises the errors of
     `Group.propose`.
@@ -154,19 +156,21 @@ def propose_commands(
     # A held instance counts its commands in flight itself. The shared store counts for the others.
     unheld: dict[int, Proposed] = {}
     for addressed in commands:
-        if addressed.number not in shared.held:
-            earlier = unheld.get(addressed.number) or shared.proposed.get(
-                addressed.number, NOTHING_PROPOSED
-            )
-            index, records, size = earlier
-            if type(addressed.command) is Append:
-                records += addressed.command.record_count
-                size += len(addressed.command.batch)
-            index = index or shared.command_count(addressed.number)
-            unheld[addressed.number] = Proposed(index + 1, records, size)
+        number = addressed.number
+        if number in shared.held:
+            continue
+        earlier = unheld.get(number) or shared.proposed.get(number, NOTHING_PROPOSED)
+        last_index, records, batch_bytes = earlier
+        if type(addressed.command) is Append:
+            records += addressed.command.record_count
+            batch_bytes += len(addressed.command.batch)
+        if not last_index:  # No command is in flight, so the count continues from the applied ones.
+            last_index = shared.command_count(number)
+        unheld[number] = Proposed(last_index + 1, records, batch_bytes)
     decoded = [addressed.command for addressed in commands]
     data = for_instances(commands, receipt, images)
     future = host.propose(data, decoded, expected_term=shared.leader_term)
+    # The counts change only now, because `propose` may raise.
     shared.proposed.update(unheld)
     for addressed in commands:
         if addressed.number not in unheld:

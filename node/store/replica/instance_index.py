@@ -2,7 +2,14 @@
 
 A dedicated partition's index rows point into its own Raft log. An instance has no log, so beside
 each row it stores either a copy of the append command or, for a large batch, a *reference* to the
-entry in the group's log. instance.py lists the keys.
+entry in the group's log. The keys follow the instance's prefix, which ends with its topic's number:
+
+    r  base offset u64   the index row
+    e  base offset u64   the copy of the command
+    k  base offset u64   the reference
+
+Copies and references are stored with a checksum (`seal`). A reference keeps its entry from being
+deleted, so deleting one must *release* the entry: `RetainedEntries` then checks it again.
 """
 
 from __future__ import annotations
@@ -38,7 +45,7 @@ class InstanceIndex(RecordIndex):
     """A RecordIndex that also stores and deletes the command of each batch, or its reference.
 
     `read_entry` reads the group's log. `retained` is told which entries gain and lose references,
-    and is None outside a running replica.
+    and is None outside a running replica. An instance that `is_new` has no rows in the engine yet.
     """
 
     def __init__(
@@ -53,8 +60,8 @@ class InstanceIndex(RecordIndex):
         super().__init__(reader, 0, prefix=prefix + b"r")
         # What the next `put` stores beside its row. The caller sets it beforehand.
         self.command: bytes | memoryview | Reference = b""
-        # The base offsets of the rows in the unwritten batch, which scans do not see yet. The
-        # shared store clears the list after each turn.
+        # The base offsets of the rows in the current write batch, which scans do not see yet. The
+        # shared store clears the list for the next write batch.
         self.unwritten: list[int] = []
         self._command_prefix = prefix + b"e"
         self._reference_prefix = prefix + keys.REFERENCE
@@ -112,7 +119,7 @@ class InstanceIndex(RecordIndex):
         return None
 
     def copied_share(self, offset: int) -> float:
-        """Estimates which share of the bytes from the offset on is in pages and not in the log."""
+        """Estimates which share of the bytes from the offset on is copied, and not referenced."""
         if not self._may_have_references:
             return 1
         rows = list(islice(self.rows(offset), _SAMPLED_ROWS))
@@ -137,7 +144,10 @@ class InstanceIndex(RecordIndex):
     @property
     def _may_have_references(self) -> bool:
         retained = self._retained
-        return retained is None or retained.first_index < INDEX_MAX or bool(retained.referrers)
+        if retained is None:
+            return True
+        has_stored_references = retained.first_index < INDEX_MAX
+        return has_stored_references or bool(retained.referrers)  # of the entry being applied
 
     def _delete_references(self, batch: WriteBatch, first: int, end: int) -> None:
         """Deletes the references in an offset range, and releases the entries they point to."""
@@ -153,6 +163,7 @@ class InstanceIndex(RecordIndex):
                     index = _entry_index(stored)
                     self._release(index, index + 1)
                 return
+            # There are too many to read. Entry indexes rise with offsets, so the ends bound them.
             _, oldest = references[0]
             _, newest = next(self._reader.scan(*bounds, reverse=True))
             self._release(_entry_index(oldest), _entry_index(newest) + 1)
@@ -176,7 +187,8 @@ class InstanceIndex(RecordIndex):
         return None
 
     def _start_key(self, reader: EngineReader, offset: int) -> bytes:
-        """Avoids a reverse seek that would step over the deleted rows of all earlier instances."""
+        """Skips the search for an earlier row if none can exist: `_floor`, once checked, is a lower
+        bound of the base offsets. It would step over the deleted rows of all earlier instances."""
         if self._is_floor_checked and offset <= self._floor and reader is self._reader:
             return self._key(offset)
         return super()._start_key(reader, offset)

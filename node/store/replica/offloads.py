@@ -25,7 +25,7 @@ BLOCKS_MAX = 24  # An Offload stays below 4 KiB, which a replica with a full dis
 # One call of SegmentDraft.fill copies about this much at most.
 _STEP_ROWS = 200
 _STEP_BYTES = 1 << 20
-# A segment takes this share of the local retention, so that objects are not needlessly small.
+# So that objects are not needlessly small, a segment covers a quarter of the local retention.
 _RETENTION_SHARES = 4
 _LATE_MS_MAX = 600_000  # how long an aged batch may wait for others to share its segment
 
@@ -44,15 +44,23 @@ def due_segment(
     if 0 < local_bytes < size:
         wanted_bytes = max(size - local_bytes, local_bytes // _RETENTION_SHARES)
     cutoff_ms = store.confirmed_ms() - local_ms if local_ms else 0
-    is_due = wanted_bytes > 0
-    if not is_due and first.append_time_ms < cutoff_ms:
-        late_ms = min(local_ms // _RETENTION_SHARES, _LATE_MS_MAX)
-        first_recent = store.index.find_by_time(cutoff_ms)
-        aged_bytes = size - (store.stored_bytes(first_recent.base_offset) if first_recent else 0)
-        is_due = first.append_time_ms < cutoff_ms - late_ms or aged_bytes >= SEGMENT_BYTES
-    if not is_due:
-        return None
-    return SegmentDraft(store, min(base_offset, first.base_offset), end, wanted_bytes, cutoff_ms)
+    if wanted_bytes > 0 or _is_due_by_age(store, first, size, cutoff_ms, local_ms):
+        base_offset = min(base_offset, first.base_offset)
+        return SegmentDraft(store, base_offset, end, wanted_bytes, cutoff_ms)
+    return None
+
+
+def _is_due_by_age(
+    store: PartitionStore, first: RecordRow, size: int, cutoff_ms: int, local_ms: int
+) -> bool:
+    """Returns whether the batches from before `cutoff_ms` fill a segment, or the `first` has waited
+    long enough for that. `size` is that of all batches from `first` on."""
+    if first.append_time_ms >= cutoff_ms:
+        return False
+    late_ms = min(local_ms // _RETENTION_SHARES, _LATE_MS_MAX)
+    first_recent = store.index.find_by_time(cutoff_ms)
+    recent_bytes = store.stored_bytes(first_recent.base_offset) if first_recent else 0
+    return first.append_time_ms < cutoff_ms - late_ms or size - recent_bytes >= SEGMENT_BYTES
 
 
 def first_movable(store: PartitionStore, after: int = 0) -> RecordRow | None:
@@ -60,15 +68,19 @@ def first_movable(store: PartitionStore, after: int = 0) -> RecordRow | None:
     machine = store.machine
     offset = machine.live_offset(max(machine.local_offset, after))
     end = _movable_end(machine)
-    first = next(store.live_rows(offset), None) if store.can_offload and offset < end else None
+    if not store.can_offload or offset >= end:
+        return None
+    first = next(store.live_rows(offset), None)
     return first if first is not None and first.next_offset <= end else None
 
 
 def _movable_end(machine: PartitionMachine) -> int:
     """Returns the offset from which records must stay local."""
-    # A mirror's first copy may exceed the disk, and none of its records is stable before the end.
+    # Normally only stable records, which consumers can see, are moved. While a mirror makes its
+    # initial copy (`copy_index` is set), none is stable, yet the copy may exceed the disk.
     end = machine.next_offset if machine.mirror.copy_index else machine.stable_offset
-    return min(end, machine.compacted.skip_back(machine.next_offset - 1))
+    last_live_offset = machine.compacted.skip_back(machine.next_offset - 1)
+    return min(end, last_live_offset)
 
 
 class SegmentDraft:
@@ -85,7 +97,7 @@ class SegmentDraft:
         self.size = 0  # of the commands and rows so far
         self._store = store
         self._end = end
-        self._wanted_bytes = wanted_bytes
+        self._wanted_bytes = wanted_bytes  # counts down as batches are added
         self._cutoff_ms = cutoff_ms
         self._builder = SegmentBuilder(base_offset)
         self._block = _Block()
@@ -99,17 +111,20 @@ class SegmentDraft:
         if self.is_obsolete:
             return True
         offset = machine.live_offset(self.next_offset)
-        for count, row in enumerate(store.live_rows(offset) if offset < self._end else ()):
+        if offset >= self._end:
+            return True
+        for count, row in enumerate(store.live_rows(offset)):
             if count == _STEP_ROWS or self.size - size_before >= _STEP_BYTES:
                 return False
             offset = machine.live_offset(self.next_offset)
-            if row.base_offset > offset and not machine.mirror.copy_index:  # A copy skips offsets.
+            has_gap = row.base_offset > offset
+            if has_gap and not machine.mirror.copy_index:  # A mirror's initial copy skips offsets.
                 raise CorruptRow(f"the index row of offset {offset} is missing")
             is_wanted = self._wanted_bytes > 0 or row.append_time_ms < self._cutoff_ms
             if row.next_offset > self._end or not is_wanted or self.size >= SEGMENT_BYTES:
                 break
             if not self._block.has_room(row):
-                if len(self._builder.blocks) == BLOCKS_MAX - 1:
+                if len(self._builder.blocks) == BLOCKS_MAX - 1:  # The open block is the last.
                     break
                 self._close_block()
             self._add(row)
@@ -133,6 +148,7 @@ class SegmentDraft:
         if (command := self._store.command_data(row)) is None:
             raise CorruptEntry(f"entry {row.entry_index} is missing", index=row.entry_index)
         key, value = self._store.index.stored(row)
+        # A segment has the times as they are stored. Readers apply the clock corrections.
         is_corrected = bool(self._store.machine.time_corrections)
         self._block.add(decode_row(key, value) if is_corrected else row, value, command)
         self.size += len(command) + len(value)
@@ -151,12 +167,12 @@ class _Block:
 
     def __init__(self) -> None:
         self.rows: list[RecordRow] = []
-        self.values: list[bytes] = []
+        self.values: list[bytes] = []  # the encoded rows
         self.commands: list[bytes | memoryview] = []
         self._size = 0
-        self._features = 0
-        self._delay_ms = 0
-        self._deliver_at_ms = 0
+        self._features = 0  # the union of the batches' FEATURES bits
+        self._delay_ms = 0  # the longest delay of any record
+        self._deliver_at_ms = 0  # the latest delivery time of any record
 
     def has_room(self, row: RecordRow) -> bool:
         """Returns whether the batch fits. Deleted batches in between count too, because readers
@@ -195,6 +211,6 @@ class _Block:
             delay_ms=self._delay_ms,
             deliver_at_ms=self._deliver_at_ms,
             features=self._features,
-            commands_bytes=0,
+            commands_bytes=0,  # SegmentBuilder fills in both sizes.
             rows_bytes=0,
         )

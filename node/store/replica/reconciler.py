@@ -7,6 +7,12 @@ an earlier incarnation has lost its votes and its log.
 
 The catalog keeps no list of pending deletions, which would grow while a node is down. Once the
 local catalog is known to be current, any stored replica that it does not name is deleted.
+
+A group's stored *identity* names its latest replica on this node, and outlives that replica's data.
+Replica ids only rise, so a replay of old catalog changes cannot bring back a deleted replica.
+
+A new replica normally starts empty. When a topic moves out of a shared group, shared/moves.py
+*prefills* it instead: `start_prefill`, `reserve`, the copy, `release`, and only then the opening.
 """
 
 from __future__ import annotations
@@ -62,12 +68,12 @@ class ReplicaReconciler:
         self._new_store = new_store
         self._on_deleted = on_deleted
         self._on_damage = on_damage
-        self._changed_groups: dict[int, None] = {}
+        self._changed_groups: dict[int, None] = {}  # an ordered set of the groups to reconcile
         self._has_work = asyncio.Event()
         self._unopened: dict[int, int] = {}  # the group id of each replica that cannot be opened
         # This is called before a new replica is opened. It returns True if it has called `reserve`.
         self.start_prefill: Callable[[CatalogGroup, int], bool] = lambda _row, _replica_id: False
-        self._reserved_groups: set[int] = set()
+        self._reserved_groups: set[int] = set()  # being prefilled, and so not reconciled
         self._prefilled_replicas: set[int] = set()  # until they are open
         cluster.on_change(self._catalog_changed)
 
@@ -147,7 +153,7 @@ class ReplicaReconciler:
         except StorageError as error:
             self._changed_groups.clear()
             self._on_damage(error)
-        except OF_ONE_GROUP as error:
+        except OF_ONE_GROUP as error:  # errors that leave the other groups usable
             self._unopened[replica_id] = row.group_id
             logger.critical(
                 "group %d: replica %d can not be opened: %r. The node runs without it; its data"
@@ -172,7 +178,7 @@ class ReplicaReconciler:
         )
         group.gate = partial(self._replicas.gate, row.owner, store)
         if isinstance(store, SharedStore):
-            group.set_may_lag(True)  # until an instance is used here
+            group.set_may_lag(True)  # It may learn of commits late until one of its topics is used.
         self._replicas.add(LocalReplica(group, store, log, row.owner, row.partition))
         is_empty_founder = replica_id in row.founding and not log.last_index
         if is_empty_founder or replica_id in self._prefilled_replicas:
@@ -228,6 +234,7 @@ class ReplicaReconciler:
     def _stored_groups_from(self, first_id: int) -> Iterator[int]:
         """Finds the groups of moved topics, whose ids do not come from the catalog's counter."""
         try:
+            # Each key begins with its group's id, so one seek finds the next group.
             while row := next(self._engine.scan(first_id.to_bytes(8), b"\xff" * 8), None):
                 key, _ = row
                 group_id = int.from_bytes(key[:8])

@@ -6,6 +6,12 @@ each batch, which maps its offsets to that entry. Old batches may have been offl
     first_offset          local_offset          stable_offset          next_offset
          |--- remote store ----|------------------ Raft log -----------------|
          |---------- visible to consumers ------------|
+
+Within that range, `machine.compacted` marks the offsets that key compaction or an aborted
+transaction has removed, and a *hole* is a range of deleted batches. All other records are *live*.
+
+Sizes are differences of a running total: `machine.stored_bytes_ever` counts all bytes that were
+ever appended, and a batch's *start bytes* are that count before it.
 """
 
 from __future__ import annotations
@@ -77,20 +83,20 @@ class PartitionRecords:
         machine = self.machine
         end = machine.stable_offset if end_offset is None else min(machine.next_offset, end_offset)
         offset = max(offset, machine.first_offset)
-        found: list[StoredBatch] = []
+        batches: list[StoredBatch] = []
         size = 0
         rows = self.live_rows(offset)
         try:
             while offset < end and (row := next(rows, None)) is not None:
                 size += row_bytes(row)
                 offset = row.next_offset
-                if row.base_offset >= end or (found and size > bytes_max):
+                if row.base_offset >= end or (batches and size > bytes_max):
                     break
-                found.append(StoredBatch(row, self.batch(row)))
+                batches.append(StoredBatch(row, self.batch(row)))
         except NotCached:
-            if not found:
+            if not batches:
                 raise
-        return found
+        return batches
 
     def batch(self, row: RecordRow) -> bytes:
         """Returns a row's batch, which may lack compacted records. Raises CorruptEntry."""
@@ -137,15 +143,15 @@ class PartitionRecords:
         reader: EngineReader | None,
     ) -> Iterator[RecordRow]:
         """Yields the rows of `scan` that still have a record, and seeks past long gaps."""
-        offset = self.machine.compacted.skip(offset)
-        rows = scan(offset, reader)
+        live_offset = self.machine.compacted.skip(offset)  # the next that is not removed
+        rows = scan(live_offset, reader)
         while (row := next(rows, None)) is not None:
-            if offset < row.base_offset:
-                offset = self.machine.compacted.skip(row.base_offset)
-            if offset < row.next_offset:
+            if live_offset < row.base_offset:
+                live_offset = self.machine.compacted.skip(row.base_offset)
+            if live_offset < row.next_offset:
                 yield row
-            elif offset - row.next_offset > _SEEK_ROWS * row.record_count:
-                rows = scan(offset, reader)
+            elif live_offset - row.next_offset > _SEEK_ROWS * row.record_count:
+                rows = scan(live_offset, reader)
 
     def _first_row_above(self, reader: EngineReader, above: int) -> RecordRow | None:
         """Finds, by binary search, the first local row whose entry index is above `above`."""
@@ -176,13 +182,15 @@ class PartitionRecords:
     def located(self, first: int, end: int) -> Hole:
         """Describes the offsets from `first` up to `end` as a hole, with the entries and bytes that
         they occupy in this replica's log. Raises CorruptRow."""
-        inner = self.index.find(first)
-        after = self.index.find(end)
-        last_index = after.entry_index - 1 if after else self.machine.applied_index
-        if inner is None or inner.base_offset >= end:
+        first_row = self.index.find(first)
+        row_after = self.index.find(end)
+        last_index = row_after.entry_index - 1 if row_after else self.machine.applied_index
+        if first_row is None or first_row.base_offset >= end:
             return Hole(first, end, 0, last_index, last_index)
-        end_bytes = row_start_bytes(after) if after else self.machine.stored_bytes_ever
-        return Hole(first, end, end_bytes - row_start_bytes(inner), inner.entry_index, last_index)
+        end_bytes = row_start_bytes(row_after) if row_after else self.machine.stored_bytes_ever
+        return Hole(
+            first, end, end_bytes - row_start_bytes(first_row), first_row.entry_index, last_index
+        )
 
     # --- searching -------------------------------------------------------------------------------
 
@@ -250,10 +258,12 @@ class PartitionRecords:
         if offset >= machine.next_offset:
             return 0
         if not offset and machine.compacted:
-            start_bytes = machine.holes.stored_bytes + machine.compacted.above(0)[1]
+            _, compacted_bytes = machine.compacted.above(0)
+            start_bytes = machine.holes.stored_bytes + compacted_bytes
         elif (place := self.locate_batch(offset)) is not None:
             start_bytes = place.start_bytes
             if place.is_block and offset > place.base_offset:
+                # Only the size of the whole remote block is known, so interpolate.
                 count = place.next_offset - place.base_offset
                 start_bytes += place.stored_bytes * (offset - place.base_offset) // count
         else:

@@ -1,7 +1,8 @@
 """Keeps the entries of a shared group's log for as long as instances refer to their batches.
 
 An *instance* is the partition of one topic in the group. It leaves a large batch in the group's log
-instead of copying it. Two kinds of page record that, one in each direction:
+instead of copying it. Two kinds of *page* (a named value in the group's on-disk state) record that,
+one in each direction. Their names and contents are:
 
     i  topic number u64, k, base offset u64  a Reference to the command that appended a batch
     k  entry index u64                       the entry's term and size, and its Referrers
@@ -31,11 +32,11 @@ REFERENCED_BYTES_MIN = 4 << 10
 # An entry is read and kept as a whole. References to it are therefore used only if it is at most
 # this many times as large as the copies that they replace.
 ENTRY_RATIO_MAX = 8
-RETAINED = b"k"
+RETAINED = b"k"  # begins the name of a retained entry's page
 INDEX_MAX = 2**64 - 1
-_STEP_ENTRIES = 64
-_REFERENCE = struct.Struct("<QQI")
-_REFERRER = struct.Struct("<QQI")
+_STEP_ENTRIES = 64  # about so many are checked by one `collect`
+_REFERENCE = struct.Struct("<QQI")  # the fields of a Reference
+_REFERRER = struct.Struct("<QQI")  # the fields of a Referrer
 _RETAINED = struct.Struct("<QI")  # term, size
 
 
@@ -84,7 +85,7 @@ class RetainedEntry(NamedTuple):
     @classmethod
     def decode(cls, name: bytes, page: bytes) -> RetainedEntry:
         term, size = _RETAINED.unpack_from(page)
-        referrers = [Referrer(*one) for one in _REFERRER.iter_unpack(page[_RETAINED.size :])]
+        referrers = [Referrer(*fields) for fields in _REFERRER.iter_unpack(page[_RETAINED.size :])]
         return cls(int.from_bytes(name[-8:]), term, size, referrers)
 
 
@@ -100,9 +101,9 @@ def is_worth_a_reference(batch_bytes: int, copies: int, entry_bytes: int) -> boo
 class RetainedEntries:
     """The garbage collector for one replica's log entries. Its methods raise CorruptRow.
 
-    An entry is checked for references when it has left the Raft tail, and again whenever it loses
-    one. The pending checks are only in memory, so all entries are checked after a restart or a
-    catch-up.
+    An entry is checked for references once Raft no longer needs it (below `log.first_index`), and
+    again whenever it loses one. The pending checks are only in memory, so all entries are checked
+    after a restart or a catch-up.
 
     - `first_index` is the index of the first retained entry, or INDEX_MAX if there is none.
     - `referrers` collects the batches that refer to the entry being applied. `retain` stores them.
@@ -142,13 +143,13 @@ class RetainedEntries:
     @property
     def has_unchecked(self) -> bool:
         if self.first_index == INDEX_MAX:
-            return False  # Checkpoints delete the whole history.
+            return False  # Nothing is retained, so checkpoints delete all old entries.
         first_unchecked = max(self._checked_end, self.first_index)
         return bool(self._released) or first_unchecked < self._log.first_index
 
     def collect(self) -> int:
         """Checks some entries, deletes those without references, and returns how many referrers
-        it has read. It must run between turns."""
+        it has read. No write batch of applied entries may be pending."""
         batch = self._engine.new_batch()
         checked = self._check_released(batch) if self._released else self._check_next(batch)
         self._engine.write(batch)
@@ -160,36 +161,49 @@ class RetainedEntries:
         between them, to which nothing has ever referred."""
         first = max(self._checked_end, self.first_index)
         entries, end = self._read(first, self._log.first_index)
-        used_sizes = {
-            entry.entry_index: entry.size
-            for entry in entries
-            if not self._drop_unused(batch, entry)
-        }
+        used_sizes: dict[int, int] = {}
+        for entry in entries:
+            if not self._drop_unused(batch, entry):
+                used_sizes[entry.entry_index] = entry.size
         self._log.delete_except(batch, first, end - 1, used_sizes)
         self._checked_end = end
         return entries
 
     def _check_released(self, batch: WriteBatch) -> list[RetainedEntry]:
         """Checks some of the entries that may have lost references, and returns them."""
+        entries = self._take_released()
+        runs: list[tuple[int, int, int]] = []  # (first index, last index, bytes)
+        for entry in entries:
+            if self._drop_unused(batch, entry):
+                index = entry.entry_index
+                runs.append((index, index, entry.size + STORED_OVERHEAD_BYTES))
+        if runs:
+            self._log.delete_runs(batch, runs)
+        return entries
+
+    def _take_released(self) -> list[RetainedEntry]:
+        """Removes one step's worth of ranges from `_released`, and returns their entries."""
         entries: list[RetainedEntry] = []
         for _ in range(_STEP_ENTRIES):
-            first, end = heappop(self._released)
-            while self._released and self._released[0][0] <= end:
-                end = max(end, heappop(self._released)[1])
+            first, end = self._pop_released_range()
             in_range, reached = self._read(first, end)
             entries += in_range
             if reached < end:
                 heappush(self._released, (reached, end))
             if len(entries) >= _STEP_ENTRIES or not self._released:
                 break
-        runs = [
-            (entry.entry_index, entry.entry_index, entry.size + STORED_OVERHEAD_BYTES)
-            for entry in entries
-            if self._drop_unused(batch, entry)
-        ]
-        if runs:
-            self._log.delete_runs(batch, runs)
         return entries
+
+    def _pop_released_range(self) -> tuple[int, int]:
+        """Pops the lowest range, merged with all that overlap or touch it."""
+        first, end = heappop(self._released)
+        while self._released:
+            next_first, next_end = self._released[0]
+            if next_first > end:
+                break
+            heappop(self._released)
+            end = max(end, next_end)
+        return first, end
 
     def _read(self, first: int, end: int) -> tuple[list[RetainedEntry], int]:
         """Returns one step of the retained entries in a range, and the index at which it ends."""
@@ -207,10 +221,11 @@ class RetainedEntries:
                 if stored and unseal(stored) == entry.reference_of(referrer).encode():
                     return False
             except (CorruptRow, ValueError):
-                return False  # A read will have it repaired.
+                return False  # A damaged reference may be live. The next read starts its repair.
         batch.delete(self._checkpoints.page_key(retained_name(entry.entry_index)))
         return True
 
     def _find_first(self, index: int) -> None:
+        """Sets `first_index` to the first retained entry from `index` on."""
         pages = self._checkpoints.scan_pages(retained_name(index), retained_name(INDEX_MAX))
         self.first_index = next((int.from_bytes(name[1:]) for name, _ in pages), INDEX_MAX)

@@ -4,11 +4,14 @@ Key compaction only marks records as removed, and numbers its removals with a *s
 visits the batches that have lost records since the serial that it last finished.
 
 A batch without survivors loses its index row and its entry. Any other is rewritten in place, under
-the same entry index, so that entries still rise with offsets. Only the log's history is changed,
-which Raft never replays or compares. Each step is one atomic write and may be repeated.
+the same entry index, so that entries still rise with offsets. Entries in the *Raft tail*, from
+`log.first_index` on, are left alone, because Raft may still replay or compare them. Each step is
+one atomic write and may be repeated.
 
-An instance of a shared group has a page while it needs a sweep, so it need not stay loaded. The
-sweep of such a group also deletes the entries to which no instance refers any more.
+A partition with its own Raft group keeps its progress in a ReclaimMark. An *instance*, a partition
+inside a shared group, has an UNSWEPT page on disk for as long as it needs a sweep, so it need not
+stay loaded. The page holds the last finished serial. The sweep of a shared group also deletes the
+entries to which no instance refers any more.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from itertools import islice
 
 from cluster.interfaces import CorruptEntry, CorruptRow, Engine, Entry, StorageError
@@ -51,6 +54,14 @@ _REFERRER_US = 10  # the estimated time to check one reference to a log entry
 _ROOM_BYTES_MIN = 64 << 20  # a rewrite takes space before RocksDB frees any
 
 
+@dataclass(slots=True)
+class _EmptyRun:
+    """Adjacent batches without survivors, which are deleted together."""
+
+    rows: list[RecordRow] = field(default_factory=list)
+    entry_bytes: int = 0
+
+
 class CompactionSweeper:
     """Periodically sweeps all local replicas. `damaged` starts the repair of a replica."""
 
@@ -69,7 +80,8 @@ class CompactionSweeper:
         self._damaged = damaged
         self._interval_s = interval_ms / 1000
         self._pace = WorkPace(BACKGROUND_PAUSE_S)
-        self._swept_indexes: dict[int, int] = {}  # where each shared group last had nothing to do
+        # For each shared group, the applied index at which its last complete sweep began.
+        self._swept_indexes: dict[int, int] = {}
 
     async def run(self) -> None:
         async for _ in every(self._interval_s):
@@ -78,7 +90,9 @@ class CompactionSweeper:
                     with suppress(CorruptRow):  # The damaged page stops the node.
                         await self._sweep_instances(local, local.store)
                         await self._collect_entries(local, local.store)
-            for local in [one for one in self._replicas.all() if one.store.machine.compacted]:
+            for local in [
+                replica for replica in self._replicas.all() if replica.store.machine.compacted
+            ]:
                 try:
                     await self._sweep(local)
                 except (CorruptEntry, CorruptRow) as error:
@@ -90,6 +104,15 @@ class CompactionSweeper:
     def _has_room(self) -> bool:
         return self._engine.room_bytes >= _ROOM_BYTES_MIN
 
+    def _can_resume(self, local: LocalReplica) -> bool:
+        """Returns whether the last sweep was incomplete, and what stopped it has passed."""
+        mark = local.store.reclaim_mark
+        if mark.offset == OFFSET_MAX:  # It was complete.
+            return False
+        if mark.blocked_index:  # It reached the Raft tail.
+            return mark.blocked_index < local.log.first_index
+        return self._has_room
+
     async def _sweep(self, local: LocalReplica) -> None:
         """Reclaims what compaction has removed since the replica's mark, and advances the mark. If
         a batch is still in the Raft tail or the disk is too full, the mark says where to resume."""
@@ -97,12 +120,7 @@ class CompactionSweeper:
         compacted = local.store.machine.compacted
         mark.load()
         serial = compacted.serial
-        if mark.offset == OFFSET_MAX:  # The last sweep was complete.
-            can_resume = False
-        elif mark.blocked_index:
-            can_resume = mark.blocked_index < local.log.first_index
-        else:
-            can_resume = self._has_room
+        can_resume = self._can_resume(local)
         if serial < mark.serial or (serial == mark.serial and not can_resume):
             return  # a lower serial means that the replica is still replaying its log
         resume_offset = OFFSET_MAX
@@ -132,42 +150,47 @@ class CompactionSweeper:
         Returns the estimated work in microseconds."""
         machine = local.store.machine
         work_us = STORED_BATCH_US
-        # Runs of adjacent empty batches, each as its rows and the sizes of their entries.
-        emptied: list[tuple[list[RecordRow], list[int]]] = [([], [])]
+        empty_runs = [_EmptyRun()]  # The last is still open, and may have no rows.
         rewritten: list[tuple[Entry, int]] = []  # each new entry, and the bytes that it saves
         # Read everything first: a corrupt entry must not leave the log's sizes ahead of the disk.
         for row in rows:
-            run, sizes = emptied[-1]
+            run = empty_runs[-1]
             if machine.live_offset(row.base_offset) >= row.next_offset:
                 entry = local.log.entry(row.entry_index)
                 work_us += STORED_BATCH_US + (entry.size // BYTES_PER_US if entry else 0)
-                run.append(row)
-                sizes.append(entry.size + STORED_OVERHEAD_BYTES if entry else 0)
+                run.rows.append(row)
+                run.entry_bytes += entry.size + STORED_OVERHEAD_BYTES if entry else 0
                 continue
             removed = machine.compacted.bits(row.base_offset, row.record_count)
             entry = local.log.entry(row.entry_index) if removed else None
             work_us += STORED_BATCH_US
             if entry:
                 work_us += entry.size // BYTES_PER_US + row.record_count
-            if run:
-                emptied.append(([], []))
+            if run.rows:
+                empty_runs.append(_EmptyRun())
             if entry is not None and may_rewrite and (data := _without(entry.data, row, removed)):
                 new = Entry.create(index=entry.index, term=entry.term, kind=entry.kind, data=data)
                 rewritten.append((new, entry.size - new.size))
+        self._write_reclaimed(local, empty_runs, rewritten)
+        return work_us
+
+    def _write_reclaimed(
+        self, local: LocalReplica, empty_runs: list[_EmptyRun], rewritten: list[tuple[Entry, int]]
+    ) -> None:
         batch = self._engine.new_batch()
         log_bytes = local.log.log_bytes
         for new, saved_bytes in rewritten:
             local.log.shrink(batch, new, saved_bytes)
-        runs = []
-        for run, sizes in emptied:
-            if run:
-                local.store.index.delete_rows(batch, run)
-                runs.append((run[0].entry_index, run[-1].entry_index, max(1, sum(sizes))))
-        if runs or rewritten:
-            local.log.delete_runs(batch, runs)
+        entry_ranges = []
+        for run in empty_runs:
+            if run.rows:
+                local.store.index.delete_rows(batch, run.rows)
+                size = max(1, run.entry_bytes)  # 0 would mean all that is stored in the range
+                entry_ranges.append((run.rows[0].entry_index, run.rows[-1].entry_index, size))
+        if entry_ranges or rewritten:
+            local.log.delete_runs(batch, entry_ranges)
             self._engine.write(batch)
         self._counters.compaction_reclaimed_bytes += log_bytes - local.log.log_bytes
-        return work_us
 
     async def _collect_entries(self, local: LocalReplica, shared: SharedStore) -> None:
         """Deletes a shared group's unreferenced entries. It stops after one interval, so that no
@@ -181,6 +204,7 @@ class CompactionSweeper:
             await self._pace.spend(STORED_BATCH_US + referrers * _REFERRER_US)
 
     async def _sweep_instances(self, local: LocalReplica, shared: SharedStore) -> None:
+        """Sweeps the instances that have an UNSWEPT page, unless the group has not changed."""
         index = shared.machine.applied_index
         begin = UNSWEPT
         is_done = True
@@ -189,12 +213,13 @@ class CompactionSweeper:
         while local.group.failure is None:
             pages = shared.pages.scan(begin, prefix_end(UNSWEPT))
             names = [name for name, _ in islice(pages, _INSTANCES_PER_STEP)]
-            del pages
+            del pages  # The engine's iterator must not stay open while this task waits.
             if not names:
                 break
             for name in names:
-                is_done &= await self._sweep_instance(local, shared, int.from_bytes(name[1:]))
-            begin = names[-1] + b"\0"
+                number = int.from_bytes(name[1:])  # the topic's number follows UNSWEPT
+                is_done &= await self._sweep_instance(local, shared, number)
+            begin = names[-1] + b"\0"  # the lowest name after the last one
             shared.unload_unused()
         if is_done:
             self._swept_indexes[local.group_id] = index
@@ -203,17 +228,19 @@ class CompactionSweeper:
         """Sweeps one instance, and returns whether it is finished. Between two steps, the instance
         may be unloaded or deleted, and a catch-up may replace all pages."""
         name = unswept_name(number)
-        own_machine = shared.machine
+        machine_at_start = shared.machine  # A catch-up replaces it.
         is_done = True
 
-        def current() -> InstanceStore | None:
-            is_same = local.group.failure is None and shared.machine is own_machine
-            return shared.instance(number) if is_same and shared.exists(number) else None
+        def is_same_replica() -> bool:
+            return local.group.failure is None and shared.machine is machine_at_start
+
+        def load_instance() -> InstanceStore | None:
+            return shared.instance(number) if is_same_replica() and shared.exists(number) else None
 
         await self._pace.spend(STORED_BATCH_US)
-        if (store := current()) is None:
-            if local.group.failure is None and shared.machine is own_machine:
-                shared.pages.put(name, None)
+        if (store := load_instance()) is None:
+            if is_same_replica():
+                shared.pages.put(name, None)  # The instance is deleted, so its page goes too.
             return False
         serial = store.machine.compacted.serial
         swept_serial = int.from_bytes(shared.pages.get(name) or b"")
@@ -221,12 +248,12 @@ class CompactionSweeper:
         for offset, end in list(changed):
             while offset < end:
                 await poll_until(lambda: self._engine.pressure < 1.0, QUICK_RETRY_S)
-                if (store := current()) is None:
+                if (store := load_instance()) is None:
                     return False
                 may_rewrite = self._has_room
                 is_done &= may_rewrite
                 try:
-                    rows, _ = _next_rows(store, offset, end, OFFSET_MAX)
+                    rows, _ = _next_rows(store, offset, end, tail_index=OFFSET_MAX)  # no tail
                     work_us = self._reclaim_pages(store, rows, may_rewrite=may_rewrite)
                 except (CorruptEntry, CorruptRow, BatchRefused) as error:
                     # A read repairs what it needs, and a trim frees the rest.
@@ -234,9 +261,9 @@ class CompactionSweeper:
                     break
                 offset = rows[-1].next_offset if rows else end
                 await self._pace.spend(work_us)
-        if not is_done or (store := current()) is None:
+        if not is_done or (store := load_instance()) is None:
             return False
-        is_done = store.machine.compacted.serial == serial
+        is_done = store.machine.compacted.serial == serial  # More may have been removed meanwhile.
         shared.pages.put(name, None if is_done else serial.to_bytes(8))
         return is_done
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import closing, suppress
 from itertools import count
 
@@ -79,48 +79,49 @@ class Moves:
         self._engine = cluster.platform.engine
         self._founding = KeyedTasks(tasks, "found")
         self._finishing = KeyedTasks(tasks, "finish move")
-        self._slots = asyncio.Semaphore(_COPIES_MAX)
+        self._copy_slots = asyncio.Semaphore(_COPIES_MAX)
         reconciler.start_prefill = self._start_prefill
         cluster.watch_leaders(self._leader_changed)
 
-    def _moving(self, number: int) -> Topic | None:
+    def _moving_topic(self, number: int) -> Topic | None:
+        """Returns the topic if it is moving. The catalog lists founders only during a move."""
         topic = self._catalog.topic(number)
         return topic if topic is not None and topic.founders else None
 
     def _start_prefill(self, row: CatalogGroup, replica_id: int) -> bool:
         """Starts to fill a new replica if it is a founder, and returns whether it is one."""
-        topic = self._moving(row.owner)
+        topic = self._moving_topic(row.owner)
         if topic is None or replica_id not in topic.founders:
             return False
         self._reconciler.reserve(row.group_id, replica_id)
-        self._founding.start(row.group_id, self._found, topic, replica_id)
+        self._founding.start(row.group_id, self._fill_founder, topic, replica_id)
         return True
 
-    async def _found(self, topic: Topic, replica_id: int) -> None:
+    async def _fill_founder(self, topic: Topic, replica_id: int) -> None:
         """Copies the instance until that succeeds. If the move ends first, the replica starts empty
         and catches up with the others."""
         group_id = topic.group_ids[0]
         last_batch = None
         attempts = count(1)
-        while last_batch is None and self._moving(topic.number):
+        while last_batch is None and self._moving_topic(topic.number):
             if (source := self._source(topic)) is None:
                 await asyncio.sleep(backoff_s(next(attempts), _FIRST_PAUSE_S, _PAUSE_S_MAX))
                 continue
             try:
-                async with self._slots:
+                async with self._copy_slots:
                     last_batch = await self._copy(topic, source)
             except (CorruptRow, ValueError) as error:
                 logger.error("%s cannot be copied from its shared group: %s", topic.name, error)
                 await asyncio.sleep(_DAMAGED_PAUSE_S)
             if last_batch is None:
-                self._reconciler.reserve(group_id, replica_id)
+                self._reconciler.reserve(group_id, replica_id)  # erases the partial copy
                 await asyncio.sleep(RETRY_S)
         self._reconciler.release(group_id, replica_id, last_batch)
 
     def _source(self, topic: Topic) -> LocalReplica | None:
         """Returns the replica of the shared group if it has the sealed instance."""
         pool = self._catalog.shared_groups()
-        if pool is None or not self._moving(topic.number):
+        if pool is None or not self._moving_topic(topic.number):
             return None
         host = self._replicas.get(pool.group_ids[slot_of_instance(topic.group_ids[0])])
         if host is None or host.raft.failure is not None or host.raft.is_salvaged:
@@ -130,6 +131,7 @@ class Moves:
 
     async def _copy(self, topic: Topic, source: LocalReplica) -> WriteBatch | None:
         """Returns the batch that completes the replica, or None if the copy was abandoned."""
+        # Seed reads the stored state, which includes the seal only after a checkpoint.
         await self._cluster.checkpoint(source.raft, lambda: None)
         if self._source(topic) is not source:
             return None
@@ -141,7 +143,7 @@ class Moves:
                 await self._cluster.controller.refresh()
             except ControllerUnavailable:
                 return None
-            if not self._moving(topic.number):
+            if not self._moving_topic(topic.number):
                 return None
             for _ in seed.copy(topic.founders):
                 await asyncio.sleep(0)
@@ -158,7 +160,7 @@ class Moves:
     def _leader_changed(self, group_id: int) -> None:
         local = self._replicas.get(group_id)
         # A mirror can add partitions during a move. Their leaders say nothing about the copy.
-        if local is not None and local.partition == 0 and self._moving(local.topic):
+        if local is not None and local.partition == 0 and self._moving_topic(local.topic):
             self._finishing.start(group_id, self._finish, local)
 
     async def _finish(self, local: LocalReplica) -> None:
@@ -166,7 +168,7 @@ class Moves:
 
         A leader of the new group has committed an entry, so a majority has the copy on disk.
         """
-        while local.raft.is_leader and (topic := self._moving(local.topic)):
+        while local.raft.is_leader and (topic := self._moving_topic(local.topic)):
             with suppress(ControllerUnavailable):
                 await self._cluster.controller.propose(FinishMove(topic_id=topic.topic_id))
                 logger.info("topic %s has moved to a group of its own", topic.name)
@@ -200,16 +202,24 @@ class Seed:
     def copy(self, founders: tuple[int, ...]) -> Iterator[None]:
         """Writes a batch in each step, and leaves the `last_batch`, which completes the replica, to
         the caller. Raises CorruptRow or ValueError if the instance is damaged."""
-        engine = self._engine
-        group_id = self._group_id
-        size = 0
-        log = RaftLog(engine, group_id)
-        checkpoints = CheckpointStore(engine, group_id)
+        log = RaftLog(self._engine, self._group_id)
+        checkpoints = CheckpointStore(self._engine, self._group_id)
         head = InstanceHead.FromString(self._page(head_name(self._number)))
         last_index = head.applied_index + 1  # A checkpoint's index must be above 0.
+        live_index = yield from self._copy_records(log, last_index)
+        yield from self._copy_state(checkpoints, head)
+        meta = CheckpointMeta(last_index, self._term, Configuration.of(founders), live_index)
+        log.switch(self.last_batch, meta, 0)
+        log.put_hard_state(self.last_batch, HardState(self._term, 0, last_index))
+        checkpoints.put(self.last_batch, meta)
+
+    def _copy_records(self, log: RaftLog, last_index: int) -> Generator[None, None, int]:
+        """Copies the index rows and their commands. Returns the index of the first entry with
+        records, or `last_index` if there is none."""
+        size = 0  # of the current write batch
         live_index = last_index
         source = InstanceIndex(self._snapshot, self._prefix, self._read_entry)
-        target = RecordIndex(engine, group_id)
+        target = RecordIndex(self._engine, self._group_id)
         for row in source.rows(0, self._snapshot):
             live_index = min(live_index, row.entry_index)
             self.last_batch.put(*target.encode(row))
@@ -223,6 +233,11 @@ class Seed:
                 size = 0
                 self._write()
                 yield
+        return live_index
+
+    def _copy_state(self, checkpoints: CheckpointStore, head: InstanceHead) -> Iterator[None]:
+        """Copies the segments of the state machine's checkpoint. The instance's head contains some
+        of them, and names the others, which have a page each."""
         checkpoints.stage(self.last_batch, zip(head.names, head.segments, strict=True))
         for name in head.paged_names:
             data = self._page(segment_name(self._number, name))
@@ -230,10 +245,6 @@ class Seed:
             self._write()
             yield
         self._write()
-        meta = CheckpointMeta(last_index, self._term, Configuration.of(founders), live_index)
-        log.switch(self.last_batch, meta, 0)
-        log.put_hard_state(self.last_batch, HardState(self._term, 0, last_index))
-        checkpoints.put(self.last_batch, meta)
 
     def _entry(self, index: int, data: bytes) -> Entry:
         return Entry.create(index=index, term=self._term, kind=EntryKind.COMMAND, data=data)
@@ -243,7 +254,8 @@ class Seed:
         self.last_batch = self._engine.new_batch()
 
     def _page(self, name: bytes) -> bytes:
-        key = self._prefix.removesuffix(head_name(self._number)) + name
+        group_prefix = self._prefix.removesuffix(head_name(self._number))
+        key = group_prefix + name
         if (row := self._snapshot.get(key)) is None:
             raise CorruptRow(f"instance {self._number} lacks its page {name!r}")
         return unseal(row)

@@ -28,7 +28,7 @@ from node.store.storage.engine_sealed import END, SealedEngine
 logger = logging.getLogger(__name__)
 
 _PAUSE_FACTOR = 2  # Sealing takes at most a third of the event loop's time.
-_PRESSURE_MAX = 0.5
+_PRESSURE_MAX = 0.5  # Sealing pauses at this write pressure of the engine, before clients must.
 _POLL_S = 0.1
 _RETRY_S = 10.0
 _RETRY_MAX_S = 600.0
@@ -46,7 +46,7 @@ class Conversion:
         self._path = path
         self._reserved_bytes = reserved_bytes
         self._cursor: bytes | None = b""  # the next key to seal, or None after phase 1
-        self._passed_bytes = 0
+        self._passed_bytes = 0  # what phase 1 has scanned, for `progress`
         self._total_bytes = max(1, engine.stored_bytes())
         self.progress = 0.0
         self.problem = ""
@@ -74,7 +74,7 @@ class Conversion:
     async def _convert(self) -> None:
         await self._seal_values()
         await self._await_space(0)
-        await self._engine.compact_range(b"", END, rewritten_bytes_max=0)
+        await self._engine.compact_range(b"", END, rewritten_bytes_max=0)  # phase 2: tables only
         await self._replace_files()
         await asyncio.to_thread(self._erase_info_logs)
         self.progress = 1.0
@@ -82,14 +82,14 @@ class Conversion:
     async def _seal_values(self) -> None:
         """Runs phase 1. It alternates between filling half of the spare disk space with sealed
         values, and compacting to free the space of their clear versions."""
-        wanted_bytes = 0
+        wanted_bytes = 0  # the spare space that compactions should restore before each round
         while self._cursor is not None:
             # The other half must suffice to rewrite any blob file.
             least_bytes = 2 * await self._largest_blob_bytes()
             wanted_bytes = max(wanted_bytes, least_bytes)
             await self._replace_files(until_spare_bytes=wanted_bytes)
             spare_bytes = await self._await_space(least_bytes)
-            wanted_bytes = max(wanted_bytes, spare_bytes * 3 // 4)
+            wanted_bytes = max(wanted_bytes, spare_bytes * 3 // 4)  # so that rounds do not dwindle
             while self._cursor is not None and self._spare_bytes() >= spare_bytes // 2:
                 await self._seal_some(self._cursor)
 
@@ -103,28 +103,38 @@ class Conversion:
         await poll_until(lambda: self._engine.pressure < _PRESSURE_MAX, _POLL_S)
 
     async def _replace_files(self, *, until_spare_bytes: int | None = None) -> None:
-        """Compacts until there is enough space or, in phase 3, until the present files are gone."""
-        old = await asyncio.to_thread(self._files)
-        total_bytes = sum(old.values())
+        """Compacts until the files that exist now are gone, which is phase 3. Phase 1 passes
+        `until_spare_bytes`, to stop as soon as that much space is spare."""
+        old_sizes = await asyncio.to_thread(self._files)
+        total_bytes = sum(old_sizes.values())
         timeouts = 0
-        while old and (until_spare_bytes is None or self._spare_bytes() < until_spare_bytes):
-            blobs = sorted((file for file in old if file.suffix == ".blob"), key=_number)
-            blob_bytes = sum(old[file] for file in blobs)
-            oldest_bytes = old[blobs[0]] if blobs else 0
-            # The result may be a single file, which a later compaction must find room for.
-            budget = max(oldest_bytes, await self._await_space(oldest_bytes) // 3)
-            await self._engine.compact_range(b"", END, rewritten_bytes_max=min(budget, blob_bytes))
+        while old_sizes:
+            if until_spare_bytes is not None and self._spare_bytes() >= until_spare_bytes:
+                return
+            replaced = await self._compact_oldest(old_sizes)
             # Files are deleted in the background, and only when no catch-up or backup reads them.
-            replaced = list(old) if budget >= blob_bytes else blobs[:1]
             if not await _await_deletion(replaced, timeouts):
                 timeouts += 1
             present = await asyncio.to_thread(self._files)
-            old = {file: size for file, size in old.items() if file in present}
+            old_sizes = {file: size for file, size in old_sizes.items() if file in present}
             if until_spare_bytes is None:
-                share = 1 - sum(old.values()) / max(1, total_bytes)
+                share = 1 - sum(old_sizes.values()) / max(1, total_bytes)
                 self.progress = min(0.99, _SEALING_SHARE + share * (1 - _SEALING_SHARE))
 
+    async def _compact_oldest(self, sizes: dict[Path, int]) -> list[Path]:
+        """Runs a compaction that rewrites as many of the blob files in `sizes` as the spare space
+        allows, and at least the oldest. Returns files that should now disappear."""
+        blobs = sorted((file for file in sizes if file.suffix == ".blob"), key=_number)
+        blob_bytes = sum(sizes[file] for file in blobs)
+        oldest_bytes = sizes[blobs[0]] if blobs else 0
+        spare_bytes = await self._await_space(oldest_bytes)
+        # The result may be a single file, which a later compaction must find room for.
+        budget = max(oldest_bytes, spare_bytes // 3)
+        await self._engine.compact_range(b"", END, rewritten_bytes_max=min(budget, blob_bytes))
+        return list(sizes) if budget >= blob_bytes else blobs[:1]
+
     def _spare_bytes(self) -> int:
+        """Returns the free space beyond the reserve and what compacting the tables needs."""
         engine = self._engine
         return engine.room_bytes - self._reserved_bytes - engine.compaction_bytes()
 
@@ -174,4 +184,5 @@ async def _await_deletion(files: list[Path], timeouts: int) -> bool:
 
 
 def _number(file: Path) -> int:
+    """Returns RocksDB's number of a file. Older files have lower numbers."""
     return int(file.stem)

@@ -11,6 +11,7 @@ The code works around four defects of rocksdict 0.3.29:
 
 An iterator keeps the database locked, even after it was closed. An error must not refer to one
 through its traceback, because the node reopens its directory after it has found corrupt data.
+The scans therefore `del` their references to it before they raise.
 """
 
 from __future__ import annotations
@@ -60,10 +61,10 @@ def scan_backward(iterator: RawIterator, begin: bytes, options: object) -> Itera
     step = iterator.prev
     iterator.seek_to_last()
     while valid():
-        row = key()
-        if row < begin:
+        row_key = key()
+        if row_key < begin:
             return
-        yield row, value()
+        yield row_key, value()
         step()
     if error := _failure(iterator):
         del iterator, valid, key, value, step
@@ -76,7 +77,7 @@ class PinnedIterator:
 
     def __init__(self, iterator: RawIterator) -> None:
         self._iterator: RawIterator | None = iterator
-        self._moved_by: object = None
+        self._moved_by: object = None  # the token of the scan at whose position the iterator is
 
     def get(self, key: bytes) -> bytes | None:
         iterator = self._open()
@@ -89,12 +90,13 @@ class PinnedIterator:
         return iterator.value() if iterator.key() == key else None
 
     def scan(self, begin: bytes, end: bytes, *, reverse: bool = False) -> Iterator[Row]:
-        scan = object()
+        token = object()
+        # The scan resumes after this key: the last one yielded, or at first the exclusive end.
         excluded: bytes | None = end if reverse else None
         while True:
             iterator = self._open()
-            if self._moved_by is not scan:
-                self._moved_by = scan
+            if self._moved_by is not token:
+                self._moved_by = token
                 _seek_after(iterator, begin, excluded, reverse=reverse)
             elif reverse:
                 iterator.prev()

@@ -1,7 +1,8 @@
-"""Tracks the size of a log, both history and tail, without reading it again.
+"""Tracks the size of all stored entries of a Raft log, without reading them again.
 
-Sizes are kept per block of adjacent entries. A deletion is accounted exactly for whole blocks, and
-proportionally within a block.
+Sizes are kept per block of adjacent entries. With `low` 1, the blocks [[10, 500], [20, 0]] say that
+entries 1 to 10 have 500 bytes, and that entries 11 to 20 are a hole. Sizes are exact for whole
+blocks, and proportional within a block. Ranges from `first` to `last` include both ends.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ class LogSizes:
         if self._blocks:
             block = self._blocks[-1]
             first = self._blocks[-2][_LAST_INDEX] + 1 if len(self._blocks) > 1 else self.low
+            # An empty block is a hole, and must not receive a share of the new bytes.
             if 0 < block[_SIZE] < _BLOCK_BYTES and last_index - first < _BLOCK_ENTRIES:
                 block[_LAST_INDEX] = last_index
                 block[_SIZE] += size
@@ -50,23 +52,23 @@ class LogSizes:
     def below(self, index: int) -> int:
         """Returns the size of the entries below `index`."""
         size = 0
-        for at, (last, block_size) in enumerate(self._blocks):
+        for position, (last, block_size) in enumerate(self._blocks):
             if last >= index:
-                if self._first_index(at) < index:
-                    size += self._bytes_below(at, index)
+                if self._first_index(position) < index:
+                    size += self._bytes_below(position, index)
                 return size
             size += block_size
         return size
 
     def start_of_last(self, bytes_max: int) -> int:
         """Returns the first index of the longest suffix that fits in `bytes_max`."""
-        left_bytes = bytes_max
-        for at in range(len(self._blocks) - 1, -1, -1):
-            last, size = self._blocks[at]
-            if size > left_bytes:
-                entry_count = last + 1 - self._first_index(at)
-                return last + 1 - entry_count * left_bytes // size
-            left_bytes -= size
+        remaining_bytes = bytes_max
+        for position in range(len(self._blocks) - 1, -1, -1):
+            last, size = self._blocks[position]
+            if size > remaining_bytes:
+                entry_count = last + 1 - self._first_index(position)
+                return last + 1 - entry_count * remaining_bytes // size
+            remaining_bytes -= size
         return self.low
 
     def truncate(self, index: int) -> None:
@@ -74,10 +76,10 @@ class LogSizes:
         while self._blocks and self._first_index(len(self._blocks) - 1) >= index:
             self.bytes -= self._blocks.pop()[_SIZE]
         if self._blocks and self._blocks[-1][_LAST_INDEX] >= index:
-            at = len(self._blocks) - 1
-            kept = self._bytes_below(at, index)
-            self.bytes -= self._blocks[at][_SIZE] - kept
-            self._blocks[at] = [index - 1, kept]
+            position = len(self._blocks) - 1
+            kept = self._bytes_below(position, index)
+            self.bytes -= self._blocks[position][_SIZE] - kept
+            self._blocks[position] = [index - 1, kept]
 
     def delete_below(self, index: int) -> None:
         if index <= self.low:
@@ -96,6 +98,7 @@ class LogSizes:
             return 0
         between = self._blocks[begin + 1 : end]
         deleted = sum(block_size for _, block_size in between)
+        # The end blocks also hold other entries, so they lose only the rest of `size`.
         for block in (self._blocks[end], self._blocks[begin]):
             part = min(max(0, size - deleted), block[_SIZE])
             block[_SIZE] -= part
@@ -117,7 +120,8 @@ class LogSizes:
         return size
 
     def cut_out(self, first: int, last: int) -> int:
-        """Removes all bytes counted from `first` to `last`, and returns their number."""
+        """Makes a hole from `first` to `last`, and returns the bytes that were counted there.
+        Unlike `delete`, it needs no size from the caller."""
         self._split(first)
         self._split(last + 1)
         begin = self._block_of(first)
@@ -159,22 +163,22 @@ class LogSizes:
         return sizes
 
     def _block_of(self, index: int) -> int:
-        """Returns the position of the block that contains the entry."""
+        """Returns the position of the entry's block, or the number of blocks if it lies beyond."""
         return bisect_left(self._blocks, index, key=itemgetter(_LAST_INDEX))
 
-    def _first_index(self, at: int) -> int:
-        return self._blocks[at - 1][_LAST_INDEX] + 1 if at else self.low
+    def _first_index(self, position: int) -> int:
+        return self._blocks[position - 1][_LAST_INDEX] + 1 if position else self.low
 
-    def _bytes_below(self, at: int, index: int) -> int:
-        """Estimates the bytes of block `at` below `index`, assuming entries of equal size."""
-        first = self._first_index(at)
-        last, size = self._blocks[at]
+    def _bytes_below(self, position: int, index: int) -> int:
+        """Estimates the bytes of a block below `index`, assuming entries of equal size."""
+        first = self._first_index(position)
+        last, size = self._blocks[position]
         return size * (index - first) // (last + 1 - first)
 
     def _split(self, index: int) -> None:
         """Splits a block, if necessary, so that one begins at `index`."""
-        at = self._block_of(index)
-        if at < len(self._blocks) and self._first_index(at) < index:
-            last, size = self._blocks[at]
-            below = self._bytes_below(at, index)
-            self._blocks[at : at + 1] = [[index - 1, below], [last, size - below]]
+        position = self._block_of(index)
+        if position < len(self._blocks) and self._first_index(position) < index:
+            last, size = self._blocks[position]
+            below = self._bytes_below(position, index)
+            self._blocks[position : position + 1] = [[index - 1, below], [last, size - below]]

@@ -21,7 +21,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from cluster.interfaces import Engine, StorageError
 from cluster.pages import PageUsage
@@ -68,7 +68,7 @@ class ReclaimOptions:
 
 
 @dataclass(slots=True)
-class _Paged:
+class _PageStats:
     """The page statistics of one group, as of the last `measure`."""
 
     usage: PageUsage
@@ -77,6 +77,7 @@ class _Paged:
     needs_compaction: bool = False
 
     def measure(self) -> None:
+        """Counts any decrease of the live bytes as deleted, and updates `needs_compaction`."""
         usage = self.usage
         live_bytes = self.usage.live_bytes()
         usage.deleted_bytes += max(0, self.live_bytes - live_bytes)
@@ -86,6 +87,13 @@ class _Paged:
         self.needs_compaction = count >= max(threshold, live_bytes // _REWRITTEN_BYTES_PER_PAGE)
         self.live_bytes = live_bytes
         self.deleted_pages = count
+
+
+class _Unfinished(NamedTuple):
+    """A compaction that failed or lacked space. It is repeated once more space is free."""
+
+    garbage_bytes: int
+    free_bytes: int  # when it began
 
 
 @dataclass(eq=False, repr=False)
@@ -103,15 +111,13 @@ class Reclaimer:
 
     def __post_init__(self) -> None:
         self._deleted: dict[int, int] = {}  # the bytes of each group removed from this node
-        # For each incomplete compaction: the group's garbage, and the free space that was too
-        # little.
-        self._unfinished: dict[int, tuple[int, int]] = {}
-        self._compacted_all = False
-        self._paged: dict[int, _Paged] = {}
+        self._unfinished: dict[int, _Unfinished] = {}  # by group id
+        self._compacted_all = False  # whether this process has started a compaction of all groups
+        self._paged: dict[int, _PageStats] = {}
 
     def follow_pages(self, group_id: int, usage: PageUsage) -> None:
         """Counts the pages of a group until it is deleted."""
-        self._paged[group_id] = _Paged(usage)
+        self._paged[group_id] = _PageStats(usage)
 
     def deleted(self, group_id: int, log_bytes: int) -> None:
         """Records that all data of a group was deleted."""
@@ -137,22 +143,38 @@ class Reclaimer:
     async def run_once(self) -> bool:
         """Runs the most urgent compaction, and returns whether there was one."""
         logs = {log.group_id: log for log in self.logs()}
-        # What a catch-up has staged may be most of the files, and is no garbage.
-        live = {group_id: log.log_bytes + log.staged_bytes for group_id, log in logs.items()}
-        for paged_id, paged in self._paged.items():
-            live[paged_id] = live.get(paged_id, 0) + paged.live_bytes + paged.usage.staged_bytes
-        live_bytes = sum(live.values())
-        live[_ALL_GROUPS] = live_bytes
-        free = self._files.disk_free_bytes()
-        is_space_low = free < 2 * self.options.disk_free_bytes_min
+        live_by_group = self._live_bytes_by_group(logs)
+        live_bytes = live_by_group[_ALL_GROUPS]
+        free_bytes = self._files.disk_free_bytes()
+        is_space_low = free_bytes < 2 * self.options.disk_free_bytes_min
         is_due = self._is_garbage_due(live_bytes, is_space_low=is_space_low)
         # Garbage collection may rewrite a quarter of all live data.
-        await self._set_garbage_collection(is_due and live_bytes // 4 <= self._rewrite_budget(free))
+        may_collect = is_due and live_bytes // 4 <= self._rewrite_budget(free_bytes)
+        await self._set_garbage_collection(may_collect)
         deleted: dict[int, int] = {}
         if is_due:
-            deleted = self._deleted_bytes(logs.values(), live, free, is_space_low=is_space_low)
+            deleted = self._deleted_bytes(
+                logs.values(), live_by_group, free_bytes, is_space_low=is_space_low
+            )
         if (group_id := self._most_urgent(deleted, is_due=is_due)) is None:
             return False
+        self._reset_deletions(group_id, logs)
+        if not await self._compact(group_id, live_by_group, free_bytes):
+            garbage_bytes = max(deleted.get(group_id, 0), _GARBAGE_BYTES_MIN)
+            self._unfinished[group_id] = _Unfinished(garbage_bytes, free_bytes)
+        return True
+
+    def _live_bytes_by_group(self, logs: Mapping[int, ReclaimableLog]) -> dict[int, int]:
+        """Returns the size of each group's log and pages, and their sum under _ALL_GROUPS."""
+        # What a catch-up has staged may be most of the files, and is no garbage.
+        live = {group_id: log.log_bytes + log.staged_bytes for group_id, log in logs.items()}
+        for group_id, paged in self._paged.items():
+            live[group_id] = live.get(group_id, 0) + paged.live_bytes + paged.usage.staged_bytes
+        live[_ALL_GROUPS] = sum(live.values())
+        return live
+
+    def _reset_deletions(self, group_id: int, logs: Mapping[int, ReclaimableLog]) -> None:
+        """Restarts a group's counts before its compaction, so that deletions during it count."""
         self._deleted.pop(group_id, None)
         self._unfinished.pop(group_id, None)
         if group_id in logs:
@@ -162,11 +184,9 @@ class Reclaimer:
             paged.usage.deleted_bytes = 0
             paged.usage.deleted_pages = 0
             paged.needs_compaction = False
-        if not await self._compact(group_id, live, free):
-            self._unfinished[group_id] = max(deleted.get(group_id, 0), _GARBAGE_BYTES_MIN), free
-        return True
 
     def _most_urgent(self, deleted: Mapping[int, int], *, is_due: bool) -> int | None:
+        """Chooses the group that deleted most bytes, or else one with many deleted pages."""
         group_id = max(deleted, key=deleted.__getitem__, default=_ALL_GROUPS)
         if deleted.get(group_id, 0) >= _GARBAGE_BYTES_MIN:
             return group_id
@@ -183,7 +203,7 @@ class Reclaimer:
         self,
         logs: Iterable[ReclaimableLog],
         live: Mapping[int, int],
-        free: int,
+        free_bytes: int,
         *,
         is_space_low: bool,
     ) -> dict[int, int]:
@@ -192,11 +212,12 @@ class Reclaimer:
         counted = {log.group_id: log.deleted_bytes for log in logs}
         for group_id, paged in self._paged.items():
             counted[group_id] = counted.get(group_id, 0) + paged.usage.deleted_bytes
+        live_ratio_max = 4 if is_space_low else 1  # live bytes rewritten per byte freed
         for group_id, size in counted.items():
-            if size * (4 if is_space_low else 1) >= live.get(group_id, 0):
+            if size * live_ratio_max >= live.get(group_id, 0):
                 deleted[group_id] = deleted.get(group_id, 0) + size
         for group_id, (size, free_before) in self._unfinished.items():
-            if free >= free_before + _GARBAGE_BYTES_MIN:  # A retry needs more space.
+            if free_bytes >= free_before + _GARBAGE_BYTES_MIN:  # A retry needs more space.
                 deleted[group_id] = deleted.get(group_id, 0) + size
         return deleted
 
@@ -216,27 +237,28 @@ class Reclaimer:
         except StorageError as error:
             logger.warning("everyday compactions go on as they did: %s", error)
 
-    def _rewrite_budget(self, free: int) -> int:
+    def _rewrite_budget(self, free_bytes: int) -> int:
         """Returns the bytes that may be rewritten without making the node reject records."""
-        least = self.options.disk_free_bytes_min
-        return free - least if free > least else free // 2
+        free_bytes_min = self.options.disk_free_bytes_min
+        return free_bytes - free_bytes_min if free_bytes > free_bytes_min else free_bytes // 2
 
-    async def _compact(self, group_id: int, live_by_group: Mapping[int, int], free: int) -> bool:
+    async def _compact(
+        self, group_id: int, live_by_group: Mapping[int, int], free_bytes: int
+    ) -> bool:
         """Compacts a group, and returns whether all its reclaimable space was freed."""
-        tables = min(self._files.compaction_bytes(), live_by_group[_ALL_GROUPS])
-        if tables > free - _RESERVED_BYTES:
+        table_bytes = min(self._files.compaction_bytes(), live_by_group[_ALL_GROUPS])
+        if table_bytes > free_bytes - _RESERVED_BYTES:
             logger.warning(
                 "room of deleted records can not be given back to the disk yet: that takes up to %d"
                 " bytes for a while, and only %d are free. Free some room, or enlarge the disk",
-                tables + _RESERVED_BYTES,
-                free,
+                table_bytes + _RESERVED_BYTES,
+                free_bytes,
             )
             return False
         before = self._files.stored_bytes()
-        budget = self._rewrite_budget(free)
-        bounds = (
-            (b"", keys.COMMIT_NUMBER) if group_id == _ALL_GROUPS else keys.group_bounds(group_id)
-        )
+        budget = self._rewrite_budget(free_bytes)
+        all_bounds = b"", keys.COMMIT_NUMBER  # That key follows those of all groups.
+        bounds = all_bounds if group_id == _ALL_GROUPS else keys.group_bounds(group_id)
         fits = live_by_group.get(group_id, 0) <= budget
         try:
             await self._files.compact_range(*bounds, rewritten_bytes_max=None if fits else budget)

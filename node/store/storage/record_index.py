@@ -59,6 +59,7 @@ class RecordIndex:
     is visible at once. Reads raise CorruptRow if a row is damaged or has an unknown version.
 
     `find`, `rows` and `stored` include the rows of `remote`, which come before the local ones.
+    A method that is given a `reader`, usually a snapshot, reads from it and bypasses the cache.
     """
 
     remote: RemoteRows | None = None
@@ -71,11 +72,12 @@ class RecordIndex:
         # at the end, and the last one read, because queues deliver a batch in several parts.
         self._last_put: RecordRow | None = None
         self._last_read: RecordRow | None = None
-        # Where the next trim begins: no row that was put through this object lies below it. Rows
-        # from before a restart or from another replica may, until the engine has been checked.
+        # The floor is a lower bound of the base offsets, and the next trim begins there. While it
+        # is unchecked, it covers only the rows put through this object, and not those from before a
+        # restart or from another replica. The next trim checks it against the engine.
         self._floor = OFFSET_MAX
         self._is_floor_checked = False
-        self._corrected_ms: Callable[[int, int], int] | None = None
+        self._corrected_ms: Callable[[int, int], int] | None = None  # see `correct_times`
 
     @property
     def prefix(self) -> bytes:
@@ -133,6 +135,7 @@ class RecordIndex:
         key = self._key(offset)
         if offset == self._floor and reader.get(key) is not None:
             return key  # a reverse seek would step over every trimmed row in the memtable
+        # Only the last row that begins at or below the offset can hold it.
         for stored in reader.scan(self._prefix, self._key(offset + 1), reverse=True):
             row_key, _ = stored
             return row_key if self._row(stored).next_offset > offset else key
@@ -193,7 +196,8 @@ class RecordIndex:
 
     def encode(self, row: RecordRow) -> tuple[bytes, bytes]:
         """Returns the key and the value under which the row is stored."""
-        return self._key(row.base_offset), _pack(_VERSION, *row[1:6]) + row.columns
+        base_offset, *fixed_fields, columns = row
+        return self._key(base_offset), _pack(_VERSION, *fixed_fields) + columns
 
     def stored(self, row: RecordRow, reader: EngineReader | None = None) -> tuple[bytes, bytes]:
         """Returns the key and the value of a row as `reader` stores it, without time

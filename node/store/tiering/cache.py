@@ -5,6 +5,14 @@ of adjacent pieces, which one request reads.
 
 Reads are synchronous: they find a piece here or raise NotCached. A piece is fetched once, however
 many readers wait for it. Fetches in progress count toward the size limit, and may take half of it.
+
+A piece passes through these states:
+
+    requested   Its task is in `_fetches`, and waits for room.
+    fetching    The store is being read.
+    cached      It is in the LRU list of its kind. Commands also count as *unread* until their first
+                use, which keeps prefetching from evicting its own results.
+    evicted     `_referenced` still finds it for as long as any reader holds it.
 """
 
 from __future__ import annotations
@@ -29,11 +37,11 @@ _ROWS_PER_REQUEST_BYTES = 256 << 10
 _REQUEST_BYTES_MAX = 4 << 20
 _AHEAD_BYTES_MAX = 12 << 20  # per reader
 
-_Key = tuple[bytes, int]
+_Key = tuple[bytes, int]  # PieceRef.key: the segment's key and the piece's number
 _Results = dict[_Key, Piece | RemoteFailure]
 
 
-class _Recent:
+class _LruList:
     """An LRU list of pieces. The cache does not shrink it below `kept_min` pieces."""
 
     def __init__(self, kept_min: int) -> None:
@@ -69,21 +77,21 @@ class RemoteCache:
         self.requests = 0
         self.fetched_bytes = 0
         self.failures = 0
-        self.ahead_bytes = min(_AHEAD_BYTES_MAX, bytes_max // 4)
+        self.ahead_bytes = min(_AHEAD_BYTES_MAX, bytes_max // 4)  # how far a reader may prefetch
         self._store = store
         self._tasks = tasks
         self._bytes_max = bytes_max
-        self._rows = _Recent(_ROWS_KEPT_MIN)
-        self._commands = _Recent(_COMMANDS_KEPT_MIN)
+        self._rows = _LruList(_ROWS_KEPT_MIN)
+        self._commands = _LruList(_COMMANDS_KEPT_MIN)
         # All pieces in memory, including evicted ones that a reader still refers to.
         self._referenced: WeakValueDictionary[_Key, Piece] = WeakValueDictionary()
         self._fetches: dict[_Key, asyncio.Task[_Results]] = {}
-        self._wanted_bytes = 0  # of all fetches, including those that wait for room
+        self._requested_bytes = 0  # of all fetches, including those that wait for room
         self._fetching_bytes = 0  # of the fetches that have been given room
         self._admission = asyncio.Lock()  # Fetches get room in the order of their arrival.
         self._fetch_ended = asyncio.Event()
-        self._unused: dict[_Key, int] = {}  # the sizes of fetched pieces that nobody has read
-        self._unused_bytes = 0
+        self._unread: dict[_Key, int] = {}  # the sizes of fetched pieces that nobody has read
+        self._unread_bytes = 0
         self._is_down = False  # whether the last fetch found the store unavailable
 
     @property
@@ -95,7 +103,7 @@ class RemoteCache:
         key = ref.key
         if (piece := self._referenced.get(key)) is not None:
             (self._rows if ref.is_rows else self._commands).use(key, piece)
-            self._unused_bytes -= self._unused.pop(key, 0)
+            self._unread_bytes -= self._unread.pop(key, 0)
         return piece
 
     def get(self, ref: PieceRef) -> Piece:
@@ -111,7 +119,7 @@ class RemoteCache:
         """Starts to fetch those of the pieces that fit beside what other readers wait for."""
         if self._store is None or self._is_down:
             return
-        room = self._bytes_max // 2 - self._wanted_bytes - self._unused_bytes
+        room = self._bytes_max // 2 - self._requested_bytes - self._unread_bytes
         runs: list[list[PieceRef]] = []
         for ref in refs:
             if self.has(ref):
@@ -131,12 +139,13 @@ class RemoteCache:
         return ref.key in self._fetches or ref.key in self._referenced
 
     def clear(self) -> None:
-        self._rows = _Recent(_ROWS_KEPT_MIN)
-        self._commands = _Recent(_COMMANDS_KEPT_MIN)
-        self._unused = {}
-        self._unused_bytes = 0
+        self._rows = _LruList(_ROWS_KEPT_MIN)
+        self._commands = _LruList(_COMMANDS_KEPT_MIN)
+        self._unread = {}
+        self._unread_bytes = 0
 
     async def _load(self, ref: PieceRef) -> Piece:
+        """Waits for a piece, and fetches it if necessary. Raises RemoteFailure."""
         if (piece := self.peek(ref)) is not None:
             return piece
         self.request(ref)
@@ -171,15 +180,12 @@ class RemoteCache:
             task = self._tasks.start(self._fetch(run, size), name="remote read")
         except TaskGroupClosing:
             return
-        self._wanted_bytes += size
+        self._requested_bytes += size
         self._fetches.update((ref.key, task) for ref in run)
 
     async def _fetch(self, run: Sequence[PieceRef], size: int) -> _Results:
         try:
-            async with self._admission:
-                while self._fetching_bytes and self._fetching_bytes + size > self._bytes_max // 2:
-                    self._fetch_ended.clear()
-                    await self._fetch_ended.wait()
+            await self._wait_for_room(size)
             self._fetching_bytes += size
             try:
                 self._make_room()
@@ -188,13 +194,21 @@ class RemoteCache:
                 self._fetching_bytes -= size
                 self._fetch_ended.set()
         finally:
-            self._wanted_bytes -= size
+            self._requested_bytes -= size
             for ref in run:
                 del self._fetches[ref.key]
         self._keep(run, results)
         return results
 
+    async def _wait_for_room(self, size: int) -> None:
+        """Waits until the fetch fits in half of the cache beside the others, or is the only one."""
+        async with self._admission:
+            while self._fetching_bytes and self._fetching_bytes + size > self._bytes_max // 2:
+                self._fetch_ended.clear()
+                await self._fetch_ended.wait()
+
     async def _read(self, run: Sequence[PieceRef], size: int) -> _Results:
+        """Reads a run with one request, and returns each of its pieces or the reason it failed."""
         first = run[0]
         results = _Results()
         if self._store is None:
@@ -220,6 +234,7 @@ class RemoteCache:
         return results
 
     def _keep(self, run: Sequence[PieceRef], results: _Results) -> None:
+        """Caches the pieces of a finished fetch, and reports its failures."""
         failure = None
         for ref in run:
             result = results[ref.key]
@@ -231,8 +246,8 @@ class RemoteCache:
             self._referenced[ref.key] = result
             (self._rows if ref.is_rows else self._commands).use(ref.key, result)
             if not ref.is_rows:
-                self._unused_bytes += result.size - self._unused.get(ref.key, 0)
-                self._unused[ref.key] = result.size
+                self._unread_bytes += result.size - self._unread.get(ref.key, 0)
+                self._unread[ref.key] = result.size
         self._make_room()
         self._is_down = isinstance(failure, RemoteUnavailable)
         if failure is not None:
@@ -247,7 +262,8 @@ class RemoteCache:
             if len(rows.pieces) > rows.kept_min and rows.bytes > self._bytes_max // 4:
                 rows.evict()
             elif len(commands.pieces) > commands.kept_min:
-                self._unused_bytes -= self._unused.pop(commands.evict(), 0)
+                evicted_key = commands.evict()
+                self._unread_bytes -= self._unread.pop(evicted_key, 0)
             else:
                 return
 
