@@ -38,6 +38,7 @@ IDLE_S = 30.0
 BRIEF_IDLE_S = 0.5  # for an instance that no client has asked for, or that exceeds the budget
 WAKE_EARLY_MS = 3_000  # A newly loaded queue waits this long for clients before it may expire.
 _BUSY_PAUSE_S_MAX = 60.0
+_TIMER_SLACK_S = 0.001  # A timer may fire this early.
 
 
 @dataclass(slots=True)
@@ -49,7 +50,7 @@ class _Loaded:
     timer: asyncio.Handle
     is_brief: bool  # Only maintenance has asked for it, and no client.
     busy_pause_s: float = 0.0  # the time between checks while it is busy, or else 0
-    reserved_bytes: int = 0
+    reserved_bytes: int = 0  # in the memory budget; only with a reservation it stays for IDLE_S
 
     def reserve(self) -> None:
         """Reserves the instance's current size in the memory budget, if it fits."""
@@ -94,7 +95,8 @@ class Instances:
         return None if host_id == group_id else self._replicas.get(host_id)
 
     def get(self, group_id: int, *, is_brief: bool = False) -> LocalReplica | None:
-        """Returns an instance, loading it if needed, or None if this node cannot serve it."""
+        """Returns an instance, loading it if needed, or None if this node cannot serve it.
+        Maintenance passes `is_brief`, so that its visit does not keep the instance for IDLE_S."""
         if group_id < FIRST_INSTANCE_ID:
             return None
         if (loaded := self._loaded.get(group_id)) is not None:
@@ -121,7 +123,8 @@ class Instances:
         assert isinstance(shared, SharedStore)
         if not shared.may_serve(number):
             return None
-        if not shared.partial_instance(number).machine.applied_index:
+        is_new = not shared.partial_instance(number).machine.applied_index
+        if is_new:
             self.open(host, [topic])
         group = InstanceGroup(host.raft, shared, number, self._ended)
         group.gate = partial(self._replicas.gate, number, shared)
@@ -141,7 +144,9 @@ class Instances:
         *,
         expected_term: int,
     ) -> asyncio.Future[object]:
-        """Calls `propose_commands`, after checking that the term and the topics are unchanged."""
+        """Proposes commands for several instances of `host` as one entry. Raises NotLeader or
+        Transferring if the term or a topic has changed. `images` hold the initial state of new
+        instances, so with them all instances must still be new."""
         shared = host.store
         assert isinstance(shared, SharedStore)
         if shared.leader_term != expected_term:
@@ -166,19 +171,20 @@ class Instances:
         """Unloads the instance if it is idle, and otherwise schedules the next check."""
         loaded = self._loaded[group_id]
         group = loaded.group
-        pause_s = loaded.busy_pause_s
+        last_pause_s = loaded.busy_pause_s
         loaded.busy_pause_s = 0.0
         if not loaded.is_brief:
             loaded.reserve()
         idle_s = IDLE_S if loaded.reserved_bytes else BRIEF_IDLE_S
-        left_s = group.used_at + idle_s - asyncio.get_running_loop().time()
+        until_idle_s = group.used_at + idle_s - asyncio.get_running_loop().time()
         if group.failure is not None:
             group.end()
-        elif left_s > 0.001:
-            loaded.timer = self._check_later(left_s, group_id)
+        elif until_idle_s > _TIMER_SLACK_S:
+            loaded.timer = self._check_later(until_idle_s, group_id)
         elif (due_at_ms := self.due_at_ms(self._rest_ms(loaded))) is None:
+            # No client uses it, but it has work soon, so it is busy.
             loaded.release()
-            loaded.busy_pause_s = min(max(2 * pause_s, BRIEF_IDLE_S), _BUSY_PAUSE_S_MAX)
+            loaded.busy_pause_s = min(max(2 * last_pause_s, BRIEF_IDLE_S), _BUSY_PAUSE_S_MAX)
             loaded.timer = self._check_later(loaded.busy_pause_s, group_id)
         else:
             if group.is_leader:
@@ -199,17 +205,18 @@ class Instances:
         """Returns for how long nothing needs the instance, or 0 if it must stay loaded."""
         group = loaded.group
         store = loaded.group.store
-        # The dispatcher is a listener and the only granter. Any other listener is a waiting reader.
+        # A queue's dispatcher registers both as a listener and as a granter of leases. Any further
+        # listener is a reader that waits for records.
         if group.users or len(store.listeners) > len(store.granters):
             return 0
-        rest_ms = inf
-        used_at = group.used_at
-        is_brief = loaded.is_brief
         if store.machine.transactions.open and group.is_leader and self._catalog.mirrors:
             return 0  # A mirror's promotion looks for open transactions only in awake instances.
         # A topic that is read-only or being restored has no work, and is woken when that ends.
         is_served = group.is_leader and not self._catalog.is_passive(store.number)
         rests = self.rests if is_served else []
+        rest_ms = inf
+        used_at = group.used_at
+        is_brief = loaded.is_brief
         for rest in rests:
             try:
                 rest_ms = min(rest_ms, rest(loaded.local))

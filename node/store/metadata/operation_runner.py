@@ -1,4 +1,12 @@
-"""Runs one attempt of a partition operation on the node that is believed to lead the partition."""
+"""Runs one attempt of a partition operation on the node that is believed to lead the partition.
+
+partition_router.py chooses the node, and repeats the attempt if the response asks for that.
+
+The partition of a shared topic is an *instance* within a shared Raft group, its *host*. An idle
+instance is *parked*: it is only on disk. Loading it is costly, so an operation with a `run_parked`
+variant tries that first. A new instance is unusable until its first commands, its *opening*, are
+applied.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +44,8 @@ from quorumq.channel import Q, R
 
 _REFRESH_TIMEOUT_MS = 1_000
 _FETCH_S_MAX = 2.5  # An attempt then ends with the reason, while the fetch goes on.
-_FETCHED_KEPT_MAX = 64  # so that an operation that begins again after each miss advances
+# An operation starts again after each fetch. It keeps so many results in memory, so it advances.
+_FETCHED_KEPT_MAX = 64
 
 _ALWAYS_LOADED = nullcontext()
 
@@ -49,7 +58,7 @@ class OperationRunner:
     _catalog: TopicCatalog
     _replicas: LocalReplicas
     _instances: Instances
-    _led_here: Callable[[int], LocalReplica | None]
+    _led_here: Callable[[int], LocalReplica | None]  # by group id; loads an instance if necessary
 
     def __post_init__(self) -> None:
         self._guards: list[tuple[tuple[str, ...], Callable[[LocalReplica], None]]] = []
@@ -64,19 +73,17 @@ class OperationRunner:
     ) -> R | wire.OperationResponse:
         """Returns the operation's response, or an OperationResponse with an error or a retry."""
         try:
-            if group_id >= FIRST_INSTANCE_ID and group_id not in self._replicas.instances:
+            is_instance = group_id >= FIRST_INSTANCE_ID
+            if is_instance and group_id not in self._replicas.instances:
                 response = await self._run_parked(group_id, operation, request)
                 if response is not None:
                     return response
             local = self._led_here(group_id)
             if local is None:
-                host = self._instances.host(group_id)
-                if host and host.store.leader_term:
-                    raise LeaderNotReady("the partition is not ready")
-                raise NotLeader(f"node {self._cluster.node_id} does not lead")
+                raise self._why_not_led(group_id)
             if not local.store.machine.applied_index and (opening := local.opening) is not None:
                 await asyncio.wait([opening])
-                return await self.run(group_id, operation, request)
+                return await self.run(group_id, operation, request)  # The leader may have changed.
             for prefixes, check in self._guards:
                 if operation.method.path.startswith(prefixes):
                     check(local)
@@ -91,6 +98,12 @@ class OperationRunner:
             return retry_response(wire.RETRY_REASON_IN_DOUBT, str(error))
         except Exception as error:  # It becomes the response, and `refused_of` logs any bug.
             return wire.OperationResponse(error=refused_of(error).error)
+
+    def _why_not_led(self, group_id: int) -> Exception:
+        host = self._instances.host(group_id)
+        if host and host.store.leader_term:  # The host is led here, so no other node can help.
+            return LeaderNotReady("the partition is not ready")
+        return NotLeader(f"node {self._cluster.node_id} does not lead")
 
     async def _run_parked(
         self, group_id: int, operation: PartitionOperation[Q, R], request: Q
@@ -109,10 +122,11 @@ class OperationRunner:
         assert isinstance(host.store, SharedStore)
         with suppress(CorruptRow, Throttled):  # The loaded instance handles both.
             if (topic := self.parked_topic(host, number)) is not None:
-                self._instances.open(host, [topic])
+                self._instances.open(host, [topic])  # proposes the opening if the instance is new
             if (opening := host.store.openings.get(number)) is not None:
                 await asyncio.wait([opening])
                 topic = self.parked_topic(host, number) if host.store.exists(number) else None
+            # With commands in flight (`proposed`), the state on disk is not the latest.
             if topic is not None and number not in host.store.proposed:
                 return await operation.run_parked(host, topic, request)
         return None

@@ -92,27 +92,26 @@ class Topology:
         """Returns the place of each partition, in order."""
         members = (member.node_id for member in self._catalog.members())
         live = frozenset(filter(self._router.reaches, members))
-        places = []
-        for group_id in topic.group_ids:
-            group = self._catalog.host_group(group_id)
-            nodes = () if group is None else group.desired_nodes()
-            leader, _term = self._router.leadership(group_id) or (0, 0)
-            if leader not in live:
-                leader = 0
-            voters = nodes
-            if group is not None and not group.is_settled():
-                voters = tuple(map(group.node_of, group.observed.voters))
-            if leader and leader not in voters:
-                voters += (leader,)  # The catalog lags behind a move.
-            is_moving = voters is not nodes
-            if is_moving:
-                nodes = tuple(dict.fromkeys(nodes + voters))
-            reachable = tuple(node for node in nodes if node in live)
-            in_sync = reachable
-            if is_moving:
-                in_sync = tuple(node for node in reachable if node in voters)
-            places.append(PartitionPlace(leader, nodes, reachable, in_sync))
-        return places
+        return [self._place(group_id, live) for group_id in topic.group_ids]
+
+    def _place(self, group_id: int, live: frozenset[int]) -> PartitionPlace:
+        group = self._catalog.host_group(group_id)  # for a shared topic, its shared group
+        desired = () if group is None else group.desired_nodes()
+        leader, _term = self._router.leadership(group_id) or (0, 0)
+        if leader not in live:
+            leader = 0
+        voters = desired
+        if group is not None and not group.is_settled():
+            voters = tuple(map(group.node_of, group.observed.voters))
+        if leader and leader not in voters:
+            voters += (leader,)  # The catalog lags behind a move.
+        if voters is desired:  # Neither branch above has found a move.
+            live_replicas = tuple(node for node in desired if node in live)
+            return PartitionPlace(leader, desired, live_replicas, live_replicas)
+        replicas = tuple(dict.fromkeys(desired + voters))
+        live_replicas = tuple(node for node in replicas if node in live)
+        live_voters = tuple(node for node in live_replicas if node in voters)
+        return PartitionPlace(leader, replicas, live_replicas, live_voters)
 
     def moves(self, topic: Topic) -> dict[int, PartitionMove]:
         """Returns the partitions whose replicas are being moved."""

@@ -52,8 +52,7 @@ class WriteGate:
         if codec.is_mirrored(data):
             if row is not None and not row.mirror and isinstance(codec.decode(data), Promote):
                 return  # A late promotion; see `due_promotion` in node/log/maintenance.py.
-            is_from_source = codec.source_index(data) > 0
-            if row is None or not self._catalog.is_filling(row, is_from_source):
+            if row is None or not self._catalog.is_filling(row, codec.source_index(data) > 0):
                 raise RaftRefused("the mirror has stopped")
         elif row is not None and (why := self._catalog.why_read_only(row)):
             command = codec.decode(data)

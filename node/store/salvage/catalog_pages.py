@@ -22,12 +22,12 @@ from node.store.salvage.pages import StoredPages
 from quorumq.v1 import admin_pb2
 
 # The first byte of each kind of page; see node/store/metadata/shared/rows.py.
-_TOPIC = b"t"
-_NAME_BY_NUMBER = b"#"
-_SUBSCRIPTION = b"s"
-_QUEUE = b"q"
-_NAMESPACE = b"c"
-_NOTICE = b"n"
+_TOPIC = b"t"  # topic name -> all its rows
+_NAME_BY_NUMBER = b"#"  # topic number -> topic name
+_SUBSCRIPTION = b"s"  # subscription number -> topic number
+_QUEUE = b"q"  # queue key -> topic number, unless the key is the topic's name
+_NAMESPACE = b"c"  # namespace -> the count of its shared topics
+_NOTICE = b"n"  # slot (which shared group), notice number -> the number of a changed topic
 
 
 def plain_settings(catalog: TopicCatalog) -> bytes:
@@ -53,7 +53,7 @@ def bare_topic(catalog: TopicCatalog, number: int, name: str, slot: int) -> Topi
 
 def raise_counter(catalog: TopicCatalog, counter: str, least: int, *, of: type) -> None:
     """Raises a counter of the row type `of` to at least `least`."""
-    missing = least - catalog.take_number(counter, 0, of=of)
+    missing = least - catalog.take_number(counter, 0, of=of)  # Taking 0 numbers only reads it.
     if missing > 0:
         catalog.take_number(counter, missing, of=of)
 
@@ -73,13 +73,13 @@ class CatalogPages:
 
     def __post_init__(self) -> None:
         # No topic can have this number or a higher one.
-        self._end = self._catalog.numbers.next_topic if self.same_checkpoint else inf
+        self._number_limit = self._catalog.numbers.next_topic if self.same_checkpoint else inf
         self._dedicated = {topic.number for topic in self._catalog.owners()}
         # These count or list what the surviving topics have.
         self._namespaces = Counter[bytes]()
         self._subscriptions = 0
         self._queue_keys = 0
-        self._listed_copies: set[bytes] = set()
+        self._listed_copies: set[bytes] = set()  # the pages by which mirrors list their topics
 
     def mend(self) -> bool:
         """Repairs all pages and the counters. Returns whether the counters were right."""
@@ -126,7 +126,11 @@ class CatalogPages:
     def _is_outdated(self, number: int, name: str) -> bool:
         """Returns whether the catalog rules out a shared topic with this number and name."""
         catalog = self._catalog
-        if number >= self._end or number in self._dedicated or catalog.dedicated_topic(name):
+        if (
+            number >= self._number_limit
+            or number in self._dedicated
+            or catalog.dedicated_topic(name)
+        ):
             return True
         return catalog.was_deleted(identity("t", cluster_id=catalog.cluster_id, number=number))
 
@@ -139,8 +143,8 @@ class CatalogPages:
         elif rows is None or rows.topic.number < number:
             if rows is not None:
                 self._pages.put(_NAME_BY_NUMBER + rows.topic.number.to_bytes(8), None)
-            # The slot is corrected when the instance is found.
-            topic = bare_topic(self._catalog, number, name.decode(), 0)
+            # The slot is corrected when the topic's partition is found in a shared group.
+            topic = bare_topic(self._catalog, number, name.decode(), slot=0)
             bare = SharedRows(topic=topic, subscriptions=(), objects=(), idle_marks=())
             self._pages.put(_TOPIC + name, self._catalog.pages.encode(bare))
             self._report(topic.name, "its settings, subscriptions and queue declarations are lost")
@@ -157,14 +161,7 @@ class CatalogPages:
             pages.put(_TOPIC + name, None)
             return
         pages.ensure(_NAME_BY_NUMBER + number, name)
-        ordinary = without_lost_mirror(self._catalog, topic)
-        if ordinary is not topic:
-            pages.put(_TOPIC + name, self._catalog.pages.encode(replace(rows, topic=ordinary)))
-            self._report(topic.name, "its mirror is lost, so it is an ordinary topic now")
-        elif topic.mirror:
-            listing = listing_page(topic)
-            self._listed_copies.add(listing)
-            pages.ensure(listing, b"")
+        self._mend_mirror_link(name, rows)
         self._namespaces[namespace_of(topic.name).encode()] += 1
         references = _references(rows)
         for reference in references:
@@ -173,6 +170,20 @@ class CatalogPages:
         self._queue_keys += len(references) - len(rows.subscriptions)
         if not self.same_checkpoint:
             self._skip_numbers(rows)
+
+    def _mend_mirror_link(self, name: bytes, rows: SharedRows) -> None:
+        """Lists a mirrored topic under its mirror, or detaches it if that mirror is lost."""
+        topic = rows.topic
+        ordinary = without_lost_mirror(self._catalog, topic)
+        if ordinary is not topic:
+            self._pages.put(
+                _TOPIC + name, self._catalog.pages.encode(replace(rows, topic=ordinary))
+            )
+            self._report(topic.name, "its mirror is lost, so it is an ordinary topic now")
+        elif topic.mirror:
+            listing = listing_page(topic)
+            self._listed_copies.add(listing)
+            self._pages.ensure(listing, b"")
 
     def _skip_numbers(self, rows: SharedRows) -> None:
         """Raises the catalog's counters above all numbers that these rows use."""
@@ -187,7 +198,7 @@ class CatalogPages:
     def _drop_references(self, kind: bytes, expected: int) -> None:
         """Deletes the pages of a kind that refer to rows that no topic has."""
         if sum(1 for _ in self._pages.starting_with(kind)) == expected:
-            return
+            return  # All needed pages exist by now, so an equal count leaves no stray one.
         for key, number in self._pages.starting_with(kind):
             name = self._pages.page(_NAME_BY_NUMBER + number)
             rows = None if name is None else self._rows(name)

@@ -1,4 +1,12 @@
-"""Inspects what is left of one replica's log and checkpoint, and replaces them if necessary."""
+"""Inspects what is left of one replica's log and checkpoint, and replaces them if necessary.
+
+The key of a log entry ends with its *generation* u32 and its index u64. A catch-up writes entries
+under a new generation, so a damaged database may have several entries for one index.
+
+Three things are called a segment here. A log's `Segment` is the range of entries in one generation.
+A checkpoint segment is a named part of the saved state. A remote segment is an object with
+offloaded records.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +24,7 @@ from cluster.interfaces import (
     Entry,
     FrozenState,
     HardState,
+    WriteBatch,
 )
 from node.partition import commands as c
 from node.partition.partition import Partition
@@ -80,6 +89,7 @@ class StoredReplica:
         """The index from which the log had no gaps before it was damaged."""
         if (recorded := self.recorded_first_index) is not None:
             return recorded
+        # Without that record, take the start of the last run of consecutive entries.
         first = 0
         last = 0
         for entry in self.entries():
@@ -107,8 +117,8 @@ class StoredReplica:
         end = keys.prefix_end(begin)
         segments = list[Segment]()
         while row := next(self.engine.scan(begin, end), None):
-            key, _ = row  # It ends with the generation u32 and the index u64.
-            generation = int.from_bytes(key[-12:-8])
+            key, _ = row
+            generation = _generation_in(key)
             index = int.from_bytes(key[-8:])
             segments = [segment for segment in segments if segment.first_index < index]
             segments.append(Segment(generation, index if segments else 1))
@@ -142,6 +152,7 @@ class StoredReplica:
         return RecordIndex(self.engine, self.group_id)
 
     def recoveries(self, entry: Entry, previous_term: int) -> int:
+        """Returns how many forced recoveries take effect before the entry is applied."""
         return int(is_recovery(entry, previous_term))
 
     def entries(self, first: int = 1) -> Iterator[Entry]:
@@ -165,14 +176,8 @@ class StoredReplica:
             term = max(term, entry.term)
             if live_index <= entry.index <= index:
                 sizes.add(entry.index, entry.size + STORED_OVERHEAD_BYTES)
-        sizes.add(index, 0)
-        for segment in self._layout.segments:
-            generation = segment.generation
-            batch.delete_range(self._key(generation, 0), self._key(generation, live_index))
-            batch.delete_range(self._key(generation, index + 1), self._key(generation + 1, 0))
-        for kind in _REWRITTEN_KINDS:
-            prefix = keys.group_key(self.group_id, kind)
-            batch.delete_range(prefix, keys.prefix_end(prefix))
+        sizes.add(index, 0)  # extends the sizes to `index`, even if the last entries are lost
+        self._delete_replaced_rows(batch, live_index, index)
         voters = Configuration.of((replica_id,))
         meta = replace(self._layout, first_index=index + 1, base_term=term, base=(index, voters))
         for kind, row in (
@@ -183,14 +188,29 @@ class StoredReplica:
         ):
             batch.put(keys.group_key(self.group_id, kind), row)
         self.engine.write(batch)
+        # CheckpointStore reads the engine, so the old checkpoint had to be deleted first.
         batch = self.engine.new_batch()
         checkpoints = CheckpointStore(self.engine, self.group_id)
         checkpoints.stage(batch, state.changed_segments())
         checkpoints.put(batch, CheckpointMeta(index, term, voters, live_index))
         self.engine.write(batch)
 
+    def _delete_replaced_rows(self, batch: WriteBatch, first_kept: int, last_kept: int) -> None:
+        """Deletes the entries outside a range of indexes, and the rows of _REWRITTEN_KINDS."""
+        for segment in self._layout.segments:
+            generation = segment.generation
+            batch.delete_range(self._key(generation, 0), self._key(generation, first_kept))
+            batch.delete_range(self._key(generation, last_kept + 1), self._key(generation + 1, 0))
+        for kind in _REWRITTEN_KINDS:
+            prefix = keys.group_key(self.group_id, kind)
+            batch.delete_range(prefix, keys.prefix_end(prefix))
+
     def _key(self, generation: int, index: int) -> bytes:
         return keys.index_key(keys.entry_prefix(self.group_id, generation), index)
+
+
+def _generation_in(entry_key: bytes) -> int:
+    return int.from_bytes(entry_key[-12:-8])
 
 
 def discard_staged_entries(engine: Engine, group_id: int) -> None:
@@ -200,7 +220,8 @@ def discard_staged_entries(engine: Engine, group_id: int) -> None:
         return
     entries = keys.group_key(group_id, keys.ENTRY)
     end = keys.prefix_end(entries)
-    generation = next((int.from_bytes(key[-12:-8]) for key, _ in engine.scan(entries, end)), 0)
+    # The replica's own generation is the recorded one, and at least the lowest that is stored.
+    generation = next((_generation_in(key) for key, _ in engine.scan(entries, end)), 0)
     with contextlib.suppress(ValueError):
         row = engine.get(keys.group_key(group_id, keys.LOG_META))
         generation = max(generation, LogMeta.decode(row or b"").generation)
@@ -220,15 +241,16 @@ class StoredSegments:
 
     def missing(self, machine: Partition) -> Iterator[tuple[int, int]]:
         """Yields the ranges of remote records that have no descriptor."""
-        at = machine.first_offset
+        offset = machine.first_offset
         end = machine.local_offset
-        for _, data in self._pages.scan_pages(page_name(at + 1), page_name(end + 1)):
+        # A descriptor's page is named after the offset at which its segment ends.
+        for _, data in self._pages.scan_pages(page_name(offset + 1), page_name(end + 1)):
             segment = codec.decode_segment(data)
-            if machine.live_offset(at) < segment.base_offset:
-                yield at, segment.base_offset
-            at = segment.next_offset
-        if machine.live_offset(at) < end:
-            yield at, end
+            if machine.live_offset(offset) < segment.base_offset:
+                yield offset, segment.base_offset
+            offset = segment.next_offset
+        if machine.live_offset(offset) < end:
+            yield offset, end
 
     def last_block(self) -> c.RemoteBlock | None:
         name = self._pages.first_name(

@@ -7,7 +7,14 @@ version 6 with XXH3 checksums and LZ4, and uncompressed blobs.
     data blocks | other blocks, such as the index and the range deletions | metaindex | footer
 
 The footer locates the metaindex, which locates the index, which locates the data blocks. A *handle*
-is the offset and the size of a block.
+is the offset and the size of a block's content. The layouts are:
+
+    block          content, possibly compressed | compression type u8 | checksum u32
+    content        entries | the offset of each restart point, u32 | their count u32
+    entry          shared key bytes, other key bytes, value bytes (varints) | rest of key | value
+    index entry    0 | key bytes (varint) | key | handle
+    key            user's key | kind u8 | sequence number, 7 bytes
+    blob location  type u8 | file number (varint) | handle
 """
 
 from __future__ import annotations
@@ -36,6 +43,7 @@ _U32 = struct.Struct("<I")
 _TRAILER_BYTES = 5  # the compression type and the checksum
 _PLAIN = 0
 _LZ4 = 4
+_LZ4_RATIO_MAX = 256  # LZ4 cannot compress more, so a larger size is damaged.
 _TYPE_BYTE = re.compile(b"[\x00\x04]")  # either compression type, which may end a block
 _DATA_BLOCK_BYTES_MAX = 32 << 10  # The nominal 16 KiB are exceeded by at most one row.
 # EINVAL results from a negative offset, and EBADMSG from a file system's own checksums.
@@ -84,15 +92,18 @@ class Table:
                 yield from _versions(self._block(*handle, Damage()))
 
     def _read_index(self) -> None:
-        end = self._path.stat().st_size - _FOOTER.size
-        self._checksum_base, size = _FOOTER.unpack(read_at(self._path, end, _FOOTER.size))
-        metaindex = self._block(end - _TRAILER_BYTES - size, size, self._damage)
-        handles = {name: _handle(value, 0)[0] for name, value in _pairs(metaindex)}
+        footer_offset = self._path.stat().st_size - _FOOTER.size
+        footer = read_at(self._path, footer_offset, _FOOTER.size)
+        self._checksum_base, size = _FOOTER.unpack(footer)
+        metaindex = self._block(footer_offset - _TRAILER_BYTES - size, size, self._damage)
+        handles: dict[bytes, tuple[int, int]] = {}
+        for name, value in _pairs(metaindex):
+            handles[name], _ = _handle(value, 0)
         index = self._block(*handles[b"rocksdb.index"], self._damage)
         at = 0
         entries_end = _entries_end(index)
         while at < entries_end:
-            key_bytes, at = varint(index, at + 1)  # Index keys share no prefix.
+            key_bytes, at = varint(index, at + 1)  # skips the entry's leading 0
             handle, at = _handle(index, at + key_bytes)
             self._data_blocks.append(handle)
         if (deletions := handles.get(b"rocksdb.range_del")) is not None:
@@ -103,20 +114,21 @@ class Table:
         offset = 0
         while True:
             window = read_at(self._path, offset, _DATA_BLOCK_BYTES_MAX)
-            ends = (found.end() for found in _TYPE_BYTE.finditer(window, 1, len(window) - 4))
-            end = next((end for end in ends if _is_data_block(window, end)), None)
+            end = _first_block_end(window)
             if end is None:
                 return
             if not offset:  # The footer is lost, so the first block must supply the base.
                 stored = _U32.unpack_from(window, end)[0]
                 self._checksum_base = (stored - block_checksum(window[:end])) & 0xFFFFFFFF
-            yield offset, end - 1
-            offset += end - 1 + _TRAILER_BYTES
+            size = end - 1  # without the compression type
+            yield offset, size
+            offset += size + _TRAILER_BYTES
 
     def _block(self, offset: int, size: int, damage: Damage) -> bytes:
         """Returns the uncompressed content of a block. Raises one of _MALFORMED."""
         data = read_at(self._path, offset, size + _TRAILER_BYTES)
         stored = _U32.unpack_from(data, size + 1)[0]
+        # RocksDB mixes the file and the offset into the checksum, to detect a misplaced block.
         modifier = self._checksum_base ^ ((offset + (offset >> 32)) & 0xFFFFFFFF)
         block = damage.checked_block(self._path, data[: size + 1], stored, modifier)
         if block is None:
@@ -131,10 +143,12 @@ def read_blob(directory: Path, version: Version, damage: Damage) -> bytes | None
     path = directory / f"{number:06}.blob"
     key = version.key
     # The key and the CRC of both precede the value.
-    record = read_at(path, offset - len(key) - _U32.size, _U32.size + len(key) + size)
+    record_bytes = _U32.size + len(key) + size
+    record = read_at(path, offset - len(key) - _U32.size, record_bytes)
     data = None
-    if len(record) == _U32.size + len(key) + size:
-        data = damage.checked_record(path, record[_U32.size :], _U32.unpack_from(record)[0])
+    if len(record) == record_bytes:
+        (stored_crc,) = _U32.unpack_from(record)
+        data = damage.checked_record(path, record[_U32.size :], stored_crc)
     if data is None:
         damage.note(path, "a value is lost")
         return None
@@ -172,10 +186,12 @@ def _handle(data: bytes, at: int) -> tuple[tuple[int, int], int]:
 
 
 def _uncompressed(block: bytes) -> bytes:
-    if block[-1] == _PLAIN:
+    """Returns the content of a block that is given without its checksum."""
+    compression = block[-1]
+    if compression == _PLAIN:
         return block[:-1]
     size, at = varint(block, 0)
-    if block[-1] != _LZ4 or size > 256 * len(block):
+    if compression != _LZ4 or size > _LZ4_RATIO_MAX * len(block):
         raise ValueError("not an LZ4 block")
     content = bytearray(size)
     if cramjam.lz4.decompress_block_into(block[at:-1], content, output_len=size) != size:
@@ -215,6 +231,14 @@ def _versions(content: bytes) -> list[Version]:
         Version(key[:-8], -int.from_bytes(key[-7:], "little"), key[-8], value)
         for key, value in _pairs(content)
     ]
+
+
+def _first_block_end(window: bytes) -> int | None:
+    """Returns the position of the checksum of the data block with which `window` begins."""
+    for candidate in _TYPE_BYTE.finditer(window, 1, len(window) - _U32.size):
+        if _is_data_block(window, candidate.end()):
+            return candidate.end()
+    return None
 
 
 def _is_data_block(window: bytes, end: int) -> bool:

@@ -1,8 +1,18 @@
 """Applies the commands on mirrors, and keeps other commands from changing read-only topics.
 
-A mirror's *copies* are the read-only topics that it fills, and its *definitions* are the copied
-rows that belong to no topic, such as users. It keeps its records about them in *pages*, which
-tables.py lists. model.py defines the other terms.
+A mirror copies a source cluster into this one until it is *promoted*, which makes the data
+writable. Its *copies* are the read-only topics that it fills, and its *definitions* are the copied
+rows that belong to no topic, such as users. It deletes no topic at once, but *sets it aside* in a
+special namespace until `kept_until_ms`.
+
+A mirror keeps its records in *pages*, on-disk values that putting None deletes:
+
+    COPIED, PRODUCER   which rows and producers of the source it has copied
+    PROBLEM            why a row is not copied
+    NOTE               which data only a set-aside topic has
+    UNRECORDED         the origin of the definitions that an older release has copied
+
+`confines_copies` tests the machine version, so that older commands replay as they first ran.
 """
 
 from __future__ import annotations
@@ -64,7 +74,8 @@ def put_mirror(tables: MirrorTables, command: m.PutMirror) -> CatalogReply:
     """Creates a mirror, or changes its settings and its phase."""
     new = command.mirror
     old = tables.mirror_by_name.get(new.name)
-    if (new.number, new.revision) != ((old.number, old.revision) if old else (0, 0)):
+    current_version = (old.number, old.revision) if old else (0, 0)
+    if (new.number, new.revision) != current_version:
         return stale(f"mirror {new.name} has changed")
     if old is None and len(tables.mirrors) >= MIRRORS_MAX:
         return over_limit(f"the limit mirrors_max of {MIRRORS_MAX} is reached")
@@ -72,28 +83,37 @@ def put_mirror(tables: MirrorTables, command: m.PutMirror) -> CatalogReply:
         definitions.record_older_origins(tables)
         if old is not None and old.is_unpromoted and new.phase is MirrorPhase.RELEASING:
             definitions.promote_policies(tables, old)
-            old = tables.mirrors[old.number]
-    if old is not None:
-        if old.phase is MirrorPhase.HANDED_OVER and new.phase is not old.phase:
-            wake_all(tables, WakeAll())  # Read-only instances were parked without a due time.
-        given = {name: getattr(new, name) for name in _SETTINGS + _PEER_FIELDS}
-        tables.put(replace(old, revision=old.revision + 1, **given))
-        return Done()
+            old = tables.mirrors[old.number]  # `promote_policies` may have replaced the row.
+    if old is None:
+        _create_mirror(tables, new)
+    else:
+        _update_mirror(tables, old, new)
+    return Done()
+
+
+def _update_mirror(tables: MirrorTables, old: StoredMirror, new: StoredMirror) -> None:
+    if old.phase is MirrorPhase.HANDED_OVER and new.phase is not old.phase:
+        # The topics become writable again. Idle shared ones were unloaded without a wake-up time.
+        wake_all(tables, WakeAll())
+    given = {name: getattr(new, name) for name in _SETTINGS + _PEER_FIELDS}
+    tables.put(replace(old, revision=old.revision + 1, **given))
+
+
+def _create_mirror(tables: MirrorTables, new: StoredMirror) -> None:
     if new.phase in OUTGOING_PHASES and not tables.is_mirrored:
-        tables.forget_changes()
+        tables.forget_changes()  # This is the first standby, and it must list all rows.
     # A promoted partition remembers its last redrive as operation 1, so no new one may get that id.
     if tables.counters.next_operation == 1:
         tables.take_number("next_operation")
     number = tables.take_number("next_mirror", of=MirrorCounters)
     tables.put(replace(new, number=number, revision=1, created_at_ms=tables.counters.wall_ms))
-    return Done()
 
 
 def set_topics_aside(tables: MirrorTables, command: m.SetAside) -> CatalogReply:
     for topic in map(tables.topic_by_id, command.topic_ids):
         if topic is None or topic.is_hidden or topic.is_internal or topic.kept_until_ms:
             continue
-        if topic.mirror in (0, command.mirror):
+        if topic.mirror in (0, command.mirror):  # a local topic, or a copy of this mirror
             set_aside(tables, topic, command.keep_ms)
     return Done()
 
@@ -116,24 +136,32 @@ def settle_conflicts(tables: MirrorTables, command: m.SettleConflicts) -> Catalo
     if mirror not in tables.mirrors:
         return Done()
     for key in command.dropped_keys:
-        name = key.encode()
-        if (problem := tables.mirror_page(mirror, PROBLEM, name)) is not None:
-            tables.put_mirror_page(mirror, PROBLEM, name, None)
-            row = keys.find(tables, keys.parts_of(key))
-            is_copied = tables.mirror_page(mirror, COPIED, name) is not None
-            if row is not None and (not is_copied or DIFFERS.encode() in problem):
-                kinds.kind_of(row).remove(tables, row)
+        _drop_conflicting_row(tables, mirror, key)
     for topic_id, note in zip(command.topic_ids, command.notes, strict=True):
         topic = tables.topic_by_id(topic_id)
         if topic is None or topic.mirror or namespace_of(topic.name) != SET_ASIDE_NAMESPACE:
             continue
         tables.put_mirror_page(mirror, NOTE, topic.number.to_bytes(8), note.encode() or None)
-        if not note:
+        if not note:  # It has no data of its own, so it may be deleted after `keep_ms`.
             expire(tables, topic, mirror, command.keep_ms)
     return Done()
 
 
+def _drop_conflicting_row(tables: MirrorTables, mirror: int, key: str) -> None:
+    """Clears the problem with this key, and removes the local row that has caused it."""
+    name = key.encode()
+    problem = tables.mirror_page(mirror, PROBLEM, name)
+    if problem is None:
+        return
+    tables.put_mirror_page(mirror, PROBLEM, name, None)
+    row = keys.find(tables, keys.parts_of(key))
+    is_copied = tables.mirror_page(mirror, COPIED, name) is not None
+    if row is not None and (not is_copied or DIFFERS.encode() in problem):
+        kinds.kind_of(row).remove(tables, row)
+
+
 def release_topics(tables: MirrorTables, command: m.ReleaseTopics) -> CatalogReply:
+    """Makes the copies of a promoted mirror writable, except those that are set aside."""
     for topic in map(tables.topic, command.numbers):
         if topic is not None and topic.mirror == command.mirror and not topic.kept_until_ms:
             release(tables, topic)
@@ -146,63 +174,65 @@ def tidy_mirror(tables: MirrorTables, command: m.TidyMirror) -> CatalogReply:
     Unwanted topics go first. A mirror that has ended then loses its definitions and its pages, and
     a deleted one finally its row. `tables.changed` shows that this command has found work.
     """
-    if (row := tables.mirrors.get(command.mirror)) is None:
+    if (mirror := tables.mirrors.get(command.mirror)) is None:
         return Done()
-    for topic in map(tables.topic, _unwanted_topics(tables, row, tables.counters.wall_ms)):
+    for topic in map(tables.topic, _unwanted_topics(tables, mirror, tables.counters.wall_ms)):
         if topic is not None:
             delete_copy(tables, topic, "its mirror no longer kept it")
-    if row.phase not in _ENDED_PHASES:
+    if mirror.phase not in _ENDED_PHASES:
         return Done()
     if confines_copies(tables):
         # The deny entries must outlast the copies that they protect.
         if not tables.changed:
-            _conclude_rows(tables, row)
+            _conclude_rows(tables, mirror)
         if tables.changed:
             return Done()
-    notes = (NOTE,) if row.phase is MirrorPhase.DELETING else ()
+    notes = (NOTE,) if mirror.phase is MirrorPhase.DELETING else ()
     for kind in (*_ENDED_PAGES, *notes):
-        for name, _ in tables.mirror_pages(row.number, kind, _TIDIED_PAGES):
-            tables.put_mirror_page(row.number, kind, name, None)
-    if row.phase is MirrorPhase.DELETING and not tables.changed:
-        tables.put_mirror_page(row.number, UNRECORDED, b"", None)
-        tables.drop(row)
+        for name, _ in tables.mirror_pages(mirror.number, kind, _TIDIED_PAGES):
+            tables.put_mirror_page(mirror.number, kind, name, None)
+    if mirror.phase is MirrorPhase.DELETING and not tables.changed:
+        tables.put_mirror_page(mirror.number, UNRECORDED, b"", None)
+        tables.drop(mirror)
     return Done()
 
 
-def _conclude_rows(tables: MirrorTables, row: StoredMirror) -> None:
+def _conclude_rows(tables: MirrorTables, mirror: StoredMirror) -> None:
     """Removes or adopts some of the definitions that an ended mirror has copied."""
     concluded = 0
-    for name, _ in tables.mirror_pages(row.number, COPIED, _TIDIED_PAGES):
+    for name, _ in tables.mirror_pages(mirror.number, COPIED, _TIDIED_PAGES):
         if not name.startswith(_KEYS_OF_TOPICS):
-            definitions.conclude(tables, row, name.decode())
+            definitions.conclude(tables, mirror, name.decode())
             concluded += 1
-        tables.put_mirror_page(row.number, COPIED, name, None)
+        tables.put_mirror_page(mirror.number, COPIED, name, None)
         if concluded == _TIDIED_DEFINITIONS:
             return
 
 
-def needs_tidying(tables: MirrorTables, row: StoredMirror, now_ms: int) -> bool:
-    if row.phase is MirrorPhase.DELETING or _unwanted_topics(tables, row, now_ms):
+def needs_tidying(tables: MirrorTables, mirror: StoredMirror, now_ms: int) -> bool:
+    if mirror.phase is MirrorPhase.DELETING or _unwanted_topics(tables, mirror, now_ms):
         return True
-    kinds = _ENDED_PAGES if row.phase in _ENDED_PHASES else ()
-    return any(tables.mirror_pages(row.number, kind, 1) for kind in kinds)
+    page_kinds = _ENDED_PAGES if mirror.phase in _ENDED_PHASES else ()
+    return any(tables.mirror_pages(mirror.number, kind, 1) for kind in page_kinds)
 
 
-def _unwanted_topics(tables: MirrorTables, row: StoredMirror, now_ms: int) -> list[int]:
+def _unwanted_topics(tables: MirrorTables, mirror: StoredMirror, now_ms: int) -> list[int]:
     """Returns some topics to delete: the set-aside ones that have expired or are too many, and all
     copies of a deleted mirror."""
-    expiries = tables.set_aside_until(row.number, _TIDIED_TOPICS) if row.set_aside_topics else []
-    if row.phase is not MirrorPhase.DELETING:
-        excess = row.set_aside_topics - SET_ASIDE_TOPICS_MAX
+    expiries = (
+        tables.set_aside_until(mirror.number, _TIDIED_TOPICS) if mirror.set_aside_topics else []
+    )
+    if mirror.phase is not MirrorPhase.DELETING:
+        excess = mirror.set_aside_topics - SET_ASIDE_TOPICS_MAX
         return [
             number
             for position, (until_ms, number) in enumerate(expiries)
             if until_ms <= now_ms or position < excess
         ]
     numbers = [number for _, number in expiries]
-    numbers += [topic.number for topic in tables.dedicated_copies(row.number)]
+    numbers += [topic.number for topic in tables.dedicated_copies(mirror.number)]
     for slot in range(SHARED_GROUPS):
-        numbers += tables.shared_copies(row.number, slot, _TIDIED_TOPICS)
+        numbers += tables.shared_copies(mirror.number, slot, _TIDIED_TOPICS)
     return numbers[:_TIDIED_TOPICS]
 
 
@@ -212,7 +242,7 @@ def refuse_read_only(tables: MirrorTables, command: CatalogCommand) -> CatalogRe
     if topic is None or (why := tables.why_read_only(topic)) is None:
         return None
     if isinstance(command, t.DeleteTopic) and (topic.kept_until_ms or _is_lost(tables, topic)):
-        return None
+        return None  # An operator may delete a topic that is set aside or lost.
     if isinstance(command, t.AlterTopic) and command.settings == topic.settings:
         return None  # The replication factor is this cluster's own.
     updated_kind = command.kind if isinstance(command, o.PutObject) and command.revision else ""
@@ -238,7 +268,7 @@ def _changed_topic(tables: MirrorTables, command: CatalogCommand) -> Topic | Non
         case t.CreateSubscription():
             topic = tables.topic_by_id(command.topic_id)
             is_known = topic and tables.subscription_by_name(topic.number, command.name)
-            return None if is_known else topic
+            return None if is_known else topic  # Repeating a creation changes nothing.
         case t.AlterTopic() | t.BeginGrowth() | t.DeleteTopic() | BeginMove() | o.PutObject():
             return tables.topic_by_id(command.topic_id)
         case t.ActivateTopic():

@@ -8,6 +8,9 @@ therefore records an `Origin` for every definition that its source has:
     LOCAL     this cluster has defined it too
 
 A mirror never overwrites or removes a LOCAL definition, and the others only if `may_change` allows.
+
+A *promotion* ends a mirror and makes its copies this cluster's own. Until then, a MIRRORED
+definition is confined to the copies, and `tables.mirrors_of(row)` lists the mirrors behind it.
 """
 
 from __future__ import annotations
@@ -84,6 +87,7 @@ def may_change(tables: MirrorTables, mirror: StoredMirror, row: object) -> bool:
                 _is_own_binding(tables, mirror, binding) for binding in (*outward, *inward)
             )
         case StoredObject() if row.kind in POLICY_KINDS and not tables.mirrors_of(row):
+            # The policy is not confined to copies, so it may govern this cluster's own topics.
             return not has_own_topics(tables, mirror, namespace_of(row.name))
         case StoredObject() if row.kind == GROUP_KIND and origin is Origin.MIRRORED:
             topics = map(tables.topic_by_name, _topics_of_group(row))
@@ -116,8 +120,10 @@ def has_own_topics(tables: MirrorTables, mirror: StoredMirror, namespace: str) -
         return True
     if not tables.shared.count_in(namespace):
         return False
-    copies = tables.mirrors[mirror.number].topics - len(tables.dedicated_copies(mirror.number))
-    return tables.shared.counters.topics > copies + tables.shared.count_in(SET_ASIDE_NAMESPACE)
+    all_copies = tables.mirrors[mirror.number].topics
+    shared_copies = all_copies - len(tables.dedicated_copies(mirror.number))
+    set_aside = tables.shared.count_in(SET_ASIDE_NAMESPACE)
+    return tables.shared.counters.topics > shared_copies + set_aside
 
 
 def conflicts(local: Any, source: object) -> bool:
@@ -157,6 +163,7 @@ def promote_policies(tables: MirrorTables, mirror: StoredMirror) -> None:
     """Stamps the mirror's policies with the time of its promotion, so that they do not start to
     apply to this cluster's own topics; see policies/scope.py."""
     now_ms = tables.counters.wall_ms
+    # Concatenating encoded protobuf messages merges them, so this extends the repeated field.
     added_field = Policy(promotions_ms=[now_ms]).SerializeToString()
     has_local_topics = cache(partial(has_own_topics, tables, mirror))
     rows = (row for kind in POLICY_KINDS for row in tables.objects_of(kind))
@@ -193,17 +200,24 @@ def conclude(tables: MirrorTables, mirror: StoredMirror, key: str) -> None:
         return
     origin = tables.origin(mirror, row)
     if not mirror.is_unpromoted:
-        _make_own(tables, row, Origin.RETURNED)
-        # A binding or an exchange can be dropped with another row, which would leave its page.
-        is_noted = isinstance(row, kinds.SecurityRow | StoredObject) and origin is not Origin.LOCAL
-        if is_noted and mirror.peer_cluster_id:
-            source = mirror.peer_cluster_id.encode()
-            tables.put_mirror_page(FORMER_MIRRORS, COPIED, key.encode(), source)
+        _keep_promoted(tables, mirror, row, key, origin)
     elif origin is Origin.MIRRORED and not isinstance(row, NamedProducer):
         is_last = len(tables.mirrors_of(row)) == 1
         if is_last and may_change(tables, mirror, row):
             kinds.kind_of(row).remove(tables, row)
     tables.set_origin(mirror.number, row, None)
+
+
+def _keep_promoted(
+    tables: MirrorTables, mirror: StoredMirror, row: object, key: str, origin: Origin | None
+) -> None:
+    """Makes a definition this cluster's own, and notes its source for `was_promoted_from`."""
+    _make_own(tables, row, Origin.RETURNED)
+    # A binding or an exchange can be dropped with another row, which would leave its note behind.
+    is_noted = isinstance(row, kinds.SecurityRow | StoredObject) and origin is not Origin.LOCAL
+    if is_noted and mirror.peer_cluster_id:
+        source = mirror.peer_cluster_id.encode()
+        tables.put_mirror_page(FORMER_MIRRORS, COPIED, key.encode(), source)
 
 
 def _make_own(tables: MirrorTables, row: object, origin: Origin) -> None:

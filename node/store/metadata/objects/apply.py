@@ -1,5 +1,9 @@
 """Applies the catalog commands on objects, such as named queues and policies, deterministically.
 
+An *object* is an encoded value under a kind and a name. It may belong to a topic and a
+subscription, its *owner*. Writes are compare-and-set: a command names the revision that it expects,
+or 0 for a new object, and is refused as stale otherwise.
+
 A refused command must change nothing, so each handler makes its checks before its first change.
 """
 
@@ -26,7 +30,7 @@ from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.security.model import is_user_principal
 from node.store.metadata.topics import apply as apply_topics
 from node.store.metadata.topics.commands import SubscriptionCreated, TopicCreated, TopicReason
-from node.store.metadata.topics.model import SETTINGS_BYTES_MAX, is_topic_name, namespace_of
+from node.store.metadata.topics.model import SETTINGS_BYTES_MAX, Topic, is_topic_name, namespace_of
 from node.store.metadata.topics.tables import TopicTables
 
 
@@ -48,6 +52,7 @@ def delete_object(tables: TopicTables, command: o.DeleteObject) -> CatalogReply:
 
 
 def declare_queue(tables: RoutingTables, command: o.DeclareQueue) -> CatalogReply:
+    """Stores a queue's object, and creates the topic and the subscription whose ids it lacks."""
     put = command.put
     if (reply := _early_reply(tables, put, is_shared=command.topic.is_shared)) is not None:
         return reply
@@ -58,14 +63,8 @@ def declare_queue(tables: RoutingTables, command: o.DeclareQueue) -> CatalogRepl
     topic = tables.topic_by_id(put.topic_id)
     if topic is None and tables.topic_by_name(command.topic.name) is not None:
         return stale(f"topic {command.topic.name} exists")
-    if not put.subscription_id:
-        number = 0 if topic is None else topic.number
-        if tables.subscription_by_name(number, command.subscription.name) is not None:
-            return stale(f"subscription {command.subscription.name} exists")
-        if refused := apply_topics.refuse_subscription(
-            tables, number, command.subscription, is_shared=command.topic.is_shared
-        ):
-            return refused
+    if not put.subscription_id and (refused := _refuse_new_subscription(tables, command, topic)):
+        return refused
     # Creating the topic is the last step that can be refused.
     if topic is None:
         reply = apply_topics.create_topic(tables, command.topic)
@@ -78,6 +77,17 @@ def declare_queue(tables: RoutingTables, command: o.DeclareQueue) -> CatalogRepl
         assert isinstance(reply, SubscriptionCreated), f"{reply}"
         put = replace(put, subscription_id=reply.subscription_id)
     return _store(tables, put)
+
+
+def _refuse_new_subscription(
+    tables: RoutingTables, command: o.DeclareQueue, topic: Topic | None
+) -> CatalogRefused | None:
+    topic_number = 0 if topic is None else topic.number  # 0 stands for the topic to be created
+    if tables.subscription_by_name(topic_number, command.subscription.name) is not None:
+        return stale(f"subscription {command.subscription.name} exists")
+    return apply_topics.refuse_subscription(
+        tables, topic_number, command.subscription, is_shared=command.topic.is_shared
+    )
 
 
 def _refuse_further_queue(tables: TopicTables, put: o.PutObject) -> CatalogRefused | None:
@@ -149,6 +159,7 @@ def _early_reply(
     old = tables.objects.get((put.kind, put.name))
     if old is not None and old.request_id == put.request_id:
         return o.ObjectStored(row=old)
+    # Unlike `objects`, `object_by_name` omits the objects of topics that a restore still hides.
     if old is not None and tables.object_by_name(put.kind, put.name) is None:
         return conflict(f"{put.kind} {put.name} is being restored from a backup")
     if put.revision != (0 if old is None else old.revision):

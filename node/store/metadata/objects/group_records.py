@@ -2,6 +2,10 @@
 
 Each group is one object that holds a compressed GroupRecord. In each topic that it reads, it uses
 the subscription with its name: a stream for a consumer group, and a queue for a share group.
+
+A record's `topics` are those in which the group keeps offsets, and its `active_topics` those that
+members read now. A backup or a mirror can bring a record from another cluster, whose members are
+not connected here, so each record names its cluster.
 """
 
 from __future__ import annotations
@@ -27,9 +31,9 @@ def encode_group(record: GroupRecord) -> bytes:
     compressor = zlib.compressobj()
     value = b""
     # Compressing all of a record that cannot fit would stall the event loop for nothing.
-    for at in range(0, len(data), OBJECT_BYTES_MAX):
+    for start in range(0, len(data), OBJECT_BYTES_MAX):
         if len(value) <= OBJECT_BYTES_MAX:
-            value += compressor.compress(data[at : at + OBJECT_BYTES_MAX])
+            value += compressor.compress(data[start : start + OBJECT_BYTES_MAX])
     value += compressor.flush()
     if len(value) > OBJECT_BYTES_MAX:
         record = GroupRecord.FromString(data)
@@ -52,7 +56,7 @@ def record_of(catalog: TopicTables, row: StoredObject) -> GroupRecord:
 def exported_group(value: bytes) -> bytes:
     """Returns an object's value as another cluster reads it, without this cluster's secret id."""
     record = GroupRecord()
-    record.CopyFrom(_decode(value, ""))
+    record.CopyFrom(_decode(value, cluster_id=""))  # a copy, because `_decode` caches its result
     record.ClearField("cluster_id")
     return encode_group(record)
 

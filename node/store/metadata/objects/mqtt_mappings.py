@@ -91,14 +91,17 @@ class MappingDirectory:
 
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
-        self._edits = -1  # the catalog's `alterations` at the last check
+        # What the indexes were built from. `alterations` is a counter of changes to the catalog.
+        self._checked_alterations = -1
         self._rows: list[StoredObject] = []
         self._waiting: set[int] = set()  # the rows that are inactive until their mirror is promoted
+
         self._all: list[TargetMappings] = []
-        self._inbound: dict[str, FilterTrie[int, InboundMatch]] = {}  # by namespace
-        self._outbound: dict[str, TargetMappings] = {}  # by topic id
-        self._exchanges: dict[tuple[str, str], TargetMappings] = {}  # outbound, by full name
-        self._published: dict[str, FilterTrie[int, OutboundMatch]] = {}  # outbound, by namespace
+        # The tries are by namespace, and their entries by row number.
+        self._inbound_filters: dict[str, FilterTrie[int, InboundMatch]] = {}
+        self._outbound_filters: dict[str, FilterTrie[int, OutboundMatch]] = {}
+        self._outbound_by_topic: dict[str, TargetMappings] = {}  # by topic id
+        self._outbound_by_exchange: dict[tuple[str, str], TargetMappings] = {}  # (namespace, name)
 
     def all(self) -> Sequence[TargetMappings]:
         self._update()
@@ -106,17 +109,17 @@ class MappingDirectory:
 
     def inbound(self, namespace: str) -> FilterTrie[int, InboundMatch] | None:
         self._update()
-        return self._inbound.get(namespace)
+        return self._inbound_filters.get(namespace)
 
     def outbound(self) -> Mapping[str, TargetMappings]:
         """Returns the mappings by the id of the topic that they read."""
         self._update()
-        return self._outbound
+        return self._outbound_by_topic
 
     def covering(self, namespace: str, topic_filter: str) -> Iterator[OutboundMatch]:
         """Yields the outbound filters that match every topic of this filter or name."""
         self._update()
-        if (trie := self._published.get(namespace)) is not None:
+        if (trie := self._outbound_filters.get(namespace)) is not None:
             # No filter contains a NUL, so only a wildcard matches a level that was a wildcard.
             as_name = topic_filter.replace("+", "\0").replace("#", "\0")
             for target, mapped_filter in trie.match(as_name):
@@ -136,7 +139,7 @@ class MappingDirectory:
         """Returns the topic that takes a message from an exchange to MQTT, if one of its routing
         `keys` is mapped. It yields the microseconds spent, so that the caller can pause."""
         self._update()
-        if (target := self._exchanges.get((namespace, exchange))) is not None:
+        if (target := self._outbound_by_exchange.get((namespace, exchange))) is not None:
             for key in keys:
                 if target.outgoing(key):
                     return self._catalog.topic_by_id(target.row.topic_id)
@@ -145,36 +148,37 @@ class MappingDirectory:
 
     def _update(self) -> None:
         catalog = self._catalog
-        if self._edits == catalog.alterations:
+        if self._checked_alterations == catalog.alterations:
             return
-        self._edits = catalog.alterations
+        self._checked_alterations = catalog.alterations
         rows = catalog.objects_of(MQTT_INBOUND_KIND) + catalog.objects_of(MQTT_OUTBOUND_KIND)
         waiting = {row.number for row in rows if awaits_promotion(catalog, row)}
         if (rows, waiting) == (self._rows, self._waiting):
             return
-        self._waiting = waiting
-        self._published = {}
         self._rows = rows
-        self._inbound = {}
-        self._outbound = {}
-        self._exchanges = {}
-        self._all = list(filter(None, map(_decoded, sorted(rows, key=attrgetter("number")))))
+        self._waiting = waiting
+        self._inbound_filters = {}
+        self._outbound_filters = {}
+        self._outbound_by_topic = {}
+        self._outbound_by_exchange = {}
+        oldest_first = sorted(rows, key=attrgetter("number"))
+        self._all = list(filter(None, map(_decoded, oldest_first)))
         for target in self._all:
             if target.row.number not in waiting:
                 self._index(target)
 
     def _index(self, target: TargetMappings) -> None:
         if target.row.kind == MQTT_INBOUND_KIND:
-            trie = self._inbound.setdefault(target.namespace, FilterTrie())
+            trie = self._inbound_filters.setdefault(target.namespace, FilterTrie())
             for index, mapped in enumerate(target.filters):
                 trie.add(mapped.topic_filter, target.row.number, (target, index))
         elif target.row.subscription_id:
-            self._outbound[target.row.topic_id] = target
-            published = self._published.setdefault(target.namespace, FilterTrie())
+            self._outbound_by_topic[target.row.topic_id] = target
+            published = self._outbound_filters.setdefault(target.namespace, FilterTrie())
             for mapped in target.filters:
                 published.add(mapped.topic_filter, target.row.number, (target, mapped.topic_filter))
             if target.exchange:
-                self._exchanges[target.namespace, target.exchange] = target
+                self._outbound_by_exchange[target.namespace, target.exchange] = target
 
 
 def _decoded(row: StoredObject) -> TargetMappings | None:

@@ -4,12 +4,16 @@ RabbitMQ fixes a message's expiry when it arrives, but here a leader may compute
 policy with RabbitMQ's semantics therefore stores `earlier_ttls`: the earlier versions of itself,
 and of the policies whose queues it has taken over. Undoing these changes, newest first, yields the
 TTL that applied at any append time. Within this module, `inf` stands for no TTL.
+
+For example, a policy that is created at time 100 with a TTL of 60, which is lowered to 10 at time
+200, gives its queues the history {100: inf, 200: 60, inf: 10}.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from math import inf
+from typing import NamedTuple
 
 from node.store.metadata.policies.matching import PolicySet, Subject, matched_kinds
 from node.store.metadata.policies.patterns import compile_pattern
@@ -20,6 +24,14 @@ _VERSIONS_MAX = 32
 
 # TTLs by the time until which each applied. The present one has an infinite time.
 _History = dict[float, float]
+
+
+class _Candidate(NamedTuple):
+    """A policy that matched a queue at some time. The smallest is the one that applied."""
+
+    negated_priority: int
+    name: str
+    ttl_ms: float
 
 
 def keeps_history(policy: pb.Policy) -> bool:
@@ -75,7 +87,8 @@ def ttl_periods(
         return ()
     histories = _histories(policies, subject)
     periods = []
-    for until_ms in sorted({end for history in histories for end in history} - {inf}):
+    period_ends_ms = {end for history in histories for end in history} - {inf}
+    for until_ms in sorted(period_ends_ms):
         ttl_ms = min(inf if own_ms is None else own_ms, _ttl_at_ms(histories, until_ms))
         periods.append(TtlPeriod(int(until_ms), _finite(max(ttl_ms, present_ms))))
     return tuple(periods)
@@ -91,8 +104,9 @@ def spares_backlog(before: PolicySet, after: PolicySet, subject: Subject) -> boo
     ]
     if not change_times_ms:
         return False
-    former_ms = _ttl_at_ms(_histories(before, subject), inf)
-    return _ttl_at_ms(_histories(after, subject), min(change_times_ms)) >= former_ms
+    ttl_before_ms = _ttl_at_ms(_histories(before, subject), at_ms=inf)
+    backlog_ttl_ms = _ttl_at_ms(_histories(after, subject), at_ms=min(change_times_ms))
+    return backlog_ttl_ms >= ttl_before_ms
 
 
 def _histories(policies: PolicySet, subject: Subject) -> list[_History]:
@@ -106,25 +120,24 @@ def _histories(policies: PolicySet, subject: Subject) -> list[_History]:
 def _history(ranked: list[pb.Policy], subject: Subject) -> _History:
     """Returns a queue's TTL over time, given the policies that match it now, by precedence."""
     if not ranked:
-        return {inf: inf}
+        return {inf: inf}  # no TTL at any time
     history = {inf: _ttl_ms(ranked[0].settings)}
     if not ranked[0].earlier_ttls:
         return history
-    # The policies that matched at the time reached. The smallest tuple is the one that applied.
-    matching = {
-        policy.name: (-policy.priority, policy.name, _ttl_ms(policy.settings)) for policy in ranked
+    # Going back in time, each earlier version replaces the candidate with its name.
+    candidates = {
+        policy.name: _Candidate(-policy.priority, policy.name, _ttl_ms(policy.settings))
+        for policy in ranked
     }
     versions = _oldest_first(version for policy in ranked for version in policy.earlier_ttls)
     for version in reversed(versions):
-        history[version.until_ms] = inf
-        if not version.name:
-            break  # The older versions are forgotten.
-        matching.pop(version.name, None)
+        if not version.name:  # It stands for the forgotten versions.
+            history[version.until_ms] = inf
+            break
+        candidates.pop(version.name, None)
         if _matches(version, subject):
-            matching[version.name] = -version.priority, version.name, _ttl_ms(version)
-        if matching:
-            _, _, ttl_ms = min(matching.values())
-            history[version.until_ms] = ttl_ms
+            candidates[version.name] = _Candidate(-version.priority, version.name, _ttl_ms(version))
+        history[version.until_ms] = min(candidates.values()).ttl_ms if candidates else inf
     return history
 
 

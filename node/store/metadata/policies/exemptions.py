@@ -2,6 +2,9 @@
 
 A setting is skipped where it would break a promise of the protocol that uses the resource, or where
 that protocol has no use for it. The effective settings and the warnings both derive from this list.
+
+A `Subject` is the name and kind by which policies match a resource, and `Matched` holds the policy
+and the operator policy that apply to it.
 """
 
 from __future__ import annotations
@@ -225,11 +228,14 @@ def exemptions_version(catalog: TopicTables, row: Subscription) -> int:
 
 
 def _is_member(catalog: TopicTables, namespace: str, name: str) -> bool:
-    """Returns whether a subscriber's queue serves one topic of a subscriber that has several."""
+    """Returns whether a JMS or STOMP subscriber's queue serves one of its several topics."""
     if name.startswith(DURABLE_PREFIX):
-        return name.count(":") > 2  # The topic follows the quoted client id and subscription name.
-    # A wildcard also adopts existing queues of a virtual topic, so these have no mark of their own.
-    consumer = name.removeprefix(VIRTUAL_PREFIX).partition(".")[0]
+        # Colons separate the prefix, the client id and the subscription's name. A third precedes
+        # the topic, which is named only if there are several.
+        return name.count(":") > 2
+    # A consumer of a virtual topic has queues named VIRTUAL_PREFIX + "consumer.topic". A wildcard
+    # also adopts existing ones, so look for a queue of that consumer whose pattern covers this one.
+    consumer, _, _ = name.removeprefix(VIRTUAL_PREFIX).partition(".")
     start = escaped_prefix(f"{VIRTUAL_PREFIX}{consumer}.")
     for key in topic_names(catalog, f"{namespace}/{start}"):
         stored = catalog.object_by_name(QUEUE_KIND, key)

@@ -58,6 +58,7 @@ class Matched(NamedTuple):
 
 UNMATCHED = Matched()
 _Result = tuple[int, Matched]  # with the generation of the set that found it
+_NEVER_MATCHED = (-1, UNMATCHED)  # Every rule is newer than generation -1.
 
 
 class _Rule(NamedTuple):
@@ -71,6 +72,7 @@ class _Rule(NamedTuple):
 
     def matches(self, subject: Subject) -> bool:
         is_named = subject.kind in self.kinds and self.pattern.occurs_in(subject.name)
+        # A policy that a mirror has copied does not reach this cluster's own resources.
         return is_named and reaches(self.policy, subject.provenance)
 
 
@@ -86,29 +88,32 @@ class PolicySet:
         earlier = earlier if self.policies else None
         self._generation: int = earlier._generation + 1 if earlier else 0
         self._matched: dict[Subject, _Result] = earlier._matched.copy() if earlier else {}
-        # The generation in which each rule appeared, by all that decides what the rule matches.
+        # The generation in which each rule appeared, by its `_rule_key`.
         self._since: dict[tuple[object, ...], int] = {}
         # The rules in order of precedence, by namespace and `is_operator`.
         self._ranked: dict[tuple[str, bool], list[_Rule]] = {}
-        # A cache of those among them that are newer than a given generation.
-        self._added: dict[tuple[str, bool, int], list[_Rule]] = {}
+        # A cache of the rules in `_ranked` that are newer than the generation in the key.
+        self._newer_rules: dict[tuple[str, bool, int], list[_Rule]] = {}
         self._fields = {
             field.name for policy in self.policies for field, _ in policy.settings.ListFields()
         }
+        # When the TTLs of these policies have changed; see earlier_ttls.py.
         self.ttl_changes_ms = {
             version.until_ms for policy in self.policies for version in policy.earlier_ttls
         }
         earlier_since = earlier._since if earlier else {}
         for policy in self.policies:
-            kinds = matched_kinds(policy)
-            scope = *policy.mirrors, *policy.promotions_ms
-            key = policy.namespace, policy.is_operator, _rank(policy), kinds, policy.pattern, scope
-            since = earlier_since.get(key, self._generation)
-            self._since[key] = since
-            with suppress(ValueError):  # Only a restore can store an unchecked pattern.
-                pattern = compile_pattern(policy.pattern)
-                rule = _Rule(_rank(policy), kinds, pattern, policy, since)
-                self._ranked.setdefault((policy.namespace, policy.is_operator), []).append(rule)
+            self._add_rule(policy, earlier_since)
+
+    def _add_rule(self, policy: pb.Policy, earlier_since: dict[tuple[object, ...], int]) -> None:
+        kinds = matched_kinds(policy)
+        key = _rule_key(policy, kinds)
+        since = earlier_since.get(key, self._generation)
+        self._since[key] = since
+        with suppress(ValueError):  # Only a restore can store an unchecked pattern.
+            pattern = compile_pattern(policy.pattern)
+            rule = _Rule(_rank(policy), kinds, pattern, policy, since)
+            self._ranked.setdefault((policy.namespace, policy.is_operator), []).append(rule)
 
     def __bool__(self) -> bool:
         return bool(self.policies)
@@ -134,13 +139,13 @@ class PolicySet:
         all."""
         if subject is None or not self.policies:
             return UNMATCHED
-        generation, matched = self._matched.get(subject, (-1, UNMATCHED))
+        generation, matched = self._matched.get(subject, _NEVER_MATCHED)
         if generation != self._generation:
             if len(self._matched) >= _REMEMBERED_MAX:
                 self._matched.clear()
             matched = Matched(
-                self._first(subject, False, generation, matched.policy),
-                self._first(subject, True, generation, matched.operator),
+                self._best_match(subject, generation, matched.policy, is_operator=False),
+                self._best_match(subject, generation, matched.operator, is_operator=True),
             )
             self._matched[subject] = self._generation, matched
         return matched
@@ -163,8 +168,8 @@ class PolicySet:
             and rule.pattern.occurs_in(subject.name)
         ]
 
-    def _first(
-        self, subject: Subject, is_operator: bool, generation: int, former: pb.Policy | None
+    def _best_match(
+        self, subject: Subject, generation: int, former: pb.Policy | None, *, is_operator: bool
     ) -> pb.Policy | None:
         """Returns the matching policy of the highest priority.
 
@@ -173,13 +178,15 @@ class PolicySet:
         """
         ranked = self._ranked.get((subject.namespace, is_operator), [])
         key = subject.namespace, is_operator, generation
-        if (added := self._added.get(key)) is None:
-            added = [rule for rule in ranked if rule.since > generation]
-            self._added[key] = added
-        rules: Iterable[_Rule] = added
+        if (newer := self._newer_rules.get(key)) is None:
+            newer = [rule for rule in ranked if rule.since > generation]
+            self._newer_rules[key] = newer
+        rules: Iterable[_Rule] = newer
         if former is not None:
-            start = (_rank(former),)
-            rules = chain(added[: bisect_left(added, start)], ranked[bisect_left(ranked, start) :])
+            boundary = (_rank(former),)  # sorts just before the rule with this rank
+            newer_above = newer[: bisect_left(newer, boundary)]
+            from_former_on = ranked[bisect_left(ranked, boundary) :]
+            rules = chain(newer_above, from_former_on)
         return next((rule.policy for rule in rules if rule.matches(subject)), None)
 
 
@@ -187,6 +194,12 @@ def matched_kinds(policy: pb.Policy) -> tuple[ResourceKind, ...]:
     covered = (kind for kind in ResourceKind if kind.is_covered_by(policy.target))
     skipped = skipped_kinds(policy)
     return tuple(kind for kind in covered if kind not in skipped)
+
+
+def _rule_key(policy: pb.Policy, kinds: tuple[ResourceKind, ...]) -> tuple[object, ...]:
+    """Returns all that decides where a policy applies. Other changes do not make its rule new."""
+    scope = *policy.mirrors, *policy.promotions_ms
+    return policy.namespace, policy.is_operator, _rank(policy), kinds, policy.pattern, scope
 
 
 def _rank(policy: pb.Policy) -> tuple[int, str]:

@@ -3,6 +3,9 @@
 A value comes from a default, from the queue's own declaration, or from a policy or an operator
 policy. precedence.py chooses among them, and exemptions.py lists what a queue skips. A queue never
 expires while a persistent MQTT session belongs to it, or a mirror drains into it.
+
+*Values* (`Settings`) map the name of each setting to its value and its source, and are also shown
+to users. `_with_values` turns them into the `QueueSettings` that a queue's leader works with.
 """
 
 from __future__ import annotations
@@ -53,6 +56,7 @@ from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.queues_pb2 import DEAD_LETTER_STRATEGY_AT_LEAST_ONCE, QueueConfig
 
 _RULE_FIELDS = tuple(field.name for field in fields(QueueRules) if field.name in QUEUE_FIELDS)
+_UNLIMITED = -1  # A delivery limit is `failed_attempts_max` - 1, and 0 attempts mean no limit.
 
 
 class _Derived(NamedTuple):
@@ -64,7 +68,7 @@ class _Derived(NamedTuple):
 
 def settings_with_policies(catalog: MirrorTables, row: Subscription) -> QueueSettings:
     """Returns the settings of a queue subscription. Leaders call this several times per turn."""
-    settings = _settings_with_policies(catalog, row)
+    settings = _cached_settings(catalog, row)
     if row.name == SHARE_SUBSCRIPTION and settings.rules and catalog.has_persistent_members(row):
         rules = replace(settings.rules, auto_delete=False, idle_expiry_ms=None)
         return replace(settings, rules=rules)
@@ -81,13 +85,14 @@ def _may_expire(settings: QueueSettings) -> bool:
     return bool(settings.idle_expiry_ms or (rules and (rules.auto_delete or rules.idle_expiry_ms)))
 
 
-def _settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSettings:
+def _cached_settings(catalog: TopicTables, row: Subscription) -> QueueSettings:
     if not (policies := policies_of(catalog)):
         return queue_settings(row.settings)
     version = exemptions_version(catalog, row) if policies.sets("idle_expiry_ms") else 0
     cached = catalog.policy_results.get(row.subscription_id)
     if isinstance(cached, _Derived) and cached.exemptions_version == version:
         return cached.settings
+    # The caller's row may be outdated, and must not determine what is cached.
     if (current := catalog.subscription(row.number)) is None:
         return queue_settings(row.settings)
     settings = queue_settings(current.settings)
@@ -108,7 +113,7 @@ def _settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSet
 def subscription_values(catalog: TopicTables, row: Subscription, matched: Matched) -> Settings:
     """Returns what applies to a queue subscription under these policies."""
     config = SubscriptionConfig.FromString(row.settings)
-    plain = queue_settings(row.settings)
+    plain = queue_settings(row.settings)  # without policies, and with the defaults filled in
     own = values_of(config.declared, QUEUE_FIELDS)
     overrides = _declared_policy_values(config, matched)
 
@@ -118,31 +123,37 @@ def subscription_values(catalog: TopicTables, row: Subscription, matched: Matche
     if overrides.get("delivery_limit") != (limit, OWN):
         overrides.pop("delivery_limit", None)
         own.pop("delivery_limit", None)
-        if limit >= 0:
+        if limit > _UNLIMITED:
             is_own = config.HasField("failed_attempts_max") or wide_delivery_limit(config.declared)
             if is_own:
                 own["delivery_limit"] = limit
             else:
                 defaults["delivery_limit"] = limit
     if config.idle_expiry_ms:
-        own["idle_expiry_ms"] = min(config.idle_expiry_ms, own.get("idle_expiry_ms", 2**63))
+        declared_ms = own.get("idle_expiry_ms", 2**63)
+        own["idle_expiry_ms"] = min(config.idle_expiry_ms, declared_ms)
     for name in RETRY_FIELDS:
-        # The protocols that count every delivery store a delay of 0, which no client chose.
-        is_implied = plain.count_every_delivery and not getattr(config, name)
-        if config.HasField(name) and not is_implied:
+        if _is_chosen_delay(config, plain, name):
             own[name] = getattr(plain, name)
         else:
             defaults[name] = getattr(plain, name)
 
     # The default limit of the queue's type applies once a policy gives dead letters a destination.
     has_exchange = matched.policy and matched.policy.settings.HasField("dead_letter_exchange")
-    is_unlimited = limit < 0 and not config.HasField("failed_attempts_max")
+    is_unlimited = limit <= _UNLIMITED and not config.HasField("failed_attempts_max")
     if has_exchange and is_unlimited and config.declared.HasField("default_delivery_limit"):
         defaults["delivery_limit"] = config.declared.default_delivery_limit
 
     base = with_source(defaults, DEFAULT) | with_source(own, OWN) | overrides
     names = without_exempt(QUEUE_FIELDS, queue_exemptions(catalog, row))
     return _completed(base, matched, own, config.declared, names)
+
+
+def _is_chosen_delay(config: SubscriptionConfig, plain: QueueSettings, name: str) -> bool:
+    """Returns whether a client has set the retry delay with this field name. The protocols that
+    count every delivery store a delay of 0, which no client chose."""
+    is_implied = plain.count_every_delivery and not getattr(config, name)
+    return config.HasField(name) and not is_implied
 
 
 def _declared_policy_values(config: SubscriptionConfig, matched: Matched) -> Settings:
@@ -213,7 +224,9 @@ def _apply_wide_delivery_limits(settings: Settings, matched: Matched) -> None:
         if current is not None and current.source == DEFAULT:
             del settings["delivery_limit"]
             current = None
-        if policy.matching and limit >= 0 and (current is None or limit < current.value):
+        is_lower = current is None or limit < current.value
+        # A policy without `matching` predates machine version 25, and only lifts the default.
+        if policy.matching and limit >= 0 and is_lower:
             settings["delivery_limit"] = Sourced(min(limit, COUNTED_DELIVERIES_MAX), source)
 
 
@@ -256,7 +269,7 @@ def _with_values(settings: QueueSettings, effective: Settings, partitions: int) 
     return replace(
         with_ack_timeout(settings, values.get("ack_timeout_ms", 0)),
         rules=QueueRules(**rules) if rules else None,
-        failed_attempts_max=values.get("delivery_limit", -1) + 1,
+        failed_attempts_max=values.get("delivery_limit", _UNLIMITED) + 1,
         retry_delay_ms=values["retry_delay_ms"],
         retry_delay_ms_max=values["retry_delay_ms_max"],
         idle_expiry_ms=idle_expiry_ms,

@@ -2,6 +2,10 @@
 
 A policy can set a topic's retention, tiering, replication factor and placement, and an exchange's
 alternate exchange. precedence.py decides between its values and the resource's own.
+
+A `Subject` is the name and kind by which policies match a resource, or None if none may. `Matched`
+holds the policy and the operator policy that apply. The `*_values` functions return `Settings`,
+which map the name of each setting to its value and its source.
 """
 
 from __future__ import annotations
@@ -137,8 +141,8 @@ def policy_placement(catalog: TopicTables, subject: Subject | None, asked: int) 
 def topic_factor(catalog: TopicTables, topic: Topic) -> int:
     """Returns `policy_factor` for a topic. The queue that holds a topic's delayed messages gets the
     factor of that topic."""
-    if (served := held_for(catalog, topic.name)) is not None:
-        subject = named_subject(served, ResourceKind.TOPIC)
+    if (held_topic_name := held_for(catalog, topic.name)) is not None:
+        subject = named_subject(held_topic_name, ResourceKind.TOPIC)
         return policy_factor(catalog, subject._replace(provenance=provenance_of(catalog, topic)))
     return policy_factor(catalog, topic_subject(catalog, topic))
 

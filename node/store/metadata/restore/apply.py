@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import reduce
 
 from cluster.controller.catalog import Handlers
 from cluster.controller.commands import CatalogRefused, CatalogReply, Done
@@ -45,9 +44,7 @@ def create_hidden_topic(tables: RoutingTables, command: r.CreateHiddenTopic) -> 
     reply = create_topic(tables, command.topic)
     if (topic := tables.topic_by_name(name)) is not None:
         if command.growths:
-            # Replay each addition of partitions, so that keys map to the same ones as before.
-            topic = replace(topic, partitions=len(command.growths[0].boundary_offsets))
-            topic = reduce(grown, command.growths, topic)
+            topic = _with_growths(topic, command)
         history = history_of(tables, command)
         topic = replace(
             topic, restored_by=mark, is_hidden=True, created_at_ms=command.created_at_ms, **history
@@ -58,6 +55,15 @@ def create_hidden_topic(tables: RoutingTables, command: r.CreateHiddenTopic) -> 
         if tables.counters.next_operation == 1:
             tables.take_number("next_operation")
     return reply
+
+
+def _with_growths(topic: Topic, command: r.CreateHiddenTopic) -> Topic:
+    """Replays each addition of partitions, so that keys map to the same ones as before."""
+    # A growth has a boundary offset for each partition that existed before it.
+    topic = replace(topic, partitions=len(command.growths[0].boundary_offsets))
+    for growth in command.growths:
+        topic = grown(topic, growth)
+    return topic
 
 
 def end_hidden_topic(tables: RoutingTables, command: r.EndHiddenTopic) -> CatalogReply:
@@ -86,7 +92,8 @@ def create_hidden_shared_topics(
     for shared in command.topics:
         reply = _create_hidden_shared(tables, command, shared)
         if isinstance(reply, CatalogRefused):
-            return Done() if tables.changed else reply  # A refusal means that nothing has changed.
+            # A refusal promises that nothing has changed, so a partial success cannot return it.
+            return Done() if tables.changed else reply
     return Done()
 
 
@@ -113,8 +120,14 @@ def _create_hidden_shared(
     if not (shared.subscriptions or shared.queues):
         return reply
     if not isinstance(reply, TopicCreated) or tables.hidden_topic(shared.name) is None:
-        return reply
-    topic_id = reply.topic_id
+        return reply  # It was refused, or an earlier attempt has already revealed the topic.
+    return _create_queues(tables, shared, reply.topic_id)
+
+
+def _create_queues(
+    tables: RoutingTables, shared: r.HiddenSharedTopic, topic_id: str
+) -> CatalogReply:
+    """Creates the subscriptions of a restored shared topic, and the objects of its queues."""
     ids_by_name = {}
     for row in shared.subscriptions:
         reply = create_subscription(tables, replace(row, topic_id=topic_id))
@@ -149,10 +162,12 @@ def _count_hidden(tables: RoutingTables, topic: Topic, step: int) -> None:
 
 
 def _hidden_page(restored: Topic) -> bytes:
+    """Returns the name of the on-disk value that holds `hidden_shared_count`."""
     return b"h" + r.restore_of(restored).encode()
 
 
 def import_rows(tables: RoutingTables, command: r.ImportRows) -> CatalogReply:
+    """Adds the backup's producers and users, and then the rows that belong to its principals."""
     owned = command.tokens + command.acls + command.quotas
     rows = command.producers + command.users + owned
     if refused := refuse_rows(tables, rows, command.next_producer_id):
@@ -200,10 +215,12 @@ def refuse_rows(
     """Returns a refusal if a restore or a mirror would exceed a limit by adding these rows."""
     added = Counter(type(row) for row in rows if kinds.find_local(tables, row) is None)
     next_producer_id = max(next_producer_id, tables.numbers.next_producer_id)
+    # Each item is the count after the addition, its limit, and the name of what is counted.
     usage = [(next_producer_id + added[NamedProducer], NUMBER_MAX, "producer ids")]
     for kind in kinds.KINDS:
         if kind.limit is not None:
-            usage.append((len(tables.rows_of(kind.row_type)) + added[kind.row_type], *kind.limit))
+            count = len(tables.rows_of(kind.row_type)) + added[kind.row_type]
+            usage.append((count, *kind.limit))
     for count, limit, what in usage:
         if count > limit:
             return over_limit(f"a cluster can have {limit} {what} at most")

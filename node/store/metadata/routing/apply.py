@@ -1,4 +1,9 @@
-"""Applies the catalog commands on exchanges and bindings, deterministically."""
+"""Applies the catalog commands on exchanges and bindings, deterministically.
+
+A binding leads from its `source` exchange to the queue with the catalog key `queue_key` or, if that
+is empty, to the exchange `destination`. A command is refused as *stale* if the catalog has changed
+since its proposer checked it. Otherwise the reply counts the rows that it has added or dropped.
+"""
 
 from __future__ import annotations
 
@@ -55,13 +60,14 @@ def add_bindings(tables: RoutingTables, command: r.AddBindings) -> CatalogReply:
     for row in command.bindings:
         if not _is_valid_binding(row):
             return _INVALID
-        has_exchanges = _has_exchanges(tables, row, ())
+        has_exchanges = _has_exchanges(tables, row, added=())
         if not (has_exchanges and _has_queue(tables, row, command.queue_objects)):
             return stale(f"{row.source} or {row.destination} was deleted")
     return _add(tables, [], _missing(tables, command.bindings))
 
 
 def drop_bindings(tables: RoutingTables, command: r.DropBindings) -> CatalogReply:
+    # Count first, because a drop can take further bindings along with an auto-delete exchange.
     count = sum(number in tables.bindings for number in dict.fromkeys(command.numbers))
     for number in command.numbers:
         if (row := tables.bindings.get(number)) is not None:
@@ -70,6 +76,7 @@ def drop_bindings(tables: RoutingTables, command: r.DropBindings) -> CatalogRepl
 
 
 def import_topology(tables: RoutingTables, command: r.ImportTopology) -> CatalogReply:
+    """Adds the missing exchanges and bindings, and skips the bindings that lack an end."""
     if not all(map(_is_valid_exchange, command.exchanges)):
         return _INVALID
     if not all(map(_is_valid_binding, command.bindings)):
@@ -82,7 +89,7 @@ def import_topology(tables: RoutingTables, command: r.ImportTopology) -> Catalog
     bindings = (
         row
         for row in command.bindings
-        if _has_exchanges(tables, row, exchanges) and _has_queue(tables, row, ())
+        if _has_exchanges(tables, row, exchanges) and _has_queue(tables, row, objects=())
     )
     return _add(tables, exchanges.values(), _missing(tables, bindings))
 
@@ -93,21 +100,24 @@ def full_routing_limit(
     """Returns the name and value of the limit that adding `bindings` and a number of `exchanges`
     would exceed, if any."""
     size = tables.binding_bytes + sum(row.size_bytes for row in bindings)
-    sources = Counter((row.namespace, row.source) for row in bindings)
-    queues = Counter(row.queue_key for row in bindings if row.queue_key)
-    targets = Counter((row.namespace, row.destination) for row in bindings if not row.queue_key)
-    bindings_per_end = (
-        *(len(tables.bindings_from(*name)) + added for name, added in sources.items()),
-        *(len(tables.bindings_to_queue(key)) + added for key, added in queues.items()),
-        *(len(tables.bindings_to_exchange(*name)) + added for name, added in targets.items()),
-    )
     limits = (
         ("exchanges", EXCHANGES_MAX, len(tables.exchanges) + exchanges),
         ("bindings", BINDINGS_MAX, len(tables.bindings) + len(bindings)),
-        ("bindings_per_exchange_or_queue", BINDINGS_PER_END_MAX, max(bindings_per_end, default=0)),
+        ("bindings_per_exchange_or_queue", BINDINGS_PER_END_MAX, _most_per_end(tables, bindings)),
         ("binding_bytes", ALL_BINDINGS_BYTES_MAX, size),
     )
     return next(((name, limit) for name, limit, wanted in limits if wanted > limit), None)
+
+
+def _most_per_end(tables: RoutingTables, bindings: Collection[StoredBinding]) -> int:
+    """Returns the most bindings that any source or destination of these new ones would have."""
+    sources = Counter((row.namespace, row.source) for row in bindings)
+    queues = Counter(row.queue_key for row in bindings if row.queue_key)
+    targets = Counter((row.namespace, row.destination) for row in bindings if not row.queue_key)
+    totals = [len(tables.bindings_from(*name)) + added for name, added in sources.items()]
+    totals += [len(tables.bindings_to_queue(key)) + added for key, added in queues.items()]
+    totals += [len(tables.bindings_to_exchange(*name)) + added for name, added in targets.items()]
+    return max(totals, default=0)
 
 
 def _add(
@@ -150,6 +160,7 @@ def _has_queue(tables: RoutingTables, row: StoredBinding, objects: Collection[in
         is_same = stored.subscription_id == row.subscription_id
         # An exclusive queue has no subscription, so the number of its object identifies it.
         return is_same and (bool(row.subscription_id) or stored.number in objects)
+    # A queue that was not declared has no object, and is named after its topic.
     topic = tables.topic_of_subscription(row.subscription_id)
     return topic is not None and topic.name == row.queue_key
 

@@ -1,4 +1,8 @@
-"""Holds the catalog's exchanges and bindings, and deletes bindings with what they connect."""
+"""Holds the catalog's exchanges and bindings, and deletes bindings with what they connect.
+
+MQTT has no bindings. The topic filters of a session or of a *share* (a shared subscription) are
+stored in the object of its queue, and `filters` indexes them.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +51,7 @@ class RoutingTables(SecurityTables):
     behind, and the index of MQTT filters follows every change of a queue."""
 
     def _clear(self) -> None:
+        """Creates the empty tables, and the indexes that each table keeps up to date."""
         super()._clear()
         self._add(Table("routing_numbers", RoutingCounters, lambda _: 0, block_rows=1))
         exchanges = self._add(Table("routing_exchanges", StoredExchange, block_rows=64))
@@ -116,7 +121,7 @@ class RoutingTables(SecurityTables):
             self.route_index.note(row)
         is_mapping = isinstance(row, StoredObject) and row.kind in _MAPPING_KINDS
         if (is_mapping or isinstance(row, StoredBinding)) and self.has_denies:
-            self.access_changes += 1  # Deny entries follow the new route.
+            self.access_changes += 1  # A new route extends deny entries, so access is rechecked.
         if not (isinstance(row, StoredObject) and self._may_have_filters(row)):
             super().put(row)
             return
@@ -128,10 +133,11 @@ class RoutingTables(SecurityTables):
         return row.kind == QUEUE_KIND and self.counters.machine_version >= features.MQTT
 
     def _filters_changed(self, old: StoredObject | None, new: StoredObject | None) -> None:
+        """Updates `filters`, and stores the subscription of each affected share again."""
         for key in self.filters.replace(old, new):
             share = self.objects.get((QUEUE_KIND, key))
             if share is not None and (row := self.subscription_by_id(share.subscription_id)):
-                self.put(row)  # Its leader then reviews whether the queue is still wanted.
+                self.put(row)  # It is unchanged, but its leader now reviews whether it may expire.
 
     def drop(self, row: object) -> None:
         """Also drops the bindings that depend on the row, and the auto-delete exchanges that lose

@@ -1,7 +1,11 @@
 """Applies the catalog commands that place topics in shared groups, deterministically.
 
 The shared groups are the partitions of an internal topic, the *pool*, and the *slot* of a group is
-its partition number.
+its partition number. The pool grows with the topics, up to SHARED_GROUPS. New topics go to its
+groups in turn, TOPICS_PER_RUN at a time.
+
+A *notice* tells the leader of a shared group that one of its topics has changed. Each slot has its
+own numbered sequence of them.
 """
 
 from __future__ import annotations
@@ -44,14 +48,14 @@ def choose_slot(
         return over_limit(f"the limit shared_topics_max of {SHARED_TOPICS_MAX} is reached")
     if given is not None:
         return given
-    factor = command.replication_factor
     is_due = missing_groups(tables) > 0 if adds_group else is_group_due(tables)
-    if pool is not None and not (is_due and pool.replication_factor == factor):
-        # The first topics alternate singly, since they may be all that a cluster ever has.
-        is_early = _grows_gradually(tables) and counters.topics_ever < TOPICS_PER_RUN
-        run_length = 1 if is_early else TOPICS_PER_RUN
-        return (counters.topics_ever // run_length) % pool.partitions
-    return _add_group(tables, command)
+    # The command supplies the new group's nodes, so it must have the pool's replication factor.
+    if pool is None or (is_due and pool.replication_factor == command.replication_factor):
+        return _add_group(tables, command)
+    # The first topics alternate singly, since they may be all that a cluster ever has.
+    is_early = _grows_gradually(tables) and counters.topics_ever < TOPICS_PER_RUN
+    run_length = 1 if is_early else TOPICS_PER_RUN
+    return (counters.topics_ever // run_length) % pool.partitions
 
 
 def _add_group(tables: TopicTables, command: CreateTopic) -> int | CatalogRefused:
@@ -60,7 +64,8 @@ def _add_group(tables: TopicTables, command: CreateTopic) -> int | CatalogRefuse
     factor = command.replication_factor
     # The assignment has nodes for all groups that were missing when the command was planned.
     # Counting from its end gives each of several concurrent commands a different part.
-    nodes = command.assignment[-factor * missing_groups(tables) :][:factor]
+    unused_nodes = command.assignment[-factor * missing_groups(tables) :]
+    nodes = unused_nodes[:factor]
     if refused := refuse_groups(tables, partitions=1, replication_factor=factor, assignment=nodes):
         return refused if pool is None else tables.shared.counters.topics_ever % pool.partitions
     pool = pool or _new_pool(tables, command)
@@ -82,9 +87,9 @@ def is_group_due(tables: TopicTables) -> bool:
         return False
     if pool is None or not _grows_gradually(tables):
         return True
-    members = sum(member.state == MemberState.ACTIVE for member in tables.members())
-    filled = tables.shared.counters.topics // TOPICS_PER_GROUP
-    return pool.partitions < max(FIRST_GROUPS, members, filled + 1)
+    active_nodes = sum(member.state == MemberState.ACTIVE for member in tables.members())
+    full_groups = tables.shared.counters.topics // TOPICS_PER_GROUP
+    return pool.partitions < max(FIRST_GROUPS, active_nodes, full_groups + 1)
 
 
 def _grows_gradually(tables: TopicTables) -> bool:
@@ -123,6 +128,7 @@ def _new_pool(tables: TopicTables, command: CreateTopic) -> Topic:
 
 
 def replace_shared_group(tables: TopicTables, command: ReplaceSharedGroup) -> CatalogReply:
+    """Puts a new, empty group into the slot of a lost one. A repeat changes nothing."""
     pool = tables.shared_groups()
     lost = tables.group(command.group_id)
     if pool is None or lost is None or lost.owner != pool.number:
@@ -150,6 +156,7 @@ def replace_shared_group(tables: TopicTables, command: ReplaceSharedGroup) -> Ca
 
 
 def forget_notices(tables: TopicTables, command: ForgetNotices) -> CatalogReply:
+    """Deletes a bounded number of the notices that a group's leader has handled."""
     counters = tables.shared.counters
     slot = command.slot
     if slot < SHARED_GROUPS:

@@ -1,4 +1,9 @@
-"""Checks and compares the settings of named queues, and maps them to those of a subscription."""
+"""Checks and compares the settings of named queues, and maps them to those of a subscription.
+
+A declaration has a `config`, which a repeated declaration must match as in RabbitMQ. It may also
+have a `policy`: a second QueueConfig that overrides the first and is not compared. That is distinct
+from the cluster's policies, which match queues by name.
+"""
 
 from __future__ import annotations
 
@@ -35,8 +40,8 @@ _RANGES = {
     "dead_letter_strategy": (1, pb.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE),
 }
 _RETENTION_RANGE = {"retention_ms": (1_000, 2**53 - 1)}
-_ARGUMENT_FIELDS = ("arguments_json", "arguments_added_later")
-_TYPE_DEFAULTS = ("default_delivery_limit", "high_priority_from")
+_ARGUMENT_FIELDS = ("arguments_json", "arguments_added_later")  # record the client's arguments
+_TYPE_DEFAULTS = ("default_delivery_limit", "high_priority_from")  # follow from the queue's type
 _NOT_IN_POLICY = (
     *_ARGUMENT_FIELDS,
     *_TYPE_DEFAULTS,
@@ -140,7 +145,7 @@ def refuse_other_config(name: str, *, asked: pb.QueueConfig, current: pb.QueueCo
     if asked.stream != current.stream:
         raise other_setting(name, "stream", f"'{queue_type(asked)}'", f"'{queue_type(current)}'")
     fields = pb.QueueConfig.DESCRIPTOR.fields
-    compared = [one.name for one in fields if one.name not in _NOT_COMPARED]
+    compared = [field.name for field in fields if field.name not in _NOT_COMPARED]
     if asked.dead_letter_strategy and not _may_add_strategy(asked, current):
         compared.append("dead_letter_strategy")
     for field in compared:
