@@ -82,9 +82,10 @@ def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool,
 
 def _allows_data_loss(plan: ImportPlan, *, yes: bool) -> bool:
     """Says what the policies would delete, and asks. Raises click.Abort."""
-    has_policies = plan.policies or plan.own_policies
+    if not (plan.policies or plan.own_policies):
+        return False
     can_confirm = yes or sys.stdin.isatty()
-    if not (has_policies and can_confirm):
+    if not can_confirm:
         return False
     trial = ImportReport()
     importer = partial(
