@@ -32,8 +32,8 @@ from node.v1 import backup_pb2 as pb
 from node.v1.objects_pb2 import StoredObject
 from node.v1.routing_pb2 import StoredBinding
 
-_AT_ONCE = 4
-_READS_MAX = 10
+_PACKS_AT_ONCE = 4
+_PACK_ROUNDS_MAX = 10
 _NAME_BUCKETS = 256
 
 
@@ -57,22 +57,17 @@ class BackupCreation:
 
     async def run(self) -> Manifest:
         began_at_ms = time.time_ns() // 1_000_000
-        first = await self._cut.read_catalog()
+        at_start = await self._cut.read_catalog()
         async with locked(self._store, "create") as lock:
             await self._destination.load()
-            last = await self._cut.copy(first)
-            packed = await self._write_packs(last.rows)
-            last.rows.dead_letter_exchanges.extend(sorted(packed.exchanges))
-            rows = inventory.kept_rows(last.rows)
-            rows.inventory.CopyFrom(inventory.take_inventory(first.rows, last.rows))
-            inventory.note_unpacked(rows, packed.deleted_count, self._cut.small.hidden_count)
+            at_end = await self._cut.copy(at_start)
+            packed = await self._write_packs(at_end.rows)
+            rows = self._rows_to_store(at_start.rows, at_end.rows, packed)
             has_shared = packed.packs or any(topic.is_shared for topic in rows.topics)
-            began_at = datetime.fromtimestamp(began_at_ms // 1000, UTC)
-            stamp = f"{began_at:%Y%m%dT%H%M%S}{began_at_ms % 1000:03}Z"
             backup = Manifest(
-                backup_id=f"{stamp}-{secrets.token_hex(4)}",
-                cluster_id=last.cluster_id,
-                machine_version=last.machine_version,
+                backup_id=_new_backup_id(began_at_ms),
+                cluster_id=at_end.cluster_id,
+                machine_version=at_end.machine_version,
                 began_at_ms=began_at_ms,
                 ended_at_ms=time.time_ns() // 1_000_000,
                 catalog=await self._destination.put_blob(
@@ -91,13 +86,24 @@ class BackupCreation:
             await asyncio.to_thread(manifest.write_manifest, self._store, backup)
         return backup
 
+    def _rows_to_store(
+        self, at_start: pb.BackupCatalog, at_end: pb.BackupCatalog, packed: WrittenPacks
+    ) -> pb.BackupCatalog:
+        """Returns the backup's catalog, with an inventory of what it contains and omits."""
+        at_end.dead_letter_exchanges.extend(sorted(packed.exchanges))
+        rows = inventory.kept_rows(at_end)
+        rows.inventory.CopyFrom(inventory.take_inventory(at_start, at_end))
+        inventory.note_unpacked(rows, packed.deleted_count, self._cut.small.hidden_count)
+        return rows
+
     async def _write_packs(self, catalog: pb.BackupCatalog) -> WrittenPacks:
+        """Packs the small topics, except those that `catalog` lists, which have their own files."""
         small = self._cut.small
         listed = {topic.number for topic in catalog.topics}
         if count := sum(len(records) for _, records in small.latest_copies(listed)):
             self._progress.begin("describing small topics", count)
-        rows = PackRows(self._calls, self._destination, catalog)
-        return await rows.write(lambda: small.latest_copies(listed), self._progress)
+        writer = PackWriter(self._calls, self._destination, catalog)
+        return await writer.write(lambda: small.latest_copies(listed), self._progress)
 
     def _copied_topics(self, rows: pb.BackupCatalog) -> list[TopicFiles]:
         copied = self._cut.copied
@@ -111,17 +117,25 @@ class BackupCreation:
         ]
 
 
+def _new_backup_id(began_at_ms: int) -> str:
+    """Returns an id that sorts by time, such as 20260131T120000123Z-0a1b2c3d."""
+    began_at = datetime.fromtimestamp(began_at_ms // 1000, UTC)
+    stamp = f"{began_at:%Y%m%dT%H%M%S}{began_at_ms % 1000:03}Z"
+    return f"{stamp}-{secrets.token_hex(4)}"
+
+
 @dataclass(slots=True)
 class WrittenPacks:
     """`exchanges` are those that receive dead letters from the queues in the packs."""
 
     packs: list[Pack] = field(default_factory=list)
     exchanges: set[str] = field(default_factory=set)
-    deleted_count: int = 0
+    deleted_count: int = 0  # Topics that were copied, but deleted before their rows were read.
 
 
-class PackRows:
-    """Adds the catalog rows to the copies of small shared topics, which makes them packs.
+class PackWriter:
+    """Completes packs. A pack is two files: the states and records of some small shared topics,
+    which have been copied already, and their catalog rows, which this class writes.
 
     The rows are read after all copies, so no pack has a topic that was deleted and created again.
     Schedules and bindings come from `catalog`, with which the copies agree.
@@ -140,7 +154,7 @@ class PackRows:
                 self._objects[stored.topic_id].append(stored)
         for binding in catalog.bindings:
             self._bindings[binding.subscription_id].append(binding)
-        self._listed_names = _name_hashes(catalog)
+        self._unpacked_name_hashes = _name_hashes(catalog)
 
     async def write(
         self, copies: Callable[[], Iterable[LatestCopy]], progress: TransferProgress
@@ -151,44 +165,49 @@ class PackRows:
         twice. The packs with such a name are written again.
         """
         written = WrittenPacks()
-        # These are keyed by the file that holds a pack's instances (states and records).
+        # These are keyed by a pack's data file, so that writing a pack again replaces its entries.
         packs: dict[str, Pack] = {}
-        names: dict[str, array[int]] = {}
-        deleted: dict[str, int] = {}
+        name_hashes: dict[str, array[int]] = {}
+        deleted_counts: dict[str, int] = {}
 
-        async def write(copy: LatestCopy) -> None:
-            instances, records = copy
-            rows = await self._rows(list(records))
-            names[instances] = _name_hashes(rows)
-            deleted[instances] = len(records) - len(rows.topics)
-            routes = dead_letter_exchanges(rows).values()
-            written.exchanges |= self._exchanges & {f"{r.namespace}/{r.exchange}" for r in routes}
-            name = await self._destination.put_blob(rows.SerializeToString(deterministic=True))
-            count = sum(records[row.number] for row in rows.topics)
-            packs[instances] = Pack(name, instances, len(rows.topics), count)
-            progress.partitions_done += len(records)
+        async def write_pack(copy: LatestCopy) -> None:
+            data_file, record_counts = copy  # The counts are keyed by topic number.
+            rows = await self._read_rows(list(record_counts))
+            name_hashes[data_file] = _name_hashes(rows)
+            deleted_counts[data_file] = len(record_counts) - len(rows.topics)
+            written.exchanges |= self._existing_dead_letter_exchanges(rows)
+            rows_file = await self._destination.put_blob(rows.SerializeToString(deterministic=True))
+            record_count = sum(record_counts[row.number] for row in rows.topics)
+            packs[data_file] = Pack(rows_file, data_file, len(rows.topics), record_count)
+            progress.partitions_done += len(record_counts)
 
-        wanted = copies()
-        for _ in range(_READS_MAX):
-            await for_each(wanted, write, _AT_ONCE)
-            repeated = _repeated([self._listed_names, *names.values()])
+        to_write = copies()
+        for _ in range(_PACK_ROUNDS_MAX):
+            await for_each(to_write, write_pack, _PACKS_AT_ONCE)
+            repeated = _repeated([self._unpacked_name_hashes, *name_hashes.values()])
             if not repeated:
                 written.packs = [pack for _, pack in sorted(packs.items()) if pack.topics]
-                written.deleted_count = sum(deleted.values())
+                written.deleted_count = sum(deleted_counts.values())
                 return written
-            wanted = [
-                (file, records)
-                for file, records in copies()
-                if not repeated.isdisjoint(names[file])
+            to_write = [
+                (data_file, record_counts)
+                for data_file, record_counts in copies()
+                if not repeated.isdisjoint(name_hashes[data_file])
             ]
         text = "no backup was written, because topics kept exchanging their names; run it again"
         raise BackupFailed("UNAVAILABLE", text)
 
-    async def _rows(self, numbers: list[int]) -> pb.BackupCatalog:
+    def _existing_dead_letter_exchanges(self, rows: pb.BackupCatalog) -> set[str]:
+        routes = dead_letter_exchanges(rows).values()
+        return self._exchanges & {f"{route.namespace}/{route.exchange}" for route in routes}
+
+    async def _read_rows(self, numbers: list[int]) -> pb.BackupCatalog:
         rows = await self._calls.topic_rows(numbers=numbers)
         for topic in rows.topics:
             rows.objects.extend(self._objects.get(topic.topic_id, ()))
-            if not topic.is_shared:  # It has moved, and perhaps grown, since its copy.
+            # A topic may have moved to Raft groups of its own since it was copied. Its row must
+            # describe the copy, which is one shared partition.
+            if not topic.is_shared:
                 topic.is_shared = True
                 topic.partitions = 1
                 topic.partition_epoch = 1
@@ -200,6 +219,7 @@ class PackRows:
 
 
 def _name_hashes(rows: pb.BackupCatalog) -> array[int]:
+    """Hashes stand for the topic names, because a million names would need too much memory."""
     return array("q", (hash(topic.name) for topic in rows.topics))
 
 
@@ -208,4 +228,4 @@ def _repeated(arrays: Iterable[array[int]]) -> set[int]:
     buckets = [array("q") for _ in range(_NAME_BUCKETS)]
     for value in chain.from_iterable(arrays):
         buckets[value % _NAME_BUCKETS].append(value)
-    return {value for one in buckets for value, count in Counter(one).items() if count > 1}
+    return {value for bucket in buckets for value, count in Counter(bucket).items() if count > 1}

@@ -42,7 +42,9 @@ class EncryptedStore:
         self.location = store.location
         self._store = store
         self._sealer = Sealer(key.derive("backup files"))
-        self._names = AESSIV(b"".join(key.derive("backup names", n).secret for n in (b"1", b"2")))
+        # AES-SIV is deterministic, and takes a key of twice the usual length.
+        halves = (key.derive("backup names", half).secret for half in (b"1", b"2"))
+        self._names = AESSIV(b"".join(halves))
 
     def put(self, name: str, data: bytes) -> None:
         content = data if _is_clear(name) else self._sealer.seal(data, name.encode())
@@ -72,25 +74,29 @@ class EncryptedStore:
         self._store.delete(self._stored_name(name))
 
     def _stored_name(self, name: str) -> str:
+        """Returns a file's name in the underlying store. A manifest's name stays readable."""
         if _is_clear(name):
             return name
         if name.startswith(MANIFESTS):
             return ENCRYPTED + name
         if name.startswith(BLOBS):
-            hidden = self._names.encrypt(name.removeprefix(BLOBS).encode(), None)
-            return f"{ENCRYPTED}{BLOBS}{hidden[:1].hex()}/{_as_text(hidden)}"
-        folder, _, last = name.rpartition("/")
-        return f"{ENCRYPTED}{folder}/{_as_text(self._names.encrypt(last.encode(), None))}"
+            # A blob's subfolder comes from its checksum, so it is chosen anew from the ciphertext.
+            ciphertext = self._names.encrypt(name.removeprefix(BLOBS).encode(), None)
+            return f"{ENCRYPTED}{BLOBS}{ciphertext[:1].hex()}/{_as_text(ciphertext)}"
+        folder, _, base_name = name.rpartition("/")  # A chunk stays in its partition's folder.
+        ciphertext = self._names.encrypt(base_name.encode(), None)
+        return f"{ENCRYPTED}{folder}/{_as_text(ciphertext)}"
 
     def _clear_name(self, stored_name: str) -> str | None:
         """Reverses `_stored_name`. Returns None for a file that this store has not written."""
         name = stored_name.removeprefix(ENCRYPTED)
         if name.startswith(MANIFESTS):
             return name
-        folder, _, last = name.rpartition("/")
+        folder, _, base_name = name.rpartition("/")
         with suppress(InvalidTag, ValueError):
-            rest = self._names.decrypt(base64.urlsafe_b64decode(last + "=="), None).decode()
-            name = BLOBS + rest if name.startswith(BLOBS) else f"{folder}/{rest}"
+            ciphertext = base64.urlsafe_b64decode(base_name + "==")  # `_as_text` drops the padding.
+            decrypted = self._names.decrypt(ciphertext, None).decode()
+            name = BLOBS + decrypted if name.startswith(BLOBS) else f"{folder}/{decrypted}"
             if self._stored_name(name) == stored_name:  # Otherwise it is a misplaced copy.
                 return name
         return None
@@ -158,16 +164,21 @@ def _first_key(store: BackupStore, keyring: Keyring) -> Key:
 
 
 def _read_key(store: BackupStore, keyring: Keyring) -> Key | None:
-    """Returns None if the store has no encrypted files."""
+    """Returns the store's key, or None if the store has no encrypted files.
+
+    One usable key file is enough. The error of a file is raised only if no single key results.
+    """
     # Files whose key is lost must never get a new one, under which they would look like orphans.
-    if not any(store.get(name) is not None for name in KEY_FILES) and not store.files(ENCRYPTED):
+    has_key_file = any(store.get(name) is not None for name in KEY_FILES)
+    if not has_key_file and not store.files(ENCRYPTED):
         return None
     refusal: Exception | None = None
     keys = set[Key]()
     for name in KEY_FILES:
         try:
             document = json.loads(store.get(name) or b"")
-            if (number := document["format"]) == _FORMAT:
+            number = document["format"]
+            if number == _FORMAT:
                 keys.add(keyring.unwrap(document["key"], f"the store {store.location}"))
                 continue
             text = f"{store.location} has encryption format {number!r}, which needs a newer quorumq"
@@ -175,7 +186,7 @@ def _read_key(store: BackupStore, keyring: Keyring) -> Key | None:
         except WrongKey as error:  # The other copy differs after an interrupted rotation.
             refusal = error
         except (ValueError, KeyError, TypeError):
-            continue
+            continue  # This copy is missing or damaged.
     if len(keys) == 1:
         return keys.pop()
     problem = (
@@ -192,6 +203,7 @@ def _write_key(store: BackupStore, keyring: Keyring, key: Key) -> None:
 
 
 def _is_clear(name: str) -> bool:
+    """Returns whether the file is stored unencrypted and under its own name."""
     return name.startswith((LOCKS, TEMPORARY))
 
 

@@ -3,6 +3,10 @@
 The *inventory* is stored with a backup. It has an item for each topic, subscription, object,
 exchange, binding and dead-letter target that existed. An item with an `omission` was left out for
 that reason; a backup that lacks any other item is damaged.
+
+A *catalog* is a set of metadata rows: `catalog` is the backup's, and `live` a running cluster's.
+Within its kind, a row is identified by its number. An *object* is a row such as a queue or a
+schedule. A *hidden* topic is one that a restore has not finished.
 """
 
 from __future__ import annotations
@@ -22,12 +26,12 @@ from node.v1.objects_pb2 import QueueDefinition, StoredObject
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 
 # Besides the tags of rows, an inventory stores these kinds of items, so they never change.
-_TARGET = "dead-letter target"
-_SET = "a set"
+_TARGET = "dead-letter target"  # It has the number of the subscription that sends there.
+_SET = "a set"  # It stands for several topics, and is shown as "a set of 3 small shared topics".
 
 _DELETED = "was deleted during the backup"
 _BEING_RESTORED = "was still being restored"
-_NAMED_MAX = 100
+_NAMED_MAX = 100  # An error names this many missing items.
 
 _Items = dict[tuple[str, int], InventoryItem]  # by kind and number
 
@@ -89,17 +93,25 @@ def left_out(catalog: BackupCatalog) -> list[str]:
 
 def check_complete(backup: Manifest, catalog: BackupCatalog) -> None:
     """Raises BackupDamaged unless the backup has all that its inventory or catalog lists."""
-    recorded = {(one.kind, one.number): one for one in catalog.inventory.items if not one.omission}
-    expected = recorded or _items(catalog)
-    copied = {topic.topic_id: len(topic.partitions) for topic in backup.topics}
-    restorable = deepcopy(catalog)
-    for topic in restorable.topics:
-        topic.partitions = min(topic.partitions, copied.get(topic.topic_id, 0))
-        topic.is_hidden = not topic.partitions
-    _raise_if_missing(backup, "its catalog", list(_lacking(expected, kept_rows(restorable))))
-    listed = [(topic.name, topic.topic_id, len(topic.partitions)) for topic in backup.topics]
-    if listed != [(topic.name, topic.topic_id, topic.partitions) for topic in catalog.topics]:
+    recorded = {
+        (item.kind, item.number): item for item in catalog.inventory.items if not item.omission
+    }
+    expected = recorded or _items(catalog)  # Older backups have no inventory.
+    _raise_if_missing(backup, "its catalog", list(_lacking(expected, _restorable(backup, catalog))))
+    in_manifest = [(topic.name, topic.topic_id, len(topic.partitions)) for topic in backup.topics]
+    in_catalog = [(topic.name, topic.topic_id, topic.partitions) for topic in catalog.topics]
+    if in_manifest != in_catalog:
         raise BackupDamaged("the manifest and the catalog list different topics")
+
+
+def _restorable(backup: Manifest, catalog: BackupCatalog) -> BackupCatalog:
+    """Reduces the catalog to the topics and partitions for which the manifest has files."""
+    partition_counts = {topic.topic_id: len(topic.partitions) for topic in backup.topics}
+    rows = deepcopy(catalog)
+    for topic in rows.topics:
+        topic.partitions = min(topic.partitions, partition_counts.get(topic.topic_id, 0))
+        topic.is_hidden = not topic.partitions  # `kept_rows` then drops it and its dependent rows.
+    return kept_rows(rows)
 
 
 def check_against_cluster(backup: Manifest, catalog: BackupCatalog, live: BackupCatalog) -> None:
@@ -108,11 +120,11 @@ def check_against_cluster(backup: Manifest, catalog: BackupCatalog, live: Backup
     This also exposes backups without an inventory, which agree with their own catalogs even if
     they have left a topic out.
     """
-    expected = _items(kept_rows(_existing_at(backup, catalog, live)))
-    for key in [key for key in expected if key[0] == _TARGET]:
-        del expected[key]  # The setting may be newer than the backup.
+    items = _items(kept_rows(_existing_at(backup, catalog, live)))
+    # Dead-letter targets and partitions may have been added since the backup, so neither counts.
+    expected = {key: item for key, item in items.items() if item.kind != _TARGET}
     for item in expected.values():
-        item.partitions = 0  # So may the partitions.
+        item.partitions = 0
     _raise_if_missing(backup, "the cluster", list(_lacking(expected, catalog)))
 
 
@@ -123,7 +135,9 @@ def check_shared_against_cluster(
 
     `is_saved` takes a topic's number.
     """
-    omitted = {i.number for i in catalog.inventory.items if i.omission and i.kind == TOPIC.tag}
+    omitted = {
+        item.number for item in catalog.inventory.items if item.omission and item.kind == TOPIC.tag
+    }
     older = (row for row in live if row.created_at_ms < backup.began_at_ms and not row.restored_by)
     missing = [row.name for row in older if not is_saved(row.number) and row.number not in omitted]
     _raise_if_missing(backup, "the cluster", [f"{TOPIC.tag} {name}" for name in missing])
@@ -139,15 +153,16 @@ def absent_targets(
 ) -> list[str]:
     """Describes the dead-letter targets that these topics will lack if restored by themselves."""
     topic_ids = {row.topic_id for row in catalog.topics if row.number in topics}
-    after = BackupCatalog(
+    after_restore = BackupCatalog(
         topics=(*live.topics, *(row for row in catalog.topics if row.number in topics)),
         objects=(*live.objects, *(row for row in catalog.objects if row.topic_id in topic_ids)),
         exchanges=live.exchanges,
     )
-    restored = {row.number for row in catalog.subscriptions if row.topic in topics}
-    absent = restored - {number for number, _ in _dead_letter_targets(catalog, after)}
+    subscriptions = {row.number for row in catalog.subscriptions if row.topic in topics}
+    with_target = {number for number, _ in _dead_letter_targets(catalog, after_restore)}
+    keys = [(_TARGET, number) for number in sorted(subscriptions - with_target)]
     items = _items(catalog)
-    return [_shown(items[_TARGET, n]) for n in sorted(absent) if (_TARGET, n) in items]
+    return [_shown(items[key]) for key in keys if key in items]
 
 
 def _existing_at(backup: Manifest, catalog: BackupCatalog, live: BackupCatalog) -> BackupCatalog:
@@ -156,13 +171,11 @@ def _existing_at(backup: Manifest, catalog: BackupCatalog, live: BackupCatalog) 
     Rows are numbered in the order of their creation. The start time comes from the clock of
     another machine, so it is used only if there is no inventory to supply the last numbers.
     """
-    last: dict[str, int] = {}
-    for kind, number in (*_items(catalog), *((i.kind, i.number) for i in catalog.inventory.items)):
-        last[kind] = max(last.get(kind, 0), number)
+    last_numbers = _last_numbers(catalog)
     omitted = {(item.kind, item.number) for item in catalog.inventory.items if item.omission}
 
     def existed(kind: str, number: int, created_at_ms: int) -> bool:
-        is_recorded = number <= last.get(kind, 0) or not catalog.HasField("inventory")
+        is_recorded = number <= last_numbers.get(kind, 0) or not catalog.HasField("inventory")
         return is_recorded and created_at_ms < backup.began_at_ms and (kind, number) not in omitted
 
     subscriptions = [
@@ -170,15 +183,18 @@ def _existing_at(backup: Manifest, catalog: BackupCatalog, live: BackupCatalog) 
         for row in live.subscriptions
         if existed(SUBSCRIPTION.tag, row.number, row.created_at_ms)
     ]
-    # A restored topic has the creation time of its original, so it needs further evidence.
-    older = {row.topic for row in subscriptions}
-    older.update(row.number for row in live.topics if row.number <= last.get(TOPIC.tag, 0))
+    # A restored topic has the creation time of its original. It counts as older than the backup
+    # only if one of its subscriptions is, or if its number is low enough.
+    older_topics = {row.topic for row in subscriptions}
+    older_topics.update(
+        row.number for row in live.topics if row.number <= last_numbers.get(TOPIC.tag, 0)
+    )
     return BackupCatalog(
         topics=(
             row
             for row in live.topics
             if existed(TOPIC.tag, row.number, row.created_at_ms)
-            and (not row.restored_by or row.number in older)
+            and (not row.restored_by or row.number in older_topics)
         ),
         subscriptions=subscriptions,
         objects=(
@@ -189,10 +205,19 @@ def _existing_at(backup: Manifest, catalog: BackupCatalog, live: BackupCatalog) 
         exchanges=(
             row
             for row in live.exchanges
-            if row.is_durable and row.number <= last.get(EXCHANGE.tag, 0)
+            if row.is_durable and row.number <= last_numbers.get(EXCHANGE.tag, 0)
         ),
-        bindings=(row for row in live.bindings if row.number <= last.get(BINDING.tag, 0)),
+        bindings=(row for row in live.bindings if row.number <= last_numbers.get(BINDING.tag, 0)),
     )
+
+
+def _last_numbers(catalog: BackupCatalog) -> dict[str, int]:
+    """Returns the highest number of each kind in a backup's rows and inventory."""
+    recorded = ((item.kind, item.number) for item in catalog.inventory.items)
+    last_numbers: dict[str, int] = {}
+    for kind, number in (*_items(catalog), *recorded):
+        last_numbers[kind] = max(last_numbers.get(kind, 0), number)
+    return last_numbers
 
 
 def _lacking(expected: _Items, rows: BackupCatalog) -> Iterator[str]:
@@ -208,7 +233,9 @@ def _lacking(expected: _Items, rows: BackupCatalog) -> Iterator[str]:
 def _raise_if_missing(backup: Manifest, source: str, missing: list[str]) -> None:
     if missing:
         more = len(missing) - _NAMED_MAX
-        shown = "; ".join([*missing[:_NAMED_MAX], *([f"{more} more"] if more > 0 else [])])
+        shown = "; ".join(missing[:_NAMED_MAX])
+        if more > 0:
+            shown += f"; {more} more"
         raise BackupDamaged(
             f"backup {backup.backup_id} is incomplete. Compared with {source}, it lacks {shown}"
         )
@@ -245,8 +272,10 @@ def _dead_letter_targets(rows: BackupCatalog, among: BackupCatalog) -> Iterator[
     topics = {row.name for row in among.topics}
     queues = topics | {name_of(row) for row in among.objects if row.kind == QUEUE_KIND}
     exchanges = {f"{row.namespace}/{row.name}" for row in among.exchanges}
-    known = {TOPIC.tag: topics, QUEUE_KIND: queues, EXCHANGE.tag: exchanges}
-    return ((number, name) for number, name, kind in _named_targets(rows) if name in known[kind])
+    names_by_kind = {TOPIC.tag: topics, QUEUE_KIND: queues, EXCHANGE.tag: exchanges}
+    return (
+        (number, name) for number, name, kind in _named_targets(rows) if name in names_by_kind[kind]
+    )
 
 
 def _named_targets(rows: BackupCatalog) -> Iterator[tuple[int, str, str]]:

@@ -1,7 +1,9 @@
 """Copies one partition into a store, skipping what the store already has.
 
 The source is a *capture*: a snapshot of the partition that its leader keeps until it is released.
-The state is stored as blobs and the records as chunks; see manifest.py.
+Its state is stored in *blobs*, which are named by their checksums. Its records are stored in
+*chunks*, whose names also state their offsets and append times (manifest.py). A list of the store's
+files therefore tells what can be reused.
 """
 
 from __future__ import annotations
@@ -28,10 +30,12 @@ from quorumq.errors import QuorumqError
 
 CHUNK_BYTES = 8 << 20
 # A capture keeps its node from reclaiming disk space. Records never change, so after this long they
-# are read from the live partition. A capture is kept only if retention or compaction interferes.
+# are read from the live partition. If retention or compaction removes some meanwhile, the reader
+# raises CaptureOutdated, and the next attempt keeps its capture until the copy is complete.
 PINNED_S = 5.0
+_UNTIL_COPIED = float("inf")
 _ATTEMPTS_MAX = 10
-_PROBES_MAX = 256
+_PROBES_MAX = 256  # Offsets whose append times one request asks for.
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,8 +92,12 @@ class Destination:
 
 
 class PartitionCopy:
-    """Captures a partition and copies it. After a leader change, `run` starts again with a new
-    capture, which finds the chunks of the earlier attempts in the store."""
+    """Captures a partition and copies it.
+
+    `run` does both. After a leader change it starts again with a new capture, which finds the
+    chunks of the earlier attempts in the store. A caller that needs the partition as of a certain
+    moment instead calls `capture`, then `keep_alive` while it waits, and `finish` or `release`.
+    """
 
     def __init__(
         self, calls: BackupCalls, destination: Destination, pace: Pace, place: pb.BackupPlace
@@ -99,8 +107,8 @@ class PartitionCopy:
         self._pace = pace
         self._place = place
         self._folder = manifest.chunk_folder(place.topic_id, place.partition)
-        self._pinned_s = PINNED_S
-        self._release_at = 0.0
+        self._pinned_s = PINNED_S  # How long the capture is kept while records are copied.
+        self._release_at = 0.0  # The event loop's time at which that period ends.
 
     @property
     def summary(self) -> pb.CapturePartitionResponse:
@@ -113,7 +121,7 @@ class PartitionCopy:
                 try:
                     return await self._copy()
                 except CaptureOutdated:
-                    self._pinned_s = float("inf")
+                    self._pinned_s = _UNTIL_COPIED
                     await self.release()
         raise self._unavailable()
 
@@ -128,7 +136,7 @@ class PartitionCopy:
 
     async def finish(self) -> CopiedPartition | None:
         """Copies exactly the open capture. Returns None if it was lost."""
-        self._pinned_s = float("inf")
+        self._pinned_s = _UNTIL_COPIED
         with _unless_lost(), suppress(CaptureOutdated):
             return await self._copy()
         await self.release()
@@ -160,8 +168,9 @@ class PartitionCopy:
         )
 
     async def _copy(self) -> CopiedPartition:
+        """Stores the state, covers each range of live offsets with chunks, and ends the capture."""
         summary = self.summary
-        state = [await self._copy_piece(number) for number in range(len(summary.pieces))]
+        state_blobs = [await self._copy_piece(number) for number in range(len(summary.pieces))]
         self._release_at = asyncio.get_running_loop().time() + self._pinned_s
         ranges = self._reader.ranges
         stored = _StoredChunks(await self._reusable_chunks(ranges))
@@ -177,10 +186,11 @@ class PartitionCopy:
                 offset = max(offset, chunk.end)
         await self.release()
         records = sum(end - first for first, end in ranges) - summary.compacted_records
-        files = PartitionFiles(state, [chunk.name for chunk in chunks], records)
+        files = PartitionFiles(state_blobs, [chunk.name for chunk in chunks], records)
         return CopiedPartition(files, summary)
 
     async def _copy_piece(self, number: int) -> str:
+        """Stores one piece of the state unless the store has it, and returns the blob's name."""
         piece = self.summary.pieces[number]
         name = manifest.blob_name(piece.size, piece.sha256)
         if name not in self._destination.names:
@@ -194,15 +204,7 @@ class PartitionCopy:
         records. Those were appended later, so this compares the append time of each chunk's last
         live offset with the times in the chunk's name.
         """
-        probes: list[tuple[Chunk, int]] = []
-        firsts = [first for first, _ in ranges]
-        for chunk in self._destination.chunks[self._folder]:
-            at = bisect_left(firsts, chunk.end) - 1
-            if at < 0:
-                continue
-            _, range_end = ranges[at]
-            if range_end > chunk.first:
-                probes.append((chunk, min(chunk.end, range_end) - 1))
+        probes = _last_live_offsets(self._destination.chunks[self._folder], ranges)
         reusable: list[Chunk] = []
         for part in slices(probes, _PROBES_MAX):
             chunks, offsets = zip(*part, strict=True)
@@ -215,7 +217,7 @@ class PartitionCopy:
         """Stores the batches from the one that contains `offset` on, up to CHUNK_BYTES."""
         data = bytearray()
         digest = hashlib.sha256()
-        first = 0
+        first_offset = 0
         first_ms = 0
         last_ms = 0
         while offset < end and len(data) < CHUNK_BYTES:
@@ -226,17 +228,19 @@ class PartitionCopy:
             if not batches:
                 raise CaptureOutdated
             if not data:
-                first = batches[0].base_offset
+                first_offset = batches[0].base_offset
                 first_ms = batches[0].append_time_ms
             for batch in batches:
                 last_ms = batch.append_time_ms
-                if batch.base_offset > offset or last_ms > self.summary.wall_time_ms:
+                has_gap = batch.base_offset > offset
+                is_newer_than_capture = last_ms > self.summary.wall_time_ms
+                if has_gap or is_newer_than_capture:
                     raise CaptureOutdated
                 offset = batch.base_offset + batch.record_count
             data += page
             digest.update(page)
             await self._pace.spend(len(page), batches=len(batches))
-        numbers = "-".join(map(str, (first, offset, first_ms, last_ms, len(data))))
+        numbers = "-".join(map(str, (first_offset, offset, first_ms, last_ms, len(data))))
         chunk = manifest.chunk_of(f"{self._folder}{numbers}-{digest.hexdigest()}")
         assert chunk is not None, f"{self._folder} is not the folder of a partition"
         await self._destination.put(chunk.name, bytes(data))
@@ -247,11 +251,28 @@ class PartitionCopy:
             await self._reader.release()
 
 
+def _last_live_offsets(
+    chunks: list[Chunk], ranges: list[tuple[int, int]]
+) -> list[tuple[Chunk, int]]:
+    """Pairs each chunk with its last offset within the ascending `ranges`, if it has any there."""
+    pairs: list[tuple[Chunk, int]] = []
+    starts = [start for start, _ in ranges]
+    for chunk in chunks:
+        index = bisect_left(starts, chunk.end) - 1  # The last range that starts before that end.
+        if index < 0:
+            continue
+        _, range_end = ranges[index]
+        if range_end > chunk.first:
+            pairs.append((chunk, min(chunk.end, range_end) - 1))
+    return pairs
+
+
 class _StoredChunks:
     """Finds chunks by offset. Those of concurrent backups may overlap."""
 
     def __init__(self, chunks: list[Chunk]) -> None:
-        self._chunks: list[Chunk] = []  # Both `first` and `end` rise.
+        # Chunks that lie within another are omitted, so that both `first` and `end` ascend.
+        self._chunks: list[Chunk] = []
         for chunk in sorted(chunks, key=lambda chunk: (chunk.first, -chunk.end)):
             if not self._chunks or chunk.end > self._chunks[-1].end:
                 self._chunks.append(chunk)
@@ -264,4 +285,4 @@ class _StoredChunks:
     def gap_end(self, offset: int, end: int) -> int:
         """Returns where the next chunk begins, or `end` if that is sooner."""
         at = bisect_right(self._firsts, offset)
-        return min([end, *self._firsts[at : at + 1]])
+        return min(end, self._firsts[at]) if at < len(self._firsts) else end

@@ -119,8 +119,10 @@ class BackupRestore:
         producers = list(self._catalog.producers)
         if self.names:
             producers = [row for row in producers if row.producer_id in known_producers]
-        await upload.producers(producers, self._catalog.next_producer_id + PRODUCER_ID_MARGIN)
-        await upload.topics(pending)
+        await upload.import_producers(
+            producers, self._catalog.next_producer_id + PRODUCER_ID_MARGIN
+        )
+        await upload.fill_topics(pending)
         # Once a topic is visible the users are in place, and may have been changed since.
         await self._import_rows(upload, pending, is_whole=not self.names and not is_started)
         await self._import_packs(upload, wanted_packs, target)
@@ -176,7 +178,7 @@ class BackupRestore:
             omitted_warnings += len(self.warnings[warnings_max:])
             del self.warnings[warnings_max:]
 
-        await upload.packed(stored, adapt)
+        await upload.import_packs(stored, adapt)
         if omitted_warnings:
             self.warnings.append(f"small topics caused {omitted_warnings} more such warnings")
 
@@ -379,17 +381,17 @@ class BackupRestore:
             # An interrupted restore must not leave rights without the entries that limit them.
             self._catalog.acls.sort(key=lambda row: not row.rule.is_deny)
             for table in ("users", "tokens", "acls", "quotas"):
-                await upload.rows(table, getattr(self._catalog, table))
-        await upload.rows("objects", self._objects(topics, includes_unowned=is_whole))
+                await upload.import_rows(table, getattr(self._catalog, table))
+        await upload.import_rows("objects", self._objects(topics, includes_unowned=is_whole))
         if is_whole:
-            await upload.rows("exchanges", self._catalog.exchanges)
+            await upload.import_rows("exchanges", self._catalog.exchanges)
         ids: dict[str, str] = {}
         for topic in topics:
             # A renamed topic gets no bindings, so that it does not receive the original's messages.
             if topic.row.name == topic.files.name:
                 ids.update(topic.subscription_ids)
         bindings = restored_bindings(self._catalog, ids, includes_exchanges=is_whole)
-        await upload.rows("bindings", bindings)
+        await upload.import_rows("bindings", bindings)
 
     async def _reveal(self, topic: RestoredTopic) -> None:
         request = pb.EndRestoreRequest(topic_id=topic.topic_id, topic=topic.row.name)

@@ -1,11 +1,13 @@
 """Copies small shared topics hundreds at a time, and finds those that have to be copied again.
 
-A shared topic is an *instance* inside a Raft group that hosts many of them. Each group reports the
-instances that dead letters or transactions have changed; cut.py explains why their copies are then
-outdated.
+A shared topic is an *instance* inside a Raft group that hosts many of them. A copy becomes outdated
+when its topic receives a dead letter or ends a transaction, because it would then disagree with the
+copies of other topics. Each group reports these changes. ConsistentCut (cut.py) calls `inspect` and
+`copy_changed` until the copies agree, and create.py then turns `latest_copies` into packs.
 
-The first LISTED_MAX shared topics and the large ones are *listed*: they join each reading of the
-catalog, and are copied like any other topic. Of the others, the command keeps only the numbers.
+The first LISTED_MAX shared topics and the large ones are *listed*: their rows join each reading of
+the catalog, and they are copied like any other topic. All others are *small*. To save memory, this
+module knows a small topic only by its number.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
 
 LISTED_MAX = 64
-PACK_TOPICS = 512  # on average
+PACK_TOPICS = 512  # The average number of topics in a file.
 _PACK_TOPICS_MAX = 1_500
 _GROUPS_AT_ONCE = 4
 
@@ -49,37 +51,59 @@ class CopiedInstances:
 
 @dataclass(slots=True)
 class _Group:
-    """The progress of copying one shared group.
-
-    `letters` and `transactions` have the topics that a dead letter or a transaction has changed
-    since their copy, with the log index of the change. They cover the log up to `known_index`.
-    """
+    """The progress of copying one shared group."""
 
     place: PartitionId
-    waiting: array[int] = field(default_factory=_numbers)  # Topics that have no copy yet.
+    uncopied: array[int] = field(default_factory=_numbers)  # Topics that have no copy yet.
     copies: list[CopiedInstances] = field(default_factory=list)  # oldest first
-    repeated: set[int] = field(default_factory=set)  # Topics that may be in several copies.
-    letters: dict[int, int] = field(default_factory=dict)
-    transactions: dict[int, int] = field(default_factory=dict)
-    known_index: int = 0
-    is_lost: bool = False  # Any instance may have changed.
+    recopied: set[int] = field(default_factory=set)  # Topics that may be in several copies.
+    # These two map each topic that has changed since its copy to the log index of its last change.
+    changed_by_dead_letter: dict[int, int] = field(default_factory=dict)
+    changed_by_transaction: dict[int, int] = field(default_factory=dict)
+    inspected_index: int = 0  # The two maps cover the group's log up to this index.
+    has_unknown_changes: bool = False  # The maps are incomplete, so every copy counts as outdated.
     inspecting: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    def forget_changes(self, numbers: list[int], copied_at_index: int) -> None:
+        """Forgets the changes to these topics that a copy at this log index includes."""
+        for changes in (self.changed_by_dead_letter, self.changed_by_transaction):
+            if not changes:
+                continue
+            for number in numbers:
+                if changes.get(number, 0) <= copied_at_index:
+                    changes.pop(number, None)
+
+    def latest_copies(self, skipped: set[int]) -> Iterator[LatestCopy]:
+        """Yields each file with those of its topics that are neither skipped nor in a later one."""
+        # For each recopied topic, this counts its copies that the loop has not reached yet.
+        later_copies = Counter(
+            number for copy in self.copies for number in copy.numbers if number in self.recopied
+        )
+        for copy in self.copies:
+            later_copies.subtract(number for number in copy.numbers if number in later_copies)
+            record_counts = {
+                number: count
+                for number, count in zip(copy.numbers, copy.records, strict=True)
+                if not later_copies[number] and number not in skipped
+            }
+            if record_counts:
+                yield copy.name, record_counts
 
 
 class SmallTopics:
-    """Copies the small topics of one backup. `hidden_count` counts those still being restored."""
+    """Copies the small topics of one backup."""
 
     def __init__(
         self, calls: BackupCalls, destination: Destination, pace: Pace, progress: TransferProgress
     ) -> None:
-        self.has_transactions = False
-        self.hidden_count = 0
+        self.has_transactions = False  # Whether any group has reported a transaction.
+        self.hidden_count = 0  # Small topics that are omitted, as a restore is still filling them.
         self._calls = calls
         self._destination = destination
         self._pace = pace
         self._progress = progress
         self._listed: set[int] = set()
-        self._found = _numbers()  # ascending
+        self._found = _numbers()  # All shared topics seen so far, in ascending order.
         self._groups: dict[int, _Group] = {}  # by partition of the internal topic
 
     @property
@@ -93,7 +117,10 @@ class SmallTopics:
         return [group.place for group in self._groups.values()]
 
     async def listed_rows(self, groups: Topic) -> pb.BackupCatalog:
-        """Finds the new shared topics, and returns the rows of all listed ones."""
+        """Finds the new shared topics, and returns the catalog rows of all listed ones.
+
+        `groups` is the internal topic whose partitions are the shared groups.
+        """
         async for topics in self._calls.shared_topics(self.last_number):
             for topic in topics:
                 self._found.append(topic.number)
@@ -105,36 +132,45 @@ class SmallTopics:
                     slot = slot_of_instance(topic.group_ids[0])
                     if slot not in self._groups:
                         self._groups[slot] = _Group(PartitionId(groups.topic_id, slot))
-                    self._groups[slot].waiting.append(topic.number)
+                    self._groups[slot].uncopied.append(topic.number)
         return await self._calls.topic_rows(numbers=sorted(self._listed))
 
     async def inspect(self) -> None:
-        """Learns of the dead letters and the transactions up to now."""
+        """Asks each group which topics have changed since it was last asked."""
         await for_each(list(self._groups.values()), self._inspect, CALLS_AT_ONCE)
 
     async def _inspect(self, group: _Group) -> None:
         async with group.inspecting:
-            request = pb.ListTransfersRequest(place=group.place.message(), after=group.known_index)
-            found = await self._calls.call(methods.LIST_TRANSFERS, request)
-            group.known_index = found.index
-            group.is_lost |= not found.is_complete
-            group.letters.update(found.letters)
-            group.transactions.update(found.transactions)
-            self.has_transactions |= bool(found.transactions)
+            request = pb.ListTransfersRequest(
+                place=group.place.message(), after=group.inspected_index
+            )
+            changes = await self._calls.call(methods.LIST_TRANSFERS, request)
+            group.inspected_index = changes.index
+            group.has_unknown_changes |= not changes.is_complete
+            group.changed_by_dead_letter.update(changes.letters)
+            group.changed_by_transaction.update(changes.transactions)
+            self.has_transactions |= bool(changes.transactions)
 
     def outdate_all(self) -> None:
         for group in self._groups.values():
-            group.is_lost = True
+            group.has_unknown_changes = True
 
     @property
     def misses_letters(self) -> bool:
-        return any(one.is_lost or self._small(one.letters) for one in self._groups.values())
+        """Whether a copy may lack a dead letter, as of the last inspection."""
+        return any(
+            group.has_unknown_changes or self._only_small(group.changed_by_dead_letter)
+            for group in self._groups.values()
+        )
 
     @property
     def misses_transactions(self) -> bool:
-        return any(self._small(group.transactions) for group in self._groups.values())
+        """Whether a copy lacks the end of a transaction, as of the last inspection."""
+        return any(
+            self._only_small(group.changed_by_transaction) for group in self._groups.values()
+        )
 
-    def _small(self, numbers: Iterable[int]) -> list[int]:
+    def _only_small(self, numbers: Iterable[int]) -> list[int]:
         """Filters out listed topics, and those that were deleted before the backup."""
         return [n for n in numbers if self._was_found(n) and n not in self._listed]
 
@@ -147,31 +183,37 @@ class SmallTopics:
         await self.inspect()
         wanted = []
         for group in self._groups.values():
-            changed = {*self._small(group.letters), *self._small(group.transactions)}
-            if group.is_lost:
+            changed = {
+                *self._only_small(group.changed_by_dead_letter),
+                *self._only_small(group.changed_by_transaction),
+            }
+            if group.has_unknown_changes:  # Start over with all topics of the group.
                 changed.update(number for copy in group.copies for number in copy.numbers)
                 group.copies = []
-                group.repeated = set()
-                group.is_lost = False
+                group.recopied = set()
+                group.has_unknown_changes = False
             elif group.copies:
-                group.repeated |= changed
-            wanted.append((group, _numbers(sorted(changed.union(group.waiting)))))
+                group.recopied |= changed
+            wanted.append((group, _numbers(sorted(changed.union(group.uncopied)))))
         return await self._copy(stage, wanted)
 
     async def copy_new(self) -> bool:
-        """Copies the topics that have no copy. Returns False if one has become listed instead."""
-        count = len(self._listed)
-        await self._copy("copying new topics", [(g, g.waiting) for g in self._groups.values()])
-        return len(self._listed) == count
+        """Copies the topics that have no copy. Returns False if any proved large and is listed."""
+        listed_before = len(self._listed)
+        wanted = [(group, group.uncopied) for group in self._groups.values()]
+        await self._copy("copying new topics", wanted)
+        return len(self._listed) == listed_before
 
     async def _copy(self, stage: str, wanted: list[tuple[_Group, array[int]]]) -> int:
+        """Copies the given topics of each group, and returns their count."""
+
         async def copy(item: tuple[_Group, array[int]]) -> None:
             group, numbers = item
-            group.waiting = _numbers()
+            group.uncopied = _numbers()
             for run in _runs(numbers):
                 while run:
-                    done = await self._copy_some(group, run)
-                    del run[:done]
+                    copied_count = await self._copy_some(group, run)
+                    del run[:copied_count]
 
         if count := sum(len(numbers) for _, numbers in wanted):
             self._progress.begin(stage, count)
@@ -187,17 +229,11 @@ class SmallTopics:
         data = response.instances
         if instances := pb.BackupInstances.FromString(data).instances:
             name = await self._destination.put_blob(data)
-            copied = (one.number for one in instances)
-            records = (one.records for one in instances)
+            copied = (instance.number for instance in instances)
+            records = (instance.records for instance in instances)
             group.copies.append(CopiedInstances(name, _numbers(copied), _numbers(records)))
         await self._inspect(group)
-        # Forget the changes that this copy includes.
-        for changes in (group.letters, group.transactions):
-            if not changes:
-                continue
-            for number in numbers[: response.count]:
-                if changes.get(number, 0) <= response.index:
-                    changes.pop(number, None)
+        group.forget_changes(numbers[: response.count], response.index)
         self._progress.partitions_done += response.count
         await self._pace.spend(len(data))
         return response.count
@@ -205,28 +241,21 @@ class SmallTopics:
     def latest_copies(self, listed: Iterable[int]) -> Iterator[LatestCopy]:
         """Yields each file with the topics whose latest copy it holds, except for listed ones."""
         for _, group in sorted(self._groups.items()):
-            later_copies = Counter(
-                n for copy in group.copies for n in copy.numbers if n in group.repeated
-            )
-            skipped = self._listed.union(listed)
-            for copy in group.copies:
-                later_copies.subtract(number for number in copy.numbers if number in later_copies)
-                pairs = zip(copy.numbers, copy.records, strict=True)
-                latest = {
-                    n: count for n, count in pairs if not later_copies[n] and n not in skipped
-                }
-                if latest:
-                    yield copy.name, latest
+            yield from group.latest_copies(skipped=self._listed.union(listed))
 
 
 def _runs(numbers: Iterable[int]) -> Iterator[list[int]]:
-    """Ends each run at a number that its hash selects. A new or deleted topic therefore changes
-    only one run, and the next backup finds the files of the others in the store."""
+    """Divides topic numbers into runs, each of which is meant to become one file.
+
+    As in content-defined chunking, a number's hash decides whether it ends a run. A new or deleted
+    topic therefore changes only one run, and the next backup reuses the files of the others.
+    """
     run: list[int] = []
     for number in numbers:
         run.append(number)
         digest = hashlib.sha256(number.to_bytes(8)).digest()
-        if int.from_bytes(digest[:4]) % PACK_TOPICS == 0 or len(run) == _PACK_TOPICS_MAX:
+        is_boundary = int.from_bytes(digest[:4]) % PACK_TOPICS == 0
+        if is_boundary or len(run) == _PACK_TOPICS_MAX:
             yield run
             run = []
     if run:

@@ -31,24 +31,33 @@ from node.v1 import command_pb2
 from node.v1.catalog_pb2 import SUBSCRIPTION_KIND_QUEUE, Subscription
 from quorumq.v1.messaging_pb2 import StartPosition
 
-# These describe the old log, and the new partition has its own.
+# A state is a list of named segments. These describe the old log, which is not restored.
 _DROPPED_SEGMENTS = (b"holes", b"import/", b"mirror")
-TransactionKey = tuple[int, int]  # the producer id and the number
+# Queues that are opened here need numbers above those of all others, even of queues that have been
+# restored before. `take_ids` then renumbers them all.
+_NEW_QUEUE_NUMBER_MIN = 2 * RESTORED_QUEUE_NUMBER_MIN
+
+TransactionKey = tuple[int, int]  # The producer's id and the transaction's number.
 
 
 @dataclass(frozen=True, slots=True)
 class Translation:
-    """Holds a topic's subscriptions from the backup, and maps old ids to new ones."""
+    """Holds a topic's subscriptions from the backup, and maps old ids to new ones.
+
+    For each partition, upload.py calls the four public methods in the order of their definition.
+    Their `machine` is the partition's state, as loaded from the backup.
+    """
 
     subscriptions: Sequence[Subscription]
     subscription_ids: Mapping[str, str]
     producer_ids: Mapping[int, int]
-    committed: Collection[TransactionKey] = ()  # See `whole_transactions`.
+    committed: Collection[TransactionKey] = ()  # Open transactions that the restore commits.
 
-    def of(self, machine: PartitionMachine) -> Translation:
+    def for_partition(self, machine: PartitionMachine) -> Translation:
         """Returns this translation, extended by the other subscription ids that a partition uses.
 
-        A standby's partition uses its source's ids. Redriven batches keep them after a promotion.
+        A standby's partition uses its source's ids. A batch of redriven dead letters names the
+        subscription that it is for, and keeps the source's id even after a promotion.
         """
         rows = [deepcopy(row) for row in self.subscriptions]
         ids = dict(self.subscription_ids)
@@ -57,9 +66,25 @@ class Translation:
             if is_standby and row.source_id:
                 ids[row.source_id] = ids[row.subscription_id]
                 row.subscription_id = row.source_id
-        former = machine.mirror.former_ids.items()
-        ids.update({stored: ids[known] for stored, known in former if known in ids})
+        former_ids = machine.mirror.former_ids.items()
+        ids.update({former: ids[present] for former, present in former_ids if present in ids})
         return Translation(rows, ids, self.producer_ids, self.committed)
+
+    def end_unfinished(self, machine: PartitionMachine, first_later_subscription: int = 0) -> None:
+        """Starts new subscriptions and ends open transactions, before records are restored.
+
+        If the partition was added to an existing topic, `first_later_subscription` is the number
+        that the next subscription got. Those with lower numbers must read the whole partition.
+        """
+        if machine.mirror.role == Role.COPY:
+            if first_later_subscription:
+                # It is the source's number, so all subscriptions count as older, as in a promotion.
+                first_later_subscription = NUMBER_MAX
+            for key, transaction in list(machine.transactions.open.items()):
+                if key in self.committed:
+                    end_transaction(machine, transaction.ref, True)
+        self._begin_new_subscriptions(machine, first_later_subscription)
+        abort_open_transactions(machine)
 
     def translate_batches(
         self, machine: PartitionMachine, batches: Iterable[pb.BackupBatch]
@@ -72,38 +97,24 @@ class Translation:
                 old_id = columns.subscription_id
                 columns.subscription_id = self.subscription_ids.get(old_id, old_id)
                 batch.columns = columns.SerializeToString()
-            if not machine.compacted:
-                continue
-            if machine.live_offset(batch.base_offset) >= batch.base_offset + batch.record_count:
-                batch.batch = b""
-            elif removed := machine.compacted.bits(batch.base_offset, batch.record_count):
-                batch.batch = shrunk(batch.batch, removed) or batch.batch
-
-    def end_unfinished(self, machine: PartitionMachine, older_below: int = 0) -> None:
-        """Completes new subscriptions and undoes open transactions, before records are restored.
-
-        Subscriptions with numbers below `older_below` existed before the partition was added.
-        """
-        if machine.mirror.role == Role.COPY:
-            if older_below:
-                # It is the source's number, so all subscriptions count as older, as in a promotion.
-                older_below = NUMBER_MAX
-            for key, unfinished in list(machine.transactions.open.items()):
-                if key in self.committed:
-                    end_transaction(machine, unfinished.ref, True)
-        self._begin_new_subscriptions(machine, older_below)
-        abort_open_transactions(machine)
+            if machine.compacted:
+                _cut_removed_records(machine, batch)
 
     def translate_state(self, machine: PartitionMachine) -> bytes:
         """Returns the state for FinishImport. The machine cannot be used afterwards."""
         take_ids(machine, self.subscription_ids, self.producer_ids)
-        # Senders may have been captured earlier, and would reuse numbers that count as repeats.
+        # `origins` detects repeated dead letters by their numbers. A sender that was copied earlier
+        # than this partition uses some numbers again, for letters that must not be dropped.
         machine.origins = DeadLetterOrigins()
         machine.idle_marks = IdleMarks()  # A restored queue gets its whole idle period.
         segments = machine.whole_state()
-        return pack_segments(one for one in segments if not one[0].startswith(_DROPPED_SEGMENTS))
+        return pack_segments(
+            (name, data) for name, data in segments if not name.startswith(_DROPPED_SEGMENTS)
+        )
 
-    def _begin_new_subscriptions(self, machine: PartitionMachine, older_below: int) -> None:
+    def _begin_new_subscriptions(
+        self, machine: PartitionMachine, first_later_subscription: int
+    ) -> None:
         """Starts the subscriptions that the partition had not opened when it was captured."""
         for number, row in enumerate(self.subscriptions):
             if row.name == STREAM_PLACEHOLDER:
@@ -111,10 +122,10 @@ class Translation:
             old_id = row.subscription_id
             if machine.queues.get(old_id) is not None or machine.positions.get(old_id) is not None:
                 continue
-            start = 0 if row.number < older_below else _start_offset(machine, row)
+            start = 0 if row.number < first_later_subscription else _start_offset(machine, row)
             position = machine.live_offset(start)
             if row.kind == SUBSCRIPTION_KIND_QUEUE:
-                machine.queues.open(old_id, position, index=2 * RESTORED_QUEUE_NUMBER_MIN + number)
+                machine.queues.open(old_id, position, index=_NEW_QUEUE_NUMBER_MIN + number)
             else:
                 commit = PositionCommit(old_id, position)
                 machine.positions.commit(
@@ -122,8 +133,16 @@ class Translation:
                 )
 
 
+def _cut_removed_records(machine: PartitionMachine, batch: pb.BackupBatch) -> None:
+    first_live_offset = machine.live_offset(batch.base_offset)
+    if first_live_offset >= batch.base_offset + batch.record_count:
+        batch.batch = b""
+    elif removed := machine.compacted.bits(batch.base_offset, batch.record_count):
+        batch.batch = shrunk(batch.batch, removed) or batch.batch
+
+
 def _start_offset(machine: PartitionMachine, row: Subscription) -> int:
-    """A start at an earlier time becomes the first record, which skips nothing."""
+    """Returns where a subscription starts. A time in the past gives 0, which skips no record."""
     start = StartPosition.FromString(row.start)
     match start.WhichOneof("at"):
         case "offset":
@@ -143,22 +162,25 @@ def whole_transactions(
     As in a forced promotion, these are the ones whose commit has reached all copied participants.
     The first topics of `catalog` must be those of the manifest. Raises BackupDamaged.
     """
+    # First collect the open transactions that some partition knows will commit.
     decided: dict[TransactionKey, tuple[TransactionRef, tuple[LogPlace, ...]]] = {}
-    for _, machine in _copies(store, backup, catalog):
-        for key, places in machine.mirror.decisions.items():
-            if (unfinished := machine.transactions.open.get(key)) is not None:
-                decided[key] = unfinished.ref, places
+    for _, machine in _mirrored_partitions(store, backup, catalog):
+        for key, participants in machine.mirror.decisions.items():
+            transaction = machine.transactions.open.get(key)
+            if transaction is not None:
+                decided[key] = transaction.ref, participants
     if not decided:
         return frozenset()
-    for place, machine in _copies(store, backup, catalog):
-        for key, (ref, places) in list(decided.items()):
-            is_participant = place in ((one.topic_id, one.partition) for one in places)
+    # Then drop those with a participant that the decision has not reached.
+    for source, machine in _mirrored_partitions(store, backup, catalog):
+        for key, (ref, participants) in list(decided.items()):
+            is_participant = source in ((place.topic_id, place.partition) for place in participants)
             if is_participant and not has_decision(machine, ref):
                 del decided[key]
     return frozenset(decided)
 
 
-def _copies(
+def _mirrored_partitions(
     store: FileSource, backup: Manifest, catalog: pb.BackupCatalog
 ) -> Iterator[tuple[tuple[str, int], PartitionMachine]]:
     """Yields the partitions of mirrors, each with its topic id and its number at the source."""

@@ -1,7 +1,11 @@
 """Fills the hidden topics of a restore, and discards those of an aborted one.
 
-An ordinary partition takes several requests. The small shared topics of a pack are sent whole, a
-few dozen in each request. Both are first translated to their new ids.
+A restore creates its topics *hidden* from clients, and reveals them when they are complete. It can
+be interrupted and run again, and then skips what the cluster already has.
+
+An ordinary partition takes several requests. A *pack* is a part of a backup with hundreds of small
+shared topics, which are sent whole, a few dozen in each request. Both kinds of data are first
+translated to their new ids (translation.py).
 """
 
 from __future__ import annotations
@@ -32,17 +36,17 @@ from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import NamedProducer, Subscription, Topic
 from quorumq.channel import Method, Q, R
 
-# Every node applies a request's catalog command in one step.
+# Every node applies a request's catalog command in one step, so a request must be small.
 REQUEST_TOPICS = 64
 _REQUEST_BYTES = 1 << 20
 _AT_ONCE = 8
 _PARTITIONS_AT_ONCE = 4
 _PAGE_BATCHES = 1_000
 _PAGE_ROWS = 200
-_STALLS_MAX = 100
+_STALLS_MAX = 100  # How often a request is sent while the leader stores only a part of it.
+_NAMED_SHARED_MAX = 100
 
 Row = TypeVar("Row", bound=Message)
-_NAMED_SHARED_MAX = 100
 
 
 @dataclass(slots=True)
@@ -52,7 +56,7 @@ class RestoredTopic:
     files: TopicFiles
     row: Topic
     was_restored: bool = False  # by an earlier run
-    topic_id: str = ""
+    topic_id: str = ""  # in the new cluster
     subscriptions: Sequence[Subscription] = ()  # as in the backup
     subscription_ids: dict[str, str] = field(default_factory=dict)  # the new ones, by the old
 
@@ -67,19 +71,20 @@ class Upload:
     pace: Pace
     progress: TransferProgress
     warnings: list[str]
-    committed: frozenset[TransactionKey]  # See `whole_transactions`.
-    hidden: array[int] = field(default_factory=lambda: array("Q"))  # the filled topics of packs
+    committed: frozenset[TransactionKey]  # Open transactions that the restore commits.
+    # The numbers of the topics from packs that `reveal_packed` has to reveal.
+    hidden: array[int] = field(default_factory=lambda: array("Q"))
     _producer_ids: dict[int, int] = field(default_factory=dict)  # the new ones, by the old
 
-    async def producers(self, rows: Sequence[NamedProducer], next_id: int) -> None:
+    async def import_producers(self, rows: Sequence[NamedProducer], next_id: int) -> None:
         """Imports named producers. This comes first, since partitions need their new ids."""
         for page in list(pages(rows)) or [[]]:  # Even without rows, `next_id` must be sent.
             imported = await self._import(producers=page, next_producer_id=next_id)
             old_ids = (row.producer_id for row in page)
             self._producer_ids.update(zip(old_ids, imported.producer_ids, strict=True))
 
-    async def rows(self, table: str, rows: Sequence[Message]) -> None:
-        """Imports rows of the field of BackupCatalog that has this name."""
+    async def import_rows(self, table: str, rows: Sequence[Message]) -> None:
+        """Imports catalog rows. `table` names their field in BackupCatalog."""
         for page in pages(rows):
             await self._import(**{table: page})
 
@@ -98,7 +103,7 @@ class Upload:
         for name in names:
             self.warnings.append(f"{name} exists already and keeps its present definition")
 
-    async def topics(self, topics: list[RestoredTopic]) -> None:
+    async def fill_topics(self, topics: list[RestoredTopic]) -> None:
         """Fills all partitions of hidden topics."""
 
         async def fill(item: tuple[RestoredTopic, int]) -> None:
@@ -110,25 +115,33 @@ class Upload:
         await for_each(items, fill, _PARTITIONS_AT_ONCE)
 
     async def _fill_partition(self, topic: RestoredTopic, partition: int) -> None:
+        """Sends the records that the partition still lacks, and then its state."""
         place = pb.BackupPlace(topic_id=topic.topic_id, partition=partition)
         files = topic.files.partitions[partition]
+        # A request without data only asks how far an earlier run has come.
         status = await self._send(pb.ImportPartitionRequest(place=place))
         if status.is_complete:
             return
         machine = await asyncio.to_thread(reader.read_state, self.store, files)
-        rows = topic.subscriptions
-        ids = topic.subscription_ids
-        translation = Translation(rows, ids, self._producer_ids, self.committed).of(machine)
-        # If the partition was added later, the subscriptions from before must read all of it.
-        added_by = [g for g in topic.row.growths if len(g.boundary_offsets) <= partition]
-        older_below = added_by[-1].next_subscription if added_by else 0
-        await asyncio.to_thread(translation.end_unfinished, machine, older_below)
+        translation = self._translation(topic.subscriptions, topic.subscription_ids)
+        translation = translation.for_partition(machine)
+        first_later = _first_later_subscription(topic.row, partition)
+        await asyncio.to_thread(translation.end_unfinished, machine, first_later)
         chunks = reader.read_batches(self.store, files, machine.live_ranges(), status.next_offset)
         while (batches := await asyncio.to_thread(next, chunks, None)) is not None:
             await asyncio.to_thread(translation.translate_batches, machine, batches)
             for page in pages(batches, _PAGE_BATCHES):
                 await self._send_batches(place, page)
         state = await asyncio.to_thread(translation.translate_state, machine)
+        await self._send_state(place, state)
+
+    def _translation(
+        self, subscriptions: Sequence[Subscription], new_ids: dict[str, str]
+    ) -> Translation:
+        return Translation(subscriptions, new_ids, self._producer_ids, self.committed)
+
+    async def _send_state(self, place: pb.BackupPlace, state: bytes) -> None:
+        """Sends the state in parts, and then its checksum, which completes the partition."""
         for number, part in enumerate(slices(state, _REQUEST_BYTES)):
             await self.pace.spend(len(part))
             await self._send(pb.ImportPartitionRequest(place=place, state=part, state_part=number))
@@ -143,7 +156,7 @@ class Upload:
         await self._repeat(methods.IMPORT_PARTITION, request, lambda done: done.next_offset > last)
         self.progress.moved_bytes += len(data)
 
-    async def packed(
+    async def import_packs(
         self, stored: Sequence[Pack], adapt: Callable[[pb.BackupCatalog], None]
     ) -> None:
         """Creates and fills the topics of packs. `adapt` first changes the rows of each."""
@@ -167,33 +180,36 @@ class Upload:
             await end_hidden(self.calls, sorted(self.hidden), self.progress, discards=False)
 
     async def _fill_packed(self, topics: list[PackedTopic]) -> None:
+        """Creates hidden topics, sends their data, and imports the rows that refer to them."""
         request = pb.ImportInstancesRequest()
-        others = pb.BackupCatalog()
+        dependent_rows = pb.BackupCatalog()
         for packed, begun in zip(topics, await self._begin_packed(topics), strict=True):
             if not begun.topic.is_hidden:
                 continue  # An earlier run has restored it.
             self.hidden.append(begun.topic.number)
             old_ids = (row.subscription_id for row in packed.rows.subscriptions)
-            ids = dict(zip(old_ids, begun.subscription_ids, strict=True))
-            rows = packed.rows.subscriptions
-            _translate(packed.instance, Translation(rows, ids, self._producer_ids, self.committed))
+            new_ids = dict(zip(old_ids, begun.subscription_ids, strict=True))
+            _translate(packed.instance, self._translation(packed.rows.subscriptions, new_ids))
             packed.instance.number = begun.topic.number
             request.instances.append(packed.instance)
             for row in packed.rows.objects:
-                if row.kind != QUEUE_KIND:
+                if row.kind != QUEUE_KIND:  # Queues were created with their topics.
                     row.topic_id = begun.topic.topic_id
-                    row.subscription_id = ids.get(row.subscription_id, "")
-                    others.objects.append(row)
-            others.bindings.extend(restored_bindings(packed.rows, ids, includes_exchanges=False))
+                    row.subscription_id = new_ids.get(row.subscription_id, "")
+                    dependent_rows.objects.append(row)
+            dependent_rows.bindings.extend(
+                restored_bindings(packed.rows, new_ids, includes_exchanges=False)
+            )
         if request.instances:
             size = request.ByteSize()
             await self.pace.spend(size)
             await self._repeat(methods.IMPORT_INSTANCES, request, lambda done: done.is_complete)
             self.progress.moved_bytes += size
-            await self.rows("objects", others.objects)
-            await self.rows("bindings", others.bindings)
+            await self.import_rows("objects", dependent_rows.objects)
+            await self.import_rows("bindings", dependent_rows.bindings)
 
     async def _begin_packed(self, topics: list[PackedTopic]) -> Sequence[pb.BeginRestoreResponse]:
+        """Creates hidden topics with their subscriptions and queues, and returns the new ids."""
         rows = pb.BackupCatalog()
         for packed in topics:
             rows.topics.append(packed.topic)
@@ -231,13 +247,22 @@ async def end_hidden(
     await for_each(slices(numbers, REQUEST_TOPICS), end, _AT_ONCE)
 
 
+def _first_later_subscription(topic: Topic, partition: int) -> int:
+    """Returns the number of the first subscription that is newer than an added partition, or 0 if
+    the topic was created with that partition."""
+    # A growth has a boundary offset for each partition that existed before it. So the last growth
+    # without one for this partition has added it.
+    growths = [growth for growth in topic.growths if len(growth.boundary_offsets) <= partition]
+    return growths[-1].next_subscription if growths else 0
+
+
 def _size(packed: PackedTopic) -> int:
     return packed.rows.ByteSize() + packed.instance.ByteSize()
 
 
 def _translate(instance: pb.BackupInstance, translation: Translation) -> None:
     machine = reader.parse_state(instance.state)
-    translation = translation.of(machine)
+    translation = translation.for_partition(machine)
     translation.end_unfinished(machine)
     translation.translate_batches(machine, instance.batches.batches)
     instance.state = translation.translate_state(machine)
@@ -253,7 +278,11 @@ def pages(rows: Sequence[Row], count_max: int = _PAGE_ROWS) -> Iterator[list[Row
 
 @dataclass(slots=True)
 class UnfinishedTopics:
-    """Collects hidden topics. Of many shared ones, only the first are kept by name."""
+    """Collects the hidden topics that restores have left, to report or discard them.
+
+    `names` is for the report. Beyond _NAMED_SHARED_MAX shared topics, `unnamed_count` counts the
+    rest, unless the user has named them.
+    """
 
     names: list[str] = field(default_factory=list)
     unnamed_count: int = 0
@@ -261,6 +290,7 @@ class UnfinishedTopics:
     _shared: array[int] = field(default_factory=lambda: array("Q"))
 
     def add(self, topics: Iterable[Topic], names: Collection[str]) -> None:
+        """Adds the hidden ones among `topics`. An empty `names` selects all."""
         for topic in topics:
             if not topic.is_hidden or (names and topic.name not in names):
                 continue
