@@ -75,38 +75,46 @@ def command(topics: tuple[str, ...], interval_s: float, times: int | None) -> No
     output = current_output()
     printer = ItemPrinter[dict[str, Any]](output.form, lambda row: json_line(row).encode())
 
+    def show(rows: list[dict[str, Any]]) -> None:
+        if output.form == "table":
+            click.clear()
+            output.items(rows, _COLUMNS)
+            sys.stdout.flush()
+        else:
+            printer.print(rows)
+
     async def work(client: Client) -> None:
-        if current_settings().timeout_s < _REQUESTS * _WITHOUT_LEADER_S:
-            client.admin.timeout_ms = max(1, client.admin.timeout_ms // _REQUESTS)
-        chosen = topics or await busiest_topics(client)
+        _divide_timeout(client)
+        next_topics = topics or await busiest_topics(client)
         next_at = monotonic() + interval_s
-        before = await take_samples(client, chosen, may_be_gone=not topics)
-        sampled_at = monotonic()
-        for number in count(1):
+        before = await take_samples(client, next_topics, may_be_gone=not topics)
+        before_at = monotonic()
+        for refreshes in count(1):
             # Partitions without a leader make sampling last for seconds.
             await asyncio.sleep(max(_PAUSE_S_MIN, next_at - monotonic()))
             next_at = monotonic() + interval_s
             # A topic that has become busy is read once before it is shown, which gives it a rate.
-            shown = chosen
-            chosen = topics or await busiest_topics(client)
-            now = await take_samples(client, list(dict.fromkeys([*shown, *chosen])))
-            began = monotonic()
-            rows = [row for row in _rows(before, now, began - sampled_at) if row["topic"] in shown]
-            if output.form == "table":
-                click.clear()
-                output.items(rows, _COLUMNS)
-                sys.stdout.flush()
-            else:
-                printer.print(rows)
+            shown_topics = next_topics
+            next_topics = topics or await busiest_topics(client)
+            now = await take_samples(client, list(dict.fromkeys([*shown_topics, *next_topics])))
+            now_at = monotonic()
+            rows = _rows(before, now, now_at - before_at)
+            show([row for row in rows if row["topic"] in shown_topics])
             before = now
-            sampled_at = began
-            if number == times:
+            before_at = now_at
+            if refreshes == times:
                 break
 
     try:
         run(work)
     finally:
         printer.end()
+
+
+def _divide_timeout(client: Client) -> None:
+    """Makes the first output appear within a short --timeout, even if leaders are missing."""
+    if current_settings().timeout_s < _REQUESTS * _WITHOUT_LEADER_S:
+        client.admin.timeout_ms = max(1, client.admin.timeout_ms // _REQUESTS)
 
 
 async def busiest_topics(client: Client) -> list[str]:
@@ -119,14 +127,15 @@ async def busiest_topics(client: Client) -> list[str]:
 async def take_samples(
     client: Client, topics: Sequence[str], *, may_be_gone: bool = True
 ) -> Samples:
-    busy = asyncio.Semaphore(_AT_ONCE)
-    waiting = asyncio.Semaphore(_WAITING_AT_ONCE)
+    """Samples topics and their subscriptions. A missing topic is an error unless `may_be_gone`."""
+    normal_limit = asyncio.Semaphore(_AT_ONCE)
+    leaderless_limit = asyncio.Semaphore(_WAITING_AT_ONCE)
     all_metadata = (await client.admin.metadata(*topics)).topics if topics else ()
 
     async def sample_topic(topic: str, metadata: pb.TopicMetadata) -> Samples:
         # Where a leader is missing the answer takes seconds. That must not hold up the others.
         has_leaders = all(row.HasField("leader") for row in metadata.partitions)
-        limit = busy if has_leaders else waiting
+        limit = normal_limit if has_leaders else leaderless_limit
 
         async def describe(name: str) -> pb.DescribeSubscriptionResponse:
             async with limit:
@@ -152,19 +161,22 @@ async def take_samples(
 
 
 def _topic(described: pb.DescribeTopicResponse) -> Sample:
-    known = [row for row in described.partitions if not row.HasField("error")]
+    answered = [row for row in described.partitions if not row.HasField("error")]
     return Sample(
-        {row.partition: row.latest_offset for row in known},
+        {row.partition: row.latest_offset for row in answered},
         {
-            "stored": shown_bytes(sum(row.stored_bytes for row in known)) if known else None,
-            "partitions_unknown": len(described.partitions) - len(known),
+            "stored": shown_bytes(sum(row.stored_bytes for row in answered)) if answered else None,
+            "partitions_unknown": len(described.partitions) - len(answered),
         },
     )
 
 
 def _subscription(described: pb.DescribeSubscriptionResponse) -> Sample:
-    """Takes each partition's end from the same response as its backlog. With an end from another
-    moment, appended records would count as settled."""
+    """Counts as settled all records before a partition's end that are not pending in some way.
+
+    The end comes from the same response as the backlog. With an end from another moment, appended
+    records would count as settled.
+    """
     settled = {
         row.partition: row.next_offset
         - (row.backlog_records + row.leased_records + row.dead_lettering_records)
@@ -204,4 +216,5 @@ def _rate(before: Sample | None, now: Sample, seconds: float) -> int | None:
     both = before.records.keys() & now.records.keys()
     if not both:
         return None
-    return round(sum(max(0, now.records[p] - before.records[p]) for p in both) / seconds)
+    increases = (max(0, now.records[partition] - before.records[partition]) for partition in both)
+    return round(sum(increases) / seconds)

@@ -2,6 +2,8 @@
 
 The planner (node/protocols/definitions/) compares each definition with the cluster's, and makes the
 change or, in a dry run, only records it. An `Item` is a definition's kind, namespace and name.
+Each section has a *kind* object, which compares, changes and removes its definitions. To *prune* is
+to remove what the cluster has and the file lacks.
 
 Rights come first, so that a new queue is never open to a right that the file takes away. Policies
 precede queues, whose replicas they can choose. Removals follow only if all else has succeeded, and
@@ -33,6 +35,7 @@ from node.store.metadata.routing.model import PREDECLARED
 from quorumq import Client
 from quorumq.v1 import routing_pb2
 
+# A definition is removed before those that it depends on.
 _REMOVAL_ORDER = (
     *(s.SCHEDULES, s.MAPPINGS, s.BINDINGS, s.SUBSCRIPTIONS, s.QUEUES, s.TOPICS, s.EXCHANGES),
     *(s.POLICIES, s.VIRTUAL_HOSTS, s.QUOTAS, s.USERS),
@@ -47,16 +50,32 @@ class FileRun:
     file: Definitions
     planner: Planner
     prunes: bool
-    # If it is given, nothing else is pruned, such as a queue that is newer than the confirmation.
+    # The changes that the user has confirmed after a dry run. If they are given, nothing else is
+    # pruned, such as a queue that is newer than the confirmation.
     confirmed: Collection[Item] | None = None
     removals: Removals = field(init=False)
 
     async def run(self) -> None:
         """Raises the QuorumqError that ended the run."""
+        self._state = ClusterState(self.file.namespaces)
+        has_access_section = any(section in self.file.sections for section in s.ACCESS)
+        await self._state.load(self.client, with_access=has_access_section)
+        self._kinds = self._new_kinds()
+        for section, error in self._state.denied.items():
+            if self.file.of(section):  # The file defines something that the caller may not list.
+                raise error
+        self.removals = Removals(self.file, self._state)
+        self._pruned = self._items_to_prune()
+        self._check()
+        for step in self._steps():
+            # A real run stops after a failed step. A dry run goes on, to report every problem.
+            if not self.planner.is_dry_run and not self.planner.is_complete:
+                return
+            await step()
+
+    def _new_kinds(self) -> dict[s.Section, Any]:
         client = self.client
-        self._state = state = ClusterState(self.file.namespaces)
-        await state.load(client, with_access=any(one in self.file.sections for one in s.ACCESS))
-        self._kinds: dict[s.Section, Any] = {
+        return {
             **dict.fromkeys(s.RESOURCES, kinds.ResourceKind(client)),
             s.VIRTUAL_HOSTS: VirtualHostKind(client.admin),
             s.EXCHANGES: ExchangeKind(client.routing),
@@ -64,49 +83,47 @@ class FileRun:
             s.POLICIES: kinds.NativePolicyKind(client.policies),
             s.SCHEDULES: kinds.ScheduleKind(client),
             s.MAPPINGS: kinds.MappingKind(client),
-            s.USERS: kinds.NativeUserKind(client, state.caller.principal),
+            s.USERS: kinds.NativeUserKind(client, self._state.caller.principal),
             s.QUOTAS: kinds.QuotaKind(client),
         }
-        for section, error in state.denied.items():
-            if self.file.of(section):
-                raise error
-        self.removals = Removals(self.file, state)
-        self._pruned = set(self.removals.surplus) if self.prunes else set()
+
+    def _items_to_prune(self) -> set[Item]:
+        items = set(self.removals.surplus) if self.prunes else set()
         if self.confirmed is not None:
-            self._pruned.intersection_update(self.confirmed)
-        self._check()
-        for step in self._steps():
-            if not self.planner.is_dry_run and not self.planner.is_complete:
-                return
-            await step()
+            items.intersection_update(self.confirmed)
+        return items
 
     def _steps(self) -> Iterator[Callable[[], Awaitable[None]]]:
         """Yields the steps of a run in order. Some sections are applied in several parts."""
         users = self.file.of(s.USERS).keys()
         new_users = users - self._state.sections[s.USERS].keys()
-        caller = (users - new_users) & {Item("user", "", self._state.caller.principal)}
+        existing_users = users - new_users
+        calling_user = existing_users & {Item("user", "", self._state.caller.principal)}
         queues = self.file.of(s.QUEUES)
         # A guest lives in a topic of another name, which another queue may have to create first.
-        guests = {item for item, queue in queues.items() if queue.topic != key_of(queue)}
+        guest_queues = {item for item, queue in queues.items() if queue.topic != key_of(queue)}
         hosts = self.file.of(s.VIRTUAL_HOSTS)
         old_hosts = self._state.sections[s.VIRTUAL_HOSTS]
         # A lower queue limit is set after the queues have been created.
-        lowered = {item for item in hosts if lowers_queue_limit(old_hosts.get(item), hosts[item])}
+        lowered_hosts = {
+            item for item in hosts if lowers_queue_limit(old_hosts.get(item), hosts[item])
+        }
         yield partial(self._converge, s.USERS, new_users)
         yield self._replace_rights
-        yield partial(self._converge, s.USERS, users - new_users - caller)
-        yield partial(self._converge, s.VIRTUAL_HOSTS, hosts.keys() - lowered)
+        yield partial(self._converge, s.USERS, existing_users - calling_user)
+        yield partial(self._converge, s.VIRTUAL_HOSTS, hosts.keys() - lowered_hosts)
         for section in (s.QUOTAS, s.POLICIES, s.EXCHANGES, s.TOPICS):
             yield partial(self._converge, section)
-        yield partial(self._converge, s.QUEUES, queues.keys() - guests)
-        yield partial(self._converge, s.QUEUES, guests)
-        yield partial(self._converge, s.VIRTUAL_HOSTS, lowered)
+        yield partial(self._converge, s.QUEUES, queues.keys() - guest_queues)
+        yield partial(self._converge, s.QUEUES, guest_queues)
+        yield partial(self._converge, s.VIRTUAL_HOSTS, lowered_hosts)
         for section in (s.SUBSCRIPTIONS, s.BINDINGS, s.SCHEDULES, s.MAPPINGS):
             yield partial(self._converge, section)
         for section in _REMOVAL_ORDER:
             yield partial(self._prune, section)
         yield self._prune_denies
-        yield partial(self._converge, s.USERS, caller)  # A new password ends this connection.
+        # This comes last, because a new password ends the caller's connection.
+        yield partial(self._converge, s.USERS, calling_user)
 
     async def _converge(self, section: s.Section, only: Collection[Item] | None = None) -> None:
         """Creates or updates the file's definitions in a section, or `only` some of them."""
@@ -120,13 +137,15 @@ class FileRun:
         await self.planner.converge(kind, current, wanted)
 
     async def _replace_rights(self) -> None:
+        """Adds the file's ACL entries and removes obsolete grants. Deny entries stay for now."""
         current = self._state.sections[s.ACLS]
         wanted = self.file.of(s.ACLS)
-        ending = self.removals.replaced | self._pruned
+        obsolete = self.removals.replaced | self._pruned
+        # `replace_acls` turns `old` into `wanted`, and leaves all other entries alone.
         old = [
             entry
             for item, entry in current.items()
-            if item in wanted or (item in ending and not entry.deny)
+            if item in wanted or (item in obsolete and not entry.deny)
         ]
         await replace_acls(self.planner, self.client.security, old, wanted.values(), s.acl_item)
 
@@ -142,14 +161,17 @@ class FileRun:
         if section is s.POLICIES:  # This reverses the order of `_converge`.
             items.reverse()
             items.sort(key=lambda item: values[item].priority)
-        # A queue takes its topic with it only if no other queue is left there.
-        owners = {one for one in items if section is s.QUEUES and values[one].HasField("storage")}
+        # A queue that owns its topic takes it along only if no other queue is left there, so the
+        # owners are removed last.
+        topic_owners: set[Item] = set()
+        if section is s.QUEUES:
+            topic_owners = {item for item in items if values[item].HasField("storage")}
 
         async def remove(item: Item) -> None:
             await self.planner.attempt(item, kind.removal(values[item]))
 
-        await for_each((one for one in items if one not in owners), remove, kind.at_once)
-        await for_each(sorted(owners), remove, kind.at_once)
+        await for_each((item for item in items if item not in topic_owners), remove, kind.at_once)
+        await for_each(sorted(topic_owners), remove, kind.at_once)
 
     def _check(self) -> None:
         """Refuses the definitions that conflict with others, or that refer to missing ones."""
@@ -158,7 +180,8 @@ class FileRun:
             problem = "Nothing is pruned while a mirror may copy definitions to these namespaces."
             conflict = Conflict(problem, "Prune at its source, or after the promotion.")
             self.planner.refusals.append((min(self._pruned), conflict))
-        known = {
+        # Every definition under each of its names. The file's replace the cluster's.
+        definitions = {
             name: value
             for sections in (state.sections, self.file.sections)
             for section, values in sections.items()
@@ -168,14 +191,14 @@ class FileRun:
         for section, values in self.file.sections.items():
             for item, value in values.items():
                 try:
-                    self._check_item(section, value, known)
+                    self._check_item(section, value, definitions)
                 except (Conflict, RequestRefused) as error:
                     self.planner.refusals.append((item, error))
 
-    def _check_item(self, section: s.Section, value: Any, known: dict[Item, Any]) -> None:
+    def _check_item(self, section: s.Section, value: Any, definitions: dict[Item, Any]) -> None:
         for parent in parents_of(section, value):
-            is_unknown = s.section_of(parent) in self._state.denied
-            if not (parent in known or is_predeclared(parent) or is_unknown):
+            cannot_be_listed = s.section_of(parent) in self._state.denied
+            if not (parent in definitions or is_predeclared(parent) or cannot_be_listed):
                 missing = f"The {parent.kind} {parent.name}"
                 raise Conflict(f"{missing} is neither in the file nor in the cluster.")
         if section is s.QUEUES and s.resource_item(value) not in self._state.sections[s.QUEUES]:
@@ -183,9 +206,14 @@ class FileRun:
             if topic in self.file.lines or topic in self._state.sections[s.TOPICS]:
                 kinds.refuse_own_storage(value)
         elif section is s.BINDINGS:
-            source = known.get(Item("exchange", value.namespace, value.source))
-            kind = source.config.type if source else PREDECLARED[value.source]
-            if kind == routing_pb2.EXCHANGE_TYPE_HEADERS:
-                check_match_mode(stored_arguments(value.arguments))
-            elif kind == routing_pb2.EXCHANGE_TYPE_CONSISTENT_HASH:
-                check_weight(value.routing_key)
+            _check_binding(value, definitions)
+
+
+def _check_binding(binding: Any, definitions: dict[Item, Any]) -> None:
+    """Raises RequestRefused if the binding does not suit the type of its source exchange."""
+    source = definitions.get(Item("exchange", binding.namespace, binding.source))
+    exchange_type = source.config.type if source else PREDECLARED[binding.source]
+    if exchange_type == routing_pb2.EXCHANGE_TYPE_HEADERS:
+        check_match_mode(stored_arguments(binding.arguments))
+    elif exchange_type == routing_pb2.EXCHANGE_TYPE_CONSISTENT_HASH:
+        check_weight(binding.routing_key)

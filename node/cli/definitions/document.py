@@ -1,6 +1,8 @@
 """Parses YAML or JSON into values with line numbers, and converts them to protobuf fields.
 
 A scalar is interpreted by the field that it is for, so a queue can be named `no` or `007`.
+`parse` returns the root as a `Value`, and `Fields` reads a mapping into a message. For an export,
+`written` turns a message into a `Document`, and `dump` turns that into YAML.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ Document = dict[str, Any]
 _DEPTH_MAX = 40
 _EXPANDED_NODES_MAX = 10_000_000
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+# The first alternative skips an escaped backslash, which must not be taken to begin an escape.
 _SURROGATE_PAIR = re.compile(r"\\\\|(\\ud[89ab][0-9a-f]{2}\\ud[c-f][0-9a-f]{2})", re.IGNORECASE)
 _JSON_SCALAR = re.compile(r"true|false|-?(0|[1-9][0-9]{0,30})(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _TIME_UNITS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000}
@@ -114,8 +117,10 @@ class Value:
             return [value.plain() for value in self.items()]
         if self.is_null:
             return None
-        is_typed = not self._node.style and _JSON_SCALAR.fullmatch(self.text())
-        return json.loads(self.text()) if is_typed else self.text()
+        is_unquoted = not self._node.style
+        if is_unquoted and _JSON_SCALAR.fullmatch(self.text()):
+            return json.loads(self.text())
+        return self.text()
 
 
 class Fields:
@@ -123,12 +128,12 @@ class Fields:
 
     def __init__(self, value: Value) -> None:
         self.value = value
-        self._left = value.entries()
-        self._known: list[str] = []
+        self._untaken = value.entries()
+        self._known: list[str] = []  # The names that were asked for, to suggest after a typo.
 
     def take(self, name: str) -> Value | None:
         self._known.append(name)
-        return self._left.pop(name, None)
+        return self._untaken.pop(name, None)
 
     def require(self, name: str) -> Value:
         if (value := self.take(name)) is None:
@@ -174,7 +179,7 @@ class Fields:
 
     def finish(self) -> None:
         """Raises InvalidDefinitions if any field has not been taken."""
-        for name, value in self._left.items():
+        for name, value in self._untaken.items():
             similar = difflib.get_close_matches(name, self._known, n=1)
             hint = f"did you mean {similar[0]}?" if similar else f"use {', '.join(self._known)}"
             raise value.error(f"is unknown; {hint}")
@@ -188,11 +193,10 @@ def written(
     old = {} if base is None else dict(base.ListFields())
     document: Document = {}
     for field in sorted(new | old, key=lambda one: one.number):
-        if field.name not in without and _is_scalar(field) and new.get(field) != old.get(field):
-            is_cleared = field.has_presence and field not in new
-            document[field.name] = (
-                None if is_cleared else _shown(field, getattr(message, field.name))
-            )
+        if field.name in without or not _is_scalar(field) or new.get(field) == old.get(field):
+            continue
+        is_cleared = field.has_presence and field not in new
+        document[field.name] = None if is_cleared else _shown(field, getattr(message, field.name))
     return document
 
 
@@ -201,6 +205,7 @@ def _is_scalar(field: Any) -> bool:
 
 
 def _shown(field: Any, value: Any) -> object:
+    """Returns an enum's name, or a size or duration in the largest unit that divides it."""
     if field.enum_type is not None:
         return enum_name(field.enum_type, value).lower().replace("_", "-")
     words = field.name.split("_")
@@ -216,20 +221,15 @@ def _shown(field: Any, value: Any) -> object:
 
 
 def parse(data: bytes) -> Value:
-    """Errors never quote the file, which may hold a secret by mistake."""
+    """Returns the root value. Errors never quote the file, which may hold a secret by mistake."""
     text = _decoded(data)
     if text.lstrip().startswith("{"):  # YAML lacks JSON's escapes for characters such as emoji.
-        text = _SURROGATE_PAIR.sub(lambda m: json.loads(f'"{m[1]}"') if m[1] else m[0], text)
+        text = _SURROGATE_PAIR.sub(_unescaped_pair, text)
     try:
         _check_size(text)
         roots = [Value(node, "") for node in yaml.compose_all(text, _LOADER)]
     except yaml.MarkedYAMLError as error:
-        mark = error.problem_mark
-        line = "".join(text.splitlines()[mark.line : mark.line + 1])
-        hint = "; indent with spaces, not tabs" if line.lstrip(" ").startswith("\t") else ""
-        problem = ", ".join(filter(None, (error.context, error.problem)))
-        place = f"line {mark.line + 1}, column {mark.column + 1}"
-        raise InvalidDefinitions(f"{place}: {problem}{hint}") from None
+        raise _syntax_error(error, text) from None
     except yaml.reader.ReaderError as error:
         line_number = text.partition(chr(error.character))[0].count("\n") + 1
         raise InvalidDefinitions(f"line {line_number}: {error.reason}") from None
@@ -239,6 +239,20 @@ def parse(data: bytes) -> Value:
     if len(roots) > 1:
         raise roots[1].error("has a second document; join the two")
     return roots[0]
+
+
+def _unescaped_pair(match: re.Match[str]) -> str:
+    pair = match[1]
+    return str(json.loads(f'"{pair}"')) if pair else match[0]
+
+
+def _syntax_error(error: Any, text: str) -> InvalidDefinitions:
+    mark = error.problem_mark
+    line = "".join(text.splitlines()[mark.line : mark.line + 1])  # It is empty past the last line.
+    hint = "; indent with spaces, not tabs" if line.lstrip(" ").startswith("\t") else ""
+    problem = ", ".join(filter(None, (error.context, error.problem)))
+    place = f"line {mark.line + 1}, column {mark.column + 1}"
+    return InvalidDefinitions(f"{place}: {problem}{hint}")
 
 
 def _decoded(data: bytes) -> str:
@@ -253,28 +267,30 @@ def _decoded(data: bytes) -> str:
 
 def _check_size(text: str) -> None:
     """Deep nesting would overflow the parser's stack, and aliases can multiply without bound."""
-    sizes: dict[str, int] = {}  # by anchor
-    opened: list[tuple[str, int]] = []
-    count = 0
+    sizes: dict[str, int] = {}  # The number of values that each anchor stands for.
+    open_collections: list[tuple[str, int]] = []  # Each with its anchor, and `count` at its start.
+    count = 0  # The values so far, with all aliases expanded.
     for event in yaml.parse(text, _LOADER):
         count += sizes.get(event.anchor, 1) if isinstance(event, yaml.AliasEvent) else 1
         if isinstance(event, yaml.CollectionStartEvent):
-            opened.append((event.anchor, count))
+            open_collections.append((event.anchor, count))
             sizes[event.anchor] = _EXPANDED_NODES_MAX  # until it ends, so it cannot contain itself
         elif isinstance(event, yaml.CollectionEndEvent):
-            anchor, before = opened.pop()
-            sizes[anchor] = count - before
-        if len(opened) > _DEPTH_MAX or count > _EXPANDED_NODES_MAX:
+            anchor, count_at_start = open_collections.pop()
+            sizes[anchor] = count - count_at_start
+        if len(open_collections) > _DEPTH_MAX or count > _EXPANDED_NODES_MAX:
             limits = f"{_DEPTH_MAX} levels or {_EXPANDED_NODES_MAX:,} values"
             raise InvalidDefinitions(f"line {event.start_mark.line + 1}: more than {limits}")
 
 
 def dump(document: Document) -> str:
-    def text(dumper: Any, value: str) -> Any:
+    def represent_text(dumper: Any, value: str) -> Any:
         style = "'" if _JSON_SCALAR.fullmatch(value) else None  # YAML would not quote 1e3.
         return dumper.represent_scalar("tag:yaml.org,2002:str", value, style)
 
-    dumper: Any = type("Dumper", (getattr(yaml, "CSafeDumper", yaml.SafeDumper),), {})
-    dumper.add_representer(str, text)
+    # Representers belong to a class, so a subclass keeps this one from affecting other code.
+    base = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
+    dumper: Any = type("Dumper", (base,), {})
+    dumper.add_representer(str, represent_text)
     options = {"Dumper": dumper, "sort_keys": False, "allow_unicode": True, "width": 1 << 20}
     return "\n".join(yaml.dump({name: items}, **options) for name, items in document.items())

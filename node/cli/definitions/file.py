@@ -1,4 +1,8 @@
-"""Reads and checks a whole definitions file, without a cluster."""
+"""Reads and checks a whole definitions file, and tells how definitions refer to each other.
+
+A file has sections, such as `queues` and `users` (sections.py). Each holds definitions, mostly as
+protobuf messages. An `Item` identifies a definition by its kind, namespace and name.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +35,14 @@ class Definitions:
 
     def __init__(self, data: bytes, directory: Path) -> None:
         self.sections: dict[s.Section, dict[Item, Any]] = {}  # only those that the file has
-        self.lines: dict[Item, int] = {}
+        self.lines: dict[Item, int] = {}  # The line number of each definition.
         self._directory = directory
         self._errors: list[InvalidDefinitions] = []
         root = Fields(parse(data))
         listed = root.take("namespaces")
         self.namespaces = {_namespace(one) for one in listed.one_or_more()} if listed else set()
-        self._is_confined = listed is not None  # Otherwise the items add their namespaces.
+        # Without a list, the file covers the namespaces that its definitions use.
+        self._lists_namespaces = listed is not None
         for section in s.SECTIONS:
             if (value := root.take(section.name)) is not None:
                 self._read_section(section, value)
@@ -45,10 +50,7 @@ class Definitions:
             if name.startswith("x-"):  # As in Compose files, these can hold YAML anchors.
                 root.take(name)
         root.finish()
-        if errors := list(map(str, self._errors)):
-            if len(errors) > _ERRORS_SHOWN:
-                errors[_ERRORS_SHOWN:] = [f"and {len(errors) - _ERRORS_SHOWN:,} more errors"]
-            raise InvalidDefinitions("\n".join(errors))
+        self._raise_errors()
 
     @property
     def is_whole_cluster(self) -> bool:
@@ -57,14 +59,24 @@ class Definitions:
     def covers(self, namespace: str) -> bool:
         return self.is_whole_cluster or namespace in self.namespaces
 
+    def defines(self, item: Item) -> bool:
+        return item in self.lines
+
     def of(self, section: s.Section) -> dict[Item, Any]:
         return self.sections.get(section, {})
 
+    def _raise_errors(self) -> None:
+        errors = list(map(str, self._errors))
+        if len(errors) > _ERRORS_SHOWN:
+            errors[_ERRORS_SHOWN:] = [f"and {len(errors) - _ERRORS_SHOWN:,} more errors"]
+        if errors:
+            raise InvalidDefinitions("\n".join(errors))
+
     def _read_section(self, section: s.Section, value: Value) -> None:
         self.sections[section] = {}
-        for one in value.items():
+        for entry in value.items():
             try:
-                self._read_item(section, one)
+                self._read_item(section, entry)
             except InvalidDefinitions as error:
                 self._errors.append(error)
         if section.rows.limit:
@@ -75,16 +87,18 @@ class Definitions:
     def _read_item(self, section: s.Section, value: Value) -> None:
         fields = Fields(value)
         with value.blamed():
-            read = section.read(fields)
+            parsed = section.read(fields)
         fields.finish()
-        if isinstance(read, s.UserInFile) and read.password_source is not None:
-            read.password = self._password(read.password_source)
-        for definition in read if isinstance(read, list) else [read]:
+        if isinstance(parsed, s.UserInFile) and parsed.password_source is not None:
+            parsed.password = self._password(parsed.password_source)
+        # An ACL entry with several actions stands for several definitions.
+        definitions = parsed if isinstance(parsed, list) else [parsed]
+        for definition in definitions:
             item = section.item(definition)
             if item in self.lines and section is not s.ACLS:
                 raise value.error(f"is already defined in line {self.lines[item]}")
             if item.namespace and not self.covers(item.namespace):
-                if self._is_confined:
+                if self._lists_namespaces:
                     raise value.error(f"`namespaces` does not list {item.namespace}")
                 self.namespaces.add(item.namespace)
             self.lines[item] = value.line
@@ -123,7 +137,8 @@ def parents_of(section: s.Section, value: Any) -> Iterator[Item]:
     if section is s.BINDINGS:
         yield from ends_of(value)
     elif section in (s.ACLS, s.QUOTAS):
-        if value.principal not in ("", "*") and ":" not in value.principal:
+        is_user = value.principal not in ("", "*") and ":" not in value.principal
+        if is_user:
             yield Item("user", "", value.principal)
     elif section in (s.SUBSCRIPTIONS, s.QUEUES, s.SCHEDULES, s.MAPPINGS) and value.topic:
         yield topic_item(value.topic)
@@ -135,25 +150,31 @@ def parents_of(section: s.Section, value: Any) -> Iterator[Item]:
 
 def targets_of(section: s.Section, item: Item, value: Any) -> Iterator[Item]:
     """Yields where a definition sends dead, delayed or unroutable messages. It need not exist."""
-    parts = []
-    if section in s.RESOURCES:
-        parts = [value.delivery.declared, value.delivery.policy]
+    all_settings = []
+    if section in s.RESOURCES:  # a topic, a subscription or a queue
+        all_settings = [value.delivery.declared, value.delivery.policy]
+        # A holding queue keeps delayed messages for the topic that it is named after.
         if value.queue and value.topic.endswith(HOLDING_SUFFIX):
             yield topic_item(value.topic.removesuffix(HOLDING_SUFFIX))
         if value.delivery.dead_letter_topic:
             yield topic_item(value.delivery.dead_letter_topic)
     elif section in (s.EXCHANGES, s.POLICIES):
-        parts = [value.config if section is s.EXCHANGES else value.settings]
-    for part in parts:
-        for field, name in part.ListFields():
+        all_settings = [value.config if section is s.EXCHANGES else value.settings]
+    for settings in all_settings:
+        for field, name in settings.ListFields():
             if field.name.endswith("_exchange"):
                 yield Item("exchange", item.namespace, name)
-            elif field.name == "dead_letter_routing_key" and not part.dead_letter_exchange:
+            elif field.name == "dead_letter_routing_key" and not settings.dead_letter_exchange:
+                # The default exchange routes to the queue that the key names.
                 yield Item("queue", item.namespace, name)
 
 
 def names_of(section: s.Section, item: Item, value: Any) -> Iterator[Item]:
-    """Yields the names by which others refer to a definition."""
+    """Yields the names by which others refer to a definition.
+
+    A queue that owns its topic also stands for that topic. A subscription with the default name of
+    a queue's subscription also stands for the queue that is named after its topic.
+    """
     yield item
     if section is s.QUEUES and value.HasField("storage"):
         yield topic_item(value.topic)

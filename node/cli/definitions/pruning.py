@@ -1,4 +1,9 @@
-"""Chooses what a file removes. A file reaches only the sections and namespaces that it has."""
+"""Chooses which of a cluster's definitions are removed when a definitions file is applied.
+
+A file affects only the sections and namespaces that it has. Within them, --prune removes what the
+file lacks, unless the caller, a running client or a remaining definition may need it. An `Item` is
+a definition's kind, namespace and name.
+"""
 
 from __future__ import annotations
 
@@ -28,55 +33,49 @@ class Removals:
             item
             for section in file.sections
             for item, value in state.sections[section].items()
-            if item not in file.lines and self._is_in_reach(section, item, value)
+            if not file.defines(item) and self._may_prune(section, item, value)
         }
         self.replaced: set[Item] = set()
         if s.ACLS in file.sections:
-            self._choose_rights()
+            self._classify_grants()
         self._keep(Item("user", "", state.caller.principal), "it is the caller")
         self._keep_what_is_needed()
 
-    def _is_in_reach(self, section: s.Section, item: Item, value: Any) -> bool:
+    def _may_prune(self, section: s.Section, item: Item, value: Any) -> bool:
         """Returns whether --prune may remove this definition if the file lacks it."""
         file = self._file
         if section is s.USERS:
-            return True  # Rights that stay keep their user.
+            return True  # `_keep_what_is_needed` keeps the users that still have rights.
         if section is s.VIRTUAL_HOSTS:
             return file.covers(value.namespace)
-        if section in s.ACCESS:
+        if section in s.ACCESS:  # an ACL entry or a quota
             namespace = namespace_of_acl(value) if section is s.ACLS else value.namespace
-            return file.covers(namespace) or Item("user", "", value.principal) in file.lines
-        if section in s.RESOURCES and value.role:
+            return file.covers(namespace) or file.defines(Item("user", "", value.principal))
+        if section in s.RESOURCES and _is_spared(value):
             return False
         if section is s.EXCHANGES and value.config.auto_delete:
             return False
-        if section is s.BINDINGS and self._is_of_spared_queue(item.namespace, value.queue):
+        if section is s.BINDINGS and self._is_spared_queue(item.namespace, value.queue):
             return False
         return file.covers(item.namespace) and item not in self._state.automatic
 
-    def _is_of_spared_queue(self, namespace: str, name: str) -> bool:
+    def _is_spared_queue(self, namespace: str, name: str) -> bool:
+        """Returns whether the file lacks this queue, which stays anyway with its bindings."""
         item = Item("queue", namespace, name)
         queue = self._state.sections[s.QUEUES].get(item)
-        return bool(queue and queue.role) and item not in self._file.lines
+        return queue is not None and _is_spared(queue) and not self._file.defines(item)
 
-    def _choose_rights(self) -> None:
-        """A user of the file has only the file's rights. Any other principal may also get rights
-        from other files, so only those in the same namespaces are replaced."""
-        file = self._file
-        granted = defaultdict(list)
-        for entry in file.of(s.ACLS).values():
+    def _classify_grants(self) -> None:
+        """Sorts the cluster's allow entries that the file lacks into `replaced` and `kept`."""
+        grants_by_principal = defaultdict(list)
+        for entry in self._file.of(s.ACLS).values():
             if not entry.deny:
-                granted[entry.principal].append(entry)
+                grants_by_principal[entry.principal].append(entry)
         for item, entry in self._state.sections[s.ACLS].items():
-            if item in file.lines or entry.deny:
+            if self._file.defines(item) or entry.deny:
                 continue
-            file_grants = granted[entry.principal]
-            namespace = namespace_of_acl(entry)
-            is_replaced = (
-                Item("user", "", entry.principal) in file.lines
-                or (file_grants and file.is_whole_cluster)
-                or (namespace and namespace in map(namespace_of_acl, file_grants))
-            )
+            file_grants = grants_by_principal[entry.principal]
+            is_replaced = self._is_replaced(entry, file_grants)
             if self._lets_caller_manage(entry) and (is_replaced or item in self.surplus):
                 self.surplus.discard(item)
                 self.kept[item] = "the caller needs it"
@@ -88,36 +87,50 @@ class Removals:
                     "the file does not define this principal, so the wider right stays"
                 )
 
+    def _is_replaced(self, entry: AclEntry, file_grants: list[AclEntry]) -> bool:
+        """Returns whether the file's grants to a principal replace this grant of the cluster.
+
+        A user that the file defines has only the file's rights. Any other principal may also get
+        rights from other files, so only those in the same namespaces are replaced.
+        """
+        if self._file.defines(Item("user", "", entry.principal)):
+            return True
+        if file_grants and self._file.is_whole_cluster:
+            return True
+        namespace = namespace_of_acl(entry)
+        return bool(namespace) and namespace in map(namespace_of_acl, file_grants)
+
     def _lets_caller_manage(self, entry: AclEntry) -> bool:
         is_managing = entry.cluster and entry.action in (ACL_ACTION_ADMIN, ACL_ACTION_ALTER)
         return is_managing and entry in self._state.caller.acls
 
     def _keep_what_is_needed(self) -> None:
-        """Keeps the parents and dead-letter targets of each remaining definition, transitively."""
+        """Keeps what each remaining definition depends on or sends messages to, transitively."""
         state = self._state
-        known: dict[Item, tuple[s.Section, Any]] = {}
-        owners: dict[Item, Item] = {}
+        definitions: dict[Item, tuple[s.Section, Any]] = {}
+        items_by_name: dict[Item, Item] = {}  # A queue, for example, also goes by its topic's name.
         for section, values in state.sections.items():
             for item, value in values.items():
-                known[item] = section, value
-                owners |= dict.fromkeys(names_of(section, item, value), item)
+                definitions[item] = section, value
+                items_by_name |= dict.fromkeys(names_of(section, item, value), item)
         for section, values in self._file.sections.items():
-            known |= {item: (section, value) for item, value in values.items()}
-        pending = sorted(known.keys() - self.surplus - self.replaced)
+            definitions |= {item: (section, value) for item, value in values.items()}
+        pending = sorted(definitions.keys() - self.surplus - self.replaced)
         while pending:
             item = pending.pop()
-            section, value = known[item]
-            if item in self._file.lines or not self._ends_with_parent(section, item):
-                for name in (*parents_of(section, value), *targets_of(section, item, value)):
-                    needed = owners.get(name, name)
-                    if self._keep(needed, f"the {item.kind} '{item.name}' needs it"):
-                        pending.append(needed)
+            section, value = definitions[item]
+            if not self._file.defines(item) and self._ends_with_parent(section, item):
+                continue
+            for name in (*parents_of(section, value), *targets_of(section, item, value)):
+                needed = items_by_name.get(name, name)
+                if self._keep(needed, f"the {item.kind} '{item.name}' needs it"):
+                    pending.append(needed)
 
     def _ends_with_parent(self, section: s.Section, item: Item) -> bool:
         """Returns whether a definition is deleted with its parent, instead of keeping it alive."""
-        if section is s.SUBSCRIPTIONS:  # the position of a consumer group
+        if section is s.SUBSCRIPTIONS:  # An automatic one is, for example, a group's position.
             return item in self._state.automatic
-        if section is s.BINDINGS:  # A running client may depend on the exchange.
+        if section is s.BINDINGS:  # An automatic one keeps its exchange for a running client.
             return item not in self._state.automatic and s.BINDINGS not in self._file.sections
         return section is s.QUOTAS
 
@@ -128,3 +141,8 @@ class Removals:
         self.surplus.remove(item)
         self.kept[item] = reason
         return True
+
+
+def _is_spared(resource: Any) -> bool:
+    """A topic, subscription or queue has a role if it may belong to a client or to the broker."""
+    return bool(resource.role)

@@ -20,6 +20,16 @@ from quorumq.errors import FeatureNotEnabled, PermissionDenied
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest, ScheduleInfo
 from quorumq.v1.security_pb2 import AclEntry, WhoAmIResponse
 
+_PARENTS_FIRST = (
+    s.TOPICS,
+    s.QUEUES,
+    s.SUBSCRIPTIONS,
+    s.EXCHANGES,
+    s.BINDINGS,
+    s.SCHEDULES,
+    s.MAPPINGS,
+)
+
 
 class ClusterState:
     """A cluster's definitions in the given namespaces, or in all if none is given.
@@ -30,17 +40,19 @@ class ClusterState:
     def __init__(self, namespaces: Collection[str]) -> None:
         self._namespaces = [] if ALL_NAMESPACES in namespaces else sorted(namespaces)
         self.sections: dict[s.Section, dict[Item, Any]] = {section: {} for section in s.SECTIONS}
-        self.automatic: set[Item] = set()  # These are neither exported nor pruned.
-        self.denied: dict[s.Section, PermissionDenied] = {}
-        self.is_mirrored = False
+        # What the broker or clients create for themselves. It is neither exported nor pruned.
+        self.automatic: set[Item] = set()
+        self.denied: dict[s.Section, PermissionDenied] = {}  # What the caller may not list.
+        self.is_mirrored = False  # Whether a mirror may copy definitions to these namespaces.
         self.caller = WhoAmIResponse()
 
     async def load(self, client: Client, *, with_access: bool) -> None:
+        """Reads all sections, but users, ACLs and quotas only `with_access`."""
         self.caller = await client.security.whoami()
         await self.load_resources(client)
         self._add(s.VIRTUAL_HOSTS, await list_hosts(client.admin))
         exchanges = await client.routing.list_exchanges()
-        self._add(s.EXCHANGES, (one for one in exchanges if not one.predeclared))
+        self._add(s.EXCHANGES, (exchange for exchange in exchanges if not exchange.predeclared))
         self._add(s.BINDINGS, await client.routing.list_bindings())
         self._add(s.POLICIES, await client.policies.list_policies())
         schedules = await client.schedules.list_schedules(namespace=None, with_records=True)
@@ -55,13 +67,14 @@ class ClusterState:
         self._mark_automatic()
 
     async def load_resources(self, client: Client) -> None:
+        """Reads the topics, subscriptions and queues."""
         request = pb.ListResourcesRequest(namespaces=self._namespaces)
         try:
             async for page in client.admin._pages(LIST_RESOURCES, request):
                 self.is_mirrored |= page.is_mirrored
-                for one in page.resources:
-                    qualify_dead_letter_topic(one, "default")
-                    self._add(s.section_of(s.resource_item(one)), [one])
+                for resource in page.resources:
+                    qualify_dead_letter_topic(resource, "default")
+                    self._add(s.section_of(s.resource_item(resource)), [resource])
         except FeatureNotEnabled as error:
             error.message = f"all nodes must run a version with definitions ({error.message})"
             raise
@@ -69,7 +82,8 @@ class ClusterState:
     def _add(self, section: s.Section, values: Iterable[Any]) -> None:
         for value in values:
             item = section.item(value)
-            if not (self._namespaces and item.namespace) or item.namespace in self._namespaces:
+            is_filtered = self._namespaces and item.namespace
+            if not is_filtered or item.namespace in self._namespaces:
                 self.sections[section][item] = value
 
     def _mark_automatic(self) -> None:
@@ -77,40 +91,44 @@ class ClusterState:
 
         A definition whose parent is automatic, exclusive or invisible is automatic too.
         """
-        defined: set[Item] = set()
-        for section in (
-            s.TOPICS,
-            s.QUEUES,
-            s.SUBSCRIPTIONS,
-            s.EXCHANGES,
-            s.BINDINGS,
-            s.SCHEDULES,
-            s.MAPPINGS,
-        ):
+        regular_names: set[Item] = set()
+        for section in _PARENTS_FIRST:
             for item, value in self.sections[section].items():
+                # A queue's topic may be its own, and is then no definition by itself.
                 parents = () if section is s.QUEUES else parents_of(section, value)
-                is_attached = all(one in defined or is_predeclared(one) for one in parents)
-                if is_attached and not _is_automatic(section, value):
-                    defined.update(names_of(section, item, value))
+                has_regular_parents = all(
+                    parent in regular_names or is_predeclared(parent) for parent in parents
+                )
+                if has_regular_parents and not _is_automatic(section, value):
+                    regular_names.update(names_of(section, item, value))
                 else:
                     self.automatic.add(item)
 
     def exported(self) -> Document:
-        """A caller who may not see everything gets a file that claims only what it has seen."""
+        """Returns the content of a definitions file.
+
+        If the caller may not see everything, the file lists only the namespaces that were seen, so
+        that applying it with --prune leaves the others alone.
+        """
         document: Document = {}
-        seen = set(self._namespaces)
+        seen_namespaces = set(self._namespaces)
         for section, values in self.sections.items():
-            if section not in self.denied and not (self._namespaces and section is s.USERS):
-                items = sorted(one for one in values if self._is_exported(section, one))
-                seen.update(item.namespace for item in items)
-                document[section.name] = [section.write(values[item]) for item in items]
+            if section in self.denied:
+                continue
+            if self._namespaces and section is s.USERS:  # A user belongs to no namespace.
+                continue
+            items = sorted(item for item in values if self._is_exported(section, item))
+            seen_namespaces.update(item.namespace for item in items)
+            document[section.name] = [section.write(values[item]) for item in items]
         if "acls" in document:
             document["acls"] = _joined_actions(document["acls"])
-        is_whole = not (self._namespaces or self.is_partial)
-        return {"namespaces": [ALL_NAMESPACES] if is_whole else sorted(seen - {""}), **document}
+        is_whole_cluster = not (self._namespaces or self.is_partial)
+        namespaces = [ALL_NAMESPACES] if is_whole_cluster else sorted(seen_namespaces - {""})
+        return {"namespaces": namespaces, **document}
 
     @property
     def is_partial(self) -> bool:
+        """Whether the caller's rights may have hidden some definitions."""
         return bool(self.denied or self.caller.denies)
 
     def _is_exported(self, section: s.Section, item: Item) -> bool:
@@ -127,14 +145,18 @@ def is_predeclared(item: Item) -> bool:
 
 def namespace_of_acl(entry: AclEntry) -> str:
     """Returns "" for an entry that is not confined to one namespace."""
-    name = entry.topic.removeprefix("mqtt-topic:").removeprefix("redis-channel:").partition("/")[0]
-    return "" if ":" in name or name == "*" else name
+    pattern = entry.topic.removeprefix("mqtt-topic:").removeprefix("redis-channel:")
+    namespace, _, _ = pattern.partition("/")
+    return "" if ":" in namespace or namespace == "*" else namespace
 
 
 def _is_automatic(section: s.Section, value: Any) -> bool:
-    if section is s.SCHEDULES:  # One that ends, or that a JMS client has sent, is a message.
+    if section is s.SCHEDULES:
+        # A schedule that ends, or that a JMS client has sent, is a message rather than a setting.
         is_recurring = value.timing.cron or value.timing.endless
-        return not (is_recurring and value.HasField("record")) or bool(value.record.protocol_data)
+        if not (is_recurring and value.HasField("record")):
+            return True
+        return bool(value.record.protocol_data)
     return section in s.RESOURCES and value.role >= pb.RESOURCE_ROLE_AUTOMATIC
 
 
@@ -162,5 +184,6 @@ def _joined_actions(entries: list[Document]) -> list[Document]:
     joined: dict[str, Document] = {}
     for entry in entries:
         common = entry | {"actions": []}
-        joined.setdefault(repr(common), common)["actions"] += entry["actions"]
+        merged = joined.setdefault(repr(common), common)  # A dict cannot be a key itself.
+        merged["actions"] += entry["actions"]
     return list(joined.values())

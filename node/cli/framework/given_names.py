@@ -3,7 +3,8 @@
 Those clients may use characters that a topic name cannot have. The cluster stores such a name in an
 escaped form that ends in `.esc`, or, if that is too long, in a hashed form that ends in `.sha`.
 This module wraps each command, lists the stored names that an argument could mean, and asks the
-cluster which of them exists.
+cluster which of them exists. A *given* name is the one that a client or the user has written, and a
+*short* name is one that is valid as a namespace or as a topic within it.
 
 Parameters are recognized by their names, so a new command needs no code for this.
 """
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -34,7 +35,7 @@ QUEUE_SUBSCRIPTION = "queue"
 _TOPICS = ("topic", "topics", "dead_letter_topic", "new_name")  # Parameters that name topics.
 # Parameters that name a subscription, each with the parameter that names its topic.
 _SUBSCRIPTIONS = {"subscription": "topic", "unsettled_in": "dead_letter_topic"}
-# A command that creates a topic or subscription under an escaped name would only hide a typo.
+# These commands' parameters are not resolved: creating an escaped name would only hide a typo.
 _CREATED = {("topic", "create"): "name", ("subscription", "create"): "subscription"}
 _NAMESPACE_SLASHES_MAX = 4
 _LOOKUP_S = 5.0
@@ -63,36 +64,40 @@ def topic_candidates(text: str) -> list[str]:
     for count in (1, 0, *range(2, _NAMESPACE_SLASHES_MAX + 1)):
         namespace = "/".join(parts[:count])
         name = "/".join(parts[count:])
-        if not name or (count and not namespace):
-            continue
-        escaped = _escaped(name)
-        if not escaped:
-            continue
-        if not count:
-            candidates.append(escaped)
-            continue
-        stored_namespace = namespace if is_short_name(namespace) else _escaped(namespace)
-        if stored_namespace:
-            candidates.append(f"{stored_namespace}/{escaped}")
-            if is_short_name(name):
-                candidates.append(f"{stored_namespace}/{name}")
+        if name and (namespace or count == 0):
+            candidates += _stored_names(namespace, name)
     return list(dict.fromkeys(candidates)) or [text]
 
 
+def _stored_names(namespace: str, name: str) -> list[str]:
+    """Returns how a given name may be stored. An empty namespace is left out of the result."""
+    escaped = _escaped(name)
+    if not escaped:
+        return []
+    if not namespace:
+        return [escaped]
+    stored_namespace = namespace if is_short_name(namespace) else _escaped(namespace)
+    if not stored_namespace:
+        return []
+    stored = [f"{stored_namespace}/{escaped}"]
+    if is_short_name(name):
+        stored.append(f"{stored_namespace}/{name}")
+    return stored
+
+
 def subscription_candidates(text: str) -> list[str]:
-    own = [text] if is_short_name(text) else []
-    return list(dict.fromkeys([*own, _escaped(text) or text]))
+    unescaped = [text] if is_short_name(text) else []
+    return list(dict.fromkeys([*unescaped, _escaped(text) or text]))
 
 
 def acl_pattern(text: str) -> str:
-    """Escapes the beginning of a name, if only escaped names can begin like that."""
+    """Converts a pattern such as NAMESPACE/PREFIX* so that it matches the stored names."""
     wildcard = "**" if text.endswith("**") else "*"
     stem = text.removesuffix(wildcard)
     if "*" in stem:
         return text
-    cut = stem.find("/", 1) + 1  # A virtual host may begin with a slash.
-    namespace = stem[: max(0, cut - 1)]
-    prefix = stem[cut:]
+    slash = stem.find("/", 1)  # A virtual host may begin with a slash.
+    namespace, prefix = ("", stem) if slash < 0 else (stem[:slash], stem[slash + 1 :])
     if namespace and not is_short_name(namespace):
         namespace = _escaped(namespace) or namespace
     if wildcard == "*" and prefix and not is_short_name(prefix):
@@ -107,32 +112,48 @@ class _ResolvingCallback:
     def __init__(self, callback: Callable[..., Any], parent: str, name: str) -> None:
         self._callback = callback
         self._takes_patterns = parent == "acl"
-        self._created = _CREATED.get((parent, name))
-        self._topics = (*_TOPICS, "name") if parent == "topic" else _TOPICS
+        self._created_parameter = _CREATED.get((parent, name))
+        self._topic_parameters = (*_TOPICS, "name") if parent == "topic" else _TOPICS
 
     def __call__(self, **given: Any) -> Any:
+        # The output module uses this to show hashed names as they were given.
         click.get_current_context().meta[FIND_HASHED_NAME] = _find_hashed_name
+        resolved = self._resolved(given)
+        try:
+            return self._callback(**resolved)
+        except failures.CommandFailed as failure:
+            topics = (given[key] for key in self._to_resolve(given, self._topic_parameters))
+            typed = next(topics, None)
+            if isinstance(typed, str):
+                # The name may be that of a queue in another topic. If so, run the command there.
+                place = _place_of_queue(failure, typed, given)
+                if place is not None:
+                    return self._callback(**{**resolved, **place})
+                _explain(failure, typed, given)
+            raise
+
+    def _to_resolve(self, given: dict[str, Any], parameters: Collection[str]) -> list[str]:
+        """Returns those of the parameters that have a value and name something that exists."""
+        return [
+            key
+            for key in given
+            if given[key] and key != self._created_parameter and key in parameters
+        ]
+
+    def _resolved(self, given: dict[str, Any]) -> dict[str, Any]:
+        """Returns the arguments with stored names. A subscription's topic is resolved first."""
         resolved = dict(given)
-        names = [key for key in given if given[key] and key != self._created]
-        for key in (key for key in names if key in self._topics):
+        for key in self._to_resolve(given, self._topic_parameters):
             value = given[key]
-            is_one = isinstance(value, str)
-            resolved[key] = self._topic(value) if is_one else tuple(map(self._topic, value))
-        for key in (key for key in names if key in _SUBSCRIPTIONS):
+            is_single = isinstance(value, str)
+            resolved[key] = self._topic(value) if is_single else tuple(map(self._topic, value))
+        for key in self._to_resolve(given, _SUBSCRIPTIONS):
             resolved[key] = _subscription(resolved.get(_SUBSCRIPTIONS[key]) or "", given[key])
         destination = given.get("destination")
         if isinstance(destination, tuple):  # `dlq redrive --to TOPIC SUBSCRIPTION`
             topic = self._topic(destination[0])
             resolved["destination"] = topic, _subscription(topic, destination[1])
-        try:
-            return self._callback(**resolved)
-        except failures.CommandFailed as failure:
-            typed = next((given[key] for key in names if key in self._topics), None)
-            if isinstance(typed, str):
-                if (place := _place_of_queue(failure, typed, given)) is not None:
-                    return self._callback(**{**resolved, **place})
-                _explain(failure, typed, given)
-            raise
+        return resolved
 
     def _topic(self, text: str) -> str:
         if self._takes_patterns and "*" in text:
@@ -148,7 +169,7 @@ def _subscription(topic: str, text: str) -> str:
 
 
 def _escaped(name: str) -> str | None:
-    """Returns None for a name that no client can have given."""
+    """Returns the stored form of a name, or None if no client can have given it."""
     if is_short_name(name) and not re.search(r"^_|\.(esc|sha)$", name):
         return name
     # These modules are slow to import, and most names do not need them.
@@ -170,7 +191,8 @@ def _first_existing(candidates: list[str], exists: Callable[[Client, str], Await
                 return candidate
         return None
 
-    return (_look_up(choose) if len(candidates) > 1 else None) or candidates[0]
+    existing = _look_up(choose) if len(candidates) > 1 else None
+    return existing or candidates[0]
 
 
 async def _has_topic(client: Client, topic: str) -> bool:
@@ -185,6 +207,7 @@ async def _has_subscription(topic: str, client: Client, name: str) -> bool:
 
 
 def _is_subscription_implied(given: dict[str, Any]) -> bool:
+    """Returns whether the user has omitted SUBSCRIPTION, which then defaults to a queue's."""
     source = click.get_current_context().get_parameter_source("subscription")
     return source is click.core.ParameterSource.DEFAULT and bool(given["subscription"])
 
@@ -196,9 +219,9 @@ def _place_of_queue(
 
     async def find(client: Client) -> dict[str, str] | None:
         for namespace, name in _places(typed):
-            for one in await client.routing.list_queues(namespace=namespace, names=[name]):
-                if one.name == name and one.topic:
-                    return {"topic": one.topic, "subscription": one.subscription}
+            for queue in await client.routing.list_queues(namespace=namespace, names=[name]):
+                if queue.name == name and queue.topic:
+                    return {"topic": queue.topic, "subscription": queue.subscription}
         return None
 
     is_missing = failure.reason in ("TOPIC_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND")
@@ -223,13 +246,17 @@ def queue_place(typed: str, namespace: str) -> tuple[str, str]:
 
     source = click.get_current_context().get_parameter_source("namespace")
     is_ambiguous = source is click.core.ParameterSource.DEFAULT and len(_places(typed)) > 1
-    return (_look_up(find) if is_ambiguous else None) or (namespace, typed)
+    place = _look_up(find) if is_ambiguous else None
+    return place or (namespace, typed)
 
 
 def _places(typed: str) -> list[tuple[str, str]]:
     """Returns the namespaces and names that the name of a queue or an exchange may stand for."""
-    first, _, rest = typed.partition("/")
-    return [("default", typed), *([(first, rest)] if rest and is_short_name(first) else [])]
+    places = [("default", typed)]
+    namespace, _, name = typed.partition("/")
+    if name and is_short_name(namespace):
+        places.append((namespace, name))
+    return places
 
 
 def _explain(failure: failures.CommandFailed, typed: str, given: dict[str, Any]) -> None:
@@ -247,13 +274,13 @@ def _explain(failure: failures.CommandFailed, typed: str, given: dict[str, Any])
 async def _other_meaning(typed: str, client: Client) -> str | None:
     for namespace, name in _places(typed):
         queues = await client.routing.list_queues(namespace=namespace, names=[name])
-        if any(one.name == name and not one.topic for one in queues):
+        if any(queue.name == name and not queue.topic for queue in queues):
             return "it is an exclusive queue, which has no topic. See `quorumq queue describe`"
-        for one in queues:
-            if one.name == name:
-                return f"it is a queue in the topic {one.topic}. See `quorumq queue describe`"
+        for queue in queues:
+            if queue.name == name:
+                return f"it is a queue in the topic {queue.topic}. See `quorumq queue describe`"
         exchanges = await client.routing.list_exchanges(namespace=namespace, prefix=name)
-        if any(one.name == name for one in exchanges):
+        if any(exchange.name == name for exchange in exchanges):
             return (
                 "it is an exchange, which stores no messages. See `quorumq exchange publish` and"
                 " `quorumq binding list`"
@@ -262,26 +289,28 @@ async def _other_meaning(typed: str, client: Client) -> str | None:
 
 
 def _find_hashed_name(hashed: str, beginning: str) -> str | None:
-    """Returns the name of the queue or consumer group that is stored under a hashed name."""
+    """Returns the name of the queue or consumer group that is stored under a hashed name.
+
+    A hash cannot be reversed, so this hashes the cluster's names that have the same `beginning`.
+    """
+    meta = click.get_current_context().meta
+    # Given names by stored name, for the duration of the command. None records a failed search.
+    cache: dict[str, str | None] = meta.setdefault("quorumq.hashed_names", {})
 
     async def find(client: Client) -> str | None:
-        names = [
-            one.name
-            for one in await client.routing.list_queues(prefix=beginning, limit=_HASHED_NAMES_MAX)
-        ]
+        queues = await client.routing.list_queues(prefix=beginning, limit=_HASHED_NAMES_MAX)
+        names = [queue.name for queue in queues]
         if hashed not in map(_escaped, names):
             groups = await client.admin.list_consumer_groups(name_contains=beginning)
-            names += [one.name for one in groups]
-        known.update((_escaped(name) or name, name) for name in names)
-        return known.get(hashed)
+            names += [group.name for group in groups]
+        cache.update((_escaped(name) or name, name) for name in names)
+        return cache.get(hashed)
 
-    ctx = click.get_current_context()
-    known: dict[str, str | None] = ctx.meta.setdefault("quorumq.hashed_names", {})
-    if hashed not in known and not _is_loop_running():
-        known[hashed] = None
+    if hashed not in cache and not _is_loop_running():  # A lookup needs its own event loop.
+        cache[hashed] = None
         with suppress(failures.CommandFailed):
             _look_up(find)
-    return known.get(hashed)
+    return cache.get(hashed)
 
 
 def _is_loop_running() -> bool:

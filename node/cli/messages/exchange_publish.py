@@ -70,7 +70,11 @@ def publish(exchange: str, file: str, namespace: str, mandatory: bool, **given: 
         await publisher.run(lines(file, input_format, encoding))
         return publisher
 
-    done = change(work)
+    _report(change(work), mandatory=mandatory)
+
+
+def _report(done: LinePublisher, *, mandatory: bool) -> None:
+    """Prints the counts, and then warns of messages that were refused or reached no queue."""
     queues = dict(sorted(done.by_queue.items()))
     summary = {"messages": done.published, "unrouted": done.unrouted, "queues": queues}
     if done.refused_copies:
@@ -92,12 +96,12 @@ class LinePublisher:
     """Sends one batch at a time, which keeps the order, and collects the next one meanwhile."""
 
     def __init__(self, client: Client, namespace: str, exchange: str, template: Record) -> None:
-        self.published = 0
-        self.unrouted = 0
-        self.refused_copies = 0
-        self.by_queue: Counter[str] = Counter()
+        self.published = 0  # Lines that are done, including the unrouted ones.
+        self.unrouted = 0  # Messages that matched no queue.
+        self.refused_copies = 0  # Each matching queue gets a copy, and may refuse it.
+        self.by_queue: Counter[str] = Counter()  # Stored copies.
         self.refused_by_queue: Counter[str] = Counter()
-        self.reasons: set[str] = set()
+        self.reasons: set[str] = set()  # Why copies were refused.
         self._routing = client.routing
         self._namespace = namespace
         self._exchange = exchange
@@ -123,15 +127,16 @@ class LinePublisher:
                 if batch:
                     await self._send(batch)
         if self._input_failure is not None:
-            raise self._stopped(self._input_failure, later=0)
+            raise self._with_line_number(self._input_failure, uncertain_lines=0)
 
     async def _collect(self, given: AsyncIterator[bytes]) -> None:
+        """Fills `_batch`. An input error is kept until the lines before it have been sent."""
         try:
             async for line in given:
                 record = Record(value=line)
                 record.MergeFrom(self._template)
                 size = record.ByteSize()
-                while self._batch and (
+                while self._batch and (  # Wait for room. An empty batch takes a record of any size.
                     len(self._batch) == _BATCH_LINES or self._batch_bytes + size > _BATCH_BYTES
                 ):
                     self._taken.clear()
@@ -150,27 +155,32 @@ class LinePublisher:
                 self._exchange, batch, namespace=self._namespace
             )
         except QuorumqError as error:
-            later = 0 if error.outcome_known else len(batch)
-            raise self._stopped(failed(error, changes=True), later=later) from error
+            uncertain_lines = 0 if error.outcome_known else len(batch)
+            failure = failed(error, changes=True)
+            raise self._with_line_number(failure, uncertain_lines=uncertain_lines) from error
         for number, result in enumerate(results):
             if result.HasField("error"):
                 refusal = failed(from_message(result.error), changes=True)
-                raise self._stopped(refusal, later=len(batch) - number)
+                raise self._with_line_number(refusal, uncertain_lines=len(batch) - number)
             self.published += 1
             if not result.queue_count:
                 self.unrouted += 1
             self.by_queue.update(result.queues)
             self.refused_copies += result.refused_count
-            for one in result.refusals:
-                self.refused_by_queue[one.queue] += 1
-                self.reasons.add(enum_name(Reason.DESCRIPTOR, one.reason))
+            for refused in result.refusals:
+                self.refused_by_queue[refused.queue] += 1
+                self.reasons.add(enum_name(Reason.DESCRIPTOR, refused.reason))
 
-    def _stopped(self, failure: failures.CommandFailed, *, later: int) -> failures.CommandFailed:
-        """Adds the line at which to continue. `later` lines from there on may have been stored."""
+    def _with_line_number(
+        self, failure: failures.CommandFailed, *, uncertain_lines: int
+    ) -> failures.CommandFailed:
+        """Adds the line at which to continue. `uncertain_lines` from there on may be stored."""
         text = f"line {self.published + 1}: {failure.message}; {self.published} before it are done"
-        if later:
-            text += f", and queues may have copies of lines up to {self.published + later}"
+        if uncertain_lines:
+            text += (
+                f", and queues may have copies of lines up to {self.published + uncertain_lines}"
+            )
         code = failure.exit_code
-        if code == failures.UNAVAILABLE and (self.published or later):
+        if code == failures.UNAVAILABLE and (self.published or uncertain_lines):
             code = failures.OUTCOME_UNKNOWN  # Repeating the command would store some lines twice.
         return failures.CommandFailed(failure.reason, text, exit_code=code)

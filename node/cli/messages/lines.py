@@ -1,4 +1,8 @@
-"""Reads the lines of a file or of standard input as UTF-8, without blocking on a pipe."""
+"""Reads the lines of a file or of standard input as UTF-8, without blocking on a pipe.
+
+`lines` chains generators of byte chunks: they read the input, convert its encoding, convert CR line
+endings, and split it.
+"""
 
 from __future__ import annotations
 
@@ -55,13 +59,13 @@ def _opened(path: str) -> BinaryIO:
 
 async def _with_lf_endings(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Converts CR to LF if the input has no LF within the maximum length of a line."""
-    start = bytearray()
+    head = bytearray()
     async for chunk in chunks:
-        start += chunk
-        if b"\n" in chunk or len(start) > LINE_BYTES_MAX:
+        head += chunk
+        if b"\n" in chunk or len(head) > LINE_BYTES_MAX:
             break
-    uses_cr = b"\n" not in start and b"\r" in start
-    yield bytes(start.replace(b"\r", b"\n") if uses_cr else start)
+    uses_cr = b"\n" not in head and b"\r" in head
+    yield bytes(head.replace(b"\r", b"\n") if uses_cr else head)
     async for chunk in chunks:
         yield chunk.replace(b"\r", b"\n") if uses_cr else chunk
 
@@ -101,8 +105,9 @@ def _read(file: BinaryIO) -> bytes:
 
 async def _chunks_of_input() -> AsyncIterator[bytes]:
     file = sys.stdin.buffer
-    kind = os.fstat(file.fileno()).st_mode
-    if not (stat.S_ISFIFO(kind) or stat.S_ISSOCK(kind) or file.isatty()):
+    mode = os.fstat(file.fileno()).st_mode
+    can_block = stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or file.isatty()
+    if not can_block:
         async for chunk in _chunks_of_file(file):
             yield chunk
         return
@@ -135,13 +140,8 @@ async def as_utf8(chunks: AsyncIterator[bytes], encoding: str | None) -> AsyncIt
 
     Other input passes through unchanged. Raises CommandFailed after the last valid character.
     """
-    chunk = b""
-    # A short line from a terminal must not wait for more input.
-    while len(chunk) < _MARK_BYTES_MAX and b"\n" not in chunk:
-        if not (more := await anext(chunks, b"")):
-            break
-        chunk += more
-    marked = next((name for name, bom in _BYTE_ORDER_MARKS.items() if chunk.startswith(bom)), None)
+    chunk = await _first_chunk(chunks)
+    marked = _marked_encoding(chunk)
     if encoding is None and marked in (None, "utf-8"):
         _reject_unmarked_wide_text(chunk[:_SAMPLE_BYTES])
         yield chunk
@@ -158,14 +158,33 @@ async def as_utf8(chunks: AsyncIterator[bytes], encoding: str | None) -> AsyncIt
         except UnicodeError as error:
             if isinstance(error, UnicodeDecodeError):
                 # Pass on the valid part of the chunk, so that the error names the right line.
-                decoder.setstate((b"", flags))
+                decoder.setstate((b"", flags))  # `error.object` includes the buffered bytes.
                 yield decoder.decode(error.object[: error.start]).encode()
             raise failures.bad_input(
                 f"the input is not valid {encoding}; check --encoding, or use --input raw"
             ) from error
-        if not chunk:
+        if not chunk:  # An empty chunk is the end of the input, and has flushed the decoder.
             return
         chunk = await anext(chunks, b"")
+
+
+async def _first_chunk(chunks: AsyncIterator[bytes]) -> bytes:
+    """Reads enough to recognize a byte order mark."""
+    chunk = b""
+    # A short line from a terminal must not wait for more input.
+    while len(chunk) < _MARK_BYTES_MAX and b"\n" not in chunk:
+        more = await anext(chunks, b"")
+        if not more:
+            break
+        chunk += more
+    return chunk
+
+
+def _marked_encoding(chunk: bytes) -> str | None:
+    for encoding, mark in _BYTE_ORDER_MARKS.items():
+        if chunk.startswith(mark):
+            return encoding
+    return None
 
 
 def _reject_unmarked_wide_text(sample: bytes) -> None:
@@ -179,6 +198,7 @@ def _reject_unmarked_wide_text(sample: bytes) -> None:
             continue
         has_controls = any(c < " " and c not in "\t\r\n" for c in text)
         is_mostly_ascii = sum(c.isascii() for c in text) > max(1, len(text) // 2)
+        # In text of any script, most LF bytes decode to line breaks. In binary data, few do.
         has_wide_newlines = text.count("\n") > max(1, sample.count(b"\n") // 2)
         if not has_controls and (is_mostly_ascii or has_wide_newlines):
             raise failures.bad_input(
