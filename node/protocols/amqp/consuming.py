@@ -2,6 +2,12 @@
 
 To *settle* a delivery is to acknowledge, reject or requeue it. Its *source*, which stands for the
 queue, does that in the background, and a *flush* waits until it has taken effect.
+
+An acknowledgement or rejection passes through these stages:
+- `settle` takes its deliveries out of the `ledger`, which has all that the client may settle.
+- On a transactional channel, it waits in `_uncommitted`. A rollback returns it to the ledger.
+- If it is too large for one turn of the event loop, or follows such a one, it waits in `_backlog`.
+- `_settle_now` passes it to its sources, which stay in `_unflushed` until the next flush.
 """
 
 from __future__ import annotations
@@ -68,17 +74,20 @@ class ChannelConsuming:
         self._consumers: dict[str, ChannelConsumer] = {}
         self._reply_consumer: ChannelConsumer | None = None
         self._unflushed: dict[MessageSource, None] = {}  # The next flush must wait for these.
-        self._departed: list[QueueHandle] = []  # Each has lost a consumer since the last flush.
-        self._held: list[Settlement[Delivery]] | None = None  # in a transaction
-        self._slices: deque[tuple[Tagged[Delivery], Disposition]] = deque()  # See `_settle`.
-        self._slices_done = asyncio.Event()
+        # These have lost a consumer, so an auto-delete queue among them may now be unused.
+        self._queues_to_release: list[QueueHandle] = []
+        self._is_transactional = False
+        self._uncommitted: list[Settlement[Delivery]] = []
+        # `ledger.is_settling` is true, and the event is clear, until the backlog is worked off.
+        self._backlog: deque[tuple[Tagged[Delivery], Disposition]] = deque()
+        self._backlog_emptied = asyncio.Event()
         self._stall_watches = KeyedTasks(self._parts.tasks, "stall watch")
         self._ack_watch = AckWatch(self.ledger, self._timed_out)
         self._is_closed = False
         self._has_new_prefetch = False  # basic.qos has arrived since the last basic.consume.
         # The queue name and the source of the latest basic.get.
         self._last_polled: tuple[str, MessageSource | None] = "", None
-        self._head_starts = 0
+        self._head_starts = 0  # selects the consumer that `_favour_next` favours
         self._next_head_start_at = 0.0
 
     def handle(self, method: AmqpMethod) -> Waiting:
@@ -126,7 +135,8 @@ class ChannelConsuming:
     @property
     def held_messages(self) -> int:
         """Includes those whose settlement waits for a transaction's commit."""
-        return len(self.ledger.outstanding) + sum(len(one.taken) for one in self._held or ())
+        uncommitted = sum(len(settlement.taken) for settlement in self._uncommitted)
+        return len(self.ledger.outstanding) + uncommitted
 
     def describe(self, info: pb.ChannelInfo) -> None:
         info.consumer_prefetch = _limit(self.ledger.consumer_prefetch) or 0
@@ -135,11 +145,11 @@ class ChannelConsuming:
         info.held_messages = self.held_messages
 
     def consumers(self) -> Iterator[ConsumerState]:
-        """Also yields a poller for each queue whose messages the channel holds without a
-        consumer, because they came from basic.get or their consumer was cancelled."""
+        """Describes the running consumers, and the *pollers*, which stand for messages that came
+        from basic.get or whose consumer was cancelled."""
         running = self._consumers.values()
         for consumer in running:
-            state = self._state(pb.CONSUMER_KIND_PUSH, consumer.queue)
+            state = self._consumer_state(pb.CONSUMER_KIND_PUSH, consumer.queue)
             state.name = consumer.tag
             state.is_exclusive = consumer.is_exclusive
             state.priority = max(0, min(consumer.priority, 255))
@@ -150,17 +160,21 @@ class ChannelConsuming:
                 )
             yield state
         if self.held_messages > sum(consumer.unacknowledged for consumer in running):
-            pollers: dict[str, ConsumerState] = {}
-            held = Counter(consumer for consumer, _ in self.ledger.outstanding.values())
-            for holder, count in held.items():
-                if self._consumers.get(holder.tag) is not holder:
-                    if (poller := pollers.get(holder.queue.key)) is None:
-                        poller = self._state(pb.CONSUMER_KIND_POLL, holder.queue)
-                        pollers[holder.queue.key] = poller
-                    poller.held_messages = (poller.held_messages or 0) + count
-            yield from pollers.values()
+            yield from self._pollers()
 
-    def _state(self, kind: pb.ConsumerKind, queue: QueueHandle) -> ConsumerState:
+    def _pollers(self) -> list[ConsumerState]:
+        """Sums up, by queue, the held messages that belong to no running consumer."""
+        pollers: dict[str, ConsumerState] = {}
+        held = Counter(consumer for consumer, _ in self.ledger.outstanding.values())
+        for holder, count in held.items():
+            if self._consumers.get(holder.tag) is not holder:
+                if (poller := pollers.get(holder.queue.key)) is None:
+                    poller = self._consumer_state(pb.CONSUMER_KIND_POLL, holder.queue)
+                    pollers[holder.queue.key] = poller
+                poller.held_messages = (poller.held_messages or 0) + count
+        return list(pollers.values())
+
+    def _consumer_state(self, kind: pb.ConsumerKind, queue: QueueHandle) -> ConsumerState:
         is_stored = bool(queue.resource) and not queue.is_exclusive
         return ConsumerState(
             kind,
@@ -179,75 +193,76 @@ class ChannelConsuming:
             taken = self.ledger.take_all()
         elif not (taken := self.ledger.take(tag, multiple)):
             raise errors.precondition_failed(f"unknown delivery tag {tag}")
-        if self._held is None:
+        if not self._is_transactional:
             self._settle(taken, disposition)
         elif taken:
-            self._held.append(Settlement(taken, disposition))
+            self._uncommitted.append(Settlement(taken, disposition))
         return None
 
     def settled(self) -> Waiting:
         """Waits, if necessary, until earlier acknowledgements and rejections have taken effect."""
         return self._flush() if self._unflushed else None
 
-    def hold(self) -> None:
+    def make_transactional(self) -> None:
         """Keeps acknowledgements and rejections back until `commit` from now on."""
-        if self._held is None:
-            self._held = []
+        self._is_transactional = True
 
     @asynccontextmanager
     async def committing(self) -> AsyncIterator[list[AckRequest]]:
         """Yields the held settlements that a broker transaction can include. If the block ends
         normally, they count as committed, and the others are executed."""
         with ExitStack() as stack:
-            acks, afterwards = await enlist(self._held or (), stack)
+            acks, afterwards = await enlist(self._uncommitted, stack)
             yield acks
         if not self._is_closed:
             # Requeued messages return first, so that later ones cannot take the freed room.
-            self._held = sorted(
-                afterwards, key=lambda one: one.disposition is not Disposition.REQUEUE
+            self._uncommitted = sorted(
+                afterwards, key=lambda settlement: settlement.disposition is not Disposition.REQUEUE
             )
             self.commit()
 
     def commit(self) -> None:
         """Executes what was held back. `settled` waits for the effect."""
-        if held := self._held:
-            self._held = []
-            for taken, disposition, _ in held:
+        if settlements := self._uncommitted:
+            self._uncommitted = []
+            for taken, disposition, _ in settlements:
                 self._settle(taken, disposition)
 
     def rollback(self) -> None:
-        if self._held:
-            self.ledger.restore(self._held)
-            self._held = []
+        if self._uncommitted:
+            self.ledger.restore(self._uncommitted)
+            self._uncommitted = []
 
     def _settle(self, taken: Tagged[Delivery], disposition: Disposition) -> None:
         """Spreads a large settlement over turns of the event loop. Later ones follow it."""
-        if not self._slices and len(taken) <= SETTLED_PER_TURN:
+        if not self._backlog and len(taken) <= SETTLED_PER_TURN:
             self._settle_now(taken, disposition)
             return
         for first in range(0, len(taken), SETTLED_PER_TURN):
-            self._slices.append((taken[first : first + SETTLED_PER_TURN], disposition))
+            self._backlog.append((taken[first : first + SETTLED_PER_TURN], disposition))
         if not self.ledger.is_settling:
             self.ledger.is_settling = True
-            self._slices_done.clear()
-            self._settle_slice()
+            self._backlog_emptied.clear()
+            self._settle_backlog()
 
-    def _settle_slice(self) -> None:
+    def _settle_backlog(self) -> None:
+        """Settles one turn's share of the backlog, and schedules itself for the rest."""
         count = 0
-        while self._slices and count < SETTLED_PER_TURN:
-            taken, disposition = self._slices.popleft()
+        while self._backlog and count < SETTLED_PER_TURN:
+            taken, disposition = self._backlog.popleft()
             count += len(taken)
             self._settle_now(taken, disposition)
-        if self._slices:
-            asyncio.get_running_loop().call_soon(self._settle_slice)
+        if self._backlog:
+            asyncio.get_running_loop().call_soon(self._settle_backlog)
         else:
             self.ledger.is_settling = False
-            self._slices_done.set()
+            self._backlog_emptied.set()
             self.resume()
 
     def _settle_now(self, taken: Tagged[Delivery], disposition: Disposition) -> None:
+        """Passes deliveries to their sources, and frees their room in the prefetch limits."""
         ledger = self.ledger
-        was_full = 0 < ledger.channel_prefetch <= ledger.unacknowledged
+        was_channel_full = 0 < ledger.channel_prefetch <= ledger.unacknowledged
         groups: dict[ChannelConsumer, list[Delivery]] = by_consumer(taken)
         # A source may deliver at once, so all messages return before any consumer has room.
         for consumer, deliveries in groups.items():
@@ -259,9 +274,9 @@ class ChannelConsuming:
                 consumer.settled += len(deliveries)
                 ledger.unacknowledged -= len(deliveries)
                 ledger.node.unacknowledged -= len(deliveries)
-                if not was_full:
+                if not was_channel_full:
                     consumer.consumption.wake()
-        if was_full:
+        if was_channel_full:
             self._favour_next()
             self.resume()
 
@@ -269,7 +284,7 @@ class ChannelConsuming:
         """Briefly reserves the channel's room for one consumer after the other. The queue whose
         leader answers fastest would otherwise take all of it."""
         loop = asyncio.get_running_loop()
-        consumers = [one for one in self._consumers.values() if not one.is_auto_ack]
+        consumers = [consumer for consumer in self._consumers.values() if not consumer.is_auto_ack]
         if len(consumers) > 1 and loop.time() >= self._next_head_start_at:
             self._next_head_start_at = loop.time() + _HEAD_START_EVERY_S
             self._head_starts += 1
@@ -277,16 +292,17 @@ class ChannelConsuming:
             loop.call_later(_HEAD_START_S, self.ledger.end_favour)
 
     async def _flush(self) -> None:
-        if self._slices:
-            await self._slices_done.wait()
+        if self._backlog:
+            await self._backlog_emptied.wait()
         sources, self._unflushed = self._unflushed, {}
         for source in sources:
             await source.flush()
 
     async def _flush_if_possible(self) -> None:
+        """Flushes after consumers have ended, and then releases their queues."""
         with suppress(RequestRefused):  # The source keeps trying until a leader answers.
             await self._flush()
-        departed, self._departed = self._departed, []
+        departed, self._queues_to_release = self._queues_to_release, []
         for queue in departed:
             if not self.channel.connection.is_lost:  # Otherwise the client may be back already.
                 await queue.release()
@@ -325,12 +341,7 @@ class ChannelConsuming:
             stream = stream_options(method, self.ledger, resource)
         else:
             refuse_stream_options(method, resource)
-        consumer = ChannelConsumer(self.channel, self.ledger, queue, tag, is_auto_ack=method.no_ack)
-        consumer.priority = priority
-        consumer.on_cancelled = self._consumer_ended
-        consumer.on_many_held = self._watch
-        consumer.is_exclusive = method.exclusive
-        consumer.own_timeout_ms = ack_timeout_ms(method.arguments.get(CONSUMER_TIMEOUT))
+        consumer = self._new_consumer(method, queue, tag, priority)
         try:
             consumption = await self._parts.api.consuming.consume(
                 queue,
@@ -340,16 +351,13 @@ class ChannelConsuming:
                 stream=stream,
             )
         except RequestRefused as refused:
-            raise self._error(refused, name) from None
+            raise self._channel_error(refused, name) from None
         if self._is_closed:
             consumption.cancel()
             return
         consumer.consumption = consumption
         consumer.source = consumption.source
-        self._restore_prefetches()
-        self._consumers[tag] = consumer
-        self._parts.api.ack_timeouts.add(self._ack_watch, consumer)
-        connection.consumer_count += 1
+        self._register(consumer)
         if replies is not None:
             self._reply_consumer = consumer
             self.reply_address = replies.name
@@ -358,18 +366,38 @@ class ChannelConsuming:
         if consumer.ended is None:
             consumption.wake()
         else:
+            # The broker cancelled it before it was registered, when the callback had no effect.
             self._consumer_ended(consumer, consumer.ended)
 
+    def _new_consumer(
+        self, method: m.BasicConsume, queue: QueueHandle, tag: str, priority: int
+    ) -> ChannelConsumer:
+        consumer = ChannelConsumer(self.channel, self.ledger, queue, tag, is_auto_ack=method.no_ack)
+        consumer.priority = priority
+        consumer.on_cancelled = self._consumer_ended
+        consumer.on_many_held = self._watch_for_stall
+        consumer.is_exclusive = method.exclusive
+        consumer.own_timeout_ms = ack_timeout_ms(method.arguments.get(CONSUMER_TIMEOUT))
+        return consumer
+
+    def _register(self, consumer: ChannelConsumer) -> None:
+        self._restore_prefetches()
+        self._consumers[consumer.tag] = consumer
+        self._parts.api.ack_timeouts.add(self._ack_watch, consumer)
+        self.channel.connection.consumer_count += 1
+
     def _restore_prefetches(self) -> None:
-        """A basic.qos that precedes a new consumer was meant for it, so the earlier consumers
-        must not get less than they would on RabbitMQ."""
+        """Gives running consumers back the prefetch that `_qos` has lowered.
+
+        A basic.qos that precedes a new consumer was meant for that consumer alone, as in RabbitMQ.
+        """
         if self._has_new_prefetch:
             self._has_new_prefetch = False
             for earlier in self._consumers.values():
                 earlier.prefetch = max(earlier.prefetch, earlier.first_prefetch)
             self.resume()
 
-    def _watch(self, consumer: ChannelConsumer) -> None:
+    def _watch_for_stall(self, consumer: ChannelConsumer) -> None:
         def is_watched() -> bool:
             is_running = self._consumers.get(consumer.tag) is consumer
             return is_running and consumer.unacknowledged >= WATCHED_FROM
@@ -384,6 +412,7 @@ class ChannelConsuming:
         self.channel.fail(errors.precondition_failed(text))
 
     def _open_replies(self, method: m.BasicConsume) -> QueueHandle:
+        """Opens the pseudo-queue of RabbitMQ's direct reply-to."""
         if self._reply_consumer is not None:
             raise errors.precondition_failed("reply consumer already set")
         if not method.no_ack:
@@ -404,7 +433,7 @@ class ChannelConsuming:
         if why.reason in ("PERMISSION_DENIED", "UNAUTHENTICATED", "NODE_DRAINING", "READ_ONLY"):
             self.channel.fail(why, m.BasicConsume)
         elif why.reason in UNREADABLE_REASONS:  # basic.cancel cannot give a reason.
-            self.channel.fail(self._error(why, consumer.queue.name), m.BasicConsume)
+            self.channel.fail(self._channel_error(why, consumer.queue.name), m.BasicConsume)
         elif "consumer_cancel_notify" in self.channel.connection.capabilities:
             self.channel.send_method(m.BasicCancel(consumer_tag=consumer.tag, nowait=True))
 
@@ -415,7 +444,7 @@ class ChannelConsuming:
         self.channel.connection.consumer_count -= 1
         self._unflushed[consumer.source] = None
         if consumer.ended is None:
-            self._departed.append(consumer.queue)
+            self._queues_to_release.append(consumer.queue)
         if consumer is self._reply_consumer:
             self._reply_consumer = None
             self.reply_address = None
@@ -425,15 +454,16 @@ class ChannelConsuming:
         name = self.channel.queue_name(method.queue)
         queue = await find_queue(self._parts.api, connection, name)
         polled_name, polled_source = self._last_polled
-        polled = {polled_source} if polled_name == name else set()
-        if self._slices or self._unflushed.keys() - polled:  # `take` flushes its own source.
+        # Earlier settlements must take effect first, but `take` flushes its own source.
+        flushed_by_take = {polled_source} if polled_name == name else set()
+        if self._backlog or self._unflushed.keys() - flushed_by_take:
             await self._flush()
         try:
             source, message, ready = await self._parts.api.consuming.take(
                 queue, connection.new_context()
             )
         except RequestRefused as refused:
-            raise self._error(refused, name) from None
+            raise self._channel_error(refused, name) from None
         self._last_polled = name, source
         if message is None:
             self.channel.send_method(m.BasicGetEmpty())
@@ -450,7 +480,7 @@ class ChannelConsuming:
                 source.settle([message.receipt], Disposition.ACKNOWLEDGE)
                 self._unflushed[source] = None
 
-    def _error(self, refused: RequestRefused, name: str) -> Exception:
+    def _channel_error(self, refused: RequestRefused, name: str) -> Exception:
         namespace = self.channel.connection.context.namespace
         if isinstance(refused, NotForStreams):
             return errors.not_for_streams("basic.get", name, namespace)

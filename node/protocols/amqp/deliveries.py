@@ -53,11 +53,12 @@ _TAG = struct.Struct(">Q?")  # the delivery tag and `redelivered`
 # These end one frame and begin the next. A content header begins with class, weight and body size.
 _TO_HEADER = struct.Struct(">cBHIHHQ")
 _TO_BODY = struct.Struct(">cBHI")
+_CONTENT_HEADER_BYTES = 12  # before the properties
 
 Delivery = tuple["ChannelConsumer", Any]  # the consumer and the receipt
 
 STALLED_S_MAX = 60
-_CHECK_S = 2
+_STALL_CHECK_S = 2
 
 
 @dataclass(slots=True)
@@ -81,7 +82,7 @@ class ChannelDeliveries(DeliveryLedger[Delivery]):
         self.is_settling = False
         self.last_tag = 0
         self.consumer_prefetch = NO_PREFETCH_LIMIT
-        self.channel_prefetch = 0
+        self.channel_prefetch = 0  # 0 is no limit.
         self.unacknowledged = 0
         self.favoured: ChannelConsumer | None = None
         self._resume = resume
@@ -116,7 +117,7 @@ class ChannelConsumer:
         self.own_timeout_ms: int | None = None  # from the argument `x-consumer-timeout`
         self.priority = 0
         self.unacknowledged = 0
-        self.settled = 0
+        self.settled = 0  # a running total, by which `watch_for_stall` sees progress
         self.prefetch = ledger.consumer_prefetch
         self.first_prefetch = self.prefetch  # A later basic.qos changes only `prefetch`.
         self.on_many_held: Callable[[ChannelConsumer], None] | None = None  # at WATCHED_FROM
@@ -130,15 +131,16 @@ class ChannelConsumer:
         self._shows_count = queue.shows_delivery_count
         self._is_stream = queue.is_stream
         encoded = tag.encode(errors="surrogateescape")
-        self._deliver = _DELIVER + bytes([len(encoded)]) + encoded
+        self._deliver_prefix = _DELIVER + bytes([len(encoded)]) + encoded
 
     def ack_timeout_ms(self) -> int:
         """As in RabbitMQ, a consumer's own timeout replaces that of its queue."""
         return 0 if self.is_auto_ack else self.own_timeout_ms or self.queue.ack_timeout_ms()
 
     def room(self) -> int:
-        is_beyond = self.unacknowledged >= PREFETCH_MAX
-        if is_beyond and self._ledger.node.unacknowledged >= NODE_UNACKNOWLEDGED_MAX:
+        """Returns `wanted`, or 0 if both this consumer and the node hold too many messages."""
+        holds_many = self.unacknowledged >= PREFETCH_MAX
+        if holds_many and self._ledger.node.unacknowledged >= NODE_UNACKNOWLEDGED_MAX:
             return 0
         return self.wanted()
 
@@ -157,16 +159,20 @@ class ChannelConsumer:
         return room if room > 0 else 0
 
     def deliver(self, message: SourcedMessage) -> None:
-        record, count, receipt = message
-        work_before = WORK.values
+        """Enters a message in the ledger, and sends it as basic.deliver with its content frames.
+
+        The steps are inlined, because this runs for every message.
+        """
+        record, delivery_count, receipt = message
+        work_before = WORK.values  # This counter rises if `outgoing` decodes AMQP 1.0 values.
         address, properties, body = outgoing(
             record,
-            delivery_count=count if self._shows_count else 0,
+            delivery_count=delivery_count if self._shows_count else 0,
             queue=self._queue_name,
             stream_offset=self.source.place_of(receipt)[1] if self._is_stream else None,
         )
         ledger = self._ledger
-        number = self._channel.number
+        channel_number = self._channel.number
         size = len(body)
         ledger.last_tag += 1
         tag = ledger.last_tag
@@ -179,27 +185,31 @@ class ChannelConsumer:
                 self.on_many_held(self)
             if ledger.favoured is self:
                 asyncio.get_running_loop().call_soon(ledger.end_favour)
-        method = self._deliver + _TAG.pack(tag, count > 1) + address
-        head = FRAME_HEAD.pack(METHOD_FRAME, number, len(method))
+        method = self._deliver_prefix + _TAG.pack(tag, delivery_count > 1) + address
+        head = FRAME_HEAD.pack(METHOD_FRAME, channel_number, len(method))
         if 0 < size <= self._connection.frame_max - FRAME_OVERHEAD:  # the usual single body frame
+            header_size = _CONTENT_HEADER_BYTES + len(properties)
             header = _TO_HEADER.pack(
-                FRAME_END, HEADER_FRAME, number, 12 + len(properties), BASIC_CLASS, 0, size
+                FRAME_END, HEADER_FRAME, channel_number, header_size, BASIC_CLASS, 0, size
             )
-            to_body = _TO_BODY.pack(FRAME_END, BODY_FRAME, number, size)
+            to_body = _TO_BODY.pack(FRAME_END, BODY_FRAME, channel_number, size)
             frames = b"".join((head, method, header, properties, to_body, body, FRAME_END))
         else:
-            content = content_frames(number, properties, body, self._connection.frame_max)
+            content = content_frames(channel_number, properties, body, self._connection.frame_max)
             frames = b"".join((head, method, FRAME_END, content))
         self._channel.send(frames)
         # Tables are converted value by value, which takes far longer than sending them.
-        converted = len(properties) + len(record.protocol_data) + WORK.values - work_before
-        if converted > _CHEAP_BYTES_MAX:
-            self._connection.output.charge(_BYTES_PER_CONVERTED_BYTE * converted)
+        conversion_cost = len(properties) + len(record.protocol_data) + WORK.values - work_before
+        if conversion_cost > _CHEAP_BYTES_MAX:
+            self._connection.output.charge(_BYTES_PER_CONVERTED_BYTE * conversion_cost)
 
     def answer_get(self, message: SourcedMessage, ready: int) -> None:
-        record, count, receipt = message
+        """Sends basic.get-ok. `ready` is the number of messages that remain in the queue."""
+        record, delivery_count, receipt = message
         address, properties, body = outgoing(
-            record, delivery_count=count if self._shows_count else 0, queue=self._queue_name
+            record,
+            delivery_count=delivery_count if self._shows_count else 0,
+            queue=self._queue_name,
         )
         ledger = self._ledger
         number = self._channel.number
@@ -207,7 +217,12 @@ class ChannelConsumer:
         tag = ledger.last_tag
         if not self.is_auto_ack:
             ledger.outstanding[tag] = self, receipt
-        method = _GET_OK + _TAG.pack(tag, count > 1) + address + min(ready, 2**32 - 1).to_bytes(4)
+        method = (
+            _GET_OK
+            + _TAG.pack(tag, delivery_count > 1)
+            + address
+            + min(ready, 2**32 - 1).to_bytes(4)
+        )
         content = content_frames(number, properties, body, self._connection.frame_max)
         self._channel.send(frame(METHOD_FRAME, number, method) + content)
 
@@ -226,14 +241,14 @@ async def watch_for_stall(
     merely slow continues, because each settlement makes room.
     """
     stalled_s = 0
-    before = (0, 0)
+    last_counts = (0, 0)
     while is_watched():
-        now = consumer.unacknowledged, consumer.settled
-        if now == before and consumer.wanted() and await _has_ready(consumer):
-            stalled_s += _CHECK_S
+        counts = consumer.unacknowledged, consumer.settled
+        if counts == last_counts and consumer.wanted() and await _has_ready(consumer):
+            stalled_s += _STALL_CHECK_S
         else:
             stalled_s = 0
-            before = now
+            last_counts = counts
         if stalled_s >= STALLED_S_MAX and is_watched():
             text = (
                 f"consumer '{consumer.tag}' has {consumer.unacknowledged} unacknowledged messages,"
@@ -243,7 +258,7 @@ async def watch_for_stall(
             return
         assert consumer.consumption is not None
         consumer.consumption.wake()  # Other channels may have made room on the node.
-        await asyncio.sleep(_CHECK_S)
+        await asyncio.sleep(_STALL_CHECK_S)
 
 
 async def _has_ready(consumer: ChannelConsumer) -> bool:

@@ -46,6 +46,7 @@ _EXPIRATION = re.compile(rb"[+-]?[0-9]+")
 _TABLE_HEADERS_MAX = HEADERS_MAX - 100
 _MANDATORY = 1
 _IMMEDIATE = 2
+_EXCHANGE_AT = 7  # in basic.publish, after the ids, the ticket and the length of the name
 
 
 class PublishEnvelope(NamedTuple):
@@ -58,7 +59,7 @@ class PublishEnvelope(NamedTuple):
     record_fields: bytes  # a serialized record without value
     headers: Callable[[], Iterable[pb.Header]]  # for headers exchanges
     record: Callable[[], pb.Record]  # for consistent-hash exchanges
-    asks_for_direct_reply: bool
+    asks_for_direct_reply: bool  # If so, `properties` has the channel's current reply address.
 
 
 def open_envelope(
@@ -81,11 +82,12 @@ def open_envelope(
         table = decode_table(encoded_table) if encoded_table else {}
     except MalformedTable as error:
         raise frame_error(f"cannot decode the message properties: {error}") from error
-    claimed = values.get(BasicProperty.USER_ID)
-    if claimed not in (None, user.encode()):
+    claimed_user = values.get(BasicProperty.USER_ID)
+    if claimed_user not in (None, user.encode()):
         raise precondition_failed(
-            f"user_id property set to '{_shown(claimed)}' but authenticated user was '{user}'"
+            f"user_id property set to '{_shown(claimed_user)}' but authenticated user was '{user}'"
         )
+
     routing_keys: tuple[str, ...] = (routing_key,)
     extra_keys = None
     if "CC" in table or "BCC" in table:
@@ -93,6 +95,8 @@ def open_envelope(
         bcc_keys = _listed_keys(table, "BCC")
         extra_keys = ExtraKeys(cc_keys, seal_keys(bcc_keys) if seal_keys else b"")
         routing_keys += (*cc_keys, *bcc_keys)
+
+    # Consumers get the client's own encoding, unless the reply address or BCC requires a new one.
     asks_for_direct_reply = values.get(BasicProperty.REPLY_TO) == _DIRECT_REPLY_TO
     if asks_for_direct_reply:
         if (address := reply_address()) is None:
@@ -105,6 +109,7 @@ def open_envelope(
         values[BasicProperty.HEADERS] = b"".join(raw for name, raw in fields if name != b"BCC")
     if asks_for_direct_reply or has_bcc:
         properties = join_properties(values)
+
     record = _record_of(values, table)
     record.subject = routing_key
     if extra_keys is not None:
@@ -128,7 +133,7 @@ def _parse_method(method: bytes) -> tuple[str, str, int]:
     They follow six bytes of ids and ticket. Each string is preceded by its length in one byte.
     """
     try:
-        exchange_end = 7 + method[6]
+        exchange_end = _EXCHANGE_AT + method[_EXCHANGE_AT - 1]
         key_end = exchange_end + 1 + method[exchange_end]
         (flags,) = method[key_end:]
     except (IndexError, ValueError) as error:
@@ -136,9 +141,11 @@ def _parse_method(method: bytes) -> tuple[str, str, int]:
     if flags & _IMMEDIATE:
         raise not_implemented("immediate=true")
     try:
-        return method[7:exchange_end].decode(), method[exchange_end + 1 : key_end].decode(), flags
+        exchange = method[_EXCHANGE_AT:exchange_end].decode()
+        routing_key = method[exchange_end + 1 : key_end].decode()
     except UnicodeDecodeError as error:
         raise precondition_failed("exchange names and routing keys must be UTF-8") from error
+    return exchange, routing_key, flags
 
 
 def _listed_keys(table: FieldTable, name: str) -> list[str]:
@@ -178,8 +185,9 @@ def _record_of(values: PropertyValues, table: FieldTable) -> pb.Record:
 
 
 def _is_ordinary(name: str) -> bool:
-    is_own = name in (DEATHS_HEADER, EXCHANGE_HEADER, EXTRA_KEYS_HEADER)
-    return is_text(name) and is_ordinary_name(name) and not is_own
+    """Returns whether a client's header may become a header of the record."""
+    is_set_by_broker = name in (DEATHS_HEADER, EXCHANGE_HEADER, EXTRA_KEYS_HEADER)
+    return is_text(name) and is_ordinary_name(name) and not is_set_by_broker
 
 
 def _ttl_ms(expiration: bytes) -> int:

@@ -1,4 +1,8 @@
-"""Converts a record of any producer to the AMQP message that a consumer receives."""
+"""Converts a record of any producer to the AMQP message that a consumer receives.
+
+The properties come from the first of these that applies: the bytes that an AMQP 0-9-1 publisher
+sent, a conversion of an AMQP 1.0 message (`to_basic`), or the record's key and headers.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +51,7 @@ from quorumq.v1.records_pb2 import HEADER_TYPE_INT64, Record
 _CACHED_BYTES_MAX = 256
 _PERSISTENT = b"\x02"
 # The offset has 64 bits however small it is, because Java's consumers cast it to Long.
+# This is its table field without the value: the name's length, the name, and the type letter `l`.
 _OFFSET_FIELD = b"%c%bl" % (len(STREAM_OFFSET), STREAM_OFFSET.encode())
 _BEFORE_HEADERS = BasicProperty.CONTENT_TYPE, BasicProperty.CONTENT_ENCODING
 _HEADER_PROPERTIES = {name: flag for flag, name in PROPERTY_HEADERS.items()}
@@ -74,20 +79,21 @@ def outgoing(
     for header in record.headers:
         name = header.name
         if name == EXCHANGE_HEADER:
-            exchange = _fitted(header.value)
+            exchange = _short_string(header.value)
         elif name == DEATHS_HEADER:
             history = deaths_of(record)
         elif name == DELAY_HEADER and header.type == HEADER_TYPE_INT64:
             delay_ms = stated_delay_ms(header)
     default_key = "" if exchange else queue
-    key = _fitted((record.subject or default_key).encode())
+    key = _short_string((record.subject or default_key).encode())
     properties = payload_of(record, WireProtocol.AMQP)
     if properties is not None and _is_valid(properties):
         body = record.value
     else:
         properties, body = to_basic(record) or (_foreign_properties(record), record.value)
-    if history is not None or delivery_count > 1 or delay_ms < 0:
-        properties = _annotated(properties, history, delivery_count, delay_ms)
+    was_delayed = delay_ms < 0  # A delayed exchange negates the header.
+    if history is not None or delivery_count > 1 or was_delayed:
+        properties = _with_broker_headers(properties, history, delivery_count, delay_ms)
     if stream_offset is not None:
         is_small = len(properties) <= _CACHED_BYTES_MAX
         before, after = (_around_offset_cached if is_small else _around_offset)(properties)
@@ -96,7 +102,7 @@ def outgoing(
     return OutgoingMessage(address, properties, body)
 
 
-def _fitted(text: bytes) -> bytes:
+def _short_string(text: bytes) -> bytes:
     """Cuts the text to valid UTF-8 that fits a short string."""
     if len(text) <= SHORT_STRING_BYTES_MAX and text.isascii():
         return text
@@ -146,7 +152,7 @@ def _foreign_properties(record: Record) -> bytes:
     return join_properties(values)
 
 
-def _annotated(
+def _with_broker_headers(
     properties: bytes, history: queues_pb2.DeathHistory | None, delivery_count: int, delay_ms: int
 ) -> bytes:
     """Adds the broker's headers: the dead-letter history, the delivery count and the delay."""
@@ -158,24 +164,28 @@ def _annotated(
         added["x-delivery-count"] = delivery_count - 1
     if delay_ms < 0:  # A delayed exchange has negated the record's header.
         added[DELAY_HEADER] = delay_ms
-    own = raw_fields(values.get(BasicProperty.HEADERS, b""))
+    publisher_fields = raw_fields(values.get(BasicProperty.HEADERS, b""))
     replaced = {name.encode() for name in added}
-    fields = [raw for name, raw in own if name not in replaced]
+    fields = [raw for name, raw in publisher_fields if name not in replaced]
     fields += [encode_fields({name: value}) for name, value in added.items()]
     values[BasicProperty.HEADERS] = within_frame(fields)
     return join_properties(values)
 
 
 def _around_offset(properties: bytes) -> tuple[bytes, bytes]:
-    """Makes STREAM_OFFSET the first header, and returns what precedes and follows its value."""
+    """Makes STREAM_OFFSET the first header, and returns what precedes and follows its value.
+
+    Messages with equal properties differ only in that value, so the result can be cached.
+    """
     values = split_properties(properties)
-    own = raw_fields(values.get(BasicProperty.HEADERS, b""))
-    kept = (raw for name, raw in own if name != STREAM_OFFSET.encode())
-    values[BasicProperty.HEADERS] = within_frame([_OFFSET_FIELD + bytes(8), *kept])
+    fields = raw_fields(values.get(BasicProperty.HEADERS, b""))
+    other_fields = (raw for name, raw in fields if name != STREAM_OFFSET.encode())
+    values[BasicProperty.HEADERS] = within_frame([_OFFSET_FIELD + bytes(8), *other_fields])
     joined = join_properties(values)
+    # Encoding only what precedes the value gives its position.
     earlier = {flag: values[flag] for flag in _BEFORE_HEADERS if flag in values}
-    at = len(join_properties({**earlier, BasicProperty.HEADERS: _OFFSET_FIELD}))
-    return joined[:at], joined[at + 8 :]
+    value_at = len(join_properties({**earlier, BasicProperty.HEADERS: _OFFSET_FIELD}))
+    return joined[:value_at], joined[value_at + 8 :]
 
 
 _around_offset_cached = lru_cache(maxsize=256)(_around_offset)
@@ -184,6 +194,7 @@ _around_offset_cached = lru_cache(maxsize=256)(_around_offset)
 def _death_fields(
     history: queues_pb2.DeathHistory, expiration: bytes | None
 ) -> dict[str, FieldValue]:
+    """Returns RabbitMQ's headers for a dead letter, such as `x-death`."""
     deaths = [_death_table(death, expiration) for death in history.deaths]
     return {"x-death": deaths, **death_summary(history)}
 

@@ -1,4 +1,13 @@
-"""Executes basic.publish, and the methods that select confirms or transactions."""
+"""Executes basic.publish, and the methods that select confirms or transactions.
+
+A message is parsed into an *envelope*, routed, and added to the batch of the channel's
+`ExchangePublisher`, which stores it and reports to `_answer`. A channel has one of three modes:
+- By default, the client hears only of failures, through basic.return or a channel error.
+- After confirm.select, `_confirms` is set, and messages get a basic.ack or basic.nack.
+- After tx.select, `_transaction` is set, and buffers the messages until tx.commit.
+
+A method that returns `Waiting` gives None if it has finished, and otherwise an awaitable.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +71,7 @@ class ChannelPublishing:
         self._transaction: TransactionBuffer | None = None
         self._returns: list[bytes] = []  # basic.return frames, sent when the transaction commits
         # Many publishers repeat their method and properties, so the last ones are kept parsed.
-        self._last: tuple[bytes, bytes, PublishEnvelope] | None = None
+        self._last_parsed: tuple[bytes, bytes, PublishEnvelope | None] = b"", b"", None
 
     def publish(self, method: bytes, properties: bytes, body: bytes) -> Waiting:
         """Takes a message whose method and properties have not been checked.
@@ -70,12 +79,11 @@ class ChannelPublishing:
         `method` is the whole payload of the method frame, so the exchange's length is at index 6.
         `properties` starts with the property flags.
         """
-        last = self._last
-        if last is not None and last[0] == method and last[1] == properties:
-            envelope = last[2]
-        else:
-            envelope = self._open(method, properties)
+        last_method, last_properties, envelope = self._last_parsed
+        if envelope is None or method != last_method or properties != last_properties:
+            envelope = self._parse(method, properties)
         publisher = self._publisher
+        # Room is needed only to begin a batch.
         if publisher is not None and (publisher.batch or publisher.has_room):
             route = publisher.route(
                 envelope.exchange, envelope.routing_keys, envelope.headers, envelope.record
@@ -119,7 +127,7 @@ class ChannelPublishing:
         info.is_confirming = self._confirms is not None
         info.is_transactional = self._transaction is not None
 
-    def _open(self, method: bytes, properties: bytes) -> PublishEnvelope:
+    def _parse(self, method: bytes, properties: bytes) -> PublishEnvelope:
         channel = self._channel
         envelope = open_envelope(
             method,
@@ -130,7 +138,7 @@ class ChannelPublishing:
         )
         is_small = len(properties) <= _REMEMBERED_PROPERTIES_BYTES_MAX
         if is_small and not envelope.asks_for_direct_reply:
-            self._last = method, properties, envelope
+            self._last_parsed = method, properties, envelope
         return envelope
 
     async def _publish_after_waiting(
@@ -139,7 +147,7 @@ class ChannelPublishing:
         """The slow path of `publish`: waits for the publisher, for room and for the route."""
         connection = self._channel.connection
         publisher = await self._open_publisher()
-        await self._room(publisher)
+        await self._wait_for_room(publisher)
         address = envelope.exchange, envelope.routing_keys, envelope.headers, envelope.record
         try:
             if (route := publisher.route(*address)) is None:
@@ -157,7 +165,7 @@ class ChannelPublishing:
             self._publisher.on_answers = self._answer
         return self._publisher
 
-    async def _room(self, publisher: ExchangePublisher) -> None:
+    async def _wait_for_room(self, publisher: ExchangePublisher) -> None:
         if not publisher.has_room:
             await _wait_as_blocked(self._channel.connection, publisher.room())
 
@@ -170,19 +178,19 @@ class ChannelPublishing:
             head = field_head(Record.VALUE_FIELD_NUMBER, len(body))
             data = b"".join((head, body, envelope.record_fields))
         message = RoutedMessage(route, data)
-        returned = b""
+        return_frames = b""
         if envelope.is_mandatory and not route.is_routed:
-            returned = self._return_frames(method, envelope.properties, body)
+            return_frames = self._return_frames(method, envelope.properties, body)
         if self._transaction is not None:
-            self._buffer(self._transaction, message, returned)
+            self._buffer(self._transaction, message, return_frames)
             return
-        if returned:
-            self._channel.send(returned)
+        if return_frames:
+            self._channel.send(return_frames)
         tag: _Tag = None
         if self._confirms is not None:
             self._confirm_number += 1
             tag = self._confirm_number
-        elif envelope.is_mandatory and envelope.exchange and not returned:
+        elif envelope.is_mandatory and envelope.exchange and not return_frames:
             tag = partial(self._return_frames, method, envelope.properties, body)
         self._client.published += 1
         assert self._publisher is not None
@@ -190,7 +198,7 @@ class ChannelPublishing:
 
     def _return_frames(self, method: bytes, properties: bytes, body: bytes) -> bytes:
         number = self._channel.number
-        exchange_and_key = method[6:-1]
+        exchange_and_key = method[6:-1]  # without the ids, the ticket and the flags
         content = content_frames(number, properties, body, self._channel.connection.frame_max)
         return frame(METHOD_FRAME, number, _NO_ROUTE + exchange_and_key) + content
 
@@ -206,11 +214,10 @@ class ChannelPublishing:
         for tag, refusal in zip(tags, refusals, strict=True):
             if callable(tag) and isinstance(refusal, RefusedByAll):
                 self._channel.send(tag())
-        for refused in _own_refusals(refusals):
+        for refused in _publisher_refusals(refusals):
             # Without confirms, only an error can show the publisher that a message was lost.
-            if refused.reason in _CLIENT_ERRORS or (
-                first_number is None and not is_overflow(refused)
-            ):
+            is_silent_loss = first_number is None and not is_overflow(refused)
+            if refused.reason in _CLIENT_ERRORS or is_silent_loss:
                 self._channel.fail(refused, m.BasicPublish)
                 break
 
@@ -228,17 +235,19 @@ class ChannelPublishing:
             raise precondition_failed("cannot switch from confirm to tx mode")
         if self._transaction is None:
             self._transaction = TransactionBuffer(self._budget)
-            self._channel.consuming.hold()
+            self._channel.consuming.make_transactional()
         self._channel.send_method(m.TxSelectOk())
 
-    def _buffer(self, buffer: TransactionBuffer, message: RoutedMessage, returned: bytes) -> None:
+    def _buffer(
+        self, buffer: TransactionBuffer, message: RoutedMessage, return_frames: bytes
+    ) -> None:
         try:
-            buffer.add((message,), len(returned))
+            buffer.add((message,), len(return_frames))
         except BufferFull as full:
             code = ReplyCode.RESOURCE_ERROR if full.is_shared else ReplyCode.PRECONDITION_FAILED
             raise AmqpError(code, str(full)) from None
-        if returned:
-            self._returns.append(returned)
+        if return_frames:
+            self._returns.append(return_frames)
 
     def _end_transaction(self, buffer: TransactionBuffer) -> tuple[list[RoutedMessage], bytes]:
         """Returns the messages and the return frames, and begins the next transaction."""
@@ -248,16 +257,16 @@ class ChannelPublishing:
     async def _commit(self, transaction: TransactionBuffer) -> None:
         if self._publisher is not None and transaction.messages:
             await self._publisher.progress.wait()  # Messages from before tx.select come first.
-            await self._room(self._publisher)
-        messages, returned = self._end_transaction(transaction)
+            await self._wait_for_room(self._publisher)
+        messages, return_frames = self._end_transaction(transaction)
         self._client.published += len(messages)
         if self._api.transactions.is_available:
-            await self._commit_atomically(messages, returned)
+            await self._commit_atomically(messages, return_frames)
         else:
-            await self._commit_in_parts(messages, returned)
+            await self._commit_in_parts(messages, return_frames)
         self._channel.send_method(m.TxCommitOk())
 
-    async def _commit_atomically(self, messages: list[RoutedMessage], returned: bytes) -> None:
+    async def _commit_atomically(self, messages: list[RoutedMessage], return_frames: bytes) -> None:
         consuming = self._channel.consuming
         try:
             async with consuming.committing() as acks:
@@ -265,22 +274,22 @@ class ChannelPublishing:
                     publisher = await self._open_publisher()
                     context = self._channel.connection.new_context()
                     await self._api.transactions.commit_buffered(publisher, messages, acks, context)
-                if returned:
-                    self._channel.send(returned)
+                if return_frames:
+                    self._channel.send(return_frames)
         except RequestRefused as refused:
             raise _failed_commit(refused) from None
         if (settling := consuming.settled()) is not None:
             with suppress(RequestRefused):  # It has committed, and the requeues are retried.
                 await settling
 
-    async def _commit_in_parts(self, messages: list[RoutedMessage], returned: bytes) -> None:
+    async def _commit_in_parts(self, messages: list[RoutedMessage], return_frames: bytes) -> None:
         """Serves clusters below features.TRANSACTIONS. The messages are stored before the
         acknowledgements, so that a failure loses no input."""
-        if returned:
-            self._channel.send(returned)
+        if return_frames:
+            self._channel.send(return_frames)
         if messages:
             assert self._publisher is not None
-            if refusals := _own_refusals(await self._publisher.store(messages)):
+            if refusals := _publisher_refusals(await self._publisher.store(messages)):
                 raise precondition_failed(f"partial tx completion: {refusals[0].error.message}")
         self._channel.consuming.commit()
         if (settling := self._channel.consuming.settled()) is not None:
@@ -298,7 +307,7 @@ def _confirmation(refused: RequestRefused | None) -> bool | None:
     return None if closes_channel else False
 
 
-def _own_refusals(refusals: list[RequestRefused | None]) -> list[RequestRefused]:
+def _publisher_refusals(refusals: list[RequestRefused | None]) -> list[RequestRefused]:
     """Returns the refusals except those caused by subscribers, which must not close the channel."""
     return [why for why in filter(None, refusals) if not isinstance(why, RefusedByAll)]
 

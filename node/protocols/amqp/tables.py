@@ -37,14 +37,29 @@ _LONG = struct.Struct(">q")
 _TIMESTAMP = struct.Struct(">Q")
 _DOUBLE = struct.Struct(">d")
 _DECIMAL = struct.Struct(">Bi")
-# The type letters of booleans and numbers, each paired with its `struct` format.
+# A field's *kind* is the byte value of its type letter.
 _NUMBERS = {
-    ord(kind): struct.Struct(">" + layout)
-    for kind, layout in zip("tbBsuIilLfd", "?bBhHiIqqfd", strict=True)
+    ord("t"): struct.Struct(">?"),
+    ord("b"): struct.Struct(">b"),
+    ord("B"): struct.Struct(">B"),
+    ord("s"): struct.Struct(">h"),
+    ord("u"): struct.Struct(">H"),
+    ord("I"): struct.Struct(">i"),
+    ord("i"): struct.Struct(">I"),
+    ord("l"): struct.Struct(">q"),
+    ord("L"): struct.Struct(">q"),
+    ord("f"): struct.Struct(">f"),
+    ord("d"): struct.Struct(">d"),
 }
-_TEXT, _BYTES, _TABLE, _ARRAY, _VOID, _TIME, _FRACTION = b"SxFAVTD"
+_TEXT = ord("S")
+_BYTES = ord("x")
+_TABLE = ord("F")
+_ARRAY = ord("A")
+_VOID = ord("V")
+_TIMESTAMP_KIND = ord("T")
+_DECIMAL_KIND = ord("D")
 _FIXED_BYTES = {kind: layout.size for kind, layout in _NUMBERS.items()}
-_FIXED_BYTES |= {_VOID: 0, _TIME: _TIMESTAMP.size, _FRACTION: _DECIMAL.size}
+_FIXED_BYTES |= {_VOID: 0, _TIMESTAMP_KIND: _TIMESTAMP.size, _DECIMAL_KIND: _DECIMAL.size}
 
 
 class _TableReader:
@@ -78,17 +93,20 @@ class _TableReader:
         value: FieldValue
         if kind in (_TEXT, _BYTES, _TABLE, _ARRAY):
             after = at + 4 + _LENGTH.unpack_from(data, at)[0]
-            value = self._sized(kind, at + 4, after, depth) if after <= end else None
+            # A value that overruns its table is not decoded, and is refused below.
+            value = (
+                self._variable_length_value(kind, at + 4, after, depth) if after <= end else None
+            )
         elif (layout := _NUMBERS.get(kind)) is not None:
             value = layout.unpack_from(data, at)[0]
             after = at + layout.size
         elif kind == _VOID:
             value = None
             after = at
-        elif kind == _TIME:
+        elif kind == _TIMESTAMP_KIND:
             value = EpochSeconds(_TIMESTAMP.unpack_from(data, at)[0])
             after = at + 8
-        elif kind == _FRACTION:
+        elif kind == _DECIMAL_KIND:
             scale, digits = _DECIMAL.unpack_from(data, at)
             value = Decimal(digits).scaleb(-scale)
             after = at + _DECIMAL.size
@@ -98,7 +116,7 @@ class _TableReader:
             raise MalformedTable("a field is longer than its table")
         return value, after
 
-    def _sized(self, kind: int, at: int, end: int, depth: int) -> FieldValue:
+    def _variable_length_value(self, kind: int, at: int, end: int, depth: int) -> FieldValue:
         if kind == _TEXT:
             try:
                 return self._data[at:end].decode()

@@ -2,6 +2,10 @@
 
 A *presettled* link gets messages without sending outcomes. In a *drain*, the client asks for the
 messages that are available now, and gives up the rest of its credit.
+
+*Credit* is the number of messages that the client accepts. An *outcome* (accepted, rejected,
+released or modified) becomes a `Disposition` of the queue. Both RETURN and REQUEUE put a message
+back, but only REQUEUE counts the delivery.
 """
 
 from __future__ import annotations
@@ -48,16 +52,16 @@ class QueueSource(SourceTerminus):
         # With a size limit, `deliver` acknowledges each presettled message itself, because one that
         # is too large for the client must stay in its queue.
         self.is_auto_ack = link.is_presettled and not link.attach.max_message_size
-        self._acknowledges = link.is_presettled and not self.is_auto_ack
+        self._acks_if_it_fits = link.is_presettled and not self.is_auto_ack
         self._link = link
         self._queue = queue
         self._selector = selector
         self._shows_count = queue.shows_delivery_count
-        self._is_withdrawn = False  # It takes nothing, so that the queue can be counted exactly.
-        self._is_cancelled = False
-        self._has_lost_outcomes = False
-        self._delivered: asyncio.Event | None = None  # during a drain
-        self._released = link.peer.released
+        self._is_counting = False  # While set, it has no room, so that the queue's count is exact.
+        self._is_cancelled = False  # The broker, not the client, has ended the consumer.
+        self._has_lost_outcomes = False  # An outcome came too late, which `flush` reports.
+        self._drain_delivery: asyncio.Event | None = None  # during a drain
+        self._release_counts = link.peer.released  # how often each message was released
         self._queue_id = queue.storage_id, queue.subscription
 
     async def start(self) -> None:
@@ -69,7 +73,7 @@ class QueueSource(SourceTerminus):
     # --- what the queue calls
 
     def room(self) -> int:
-        return 0 if self._is_withdrawn else self._link.room()
+        return 0 if self._is_counting else self._link.room()
 
     def deliver(self, message: SourcedMessage) -> None:
         record, count, receipt = message
@@ -78,18 +82,24 @@ class QueueSource(SourceTerminus):
             payload = self._redelivery(message)
         else:
             payload = outgoing(record, queue=self._queue.name)
-        if self._acknowledges:
+        if self._acks_if_it_fits:
             fits = len(payload) <= (self._link.attach.max_message_size or 0)
             disposition = Disposition.ACKNOWLEDGE if fits else Disposition.RETURN
             asyncio.get_running_loop().call_soon(source.settle, [receipt], disposition)
         self._link.send(payload, receipt)
-        if self._delivered is not None:
-            self._delivered.set()
+        if self._drain_delivery is not None:
+            self._drain_delivery.set()
 
     def _redelivery(self, message: SourcedMessage) -> bytes:
-        """The annotation counts all earlier deliveries, and the header only the failed ones."""
+        """Encodes a message that has been delivered before.
+
+        The annotation `x-delivery-count` counts all earlier deliveries. AMQP's own header counts
+        only failed ones, so releases are subtracted.
+        """
         record, count, receipt = message
-        releases = self._released.count(self._queue_id, self.consumption.source.place_of(receipt))
+        releases = self._release_counts.count(
+            self._queue_id, self.consumption.source.place_of(receipt)
+        )
         return outgoing(
             record,
             delivery_count=max(1, count - releases),
@@ -115,38 +125,42 @@ class QueueSource(SourceTerminus):
         return await self.consumption.source.count_ready()
 
     async def drain(self) -> None:
-        """Waits out a change of leader, because only a leader knows that the queue is empty."""
-        delivered = self._delivered = asyncio.Event()
-        vain_waits = 0
+        """Returns when the link has no room, or the queue has nothing more for it.
+
+        It waits out a change of leader, because only a leader knows that the queue is empty.
+        """
+        delivered = self._drain_delivery = asyncio.Event()
+        empty_waits = 0
         try:
-            while vain_waits < _DRAIN_WAITS_MAX and self.room() and await retrying(self._has_more):
+            while empty_waits < _DRAIN_WAITS_MAX and self.room() and await retrying(self._has_more):
                 await wait_at_most(_DRAIN_WAIT_S, delivered.wait())
-                vain_waits = 0 if delivered.is_set() else vain_waits + 1
+                empty_waits = 0 if delivered.is_set() else empty_waits + 1
                 delivered.clear()
         finally:
-            if self._delivered is delivered:
-                self._delivered = None
+            if self._drain_delivery is delivered:
+                self._drain_delivery = None
 
     async def _has_more(self) -> bool:
         source = self.consumption.source
         if await self._queue.has_more_for(source, self.consumption):
             return True
         # Settlements that are under way can hide a message, or bring one back.
-        self._is_withdrawn = True
+        self._is_counting = True
         try:
             await source.quiesce()
             return await self._queue.has_more_for(source, self.consumption)
         finally:
-            self._is_withdrawn = False
+            self._is_counting = False
             asyncio.get_running_loop().call_soon(self.wake)
 
     def settle(self, receipts: list[Any], outcome: p.Outcome) -> None:
         source = self.consumption.source
         disposition = disposition_of(outcome)
+        # A release is free if the application has not seen the message, as is assumed for Qpid JMS.
         is_unseen = outcome is UNSEEN or self._link.peer.is_qpid_jms
         if disposition is Disposition.RETURN and not is_unseen:
             disposition = Disposition.REQUEUE  # As in RabbitMQ, it counts toward a delivery limit.
-            self._released.add(self._queue_id, map(source.place_of, receipts))
+            self._release_counts.add(self._queue_id, map(source.place_of, receipts))
         # With rcv-settle-mode `second`, the client is told when its outcome is in effect.
         is_final = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
         is_confirmed = is_final and self._link.reply.rcv_settle_mode == p.SETTLES_SECOND

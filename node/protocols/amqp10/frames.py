@@ -37,10 +37,11 @@ WORK_PER_TURN = 8_192
 WORK_PER_FRAME = 8
 
 _HEAD = struct.Struct(">IBBH")  # size, data offset, type and channel
-_TRANSFER = struct.Struct(">I2sH7sIcI2sIcBB")
-_DISPOSITION = struct.Struct(">BcIcIB")
+_TRANSFER = struct.Struct(">I2sH7sIcI2sIcBB")  # See `transfer_frame`.
+_DISPOSITION = struct.Struct(">BcIcIB")  # role, first and last id with their codes, and settled
+_ACCEPTED = b"\x00\x53\x24\x45"  # the descriptor of that outcome, and an empty list
 TRANSFER_BYTES = _TRANSFER.size
-_FALSE = 0x42  # True is one less.
+_FALSE = 0x42  # The code of true is one less, so `_FALSE - flag` encodes a boolean.
 
 # The group of a number has its bytes without the format code. That of a list has its size, in
 # the one byte that a short list needs, and then its count.
@@ -48,7 +49,9 @@ _UINT = rb"[\x43\x52\x70]((?<=\x52).|(?<=\x70)....|(?<=\x43))"
 _OPTIONAL_UINT = rb"(?:\x40|" + _UINT + rb")"
 _OPTIONAL_FLAG = rb"(?:(\x41)|[\x40\x42])"
 _LIST = rb"(?:\xc0|\xd0\0\0\0)((?<=\xc0)..|(?<=\0).\0\0\0.)"
+# The handle, the delivery id, and the format code of the tag.
 _TRANSFER_START = re.compile(rb"\0\x53\x14" + _LIST + 2 * _UINT + rb"\xa0", re.DOTALL).match
+# The role (true for a receiver), the first id and the last.
 _DISPOSITION_START = re.compile(
     rb"\0\x53\x15" + _LIST + rb"\x41" + _UINT + _OPTIONAL_UINT, re.DOTALL
 ).match
@@ -57,7 +60,12 @@ _WHOLE_FLOW = re.compile(
     % (_OPTIONAL_UINT, _OPTIONAL_FLAG, _OPTIONAL_FLAG),
     re.DOTALL,
 ).fullmatch  # fmt: skip
+# Seven numbers are followed by `available`, `drain`, `echo` and null properties. These groups
+# match those four fields, and the values of the first three unless they are null or false.
+_FLOW_OPTIONAL_FIELDS = 9, 11, 13, 15
+_FLOW_OPTIONAL_VALUES = 10, 12, 14
 # By a list's format code, the bytes of a performative that precede those counted in its size.
+# That code is `body[3]`, after the descriptor.
 _LIST_HEAD_BYTES = {0xC0: 5, 0xD0: 8}
 _CACHED_BYTES_MAX = 64
 _CACHED_VALUES_MAX = 100
@@ -83,6 +91,7 @@ class FrameInput(FrameBuffer):
                 self.expects_header = False
                 self._take_header(data[at : at + HEADER_BYTES])
                 return at + HEADER_BYTES, True
+            # The offset of the body is in units of four bytes.
             size, offset, kind, channel = _HEAD.unpack_from(data, at)
             if size > self.frame_bytes_max:
                 raise framing_error(f"a frame has {size} bytes, more than {self.frame_bytes_max}")
@@ -115,9 +124,9 @@ def quick_transfer(body: bytes) -> tuple[int, int, bytes, p.Transfer, bytes] | N
     """Returns the handle, the delivery's id and tag, the other fields, and the payload."""
     if (match := _TRANSFER_START(body)) is None:
         return None
-    sizes, handle, delivery = match.groups()
-    field_count = sizes[-1]
-    end = _LIST_HEAD_BYTES[body[3]] + sizes[0]
+    size_and_count, handle, delivery = match.groups()
+    field_count = size_and_count[-1]
+    end = _LIST_HEAD_BYTES[body[3]] + size_and_count[0]
     tag_at = match.end() + 1
     if not tag_at <= end <= len(body) or field_count < 3:
         return None
@@ -132,9 +141,9 @@ def quick_disposition(body: bytes) -> tuple[int, int, p.Disposition] | None:
     """Returns the first and the last id of a receiver's disposition, and the other fields."""
     if (match := _DISPOSITION_START(body)) is None:
         return None
-    sizes, first, last = match.groups()
-    field_count = sizes[-1]
-    end = _LIST_HEAD_BYTES[body[3]] + sizes[0]
+    size_and_count, first, last = match.groups()
+    field_count = size_and_count[-1]
+    end = _LIST_HEAD_BYTES[body[3]] + size_and_count[0]
     if end != len(body) or end > _CACHED_BYTES_MAX or field_count < 3:
         return None
     rest = _disposition_ending(field_count, body[match.end() :])
@@ -145,15 +154,15 @@ def quick_flow(body: bytes) -> p.Flow | None:
     """Reads a flow of a link that has no properties."""
     if (match := _WHOLE_FLOW(body)) is None:
         return None
-    sizes, *numbers = match.groups()[:8]
-    if len(body) != _LIST_HEAD_BYTES[body[3]] + sizes[0]:
+    size_and_count, *numbers = match.groups()[:8]
+    if len(body) != _LIST_HEAD_BYTES[body[3]] + size_and_count[0]:
         return None
     # Four optional fields follow the seven numbers. Only trailing ones may be missing.
-    optional = match.group(9, 11, 13, 15)
-    optional_count = sizes[-1] - 7
+    optional = match.group(*_FLOW_OPTIONAL_FIELDS)
+    optional_count = size_and_count[-1] - 7
     if optional_count != 4 - optional.count(None) or None in optional[:optional_count]:
         return None
-    available, drain, echo = match.group(10, 12, 14)
+    available, drain, echo = match.group(*_FLOW_OPTIONAL_VALUES)
     return p.Flow(
         next_incoming_id=_number(numbers[0]),
         incoming_window=_number(numbers[1]),
@@ -200,11 +209,11 @@ def transfer_frame(
 ) -> bytes:
     """Uses the delivery's id as its tag too."""
     head = _TRANSFER.pack(
-        TRANSFER_BYTES + len(payload), b"\x02\x00", channel,
-        b"\x00\x53\x14\xc0\x14\x06\x70", handle,
-        b"\x70", delivery,
-        b"\xa0\x04", delivery,
-        b"\x43", _FALSE - is_settled, _FALSE - has_more,
+        TRANSFER_BYTES + len(payload), b"\x02\x00", channel,  # the frame's header
+        b"\x00\x53\x14\xc0\x14\x06\x70", handle,  # a transfer with 6 fields in 20 bytes
+        b"\x70", delivery,  # the id
+        b"\xa0\x04", delivery,  # the tag
+        b"\x43", _FALSE - is_settled, _FALSE - has_more,  # message format 0, and the flags
     )  # fmt: skip
     return head + payload
 
@@ -213,7 +222,7 @@ def dispositions(
     role: bool, deliveries: Iterable[int], is_settled: bool, state: p.DeliveryState
 ) -> Iterator[bytes]:
     """Yields a frame body for each run of consecutive ids."""
-    encoded = b"\x00\x53\x24\x45" if state is p.ACCEPTED else state.encode()
+    encoded = _ACCEPTED if state is p.ACCEPTED else state.encode()
     for first, last in _runs(deliveries):
         head = _DISPOSITION.pack(_FALSE - role, b"\x70", first, b"\x70", last, _FALSE - is_settled)
         yield _performative(p.Disposition.CODE, 5, head + encoded)

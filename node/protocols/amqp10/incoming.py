@@ -2,6 +2,10 @@
 
 *Credit* is the number of messages that the client may still send. A message arrives in one or more
 *transfer* frames, and goes to the link's target, which reports its outcome through `settle`.
+
+`delivery` is always the id of a message, or PRESETTLED if the client wants no outcome. Normally the
+node settles a delivery with its outcome. With rcv-settle-mode `second`, it leaves that to the
+client.
 """
 
 from __future__ import annotations
@@ -48,7 +52,10 @@ class _Partial:
 
 
 class _Postponed(NamedTuple):
-    arguments: tuple[int, bytes, bytes | None]  # of `TargetTerminus.receive`
+    """A message in the backlog, and the values with which `Intake.hold_command` counted it."""
+
+    # The delivery, payload and transaction for `receive`.
+    arguments: tuple[int, bytes, bytes | None]
     size: int
     may_pause: bool
 
@@ -68,10 +75,10 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         self._backlog: deque[_Postponed] = deque()
         self._backlog_bytes = 0
         self._last_transaction = b""  # the id in the latest transactional transfer
-        # The tags of the unanswered deliveries with rcv-settle-mode `second`, by delivery id. Their
-        # outcome is sent unsettled. `_tags` has the same tags, to detect a repeated one.
-        self._settled_second: dict[int, bytes] = {}
-        self._tags: set[bytes] = set()
+        # The tags of the unanswered deliveries with rcv-settle-mode `second`, by delivery id,
+        # and the same tags as a set, to detect a repeated one.
+        self._second_mode_deliveries: dict[int, bytes] = {}
+        self._second_mode_tags: set[bytes] = set()
 
     async def _ask(self, resolver: Resolver) -> TargetTerminus | None:
         return await resolver.target(self)
@@ -84,14 +91,16 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         self._fail_transactions()
 
     def is_receiving(self, transaction: bytes) -> bool:
+        """Returns whether a message of the transaction has arrived only in part."""
         state = self._partial.transfer.state if self._partial else None
         return isinstance(state, p.TransactionalState) and state.txn_id == transaction
 
     def _fail_transactions(self) -> None:
         """No transaction may commit without the messages that the link now drops."""
-        waiting = [postponed.arguments for postponed in self._backlog]
-        for used in {self._last_transaction, *(txn_id for _, _, txn_id in waiting)}:
-            transaction = self.peer.transactions.get(used) if used else None
+        dropped = [postponed.arguments for postponed in self._backlog]
+        txn_ids = {self._last_transaction, *(txn_id for _, _, txn_id in dropped)}
+        for txn_id in txn_ids:
+            transaction = self.peer.transactions.get(txn_id) if txn_id else None
             if transaction is not None:
                 transaction.fail("a link has failed while it sent in the transaction")
 
@@ -108,6 +117,7 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
             self._send_flow()
 
     def _renew_credit(self) -> None:
+        """Grants new credit once half is used, unless there is a backlog."""
         if self.credit <= self._granted // 2 and self.passing is None:
             if self._message_bytes:
                 fitting = _BACKLOG_BYTES_HIGH // (_ENTRY_BYTES + self._message_bytes)
@@ -120,7 +130,11 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
     def take_transfer(
         self, delivery: int | None, tag: bytes | None, transfer: p.Transfer, payload: bytes
     ) -> None:
-        """The id and the tag replace those of `transfer`, which must not be changed."""
+        """Takes one frame of a message.
+
+        `transfer` may be a cached object that many frames share. It must not be changed, and its
+        own id and tag are placeholders for `delivery` and `tag`.
+        """
         if type(transfer.state) is p.TransactionalState:
             self._last_transaction = transfer.state.txn_id
         if transfer.message_format:
@@ -128,7 +142,7 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         if (partial := self._partial) is not None:
             if delivery not in (None, partial.delivery) or tag not in (None, partial.tag):
                 raise _invalid("a delivery begins before the previous one is complete")
-            self._continue(partial, transfer, payload)
+            self._extend_partial(partial, transfer, payload)
             return
         if delivery is None or tag is None or len(tag) > _TAG_BYTES_MAX:
             raise _invalid(f"a delivery needs an id, and a tag of at most {_TAG_BYTES_MAX} bytes")
@@ -140,13 +154,13 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         self._delivery_count += 1
         if transfer.more or transfer.aborted:
             self._partial = _Partial(delivery, tag, replace(transfer))
-            self._continue(self._partial, transfer, payload)
+            self._extend_partial(self._partial, transfer, payload)
         else:
-            self._complete(delivery, tag, transfer, payload)
+            self._take_message(delivery, tag, transfer, payload)
         if self.credit <= self._granted // 2:
             self._renew_credit()
 
-    def _continue(self, partial: _Partial, transfer: p.Transfer, payload: bytes) -> None:
+    def _extend_partial(self, partial: _Partial, transfer: p.Transfer, payload: bytes) -> None:
         if transfer.aborted:
             self._drop_partial()
             return
@@ -159,14 +173,18 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         partial.transfer.state = transfer.state or partial.transfer.state
         if not transfer.more:
             self._drop_partial()
-            self._complete(partial.delivery, partial.tag, partial.transfer, bytes(partial.payload))
+            self._take_message(
+                partial.delivery, partial.tag, partial.transfer, bytes(partial.payload)
+            )
 
     def _drop_partial(self) -> None:
         if self._partial is not None:
             self._host.hold_partial(-len(self._partial.payload))
             self._partial = None
 
-    def _complete(self, delivery: int, tag: bytes, transfer: p.Transfer, payload: bytes) -> None:
+    def _take_message(
+        self, delivery: int, tag: bytes, transfer: p.Transfer, payload: bytes
+    ) -> None:
         """Checks a whole message, and passes it to the target or to the backlog."""
         if not payload:
             raise Amqp10Error(Condition.NOT_IMPLEMENTED, "a message must have a section")
@@ -190,7 +208,7 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
             self._host.block(waiting, len(payload), self.fail)
         else:
             self._postpone(delivery, payload, transaction)
-            self.passing = self._host.parts.tasks.start(self._pass(waiting), name="backlog")
+            self.passing = self._host.parts.tasks.start(self._pass_backlog(waiting), name="backlog")
 
     async def _receive_later(
         self, delivery: int, payload: bytes, transaction: bytes | None
@@ -202,11 +220,11 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
     def _note_settle_mode(self, delivery: int, tag: bytes, mode: int | None) -> None:
         if self.reply.rcv_settle_mode == p.SETTLES_FIRST:
             raise _invalid("rcv-settle-mode cannot be second on a link that settles first")
-        if tag in self._tags or delivery in self._settled_second:
+        if tag in self._second_mode_tags or delivery in self._second_mode_deliveries:
             raise Amqp10Error(Condition.ILLEGAL_STATE, "an unsettled delivery has this id or tag")
         if mode != p.SETTLES_FIRST:
-            self._settled_second[delivery] = tag
-            self._tags.add(tag)
+            self._second_mode_deliveries[delivery] = tag
+            self._second_mode_tags.add(tag)
 
     def _postpone(self, delivery: int, payload: bytes, transaction: bytes | None) -> None:
         size = _ENTRY_BYTES + len(payload) + len(transaction or b"")
@@ -215,12 +233,12 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         self._backlog.append(_Postponed((delivery, payload, transaction), size, may_pause))
         self._host.intake.hold_command(size, may_pause=may_pause)
 
-    def _pop(self) -> None:
+    def _pop_backlog(self) -> None:
         _, size, may_pause = self._backlog.popleft()
         self._backlog_bytes -= size
         self._host.intake.hold_command(-size, may_pause=may_pause)
 
-    async def _pass(self, waiting: Awaitable[None] | None) -> None:
+    async def _pass_backlog(self, waiting: Awaitable[None] | None) -> None:
         """Passes the backlog to the target, and then renews the credit.
 
         `waiting` belongs to the first message, which stays in the backlog so that it is counted.
@@ -229,7 +247,7 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
             while self._backlog and (waiting is not None or self.error is None):
                 if waiting is not None:
                     await waiting
-                    self._pop()
+                    self._pop_backlog()
                 else:
                     await asyncio.sleep(0)
                 waiting = self._host.parts.node.turns.run(self._pass_some)
@@ -238,22 +256,23 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
         finally:
             self.passing = None
             while self._backlog:
-                self._pop()
+                self._pop_backlog()
         self._renew_credit()
 
     def _pass_some(self) -> Awaitable[None] | None:
         """Passes messages for one turn. Returns the awaitable of a message that has to wait."""
-        end = WORK.values + WORK_PER_TURN
-        while self._backlog and self.error is None and WORK.values < end:
+        work_limit = WORK.values + WORK_PER_TURN
+        while self._backlog and self.error is None and WORK.values < work_limit:
             WORK.values += WORK_PER_FRAME
             if (waiting := self.terminus.receive(*self._backlog[0].arguments)) is not None:
                 return waiting
-            self._pop()
+            self._pop_backlog()
         return None
 
     # --- outcomes
 
     def settle(self, deliveries: Sequence[int], state: p.DeliveryState) -> None:
+        """Sends the outcome of deliveries. A rejection that the client cannot get fails the link."""
         if self.phase is LinkPhase.ENDED:
             return
         outcome = state.outcome if isinstance(state, p.TransactionalState) else state
@@ -264,12 +283,20 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
                 self.fail(_error_of_rejection(outcome))
                 return
         if has_presettled:
-            deliveries = [one for one in deliveries if one != PRESETTLED]
-        if self._settled_second:
-            second = [one for one in dict.fromkeys(deliveries) if one in self._settled_second]
-            deliveries = [one for one in deliveries if one not in self._settled_second]
-            self._tags.difference_update([self._settled_second.pop(one) for one in second])
-            for body in dispositions(p.RECEIVER, second, False, state):
+            deliveries = [delivery for delivery in deliveries if delivery != PRESETTLED]
+        if self._second_mode_deliveries:
+            unsettled = [
+                delivery
+                for delivery in dict.fromkeys(deliveries)
+                if delivery in self._second_mode_deliveries
+            ]
+            deliveries = [
+                delivery for delivery in deliveries if delivery not in self._second_mode_deliveries
+            ]
+            self._second_mode_tags.difference_update(
+                [self._second_mode_deliveries.pop(delivery) for delivery in unsettled]
+            )
+            for body in dispositions(p.RECEIVER, unsettled, False, state):
                 self._wire.send(body)
         for body in dispositions(p.RECEIVER, deliveries, True, state):
             self._wire.send(body)

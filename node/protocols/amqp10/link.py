@@ -1,6 +1,10 @@
 """Attaches and detaches a link, whichever way its messages go.
 
 A *link* carries messages in one direction between the client and a *terminus*, such as a queue.
+
+`open` answers the client's attach frame with `reply`. To find the terminus, it asks each of the
+connection's *resolvers*, which know one style of address each. `end` finishes the link's work,
+closes the terminus and sends the detach frame.
 """
 
 from __future__ import annotations
@@ -62,12 +66,13 @@ class LinkEndpoint(ABC, Generic[T]):
             role=not attach.role,
             snd_settle_mode=attach.snd_settle_mode,
             rcv_settle_mode=attach.rcv_settle_mode,
-            source=attach.source and replace(attach.source),
-            target=attach.target and replace(attach.target),
+            # These are copies, because the node changes them to state what it provides.
+            source=replace(attach.source) if attach.source else None,
+            target=replace(attach.target) if attach.target else None,
         )
         self.phase = LinkPhase.ATTACHING
-        self.credit = 0
-        self.error: Amqp10Error | None = None
+        self.credit = 0  # how many more messages the sending side may send
+        self.error: Amqp10Error | None = None  # the first failure, which the detach reports
         self._wire = wire
         self._host = wire.host
         self._delivery_count = 0
@@ -84,7 +89,8 @@ class LinkEndpoint(ABC, Generic[T]):
     def take_flow(self, flow: p.Flow) -> None: ...
 
     @abstractmethod
-    async def _ask(self, resolver: Resolver) -> T | None: ...
+    async def _ask(self, resolver: Resolver) -> T | None:
+        """Returns the resolver's terminus for this link, or None if the address is not its own."""
 
     @abstractmethod
     def _start(self) -> None:
@@ -101,7 +107,7 @@ class LinkEndpoint(ABC, Generic[T]):
         """
         has_terminus = False
         try:
-            _check(self.attach)
+            _check_attach(self.attach)
             if namesake is not None:
                 namesake.fail(Amqp10Error(Condition.STOLEN, "another link has taken the name"))
                 await asyncio.wait([namesake.end(None)])
@@ -132,6 +138,7 @@ class LinkEndpoint(ABC, Generic[T]):
         raise Amqp10Error(Condition.NOT_FOUND, f"nothing has the address '{self.address}'")
 
     def fail(self, failure: BaseException) -> None:
+        """Ends the link, or its session or connection if the error's class requires that."""
         error = error_of(failure)
         if self.error is not None or self.phase is LinkPhase.ENDED:
             return
@@ -160,6 +167,7 @@ class LinkEndpoint(ABC, Generic[T]):
             self._wire.send(detach.encode())
 
     def _note(self, error: Amqp10Error | None) -> None:
+        """Keeps the error for the detach frame, unless there is an earlier one."""
         self.error = self.error or error
 
     def _send_flow(self, **fields: object) -> None:
@@ -172,7 +180,7 @@ class LinkEndpoint(ABC, Generic[T]):
             )
 
 
-def _check(attach: p.Attach) -> None:
+def _check_attach(attach: p.Attach) -> None:
     if attach.snd_settle_mode > p.SENDS_MIXED or attach.rcv_settle_mode > p.SETTLES_SECOND:
         raise Amqp10Error(Condition.INVALID_FIELD, "a settle mode is unknown")
     if attach.unsettled or attach.incomplete_unsettled:

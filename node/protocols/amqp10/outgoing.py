@@ -3,6 +3,11 @@
 The client grants *credit*, a number of messages, in a flow frame. With `drain`, it asks the node to
 send what is available and discard the remaining credit. The node answers `drain` and `echo` with a
 flow of its own. Unsettled deliveries wait in the session's *ledger* until their outcome arrives.
+
+The link's *terminus*, such as a queue, asks for `room` and calls `send`. An outcome arrives in
+`conclude`, and goes to the terminus with the message's *receipt*. If the client has left the
+delivery unsettled, the node *confirms* the outcome once it is in effect. An outcome within a
+transaction is a *retirement*, and waits for the commit.
 """
 
 from __future__ import annotations
@@ -49,7 +54,7 @@ class SessionLedger(DeliveryLedger[Delivery]):
 
     def _sort(self) -> None:
         self._is_sorted = True
-        self.restore(())
+        self.restore(())  # With nothing to restore, this only sorts.
 
 
 class OutgoingLink(LinkEndpoint[SourceTerminus]):
@@ -64,14 +69,14 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
             source.default_outcome = source.default_outcome or p.DELIVERY_FAILED
         self.unsettled = 0
         self._ledger = ledger
-        self._node = wire.host.node_deliveries
+        self._node_deliveries = wire.host.node_deliveries
         self._activity = wire.host.context.client
-        self._tags: dict[int, None] = {}  # of its deliveries in the ledger
+        self._unsettled_tags: dict[int, None] = {}  # of its deliveries in the ledger
         self._oversized: list[Any] = []  # the receipt of a message that the client cannot take
         self._own_timeout_ms = 0
         self._is_draining = False
         self._owes_flow = False  # A `drain` or `echo` is unanswered.
-        self._answering: asyncio.Task[None] | None = None  # prepares that answer
+        self._flow_task: asyncio.Task[None] | None = None  # prepares that answer
         self._work_before = 0  # `WORK.values` at the last `room`, to measure a delivery's cost
         # The client waits for the node to settle these, which it does once they are in effect.
         self._unconfirmed: list[tuple[Tagged[Delivery], p.Outcome]] = []
@@ -98,7 +103,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         return self.error is not None or self._wire.has_failed or self._host.has_failed
 
     @property
-    def _last_outcome(self) -> p.Outcome:
+    def _outcome_at_detach(self) -> p.Outcome:
         """The outcome of the deliveries that are unsettled when the link ends.
 
         Qpid JMS first settles what its application has seen. The rest was only prefetched, and
@@ -130,7 +135,10 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
     def room(self) -> int:
         if self.phase is not ATTACHED:
             return 0
-        if self.unsettled >= PREFETCH_MAX and self._node.unacknowledged >= NODE_UNACKNOWLEDGED_MAX:
+        if (
+            self.unsettled >= PREFETCH_MAX
+            and self._node_deliveries.unacknowledged >= NODE_UNACKNOWLEDGED_MAX
+        ):
             return 0
         self._work_before = WORK.values
         window = self._wire.room()
@@ -147,11 +155,11 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
             return
         self._wire.deliver(self.attach.handle, payload, is_settled)
         if not is_settled:
-            tag = self._wire.next_delivery
+            tag = self._wire.next_delivery  # the id that was just used, plus one
             self._ledger.outstanding[tag] = self, receipt
-            self._tags[tag] = None
+            self._unsettled_tags[tag] = None
             self.unsettled += 1
-            self._node.unacknowledged += 1
+            self._node_deliveries.unacknowledged += 1
         if converted := WORK.values - self._work_before:
             self._host.output.charge(_BYTES_PER_VALUE * converted)
         self._activity.delivered += 1
@@ -165,7 +173,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         if self.phase is ATTACHED:
             if self.credit:
                 self.terminus.wake()
-            if self._owes_flow and (self._answering is None or self._answering.done()):
+            if self._owes_flow and (self._flow_task is None or self._flow_task.done()):
                 self._answer_flow()
 
     # --- credit
@@ -186,13 +194,13 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         self._send_flow(drain=is_drained, properties=properties or {})
 
     def _answer_flow(self) -> None:
-        """Restarts `_answer`, because a running one may rely on counts from before the request."""
-        if self._answering is not None:
-            self._answering.cancel()
+        """Restarts `_send_owed_flow`, because a running one may rely on counts from before the request."""
+        if self._flow_task is not None:
+            self._flow_task.cancel()
         if self.phase is ATTACHED:
-            self._answering = self._host.parts.tasks.start(self._answer(), name="flow")
+            self._flow_task = self._host.parts.tasks.start(self._send_owed_flow(), name="flow")
 
-    async def _answer(self) -> None:
+    async def _send_owed_flow(self) -> None:
         """Sends the flow that is owed, unless deliveries must come first. Then `resume` follows."""
         try:
             if self._is_draining and self.credit:
@@ -204,7 +212,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         except Exception as failure:
             self.fail(failure)
             return
-        is_current = self._answering is asyncio.current_task()
+        is_current = self._flow_task is asyncio.current_task()
         if is_current and not self._wire.is_sending(self.attach.handle):
             self._owes_flow = False
             self._send_flow(drain=self._is_draining, available=available)
@@ -215,7 +223,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
             await self.terminus.drain()
             if self.room() or await self._available() == 0:
                 break
-            if not self.room():
+            if not self.room():  # Room may have returned while the messages were counted.
                 return False
         self._delivery_count += self.credit
         self.credit = 0
@@ -227,7 +235,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         with suppress(RequestRefused, TimeoutError):
             async with asyncio.timeout(_COUNT_S_MAX):
                 count = await self.terminus.available()
-                return count and min(count, p.UINT_MAX)
+                return None if count is None else min(count, p.UINT_MAX)
         return None
 
     # --- outcomes
@@ -238,9 +246,9 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         """Passes on the state of deliveries that have left the ledger."""
         was_full = self.unsettled >= PREFETCH_MAX
         for tag, _ in taken:
-            del self._tags[tag]
+            del self._unsettled_tags[tag]
         self.unsettled -= len(taken)
-        self._node.unacknowledged -= len(taken)
+        self._node_deliveries.unacknowledged -= len(taken)
         receipts = [receipt for _, (_, receipt) in taken]
         if isinstance(state, p.TransactionalState):
             outcome = state.outcome or self.default_outcome
@@ -274,12 +282,14 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
             self.fail(failure)
 
     def restore(self, taken: Tagged[Delivery]) -> None:
+        """Makes deliveries unsettled again, because their transaction was rolled back."""
         self._ledger.put_back(taken)
-        self._tags.update((tag, None) for tag, _ in taken)
+        self._unsettled_tags.update((tag, None) for tag, _ in taken)
         self.unsettled += len(taken)
-        self._node.unacknowledged += len(taken)
+        self._node_deliveries.unacknowledged += len(taken)
 
     def confirm(self, taken: Tagged[Delivery], outcome: p.Outcome) -> None:
+        """Tells the client that the node has settled the deliveries."""
         if self.phase is not LinkPhase.ENDED:
             deliveries = [(tag - 1) & p.UINT_MAX for tag, _ in taken]
             for body in dispositions(p.SENDER, deliveries, True, outcome):
@@ -308,31 +318,35 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         self._confirming = None
 
     async def _wind_down(self) -> None:
-        if self._answering is not None:
-            self._answering.cancel()
+        """Stops the terminus, gives each unsettled delivery an outcome, and awaits confirmations."""
+        if self._flow_task is not None:
+            self._flow_task.cancel()
         self._note(await self._host.closing_step(self.terminus.stop))
-        self._ledger.last_abandoned = max([self._ledger.last_abandoned, *self._tags])
-        if self._wire.is_sending(self.attach.handle):
-            self._wire.abandon()
-            # The client has not got the whole message, so no outcome of its choice may apply.
-            if taken := self._ledger.take(self._wire.next_delivery, False):
-                self.conclude(taken, UNSEEN, True)
-        if self._oversized:
-            self.apply(self._oversized, UNSEEN)
-        for index, tags in enumerate(slices(sorted(self._tags), SETTLED_PER_TURN)):
+        self._ledger.last_abandoned = max([self._ledger.last_abandoned, *self._unsettled_tags])
+        self._release_unsent()
+        for index, tags in enumerate(slices(sorted(self._unsettled_tags), SETTLED_PER_TURN)):
             if index:
                 await asyncio.sleep(0)
             outstanding = self._ledger.outstanding
             taken = [(tag, outstanding.pop(tag)) for tag in tags if tag in outstanding]
-            self.conclude(taken, self._last_outcome, True)
+            self.conclude(taken, self._outcome_at_detach, is_settled=True)
         if (confirming := self._confirming) is not None:
             self._note(await self._host.closing_step(lambda: asyncio.wait([confirming])))
             confirming.cancel()
 
+    def _release_unsent(self) -> None:
+        """Returns the messages that the client has not got whole, whatever its default outcome."""
+        if self._wire.is_sending(self.attach.handle):
+            self._wire.abandon()
+            if taken := self._ledger.take(self._wire.next_delivery, is_cumulative=False):
+                self.conclude(taken, UNSEEN, is_settled=True)
+        if self._oversized:
+            self.apply(self._oversized, UNSEEN)
+
 
 @dataclass(slots=True)
 class _Retirement:
-    """Implements `Retirement`."""
+    """An outcome that waits for the end of its transaction. It implements `Retirement`."""
 
     transaction: bytes
     receipts: list[Any]

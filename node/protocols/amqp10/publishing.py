@@ -1,4 +1,10 @@
-"""Publishes the messages of a link through exchanges. The default one reaches a queue by name."""
+"""Publishes the messages of a link through exchanges. The default one reaches a queue by name.
+
+Each message is parsed into a record, routed, and added to the publisher's batch or to a
+transaction. The client then gets an *outcome*: accepted, released if no queue matches, or rejected.
+`delivery` is the message's id on the link, or PRESETTLED if the client wants no outcome. `within`
+is its transaction, if it has one.
+"""
 
 from __future__ import annotations
 
@@ -59,10 +65,10 @@ class ExchangeTarget(TargetTerminus):
         self._link = link
         self._address_of = address_of
         self._activity = link.peer.context.client
-        # Many publishers change only the body. This caches the last message's `Envelope.prefix`,
-        # its routing, and its serialized record without the value.
-        self._last: tuple[bytes, _Routing, bytes] | None = None
-        self._priority: tuple[str, int] | None = None  # the last queue, and its default
+        # Many publishers change only the body. This caches the bytes before the last message's
+        # body, its routing, and its serialized record without the value.
+        self._last_parsed: tuple[bytes, _Routing, bytes] | None = None
+        self._last_priority: tuple[str, int] | None = None  # the last queue, and its default
 
     async def start(self) -> None:
         peer = self._link.peer
@@ -70,11 +76,12 @@ class ExchangeTarget(TargetTerminus):
         self.publisher.on_answers = self._answer
 
     def receive(self, delivery: int, payload: bytes, transaction: bytes | None) -> Waiting:
+        """Takes a message. Returns an awaitable if it is large, or must wait for room or its route."""
         within = None if transaction is None else transaction_of(self._link.peer, transaction)
         value = None
-        if self._last is not None:
-            prefix, routing, fields = self._last
-            value = value_after(prefix, payload)
+        if self._last_parsed is not None:
+            prefix, routing, fields = self._last_parsed
+            value = value_after(prefix, payload)  # None unless only the body differs
         if value is None:
             try:
                 routing, fields, value = self._open(payload)
@@ -112,11 +119,11 @@ class ExchangeTarget(TargetTerminus):
         keys = (key, *_extra_routing_keys(message))
         if len(keys) > 1:
             add_extra_keys(record, ExtraKeys(keys[1:]))
-        matched = message.annotations | message.application_properties
-        routing = _Routing(exchange, keys, lambda: routing_headers(matched), lambda: record)
+        headers = message.annotations | message.application_properties
+        routing = _Routing(exchange, keys, lambda: routing_headers(headers), lambda: record)
         fields = record.SerializeToString()
         if 0 < len(prefix) <= _REMEMBERED_BYTES_MAX:
-            self._last = prefix, routing, fields
+            self._last_parsed = prefix, routing, fields
         return routing, fields, value
 
     def _default_priority(self, queue: str) -> int:
@@ -125,12 +132,14 @@ class ExchangeTarget(TargetTerminus):
         Messages sent to the queue's JMS address get that default, and would overtake these.
         """
         peer = self._link.peer
-        if self._priority is None or self._priority[0] != queue:
-            is_jms = peer.parts.api.destinations.directory.is_jms_queue(
-                peer.context.namespace, queue
-            )
-            self._priority = queue, DEFAULT_PRIORITY if is_jms else 0
-        return self._priority[1]
+        if self._last_priority is not None:
+            last_queue, priority = self._last_priority
+            if last_queue == queue:
+                return priority
+        is_jms = peer.parts.api.destinations.directory.is_jms_queue(peer.context.namespace, queue)
+        priority = DEFAULT_PRIORITY if is_jms else 0
+        self._last_priority = queue, priority
+        return priority
 
     async def _add_after_waiting(self, delivery: int, routing: _Routing, data: bytes) -> None:
         publisher = self.publisher
@@ -174,27 +183,28 @@ class ExchangeTarget(TargetTerminus):
             except RequestRefused as refused:
                 reject(self._link, [delivery], refused, within)
 
-        if (known := self.publisher.route(*routing)) is None:
+        if (known_route := self.publisher.route(*routing)) is None:
             return resolve_and_add()
-        add(known)
+        add(known_route)
         return None
 
     def _release(self, delivery: int, state: p.DeliveryState) -> None:
         self._link.settle([delivery], state)
 
     def _answer(self, deliveries: list[int], refusals: list[RequestRefused | None]) -> None:
+        """Sends the outcomes of one batch. A refusal of None means that the message is stored."""
         if not any(refusals):
             self._link.settle(deliveries, p.ACCEPTED)
             return
-        groups: dict[RequestRefused | None, list[int]] = {}
+        by_refusal: dict[RequestRefused | None, list[int]] = {}
         for delivery, refused in zip(deliveries, refusals, strict=True):
             # A sender that wants no outcome keeps its link when a queue is full.
-            is_dropped = (
+            is_harmless = (
                 refused is None or isinstance(refused, RefusedByAll) or is_overflow(refused)
             )
-            if delivery != PRESETTLED or not is_dropped:
-                groups.setdefault(refused, []).append(delivery)
-        for refused, group in groups.items():
+            if delivery != PRESETTLED or not is_harmless:
+                by_refusal.setdefault(refused, []).append(delivery)
+        for refused, group in by_refusal.items():
             if refused is None:
                 self._link.settle(group, p.ACCEPTED)
             elif refused.error.outcome_known:
@@ -211,6 +221,7 @@ class ExchangeTarget(TargetTerminus):
 def reject(
     link: TargetLink, deliveries: list[int], failure: Exception, within: Transaction | None = None
 ) -> None:
+    """Rejects deliveries and fails their transaction. A fatal error fails the link instead."""
     error = error_of(failure)
     if within is not None:
         within.fail(error.text)

@@ -1,4 +1,7 @@
-"""Writes the frames of one session within its windows, which count transfer frames.
+"""Writes the frames of one session, and implements its flow control (AMQP 1.0, section 2.5.6).
+
+Each side numbers its transfer frames, and announces in flow frames a *window* of how many more it
+accepts. A *delivery* is one message, which takes several transfers if it exceeds the frame size.
 
 Counters here never wrap. They are reduced to 32 bits when they are sent.
 """
@@ -63,6 +66,8 @@ class Host(Peer, Protocol):
 
 @dataclass(slots=True)
 class _Unsent:
+    """A delivery of several frames, whose payload has been sent up to the index `at`."""
+
     handle: int
     delivery: int
     is_settled: bool
@@ -83,10 +88,10 @@ class SessionWire:
         self.has_failed = False
         self.next_delivery = 0
         self.unsent: _Unsent | None = None  # This delivery waits for the window or the socket.
-        self._next_incoming = begin.next_outgoing_id
-        self._renew_at = self._next_incoming + INCOMING_WINDOW // 2
-        self._next_outgoing = 0
-        self._remote_window = begin.incoming_window
+        self._next_incoming = begin.next_outgoing_id  # the number of the client's next transfer
+        self._renew_window_at = self._next_incoming + INCOMING_WINDOW // 2
+        self._next_outgoing = 0  # the number of the node's next transfer
+        self._remote_window = begin.incoming_window  # how many more the client accepts
 
     def room(self) -> int:
         """Returns how many deliveries of one frame each may begin."""
@@ -94,12 +99,13 @@ class SessionWire:
         return self._remote_window if is_ready else 0
 
     def count_transfer(self) -> None:
+        """Counts a transfer from the client, and renews the node's window when half is used."""
         self._next_incoming += 1
-        if self._next_incoming >= self._renew_at:
+        if self._next_incoming >= self._renew_window_at:
             self.send_flow()
 
     def take_window(self, flow: p.Flow) -> bool:
-        """Returns whether the client's window has reopened."""
+        """Updates the client's window from its flow, and returns whether it has reopened."""
         in_flight = serial_distance(flow.next_incoming_id or 0, self._next_outgoing)
         if in_flight < 0:
             text = "next-incoming-id is beyond the transfers that have been sent"
@@ -116,7 +122,7 @@ class SessionWire:
             self.host.fail(ConnectionFailure(Condition.FRAME_SIZE_TOO_SMALL, text))
 
     def send_flow(self, **link_fields: Any) -> None:
-        self._renew_at = self._next_incoming + INCOMING_WINDOW // 2
+        self._renew_window_at = self._next_incoming + INCOMING_WINDOW // 2
         flow = p.Flow(
             next_incoming_id=self._next_incoming & p.UINT_MAX,
             incoming_window=INCOMING_WINDOW,
@@ -158,7 +164,7 @@ class SessionWire:
             fields = unsent.handle, unsent.delivery, unsent.is_settled, has_more
             output.send(transfer_frame(self.channel, *fields, unsent.payload[start : unsent.at]))
             if not has_more:
-                self._forget(unsent)
+                self._clear_unsent(unsent)
 
     def is_sending(self, handle: int) -> bool:
         return self.unsent is not None and self.unsent.handle == handle
@@ -166,9 +172,9 @@ class SessionWire:
     def abandon(self) -> None:
         """Drops the rest of a delivery whose link detaches."""
         if self.unsent is not None:
-            self._forget(self.unsent)
+            self._clear_unsent(self.unsent)
             asyncio.get_running_loop().call_soon(self.host.resume_output)
 
-    def _forget(self, unsent: _Unsent) -> None:
+    def _clear_unsent(self, unsent: _Unsent) -> None:
         self.unsent = None
         self.host.output.keep(-len(unsent.payload))

@@ -2,6 +2,10 @@
 
 The intake stands between the socket and the protocol's parser. A *turn* is one call of the
 connection's `advance`, in which it takes input from the parser.
+
+Held input is of three kinds, whose sum is reported to the `MemoryBudget`: bytes in the parser,
+*partial* messages that the protocol is assembling, and the *backlog* of complete commands that wait
+to be executed.
 """
 
 from __future__ import annotations
@@ -44,6 +48,9 @@ class Intake:
 
     Any object can call `pause` with itself as the *holder*. Reading continues once every holder
     has called `resume`.
+
+    A pause has two effects. `is_stopped` at once tells the protocol to take nothing more from the
+    parser. The socket follows at the next `settle`, which updates `is_reading`.
     """
 
     def __init__(
@@ -56,23 +63,23 @@ class Intake:
     ) -> None:
         self.received_bytes = 0
         self.is_reading = True
-        self.is_discarding = False
+        self.is_discarding = False  # Set for good by `discard`.
         self.is_stopped = False  # The protocol must take no input, as it is paused or discarded.
         self._transport = transport
         self._connection = connection
         self._budget = budget
         self._parser = parser
         self._turns = turns
-        self._holders: dict[object, None] = {}
+        self._paused_by: dict[object, None] = {}
         self._backlog_bytes = 0  # of complete commands that wait to be executed
         self._partial_bytes = 0  # of incomplete messages, and of commands that never pause reading
-        self._is_ending = False  # Set by `stop_pausing`.
+        self._ignores_pauses = False  # Set by `stop_pausing`.
         self._is_scheduled = False  # A call of `_take_turn` is pending.
         self._is_counted = True  # The held bytes count against the memory budget.
 
     @property
     def is_paused(self) -> bool:
-        return bool(self._holders)
+        return bool(self._paused_by)
 
     @property
     def account(self) -> str:
@@ -81,7 +88,7 @@ class Intake:
     def advance(self) -> None:
         """Advances the connection now, or in its turn if others have kept the event loop busy."""
         if self._turns.is_exhausted:
-            self._holders[_TURN] = None
+            self._paused_by[_TURN] = None
             self.is_stopped = True
             self._is_scheduled = True
             self._turns.defer(self._take_turn)
@@ -99,7 +106,7 @@ class Intake:
 
         Each `advance` of a connection ends with this. `is_full` pauses reading until the next one.
         """
-        should_read = not (is_full or self._holders)
+        should_read = not (is_full or self._paused_by)
         if self.is_reading != should_read and not self._transport.is_closing():
             self.is_reading = should_read
             if should_read:
@@ -111,16 +118,16 @@ class Intake:
             self._budget.receiving.hold(self, incomplete + self._backlog_bytes)
 
     def pause(self, holder: object) -> None:
-        if holder == _TURN or not self._is_ending:
-            self._holders[holder] = None
+        if holder == _TURN or not self._ignores_pauses:
+            self._paused_by[holder] = None
             self.is_stopped = True
-            self._schedule()
+            self._schedule_turn()
 
     def resume(self, holder: object) -> None:
-        if holder in self._holders:
-            del self._holders[holder]
-            self.is_stopped = self.is_discarding or bool(self._holders)
-            self._schedule()
+        if holder in self._paused_by:
+            del self._paused_by[holder]
+            self.is_stopped = self.is_discarding or bool(self._paused_by)
+            self._schedule_turn()
 
     def yield_turn(self) -> None:
         """Pauses until the next turn of the event loop, so that other connections are served."""
@@ -128,10 +135,10 @@ class Intake:
 
     def stop_pausing(self) -> None:
         """Ignores all pauses except `yield_turn`, so that a closing connection reads to the end."""
-        self._is_ending = True
-        self._holders.clear()
+        self._ignores_pauses = True
+        self._paused_by.clear()
         self.is_stopped = self.is_discarding
-        self._schedule()
+        self._schedule_turn()
 
     def discard(self) -> None:
         """Drops the input that has not been taken, and all later input."""
@@ -144,6 +151,7 @@ class Intake:
         self._budget.receiving.hold(self, 0)
 
     def detach(self) -> None:
+        """Drops the reference to a connection that has ended. Late calls then have no effect on it."""
         self._connection = RELEASED
 
     def abort(self, why: str) -> None:
@@ -164,45 +172,48 @@ class Intake:
         flow control must bound such commands."""
         if not may_pause:
             self._partial_bytes += size
-            self._schedule()
+            self._schedule_turn()
             return
         self._backlog_bytes += size
-        if abs(size) > LARGE_BODY_BYTES:
+        is_large = abs(size) > LARGE_BODY_BYTES
+        if is_large:
             self._budget.bodies.keep(self, size)
-        high = SCARCE_BACKLOG_BYTES_HIGH if self._budget.is_input_scarce else BACKLOG_BYTES_HIGH
-        if self._backlog_bytes > high:
+        backlog_max = (
+            SCARCE_BACKLOG_BYTES_HIGH if self._budget.is_input_scarce else BACKLOG_BYTES_HIGH
+        )
+        if self._backlog_bytes > backlog_max:
             self.pause(_BACKLOG)
-        elif self._holders and self._backlog_bytes <= high // 2:
+        elif self._paused_by and self._backlog_bytes <= backlog_max // 2:
             self.resume(_BACKLOG)
-        if abs(size) > LARGE_BODY_BYTES:
-            self._schedule()  # This corrects the node's total.
+        if is_large:
+            self._schedule_turn()  # This corrects the node's total.
         elif not self._backlog_bytes:
             self._release_held()
 
     def _release_held(self) -> None:
         """Corrects the node's total after the last command. Only further input needs a turn."""
         if self._partial_bytes or self._parser.size:
-            self._schedule()
+            self._schedule_turn()
         else:
             self._budget.receiving.hold(self, 0)
 
     def reserve(self, size: int) -> None:
         """Pauses reading until the node has room for a body above LARGE_BODY_BYTES."""
-        if not self._is_ending:
+        if not self._ignores_pauses:
             self._budget.bodies.reserve(self, size)
 
     def release(self, size: int) -> None:
         self._budget.bodies.release(self, size)
 
-    def _schedule(self) -> None:
+    def _schedule_turn(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self._take_turn)
 
     def _take_turn(self) -> None:
         self._is_scheduled = False
-        self._holders.pop(_TURN, None)
-        self.is_stopped = self.is_discarding or bool(self._holders)
+        self._paused_by.pop(_TURN, None)
+        self.is_stopped = self.is_discarding or bool(self._paused_by)
         self.advance()
 
 
@@ -225,7 +236,9 @@ class FrameBuffer(ABC):
 
     def feed(self, data: bytes) -> None:
         if self._skipping:
-            data, self._skipping = data[self._skipping :], max(self._skipping - len(data), 0)
+            skipped = self._skipping
+            self._skipping = max(skipped - len(data), 0)
+            data = data[skipped:]
         if self._data or self._later:
             self._later += data
         else:

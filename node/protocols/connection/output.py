@@ -2,6 +2,13 @@
 
 Replies are always accepted. Deliveries, which the node sends unasked, must stop while `has_room` is
 false.
+
+Deliveries stop for one of these reasons, and the connection's `resume_output` restarts them:
+- This turn of the event loop has produced TURN_BYTES_HIGH. The next `flush` ends that.
+- A costly frame is being encoded in steps.
+- The client does not read, so the transport has called `pause`.
+- The node's `SendingBudget` is *tight*, that is, short of memory. This shows in `must_wait` instead
+  of `has_room`, and `retry` ends it.
 """
 
 from __future__ import annotations
@@ -46,8 +53,8 @@ _DELIVERING, _REPLYING, _CLOSING, _ENDED = _OutputPhase
 class Output:
     """The output buffer of one connection. It sends the frames of an event loop turn in one write.
 
-    A costly frame is encoded in steps over several turns, and later frames queue behind it.
-    The connection's `resume_output` is called whenever `has_room` becomes true again.
+    Frames gather in `_frames` until `flush` passes them to the transport. A costly frame is encoded
+    over several turns, during which it and all later frames wait in `_postponed`.
     """
 
     def __init__(
@@ -59,24 +66,24 @@ class Output:
         self._connection = connection
         self._budget = budget
         self._frames: list[bytes] = []  # for the next `flush`
-        self._size = 0  # of `_frames`
-        self._held_bytes = 0  # the unsent total that was last reported to the budget
+        self._frames_bytes = 0  # of `_frames`
+        self._reported_bytes = 0  # the unsent total that was last reported to the budget
         self._charged_bytes = 0  # added by `charge` since the last `flush`
         # The frame that is being encoded in steps, then the frames behind it, with their sizes.
-        self._later: deque[tuple[Steps[bytes] | bytes, int]] = deque()
-        self._later_bytes = 0
+        self._postponed: deque[tuple[Steps[bytes] | bytes, int]] = deque()
+        self._postponed_bytes = 0
         self._kept_bytes = 0  # added by `keep`
         self.is_paused = False  # The socket takes no more, because the client does not read.
         self._phase = _DELIVERING
         # After a large message, the client counts as busy until this loop time or its next input.
         self.busy_until = 0.0
         self._has_sent_large = False
-        self._retry: asyncio.TimerHandle | None = None  # Set while deliveries are held back.
+        self._retry_timer: asyncio.TimerHandle | None = None  # Set while deliveries are held back.
         self._retry_s = _RETRY_S
 
     def send(self, frames: bytes) -> None:
         """Collects frames. All those of one turn of the event loop leave in one write."""
-        if self._later:
+        if self._postponed:
             self._postpone(frames, len(frames))
         elif self._phase is not _ENDED:
             self._collect(frames)
@@ -85,17 +92,20 @@ class Output:
         if not self._frames:
             asyncio.get_running_loop().call_soon(self.flush)
         self._frames.append(frames)
-        self._size += len(frames)
-        if self._size >= TURN_BYTES_HIGH:
+        self._frames_bytes += len(frames)
+        if self._frames_bytes >= TURN_BYTES_HIGH:
             self.has_room = False
-            self._hold_unsent()
+            self._report_unsent()
 
     def send_steps(self, steps: Steps[bytes], size: int, work: PacedWork) -> None:
-        """Sends the result of an encoding of about `size` bytes, which yields only if it is costly.
-        Deliveries and later frames wait for it."""
+        """Sends the frame, of about `size` bytes, that the generator `steps` returns.
+
+        A cheap encoding returns without yielding, and is sent at once. Otherwise `work` runs the
+        remaining steps, while deliveries and later frames wait.
+        """
         if self._phase is _ENDED:
             return
-        if self._later:
+        if self._postponed:
             self._postpone(steps, size)
             return
         try:
@@ -103,31 +113,31 @@ class Output:
         except StopIteration as end:
             self.send(end.value)
             return
-        self._later.append((steps, size))
-        self._later_bytes = size
-        work.start(self._encode_later(cost_us))
-        if self._later:
+        self._postponed.append((steps, size))
+        self._postponed_bytes = size
+        work.start(self._encode_postponed(cost_us))
+        if self._postponed:
             self.has_room = False
-            self._hold_unsent()
+            self._report_unsent()
 
     def _postpone(self, frames: Steps[bytes] | bytes, size: int) -> None:
-        self._later.append((frames, size))
-        self._later_bytes += size
-        self._hold_unsent()
+        self._postponed.append((frames, size))
+        self._postponed_bytes += size
+        self._report_unsent()
 
-    def _encode_later(self, cost_us: int) -> Iterator[int]:
-        """Encodes and sends the frames of `_later`. Yields each step's cost in microseconds."""
+    def _encode_postponed(self, cost_us: int) -> Iterator[int]:
+        """Encodes and sends the frames of `_postponed`. Yields each step's cost in microseconds."""
         yield cost_us
-        while self._later:
-            frames, size = self._later[0]
+        while self._postponed:
+            frames, size = self._postponed[0]
             if not isinstance(frames, bytes):
                 try:
                     yield next(frames)
                     continue
                 except StopIteration as end:
                     frames = end.value
-            self._later.popleft()
-            self._later_bytes -= size
+            self._postponed.popleft()
+            self._postponed_bytes -= size
             self._collect(frames)
         if self._phase is _CLOSING:
             self.close()
@@ -136,13 +146,13 @@ class Output:
         """Counts output that the protocol's flow control holds back, or releases it."""
         self._kept_bytes += size
         if self._phase is not _ENDED:
-            self._hold_unsent()
+            self._report_unsent()
 
     def charge(self, size: int) -> None:
         """Ends the turn as early as `size` more bytes would, because a delivery was costly."""
         if self._frames:
             self._charged_bytes += size
-            if self._size + self._charged_bytes >= TURN_BYTES_HIGH:
+            if self._frames_bytes + self._charged_bytes >= TURN_BYTES_HIGH:
                 self.has_room = False
 
     def write(self, parts: list[Buffer]) -> None:
@@ -150,29 +160,30 @@ class Output:
         if self._frames:
             parts = [*self._frames, *parts]
             self._frames = []
-            self._size = 0
+            self._frames_bytes = 0
         if self._phase is _ENDED or self._transport.is_closing():
             return
         self._transport.writelines(parts)
         size = sum(map(len, parts))
         self.sent_bytes += size
         if self.is_paused:  # The transport keeps whole parts, however much of them it has sent.
-            self._hold(self._held_bytes + size)
+            self._report(self._reported_bytes + size)
 
     def flush(self) -> None:
+        """Writes the collected frames, and resumes deliveries unless something still blocks them."""
         self._charged_bytes = 0
         frames = self._frames
-        size = self._size
+        size = self._frames_bytes
         self._frames = []
-        self._size = 0
+        self._frames_bytes = 0
         if self._phase is _ENDED or self._transport.is_closing():
             return
         if frames:
             self.sent_bytes += size
             self._transport.write(b"".join(frames))
-        if self.is_paused or self._held_bytes:
-            self._hold_unsent()
-        is_blocked = self.is_paused or self._later
+        if self.is_paused or self._reported_bytes:
+            self._report_unsent()
+        is_blocked = self.is_paused or self._postponed
         if self._phase is _DELIVERING and not self.has_room and not is_blocked:
             self.has_room = True
             self._connection.resume_output()
@@ -195,7 +206,7 @@ class Output:
         self._phase = max(self._phase, _CLOSING)
         self.has_room = False
         self.flush()
-        if not self._later:
+        if not self._postponed:
             self._transport.close()
 
     def end(self) -> None:
@@ -203,25 +214,25 @@ class Output:
         self._phase = _ENDED
         self.has_room = False
         self._frames = []
-        self._size = 0
-        self._later_bytes = 0
-        self._later.clear()
+        self._frames_bytes = 0
+        self._postponed_bytes = 0
+        self._postponed.clear()
         self._stop_waiting()
-        self._hold(0)
+        self._report(0)
 
     def detach(self) -> None:
         self._connection = RELEASED
 
-    def _hold_unsent(self) -> None:
+    def _report_unsent(self) -> None:
         unread = self._transport.get_write_buffer_size() if self.is_paused else 0
-        self._hold(self._size + self._later_bytes + self._kept_bytes + unread)
+        self._report(self._frames_bytes + self._postponed_bytes + self._kept_bytes + unread)
 
-    def _hold(self, size: int) -> None:
+    def _report(self, size: int) -> None:
         """Reports the unsent total to the budget. A large increase marks the client as busy."""
-        if size - self._held_bytes >= LARGE_OUTPUT_BYTES:
+        if size - self._reported_bytes >= LARGE_OUTPUT_BYTES:
             self._has_sent_large = True
             self.busy_until = asyncio.get_running_loop().time() + STALLED_S
-        self._held_bytes = size
+        self._reported_bytes = size
         self._budget.hold(self, size)
 
     # --- holding deliveries back while the node's `SendingBudget` is tight
@@ -236,7 +247,7 @@ class Output:
 
     @property
     def is_held_back(self) -> bool:
-        return self._retry is not None
+        return self._retry_timer is not None
 
     def abort(self, why: str) -> None:
         self._connection.abort(why)
@@ -246,6 +257,7 @@ class Output:
         if self._phase is _ENDED:
             return False
         if self._unsent_bytes() > _UNSENT_BYTES_HIGH:
+            # It waits for its own client, so it gives up its place among the budget's waiters.
             self._budget.forget(self)
         elif self._budget.admits(self, self._risk()):
             self._retry_s = _RETRY_S
@@ -254,16 +266,16 @@ class Output:
         return True
 
     def _retry_later(self) -> None:
-        if self._retry is None:
-            self._retry = asyncio.get_running_loop().call_later(self._retry_s, self.retry)
+        if self._retry_timer is None:
+            self._retry_timer = asyncio.get_running_loop().call_later(self._retry_s, self.retry)
             self._retry_s = min(2 * self._retry_s, _RETRY_S_MAX)
 
     def retry(self) -> None:
         """Resumes deliveries that were held back, or sets the timer again."""
-        if self._retry is None:
+        if self._retry_timer is None:
             return
-        self._retry.cancel()
-        self._retry = None
+        self._retry_timer.cancel()
+        self._retry_timer = None
         if not self._budget.may_resume(self, self._risk()):
             self._retry_later()
         elif not (self._budget.is_tight and self.must_wait()):
@@ -273,16 +285,17 @@ class Output:
     def note_answer(self) -> None:
         """Records that the client has sent input, so it is no longer busy with a large message."""
         self.busy_until = 0.0
-        if self._retry is not None:
+        if self._retry_timer is not None:
             asyncio.get_running_loop().call_soon(self.retry)
 
     def _stop_waiting(self) -> None:
         self._budget.forget(self)
-        if self._retry is not None:
-            self._retry.cancel()
-            self._retry = None
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
+            self._retry_timer = None
 
     def _risk(self) -> Risk:
+        """Estimates how much memory the next delivery would occupy, and for how long."""
         if self.busy_until > asyncio.get_running_loop().time():
             return Risk.BUSY
         if self._has_sent_large or not self._connection.expects_small_output():

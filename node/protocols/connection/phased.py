@@ -40,7 +40,12 @@ class Phase(Enum):
 
 
 class PhasedConnection(ClientConnection):
-    """Serves a protocol with a session, whose clients need not wait for their answers."""
+    """Serves a protocol with a session, whose clients need not wait for their answers.
+
+    Every event calls `advance`, which starts commands and moves through `Phase`. An *answer* is the
+    reply that a started command still owes. From the end of the input, a deadline limits the
+    remaining phases.
+    """
 
     # A client may send for a while without reading. Its commands wait at either of these limits.
     answers_max: int
@@ -54,8 +59,9 @@ class PhasedConnection(ClientConnection):
         self._closing: asyncio.Task[None] | None = None  # runs `_finish`
         self._reserved_bytes = 0  # for a large command that is still arriving
         self._steps_left = _STEPS_PER_TURN
-        self._has_eof = False
+        self._has_eof = False  # The client has closed its sending side, but may still read.
         self._give_up_at = inf
+        # The one deadline timer limits the login first, and the closing once `_give_up_at` is set.
         self.set_deadline(LOGIN_S_MAX, partial(self.abort, "it has not logged in in time"))
 
     # --- what a protocol provides
@@ -135,7 +141,7 @@ class PhasedConnection(ClientConnection):
         return True
 
     def on_lost(self) -> None:
-        self._give_up_at = inf  # The deadline has been cleared.
+        self._give_up_at = inf  # `connection_lost` has cleared the deadline.
         self._expect_end()
 
     def resume_writing(self) -> None:
@@ -148,6 +154,7 @@ class PhasedConnection(ClientConnection):
             info.state = "closing"
 
     def advance(self) -> None:
+        """Starts the commands that can start, and enters each phase whose condition is met."""
         is_waiting = False
         if self._phase is Phase.TAKING:
             is_waiting = not self.intake.is_discarding and self._take_commands()
@@ -186,6 +193,7 @@ class PhasedConnection(ClientConnection):
                     if self._reserved_bytes:
                         self._release_reservation()
                 elif not self._reserved_bytes and self._expected_bytes() > LARGE_BODY_BYTES:
+                    # The next command is incomplete and large, so it needs memory to be read.
                     self._reserved_bytes = self._expected_bytes()
                     self.intake.reserve(self._reserved_bytes)
                 elif not self._decode():
@@ -232,13 +240,15 @@ class PhasedConnection(ClientConnection):
         self._stop_waiting()
 
     def _expect_end(self) -> None:
-        """Executes the commands that have been received, as a client need not wait for answers."""
+        """Prepares for the end of the input. The commands that have arrived are still executed,
+        because a client may close without waiting for their answers."""
         self.output.stop_deliveries()
         self.intake.stop_pausing()
         self._give_up_in(_FINISHING_S_MAX)
         self.advance()
 
     def end_input(self) -> None:
+        """Enters ANSWERING, and drops the commands that have not started."""
         if self._phase is Phase.TAKING:
             self._phase = Phase.ANSWERING
             self.intake.discard()
@@ -263,11 +273,11 @@ class PhasedConnection(ClientConnection):
 
     async def _linger(self, within_s: float = inf) -> None:
         """Waits for silence, as closing with unread input resets a socket and can lose output."""
-        received_bytes = -1
+        received_bytes = -1  # This forces the first round.
         rounds = within_s / _QUIET_S
         while rounds > 0 and not self.is_lost and received_bytes < self.intake.received_bytes:
             received_bytes = self.intake.received_bytes
-            rounds = rounds - 1
+            rounds -= 1
             await asyncio.sleep(_QUIET_S)
 
     def _on_finished(self, _task: object) -> None:

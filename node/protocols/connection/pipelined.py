@@ -1,4 +1,9 @@
-"""Runs the requests of a connection concurrently, and confirms them in the order of arrival."""
+"""Runs the requests of a connection concurrently, and confirms them in the order of arrival.
+
+Each request becomes an `Exchange`, whose handler runs as a task. A request starts when the earlier
+ones allow it (`has_turn`), and the user's quota and the node's memory do (`admits`). Every event
+that can change either answer calls `advance`, which tries again.
+"""
 
 from __future__ import annotations
 
@@ -46,11 +51,11 @@ class PipelinedConnection(ClientConnection):
     def __init__(self, server: ProtocolServer, parser: Parser, login_operation: str) -> None:
         super().__init__(server, parser, login_operation)
         self._callers = server.node.api.callers
-        self._exchanges: deque[Exchange] = deque()
+        self._exchanges: deque[Exchange] = deque()  # started and not yet answered, oldest first
         self._in_flight_bytes = 0
         # The delays, in seconds, that the user's quota imposes before the next request.
-        self._pauses: Iterator[float] | None = None
-        self._pause_timer: asyncio.TimerHandle | None = None
+        self._quota_pauses: Iterator[float] | None = None
+        self._quota_timer: asyncio.TimerHandle | None = None
 
     @abstractmethod
     def start_requests(self) -> bool:
@@ -76,8 +81,8 @@ class PipelinedConnection(ClientConnection):
         Ask before the request has been read, because until then its wait costs no memory.
         """
         if traffic is not None and self._callers.has_quota(self.login.context, traffic):
-            self._start_pause(traffic)
-            if self._pause_timer is not None:
+            self._start_quota_pause(traffic)
+            if self._quota_timer is not None:
                 return False
         if traffic is Traffic.CONSUME and self.is_congested:
             return False
@@ -90,8 +95,9 @@ class PipelinedConnection(ClientConnection):
         request: T,
     ) -> None:
         """Starts a handler. It must not raise, because an exception in a task stops the node."""
-        self.budget.receiving.hold(self.intake, 0)  # The next request is a new transfer.
-        self._pauses = None
+        # The budget evicts the oldest input first, so the age must restart with each request.
+        self.budget.receiving.hold(self.intake, 0)
+        self._quota_pauses = None
         if exchange.cancels_on_close and self.is_lost:
             return
         if exchange.overlaps and exchange.traffic is not None:
@@ -111,6 +117,7 @@ class PipelinedConnection(ClientConnection):
         intake = self.intake
         if self.server.is_stopping:
             intake.discard()
+        # *Blocked* means that a request may be left in the parser, to be started later.
         is_blocked = intake.is_paused if intake.is_stopped else self.start_requests()
         if not self._exchanges:
             if self.is_lost and (intake.is_discarding or not is_blocked):
@@ -130,7 +137,7 @@ class PipelinedConnection(ClientConnection):
         self.login.end()
         self.budget.requests.forget(self)
         self.intake.stop_pausing()
-        if self._pause_timer is not None:
+        if self._quota_timer is not None:
             self.intake.discard()  # Closed connections are not counted, so they must not linger.
         for exchange in self._exchanges:
             if exchange.task is not None and exchange.cancels_on_close:
@@ -145,15 +152,18 @@ class PipelinedConnection(ClientConnection):
                 exchange.task.cancel()
         self.advance()
 
-    def _start_pause(self, traffic: Traffic) -> None:
-        if self._pause_timer is None:
-            if self._pauses is None:
-                self._pauses = self._callers.quota_pauses(self.login.context, traffic)
-            if (pause_s := next(self._pauses, None)) is not None:
-                self._pause_timer = asyncio.get_running_loop().call_later(pause_s, self._end_pause)
+    def _start_quota_pause(self, traffic: Traffic) -> None:
+        """Sets `_quota_timer` if the user's quota requires a further pause."""
+        if self._quota_timer is None:
+            if self._quota_pauses is None:
+                self._quota_pauses = self._callers.quota_pauses(self.login.context, traffic)
+            if (pause_s := next(self._quota_pauses, None)) is not None:
+                self._quota_timer = asyncio.get_running_loop().call_later(
+                    pause_s, self._end_quota_pause
+                )
 
-    def _end_pause(self) -> None:
-        self._pause_timer = None
+    def _end_quota_pause(self) -> None:
+        self._quota_timer = None
         self.advance()
 
     def _finish(self, exchange: Exchange, task: asyncio.Task[None]) -> None:
@@ -162,7 +172,7 @@ class PipelinedConnection(ClientConnection):
         exchange.is_last |= task.cancelled()
         self.budget.requests.count(self, exchange.account, exchange.traffic, -exchange.size)
         replies: list[Buffer] = []
-        is_last = False
+        is_last = False  # Replies behind the connection's last one are dropped.
         while self._exchanges and self._exchanges[0].task is None:
             done = self._exchanges.popleft()
             self._in_flight_bytes -= done.size

@@ -1,4 +1,10 @@
-"""Executes the packets of a connected client, and sends its deliveries."""
+"""Executes the packets of a connected client, and sends its deliveries.
+
+In either direction, a PUBLISH gets no answer at QoS 0, and PUBACK at QoS 1. At QoS 2, the receiver
+answers PUBREC, the sender *releases* the packet id with PUBREL, and the receiver ends with PUBCOMP.
+
+The parser splits a long SUBSCRIBE or UNSUBSCRIBE into *parts*, which share one reply.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +44,8 @@ Blocking = Coroutine[Any, Any, None]
 _DELIVERIES_PER_TURN = 512
 _PROPERTIES_PER_DELIVERY = 8  # This many cost as much as a delivery.
 _NOT_FOUND = MqttError(Reason.PACKET_IDENTIFIER_NOT_FOUND, "")
+_ANSWER_BY_QOS = (None, Kind.PUBACK, Kind.PUBREC)
+_FIRST_ERROR_CODE = 0x80
 
 
 class Host(Receiver, Protocol):
@@ -100,12 +108,12 @@ class Session:
         self._aliases = TopicAliases()
         self._is_subscribing = False  # Clients expect SUBACK before the first message.
         # These collect the answer to the parts of a SUBSCRIBE or UNSUBSCRIBE.
-        self._codes = b""
-        self._problem = ""
+        self._reason_codes = b""
+        self._first_problem = ""
         self._refusal = ""  # Many clients ignore the codes of SUBACK, so operators see the latest.
-        self._is_discarding = False  # The latest message was too large for the client.
+        self._was_last_too_large = False  # The latest message was too large for the client.
         # The ids of QoS 2 messages that await PUBREL. In MQTT 5.0, they count toward RECEIVE_MAX.
-        self._unreleased: set[int] = set()
+        self._awaiting_pubrel: set[int] = set()
 
     def execute(self, packet: Packet, size: int) -> Blocking | None:
         """Raises MqttError or RequestRefused, either of which ends the connection."""
@@ -124,7 +132,7 @@ class Session:
     def wait_reason(self) -> str:
         if self._is_subscribing:
             return "its SUBSCRIBE waits for the cluster"
-        if self._is_discarding:
+        if self._was_last_too_large:
             return "its latest message exceeded the client's Maximum Packet Size, and was discarded"
         return self.client.wait_reason() or self._refusal
 
@@ -138,7 +146,7 @@ class Session:
             if ttl_ms := ttl_ms_of(packet):
                 expires_at_ms = self._wall_ms() + ttl_ms
         if packet.qos and self._encoder.is_v5:
-            self._count_unreleased(packet)
+            self._check_receive_max(packet)
         try:
             message = message_in(packet, topic, self.client.client_id, expires_at_ms)
             is_repeat = packet.qos == 2 and self.client.duplicates.is_repeat(
@@ -146,43 +154,46 @@ class Session:
             )
             if not (is_repeat or self.client.admit_quickly(message)):
                 return self._publish_later(packet, message, size)
-            self._start(packet, message, size)
+            self._store(packet, message, size)
         except (MqttError, RequestRefused) as failure:
-            self._expect(packet, error_of(failure), size)
+            self._queue_publish_answer(packet, error_of(failure), size)
         return None
 
     async def _publish_later(self, packet: Publish, message: MqttMessage, size: int) -> None:
         try:
             if await self.client.admit(message):
-                self._start(packet, message, size)
+                self._store(packet, message, size)
             else:
-                self._expect(packet, None, size)
+                self._queue_publish_answer(packet, None, size)
         except RequestRefused as refused:
-            self._expect(packet, error_of(refused), size)
+            self._queue_publish_answer(packet, error_of(refused), size)
 
-    def _start(self, packet: Publish, message: MqttMessage, size: int) -> None:
+    def _store(self, packet: Publish, message: MqttMessage, size: int) -> None:
         outcome = self.client.publish(message, packet.packet_id, packet.is_duplicate)
-        self._expect(packet, outcome, size)
+        self._queue_publish_answer(packet, outcome, size)
 
-    def _count_unreleased(self, packet: Publish) -> None:
+    def _check_receive_max(self, packet: Publish) -> None:
         """Enforces RECEIVE_MAX, counting QoS 2 only. An excess at QoS 1 merely has to wait."""
-        if len(self._unreleased) >= RECEIVE_MAX and packet.packet_id not in self._unreleased:
+        if (
+            len(self._awaiting_pubrel) >= RECEIVE_MAX
+            and packet.packet_id not in self._awaiting_pubrel
+        ):
             text = f"more than {RECEIVE_MAX} messages are unacknowledged"
             raise MqttError(Reason.RECEIVE_MAXIMUM_EXCEEDED, text)
         if packet.qos == 2:
-            self._unreleased.add(packet.packet_id)
+            self._awaiting_pubrel.add(packet.packet_id)
 
-    def _expect(
+    def _queue_publish_answer(
         self, packet: Publish, outcome: asyncio.Future[Any] | MqttError | None, size: int
     ) -> None:
         """Queues the reply to a PUBLISH. Raises an error that the reply cannot express."""
         if packet.qos or outcome is not None:
-            kind = (None, Kind.PUBACK, Kind.PUBREC)[packet.qos]
+            kind = _ANSWER_BY_QOS[packet.qos]
             if isinstance(outcome, MqttError) and not self._can_answer(kind, outcome):
                 raise outcome
-            self._add(_Answer(outcome, kind, packet.packet_id, size))
+            self._queue_answer(_Answer(outcome, kind, packet.packet_id, size))
 
-    def _add(self, answer: _Answer) -> None:
+    def _queue_answer(self, answer: _Answer) -> None:
         self.answers.append(answer)
         self._connection.intake.hold_command(answer.size)
         if isinstance(answer.outcome, asyncio.Future):
@@ -192,13 +203,15 @@ class Session:
 
     def _on_outcome(self, outcome: asyncio.Future[Any]) -> None:
         if not outcome.cancelled():
-            outcome.exception()  # The answer may have been abandoned.
+            outcome.exception()  # Otherwise asyncio would log the error of an abandoned answer.
         was_full = len(self.answers) >= RECEIVE_MAX
         self._send_answers()
+        # The connection waits either for room among the answers, or for the last one to close.
         if was_full or not (self.answers or self._connection.is_taking):
             self._connection.advance_soon()
 
     def _send_answers(self) -> None:
+        """Sends the finished answers, up to the first whose outcome is still pending."""
         answers = self.answers
         connection = self._connection
         while answers:
@@ -215,11 +228,12 @@ class Session:
                     connection.fail(outcome)
                     return
                 connection.count_error(outcome)
-                self._unreleased.discard(packet_id)
+                self._awaiting_pubrel.discard(packet_id)
             if kind is not None:
                 connection.send(self._encoder.acknowledgement(kind, packet_id, outcome))
 
     def _can_answer(self, kind: Kind | None, error: MqttError) -> bool:
+        """Returns whether a reason code can report the error. If not, the connection must close."""
         return self._encoder.is_v5 and kind in (Kind.PUBACK, Kind.PUBREC) and error.is_answerable
 
     def abandon_answers(self) -> None:
@@ -236,17 +250,21 @@ class Session:
             if (storing := self.client.duplicates.storing(packet_id)) is not None:
                 return self._release_later(storing, packet_id)
             self._release(packet_id)
-        elif reason >= 0x80:  # A PUBREC with an error ends the delivery.
+        # Only PUBREC remains. With an error, it ends the delivery.
+        elif reason >= _FIRST_ERROR_CODE:
             self.client.acknowledge(packet_id)
         elif not self.client.mark_received(packet_id):
             self._connection.send(self._encoder.acknowledgement(Kind.PUBREL, packet_id, _NOT_FOUND))
         return None
 
     def _release(self, packet_id: int) -> None:
-        self._unreleased.discard(packet_id)
-        self._add(_Answer(self.client.duplicates.release(packet_id), Kind.PUBCOMP, packet_id, 0))
+        self._awaiting_pubrel.discard(packet_id)
+        self._queue_answer(
+            _Answer(self.client.duplicates.release(packet_id), Kind.PUBCOMP, packet_id, 0)
+        )
 
     async def _release_later(self, storing: asyncio.Future[Any], packet_id: int) -> None:
+        """Handles a PUBREL that has arrived before its message is stored."""
         await asyncio.wait([storing])
         self._release(packet_id)
 
@@ -270,6 +288,8 @@ class Session:
         valid: list[SubscribeRequest],
         faults: list[MqttError | None],
     ) -> None:
+        """Subscribes, and sends SUBACK. `faults` has an entry for each request in `packets`, which
+        is None for those in `valid`."""
         outcomes = iter(await self.client.subscribe(valid))
         results: list[int | MqttError] = []
         for fault in faults:
@@ -291,7 +311,9 @@ class Session:
     async def _unsubscribe(self, packet: Unsubscribe) -> None:
         faults = [_filter_fault(topic_filter) for topic_filter in packet.filters]
         existed = await self.client.unsubscribe(packet.filters)
-        codes = [Reason.SUCCESS if one else Reason.NO_SUBSCRIPTION_EXISTED for one in existed]
+        codes = [
+            Reason.SUCCESS if did_exist else Reason.NO_SUBSCRIPTION_EXISTED for did_exist in existed
+        ]
         results = [fault or code for fault, code in zip(faults, codes, strict=True)]
         self._answer_part(Kind.UNSUBACK, packet, results)
 
@@ -300,17 +322,19 @@ class Session:
     ) -> None:
         """Collects the results of one part of a packet, and replies after the last part."""
         problems = (str(result) for result in results if isinstance(result, MqttError))
-        self._problem = self._problem or next(problems, "")
-        self._codes += bytes(
+        self._first_problem = self._first_problem or next(problems, "")
+        self._reason_codes += bytes(
             result.reason if isinstance(result, MqttError) else result for result in results
         )
         if part.is_last:
-            answer = self._encoder.outcomes(kind, part.packet_id, self._codes, self._problem)
+            answer = self._encoder.outcomes(
+                kind, part.packet_id, self._reason_codes, self._first_problem
+            )
             self._connection.send(answer)
-            if kind is Kind.SUBACK and self._problem:
-                self._refusal = f"a subscription was refused: {self._problem}"
-            self._codes = b""
-            self._problem = ""
+            if kind is Kind.SUBACK and self._first_problem:
+                self._refusal = f"a subscription was refused: {self._first_problem}"
+            self._reason_codes = b""
+            self._first_problem = ""
 
     # --- messages to the client
 
@@ -327,12 +351,12 @@ class Session:
             if (delivery := client.next_delivery(now_ms)) is None:
                 return
             allowance -= 1
-            if (message := delivery.message) is None:
+            if (message := delivery.message) is None:  # The client has sent PUBREC for it.
                 connection.send(self._encoder.acknowledgement(Kind.PUBREL, delivery.packet_id))
                 continue
             allowance -= len(message.user_properties) // _PROPERTIES_PER_DELIVERY
             packet = self._encoder.publish(delivery, now_ms)
-            self._is_discarding = not packet
+            self._was_last_too_large = not packet
             if packet:
                 connection.send(packet)
             elif message.qos:  # The specification treats a message that is too large as delivered.

@@ -24,7 +24,11 @@ from node.protocols.websocket.origins import OriginPolicy
 REQUEST_BYTES_MAX = 32 << 10
 # Input is decoded in pieces, because a read can hold tens of thousands of empty messages.
 _PIECE_BYTES = 4 << 10
-_FINAL = 0x80
+_FINAL = 0x80  # the FIN bit of a message's first byte
+# In place of a size, these announce that the size follows in two or eight bytes.
+_SIZE_16_BITS = 126
+_SIZE_64_BITS = 127
+_REQUEST_END = b"\r\n\r\n"
 
 
 class Carried(NamedTuple):
@@ -54,7 +58,7 @@ class WebSocket:
         self._send = send
         self._input = bytearray()
         self._scanned = 0  # The search for the end of the HTTP request continues here.
-        self._socket: Connection | None = None  # This is set by the handshake.
+        self._reader: Connection | None = None  # This is set by the handshake.
         # Output has its own state, so that receipts can still follow the client's close frame.
         self._writer = Connection(ConnectionType.SERVER)
         self._events: deque[events.Event] = deque()
@@ -77,14 +81,14 @@ class WebSocket:
 
         Raises WebSocketClosed.
         """
-        if self._socket is None:
+        if self._reader is None:
             return self._take_request()
         if not self._events:
             if not self._input:
                 return False
-            self._socket.receive_data(bytes(self._input[:_PIECE_BYTES]))
+            self._reader.receive_data(bytes(self._input[:_PIECE_BYTES]))
             del self._input[:_PIECE_BYTES]
-            for event in self._socket.events():
+            for event in self._reader.events():
                 self._events.append(event)
                 if isinstance(event, events.CloseConnection):
                     break
@@ -98,24 +102,24 @@ class WebSocket:
         return self.message(frame, is_text=is_text)
 
     def message(self, frame: bytes, *, is_text: bool = False) -> bytes:
-        if self._socket is None:
+        if self._reader is None:
             return b""
         # This builds the header of RFC 6455, 5.2, as wsproto would copy the frame several times.
         first = _FINAL | (Opcode.TEXT if is_text else Opcode.BINARY)
         size = len(frame)
-        if size < 126:
+        if size < _SIZE_16_BITS:
             return bytes([first, size]) + frame
-        marker, width = (126, 2) if size < 1 << 16 else (127, 8)
+        marker, width = (_SIZE_16_BITS, 2) if size < 1 << 16 else (_SIZE_64_BITS, 8)
         return bytes([first, marker]) + size.to_bytes(width) + frame
 
     def goodbye(self) -> bytes:
         """Returns the last bytes of the connection."""
-        if self._socket is None or self._writer.state is not ConnectionState.OPEN:
+        if self._reader is None or self._writer.state is not ConnectionState.OPEN:
             return b""
         return self._writer.send(events.CloseConnection(self._close_code))
 
     def _take_event(self, event: events.Event) -> None:
-        assert self._socket is not None
+        assert self._reader is not None
         if isinstance(event, events.TextMessage):
             if not self._carried.allows_text:
                 self._close_code = CloseReason.UNSUPPORTED_DATA
@@ -127,37 +131,38 @@ class WebSocket:
             self._send(self._writer.send(event.response()))
         elif isinstance(event, events.CloseConnection):
             # The library reports a violation of the protocol as this event, too.
-            if self._socket.state is not ConnectionState.OPEN:
+            if self._reader.state is not ConnectionState.OPEN:
                 raise WebSocketClosed
             self._close_code = event.code
             raise WebSocketClosed(f"it has violated the WebSocket protocol: {event.reason}")
 
     def _take_request(self) -> bool:
         """Answers the HTTP upgrade request. Returns False while the request is incomplete."""
-        end = self._input.find(b"\r\n\r\n", self._scanned, REQUEST_BYTES_MAX)
+        end = self._input.find(_REQUEST_END, self._scanned, REQUEST_BYTES_MAX)
         serves = f"this port serves {self._carried.name} over WebSocket"
-        if not b"GET ".startswith(self._input[:4]):
+        if not b"GET ".startswith(self._input[:4]):  # Fewer than four bytes may have arrived.
             raise self._refusal(HTTPStatus.BAD_REQUEST, serves)
         if end < 0:
             if len(self._input) >= REQUEST_BYTES_MAX:
                 why = f"the request exceeds {REQUEST_BYTES_MAX} bytes"
                 raise self._refusal(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, why)
-            self._scanned = max(len(self._input) - 3, 0)
+            self._scanned = max(len(self._input) - 3, 0)  # `_REQUEST_END` may span two reads.
             return False
+        request_bytes = end + len(_REQUEST_END)
         handshake = H11Handshake(ConnectionType.SERVER)
         try:
-            handshake.receive_data(bytes(self._input[: end + 4]))
+            handshake.receive_data(bytes(self._input[:request_bytes]))
         except (RemoteProtocolError, ValueError) as error:
             why = f"{serves}, and the request is no handshake: {error}"
             raise self._refusal(HTTPStatus.BAD_REQUEST, why) from None
-        del self._input[: end + 4]
+        del self._input[:request_bytes]
         request = next(handshake.events())
         assert isinstance(request, events.Request)
-        self._send(handshake.send(events.AcceptConnection(self._check(request))))
-        self._socket = handshake.connection
+        self._send(handshake.send(events.AcceptConnection(self._negotiate(request))))
+        self._reader = handshake.connection
         return True
 
-    def _check(self, request: events.Request) -> str | None:
+    def _negotiate(self, request: events.Request) -> str | None:
         """Checks the origin, and returns the chosen subprotocol. A client need not offer one."""
         for name, value in request.extra_headers:
             origin = value.decode("latin-1")
@@ -172,6 +177,7 @@ class WebSocket:
         return chosen
 
     def _refusal(self, status: HTTPStatus, why: str) -> WebSocketClosed:
+        """Sends an HTTP error, and returns the exception to raise."""
         body = f"{why}\n".encode(errors="replace")
         head = (
             f"HTTP/1.1 {status.value} {status.phrase}\r\n"
